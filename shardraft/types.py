@@ -1,8 +1,8 @@
-"""Small values and names that every room may use.
+"""Type aliases, constants and small value classes that every package may import.
 
-Identifiers are plain integers behind type aliases: they cross the wire and index dictionaries
-on the hot path. Times inside the core are integer microseconds of the host's own monotonic
-clock (``*_us``); no two hosts' clocks are ever compared.
+Identifiers are plain integers behind type aliases, because they are sent on the wire and used as dictionary keys on the
+hot path. Times in the core (``*_us``) are integer microseconds of the host's own monotonic clock. The clocks of two
+hosts are never compared.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from unicodedata import normalize
 import attrs
 
 HostId: TypeAlias = int
-"""A process of the cluster, voter host or learner, unique for the life of the cluster; 1 to 2**32 - 1."""
+"""The id of a voter host or learner, unique for the lifetime of the cluster; 1 to 2**32 - 1."""
 
 ShardId: TypeAlias = int
-"""A range of keys and the Raft group that replicates it; 0 is reserved for the meta group."""
+"""The id of a key range and of the Raft group that replicates it. 0 is reserved, and is never a shard of the map."""
 
 ReplicaId: TypeAlias = int
-"""A member's replica number, unique within its shard and new at each addition; 1 to 2**32 - 1."""
+"""The id of a replica, unique within its shard and never reused; 1 to 2**32 - 1."""
 
 Term: TypeAlias = int
 Index: TypeAlias = int
@@ -32,36 +32,39 @@ SessionId: TypeAlias = bytes
 """The random 128-bit (16 byte) identity of an exactly-once session (thesis section 6.3)."""
 
 FEATURE_LEVEL: Final = 2
-"""The highest feature level that this program knows; each hello tells it. What a level brings may be said only to
-those who know it. Programs from before there were levels have level 0."""
+"""The highest feature level that this version supports; each hello announces it.
+
+A level's features may be sent only to peers that support that level. Versions that predate feature levels have level 0.
+"""
 LEVEL_NOT_HELD: Final = 2**16 - 1
-"""What is kept in place of the feature level at which an operator holds a host, while none does."""
+"""The stored value of the level hold when no operator has pinned the host to a feature level."""
 
 NO_HOST: Final = 0
 NO_REPLICA: Final = 0
 NO_SHARD: Final = 0
 META_SHARD: Final = 0
 INTEGER_MAX: Final = 2**64 - 1
-"""The largest number that a message can hold; in some fields it says that there is none."""
+"""The largest integer that a message field can hold. Some fields use it to mean "none"."""
 TERM_MAX: Final = 2**62 - 1
-"""Terms and indexes above this are refused at the door: no honest cluster reaches them.
+"""The highest valid term or index. A message with a higher value is rejected on arrival.
 
-It is the largest integer that compiled code holds in a machine word; with greater ones each comparison is a call.
+No correct cluster reaches this value. It is the largest integer that compiled code stores in a machine word; comparing
+larger integers takes a function call.
 """
 NEVER_US: Final = TERM_MAX
-"""The deadline of what waits for nothing."""
+"""The deadline of a timer that is not set."""
 NAME_LETTERS_MAX: Final = 253
-"""A longer host name is refused, as DNS has none (RFC 1035); it counts without the dot at its end."""
+"""The maximum length of a host name, excluding a trailing dot. This is the DNS limit (RFC 1035)."""
 LABEL_LETTERS_MAX: Final = 63
-"""The same for each part between two dots."""
+"""The maximum length of one dot-separated label of a host name (RFC 1035)."""
 _ENDPOINT_LETTERS_SHOWN: Final = 80
 _JOINERS: Final = "\u200c\u200d"
-"""Letters without a shape that names in some scripts need."""
+"""The zero-width non-joiner and joiner. They are not printable, but host names in some scripts need them."""
 
 
 @attrs.frozen(slots=True)
 class Member:
-    """One voter of a shard: a replica number and the host that holds it."""
+    """One member of a shard's configuration: a replica id and the host of that replica."""
 
     replica: ReplicaId
     host: HostId
@@ -69,40 +72,41 @@ class Member:
 
 @attrs.frozen(slots=True)
 class Membership:
-    """The voters of one shard, as Raft counts them (section 6; joint consensus when ``voters_outgoing``).
-
-    ``members`` names every replica of the configuration with its host, sorted by replica;
-    ``voters``, ``voters_outgoing``, ``staging`` and ``leaving`` are sorted tuples of replica numbers.
-    ``leaving`` are voters that go when those in ``staging`` become voters; until then they are
-    voters like any other.
-    """
+    """The Raft configuration of one shard (section 6). All tuples are sorted by replica id."""
 
     members: tuple[Member, ...]
+    """Every replica of the configuration with its host: the union of ``voters``, ``voters_outgoing`` and
+    ``staging``.
+    """
     voters: tuple[ReplicaId, ...]
+    """The voters. In a joint configuration, these are the new voters (C_new)."""
     voters_outgoing: tuple[ReplicaId, ...] = ()
+    """The old voters (C_old) of a joint configuration; otherwise empty."""
     staging: tuple[ReplicaId, ...] = ()
+    """The replicas that receive the log and do not vote yet (etcd's learners)."""
     leaving: tuple[ReplicaId, ...] = ()
+    """The voters to remove when the ``staging`` replicas are promoted. Until then they are ordinary voters."""
 
     @classmethod
     def of(cls, members: dict[ReplicaId, HostId]) -> Membership:
-        """The plain configuration in which every given replica is a voter."""
+        """Return the non-joint configuration in which every given replica is a voter."""
         ordered = tuple(sorted(members))
         return cls(tuple(Member(replica, members[replica]) for replica in ordered), ordered)
 
     @property
     def is_joint(self) -> bool:
-        """Whether every decision needs a majority of each half (section 6)."""
+        """Whether every decision needs a majority of both the old and the new voters (section 6)."""
         return bool(self.voters_outgoing)
 
     def host_of(self, replica: ReplicaId) -> HostId:
-        """The host that holds ``replica``, or ``NO_HOST`` when it is not a member."""
+        """Return the host of ``replica``, or ``NO_HOST`` if it is not a member."""
         for member in self.members:
             if member.replica == replica:
                 return member.host
         return 0
 
     def replica_on(self, host: HostId) -> ReplicaId:
-        """The replica that ``host`` holds, or ``NO_REPLICA``."""
+        """Return the member replica on ``host``, or ``NO_REPLICA`` if there is none."""
         for member in self.members:
             if member.host == host:
                 return member.replica
@@ -111,30 +115,35 @@ class Membership:
 
 @attrs.frozen(slots=True)
 class Identity:
-    """Who a data directory belongs to; stands in a file and in both environments and must agree.
+    """The cluster and host that own a data directory, and the start that last used it.
 
-    ``lineage`` is the cluster's life until a forced recovery; ``incarnation`` counts starts and
-    ``boot_nonce`` tells two starts of equal incarnation apart (a restored old copy of a disk).
+    The identity is stored in a file, in the log and in the state, and the three must agree (docs/protocol.md, "Host
+    identity").
     """
 
     cluster_id: bytes
     host: HostId
     incarnation: int
+    """The number of starts from this directory."""
     boot_nonce: int
+    """A random value for each start.
+
+    It distinguishes two starts with the same incarnation, which occur if an old copy of a disk is restored.
+    """
 
 
 @attrs.frozen(slots=True)
 class Endpoint:
-    """Where a process listens: host name or address, and TCP port."""
+    """The address of a process: a host name or IP address, and a TCP port."""
 
     host: str
     port: int
 
     @classmethod
     def of(cls, text: str) -> Endpoint:
-        """``HOST:PORT`` as a value, an IPv6 address with or without brackets.
+        """Parse ``HOST:PORT``. An IPv6 address may be written with or without brackets.
 
-        Raises ``ValueError`` with what is wrong. Whether the host exists, only a connection can tell.
+        Raises ``ValueError`` with the reason if the text is malformed. The host name is not resolved.
         """
         host, separator, port = text.strip().rpartition(":")
         host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
@@ -150,7 +159,9 @@ class Endpoint:
 
     @property
     def is_everywhere(self) -> bool:
-        """Whether it is every address of a machine (0.0.0.0, ::): a place to listen on that nobody can connect to."""
+        """Whether the host is a wildcard address (0.0.0.0 or ::), which can be listened on but not advertised
+        to peers.
+        """
         return not set(self.host) - set("0.:")
 
     def __str__(self) -> str:
@@ -158,7 +169,7 @@ class Endpoint:
 
 
 def is_endpoint(text: str) -> bool:
-    """Whether ``Endpoint.of`` takes it."""
+    """Returns whether ``Endpoint.of`` accepts ``text``."""
     try:
         Endpoint.of(text)
     except ValueError:
@@ -167,7 +178,7 @@ def is_endpoint(text: str) -> bool:
 
 
 def is_url(text: str) -> bool:
-    """Whether a client's endpoint is the URL of a tunnel, behind which any host may answer."""
+    """Returns whether a client's endpoint is a tunnel URL. Such a URL may lead to any host."""
     return "://" in text
 
 
@@ -177,7 +188,7 @@ def _is_port(text: str) -> bool:
 
 
 def _is_ipv6(host: str) -> bool:
-    """An IPv6 address, which may name the network interface to be used: ``fe80::1%eth0``."""
+    """Returns whether ``host`` is an IPv6 address, optionally with a network interface as in ``fe80::1%eth0``."""
     address, percent, scope = host.partition("%")
     try:
         IPv6Address(address)
@@ -187,14 +198,17 @@ def _is_ipv6(host: str) -> bool:
 
 
 def _is_name(host: str) -> bool:
-    """A host name as resolvers take it, which also are more tolerant than DNS, or an IPv4 address."""
+    """Returns whether ``host`` is an IPv4 address, or a host name by the rules of resolvers, which are laxer
+    than DNS.
+    """
     name = host if host.isascii() else normalize("NFKC", host).replace("\u3002", ".")
     name = name.removesuffix(".")
     labels = name.split(".")
     if len(name) > NAME_LETTERS_MAX or not all(map(_is_label, labels)):
         return False
     is_ipv4 = len(labels) == 4 and name.replace(".", "").isdecimal()
-    return not is_ipv4 or all(int(label) < 256 or label.startswith("0") for label in labels)  # 0377 is octal.
+    # A leading zero means octal, as in 0377.
+    return not is_ipv4 or all(int(label) < 256 or label.startswith("0") for label in labels)
 
 
 def _is_label(label: str) -> bool:
@@ -207,6 +221,6 @@ def _is_label(label: str) -> bool:
 
 
 def _shown(text: str) -> str:
-    """For a person, on one line whatever is in it."""
+    """Return ``text`` shortened, and escaped if necessary, for a one-line error message."""
     short = text if len(text) <= _ENDPOINT_LETTERS_SHOWN else text[:_ENDPOINT_LETTERS_SHOWN] + "..."
     return short if short and short.isprintable() else repr(short)

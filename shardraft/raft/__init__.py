@@ -1,59 +1,76 @@
-"""The protocol: Raft as one pure state machine per group.
+"""The Raft protocol, as one pure state machine per group.
 
-What this room does: elections with pre-vote and check-quorum, log replication with pipelining
-and fast conflict back-off, the commit rule, changes of membership through joint consensus,
-leadership transfer, read indexes and leases, restoring from a snapshot. What it never does: I/O,
-clocks, threads, logging, entropy of its own, or anything about keys and values.
+This package implements elections with pre-vote and check-quorum, pipelined log replication with fast conflict back-off,
+the commit rule, membership changes through joint consensus, leadership transfer, read indexes, leader leases and
+snapshot restore. It must never do I/O, read a clock, start a thread, log or create entropy, and it never interprets
+keys or values. "Section" refers to the Raft paper, and "thesis" to Ongaro's dissertation.
 
-The caller's contract, one group (``host/`` keeps it for all groups of a process at once)::
+Start with the contract below, then read ``core`` and ``table``.
 
-    raft.step(message, now_us)              # a message from another replica
+- ``core``: ``Raft``, the API of one replica, and its role transitions.
+- ``group``: the state that all roles share.
+- ``table``: the handler of each message in each role, and message validation.
+- ``role``: the base class of the roles, and the rules for granting votes.
+- ``follower``, ``candidate``, ``leader``: the roles.
+- ``progress``: a leader's replication state for one follower.
+- ``read_index``: ReadIndex and the leader lease.
+- ``membership``: configurations, their encoding, and quorum arithmetic.
+- ``reconfiguration``: the leader's steps of a membership change.
+- ``transfer``: leadership transfer.
+- ``log``: the in-memory view of the log, and its configurations.
+- ``entry``: log entries and their encoding.
+- ``messages``: the messages between replicas.
+- ``ready``: the output of a replica, including its log events.
+- ``clock``: the log's time.
+- ``contact``: the liveness of a peer host, on which quiescent groups depend.
+
+The caller's contract, for one group (``host`` implements it for all groups of a process)::
+
+    raft.step(message, now_us)               # a message from another replica
     raft.propose(EntryKind.BATCH, payload, now_us)
     raft.read_index(context, now_us)
-    raft.propose_membership(change, now_us) # goes through all its steps by itself, whoever leads
+    raft.propose_membership(change, now_us)  # this leader or a later one completes the change
     raft.transfer(replica, now_us)
-    raft.tick(now_us)                       # when raft.deadline_us has passed
+    raft.tick(now_us)                        # once raft.deadline_us has passed
 
-    ready = raft.take_ready()               # everything that came of it, once
-    send(ready.messages)                    # rests on nothing that is not yet durable
-    persist(ready.write)                    # truncate, then append, then hard state: one commit
-    ...                                     # and when, and only when, that commit is synced:
-    send(ready.messages_after_persist)      # votes, acknowledgements
-    raft.persisted(ready.write)             # in the order the readies were taken
+    ready = raft.take_ready()                # all output since the previous call
+    send(ready.messages)                     # these do not wait for any write
+    persist(ready.write)                     # one write: truncate, then append, then hard state
+    ...                                      # only after that write is synced:
+    send(ready.messages_after_persist)       # votes, acknowledgements
+    raft.persisted(ready.write)              # in the order of the take_ready calls
     apply(raft.log entries up to raft.commit_index)
 
-Several readies may be waiting for their commits at once; completions come in order. A leader
-sends entries to followers while its own disk still works (thesis section 10.2.1) and counts
-itself toward the majority only in ``persisted``. Completions carry the log's *generation*,
-which truncation and restore raise, so that a late completion of overwritten entries cannot
-make a new entry look persisted (docs/protocol.md, "Log generations").
+Several writes may be in flight, and they must complete in order. A leader replicates entries in parallel with its own
+write (thesis 10.2.1), and counts itself toward the majority only in ``persisted``. Each write carries the log's
+*generation*, which a truncation or a restore increments. So when a write of overwritten entries completes late, it
+cannot mark their replacements as persisted (docs/protocol.md, "Log generations").
 
-A snapshot is installed by the caller, between two calls::
+The caller transfers and installs snapshots::
 
-    raft.accept_snapshot(from_replica, term, now_us)     # for every part of it that the leader sends: does it lead?
-    if raft.begin_restore(index, index_term):        # is it wanted? nothing is appended from here on
-        install(...)                                 # after all writes under way: state first, then the log
-        raft.restore(index, index_term, membership)  # or raft.abandon_restore()
+    raft.accept_snapshot(from_replica, term, now_us)  # for each chunk from a leader; False: reject the chunk
+    if raft.begin_restore(index, index_term):         # True: nothing is appended until the restore ends
+        install(...)                                  # after all writes in flight: the state first, then the log
+        raft.restore(index, index_term, membership)   # or raft.abandon_restore()
 
-Configurations are entries and take effect when they are appended (section 6), so the addresses of
-messages change with the log: ``raft.host_of(replica)`` knows every member, and former ones while
-the log does. A replica may get a message of one that it does not know, and answers it. Raft keeps
-the configurations of the kept log; the applied state keeps the one as of its ``last_applied``, by
-decoding the ``MEMBERSHIP`` entries that it applies, and snapshots hold it::
+A configuration is a log entry, and takes effect when it is appended (section 6), so message routing changes with the
+log. ``raft.host_of(replica)`` finds every member, and former members until their configuration is compacted. A replica
+also replies to senders that it does not know. Raft tracks the configurations in the retained log. The applied state
+tracks the configuration at its ``last_applied`` by decoding ``MEMBERSHIP`` entries, and snapshots include that
+configuration::
 
     Raft(..., membership=state.membership, membership_index=state.last_applied)
-    Raft(..., membership=membership.UNKNOWN)        # a replica that was just added, with an empty log
-    raft.has_left                                   # it may be destroyed, and its number never used again
+    Raft(..., membership=membership.UNKNOWN)  # a newly added replica with an empty log
+    raft.has_left                             # the replica may be deleted; its id is never reused
 
-A group in which nothing happens *rests*, if the caller runs rounds between hosts for it
-(docs/protocol.md, "Idle groups")::
+An idle group becomes *quiescent* if the caller runs host-level heartbeat rounds (docs/protocol.md, "Idle groups")::
 
-    Raft(..., contact_of=...)                        # the caller's ``Contact`` with each host
-    raft.rest(contact, place, now_us)                # a host's round lists this follower; False: it is excepted
-    raft.contact_silent(now_us)                      # the host that a follower rests on falls silent
-    raft.wake(now_us)                                # there is no such round any more; a leader speaks for itself
+    Raft(..., contact_of=...)             # returns the caller's ``Contact`` for a host
+    raft.quiesce(contact, group, now_us)  # a host-level round lists this follower; False: report it as excepted
+    raft.contact_silent(now_us)           # the rounds of the leader's host have stopped arriving
+    raft.wake(now_us)                     # the rounds do not cover the group; a leader resumes its own heartbeats
 
-A leader lists its group in the contacts by itself. Such rounds move timers and prove nothing else.
+A leader adds its group to the contacts itself. Host-level rounds affect only election timers and check-quorum.
 
-With leases on, ``now_us`` of a message must not be earlier than its arrival, nor that of a read.
+With leases on, the ``now_us`` of a message or a read must not be earlier than its arrival.
 """

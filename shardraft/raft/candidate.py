@@ -1,4 +1,4 @@
-"""The election: first the question that raises no term, then the campaign (section 5.2; thesis 9.6)."""
+"""The two phases of an election: the pre-vote, which changes no term, and the vote (section 5.2; thesis 9.6)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class ElectionState(RoleState):
-    """What asking and campaigning share: votes, a timer, and giving way to a leader of this term."""
+    """The base class of pre-candidates and candidates: counts votes, times out, and yields to a leader of the term."""
 
     __slots__ = ("votes",)
 
@@ -35,12 +35,12 @@ class ElectionState(RoleState):
         raft.deadline_us = raft.now_us + raft.draw_election_timeout_us()
 
     def result(self) -> VoteResult:
-        """What the votes so far decide, by majorities of this replica's own configuration."""
+        """Return the outcome of the votes so far, under this replica's latest configuration."""
         membership = self.raft.membership
         return quorum_vote(membership.voters, membership.voters_outgoing, self.votes)
 
     def on_deadline(self) -> None:
-        """Nobody won: ask again, after the next random timeout at the latest."""
+        """Start a new pre-vote because the election timed out, or become a follower if campaigning is not allowed."""
         raft = self.raft
         if raft.may_campaign() and not raft.has_promised:
             raft.become_pre_candidate(hint=False)
@@ -48,19 +48,19 @@ class ElectionState(RoleState):
             raft.become_follower(raft.term, NO_REPLICA, "may not campaign")
 
     def append_entries(self, message: AppendEntries) -> None:
-        """This term has a leader: follow it (section 5.2)."""
+        """Become a follower of the sender, which leads this term, and process its entries (section 5.2)."""
         self._follow(message.from_replica).append_entries(message)
 
     def commit_advance(self, message: CommitAdvance) -> None:
-        """This term has a leader: follow it."""
+        """Become a follower of the sender, which leads this term, and process its commit index."""
         self._follow(message.from_replica).commit_advance(message)
 
     def heartbeat(self, message: Heartbeat) -> None:
-        """This term has a leader: follow it."""
+        """Become a follower of the sender, which leads this term, and process its heartbeat."""
         self._follow(message.from_replica).heartbeat(message)
 
     def timeout_now(self, message: TimeoutNow) -> None:
-        """This term's leader hands over: campaign in the next one."""
+        """Accept a leadership transfer from this term's leader, and campaign in the next term."""
         self._follow(message.from_replica).timeout_now(message)
 
     def _follow(self, leader: ReplicaId) -> Follower:
@@ -71,11 +71,11 @@ class ElectionState(RoleState):
 
 
 class PreCandidate(ElectionState):
-    """Asks every voter whether it would vote; its term does not change before a majority would.
+    """Runs a pre-vote, and increments its term only once a quorum has granted it.
 
-    All followers notice at about the same time that their leader's connections closed, so two may
-    ask early together; of equal logs the lower replica number then goes first. That holds for the
-    early question only: for good it would let a replica that cannot win keep others from winning.
+    When a leader's process dies, all followers see its connections close at about the same time, so two may start early
+    pre-votes together. If their logs are equal, the lower replica id has priority. This applies only to early
+    pre-votes; otherwise a replica that cannot win could permanently keep others from winning.
     """
 
     role: ClassVar[Role] = Role.PRE_CANDIDATE
@@ -86,7 +86,7 @@ class PreCandidate(ElectionState):
         self._hint = hint
 
     def ask(self) -> None:
-        """Send the questions; they rest on nothing durable."""
+        """Send a pre-vote request to every other voter. The requests do not wait for any disk write."""
         self.votes[self.raft.replica] = True
         for voter in other_voters(self.raft):
             self._ask(voter)
@@ -98,30 +98,30 @@ class PreCandidate(ElectionState):
         raft.send(RequestPreVote(*about))
 
     def ask_early(self, voter: ReplicaId) -> None:
-        """It may have refused because it had not noticed yet that the leader is gone."""
+        """Repeat the request to ``voter``, which may have rejected it before noticing the leader's failure."""
         self.votes.pop(voter, None)
         self._ask(voter)
 
     def count_pre_vote(self, message: RequestPreVoteReply) -> None:
-        """An answer; a grant names the term that was asked about, and one of an earlier question says nothing."""
+        """Count a pre-vote reply. A grant for any term but the next belongs to an earlier pre-vote, and is ignored."""
         if message.vote_granted and message.term != self.raft.term + 1:
             return
         self.votes[message.from_replica] = message.vote_granted
         self._decide()
 
     def goes_first(self, message: RequestPreVote) -> bool:
-        """Both ask early, with equal logs: the lower replica number is answered first."""
+        """Returns whether both pre-votes are early, the logs are equal, and this replica has the lower id."""
         log = self.raft.log
         equal = (message.last_log_term, message.last_log_index) == (log.last_term, log.last_index)
         return self._hint and message.hint and equal and self.raft.replica < message.from_replica
 
     def granted_pre_vote(self) -> None:
-        """Another goes first."""
+        """Abandon an early pre-vote in favor of the replica that was just granted one."""
         if self._hint:
             self.raft.become_follower(self.raft.term, NO_REPLICA, "another asks early too")
 
     def granted_vote(self) -> None:
-        """The vote of this term went to a real candidate: give way to it."""
+        """Abandon the pre-vote in favor of the candidate that received this term's vote."""
         self.raft.become_follower(self.raft.term, NO_REPLICA, "voted for another")
 
     def _decide(self) -> None:
@@ -129,20 +129,23 @@ class PreCandidate(ElectionState):
         if result is VoteResult.WON and raft.may_campaign():
             raft.become_candidate(transfer=False)
         elif result is VoteResult.WON:
-            # Its disk began to hang since it asked: what it wins it could not lead.
+            # The replica cannot lead at present, for example because its disk stalled during the pre-vote.
             raft.become_follower(raft.term, NO_REPLICA, "may not campaign")
         elif result is VoteResult.LOST:
             raft.become_follower(raft.term, NO_REPLICA, "lost the pre-vote")
 
 
 class Candidate(ElectionState):
-    """Campaigns in a term of its own. Its own vote counts once it is durable, and nothing is won before."""
+    """Campaigns in a new term. It cannot win, and its own vote is not counted, until its term and vote are durable."""
 
     role: ClassVar[Role] = Role.CANDIDATE
     __slots__ = ()
 
     def campaign(self, transfer: bool) -> None:
-        """Ask for the votes; the questions leave after this replica's own term and vote are durable."""
+        """Request a vote from every other voter.
+
+        The requests are sent once this replica's term and vote are durable.
+        """
         raft, log = self.raft, self.raft.log
         for voter in other_voters(raft):
             raft.send_after_persist(
@@ -150,12 +153,12 @@ class Candidate(ElectionState):
             )
 
     def term_persisted(self) -> None:
-        """This replica's own term and vote are durable."""
+        """Count this replica's own vote, which has become durable together with its term."""
         self.votes[self.raft.replica] = True
         self._decide()
 
     def count_vote(self, message: RequestVoteReply) -> None:
-        """One vote, granted or refused; votes of other replicas than voters are not counted by the quorum."""
+        """Record a granted or rejected vote. The quorum calculation ignores replicas that are not voters."""
         self.votes[message.from_replica] = message.vote_granted
         self._decide()
 

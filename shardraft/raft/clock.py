@@ -1,8 +1,8 @@
 """The log's time, by which keys and sessions expire (docs/protocol.md, "The log's time").
 
-It runs only while the group has a leader that is awake: were all time counted, every client would look dead after an
-outage. Followers keep it too, since a new leader that went on from the last entry alone would lose what has passed
-since, and in an idle group with frequent elections nothing would ever expire.
+This time advances only while the group has a running leader. Otherwise every session and TTL could expire during an
+outage. Followers track it too: if a new leader continued from the last entry's timestamp alone, the time since that
+entry would be lost, and nothing would ever expire in an idle group with frequent elections.
 """
 
 from __future__ import annotations
@@ -15,33 +15,38 @@ _PAUSE_MS_MIN: Final = 1_000
 
 
 def pause_us_min(config: RaftConfig) -> int:
-    """A gap between two signs of a leader's life that is longer than this is an outage, and does not count."""
+    """Return the longest gap in a leader's activity that still advances the log's time. A longer gap is an outage."""
     return 1000 * max(_PAUSE_MS_MIN, 2 * config.election_timeout_ms)
 
 
 class LogClock:
-    """How much of the log's time has passed since the last entry of one replica's log.
-
-    ``passed_us`` is never more than this host's clock has run since it got that entry, so the log's time cannot run
-    ahead. ``is_watched``: the caller asks the leader for the time several times a second, even while the group rests.
-    """
+    """Measures how much of the log's time has passed since the last entry of one replica's log."""
 
     __slots__ = ("_pause_us_min", "is_watched", "passed_us", "seen_us")
 
     def __init__(self, config: RaftConfig, now_us: int) -> None:
         self._pause_us_min = pause_us_min(config)
         self.is_watched = False
+        """Whether the caller reads the leader's time several times a second, even while the group is quiescent.
+
+        If so, a long gap between two readings means that the process was paused.
+        """
         self.passed_us = 0
+        """The log's time since the last entry.
+
+        It never exceeds the host time since that entry was appended, so the log's time cannot run ahead of the hosts'
+        clocks.
+        """
         self.seen_us = now_us
-        """Up to when it is decided which time counts."""
+        """The host time up to which ``passed_us`` has been updated."""
 
     def restart(self, now_us: int) -> None:
-        """The log has a new last entry."""
+        """Restart the measurement because the log has a new last entry."""
         self.passed_us = 0
         self.seen_us = now_us
 
     def sign_of_life(self, now_us: int) -> None:
-        """The leader is awake now: the time since its last sign counts, unless that was a pause."""
+        """Record that the leader is active, and add the time since the last update unless the gap was an outage."""
         gap_us = now_us - self.seen_us
         if gap_us > 0:
             self.seen_us = now_us
@@ -49,7 +54,10 @@ class LogClock:
                 self.passed_us += gap_us
 
     def ran(self, since_us: int, until_us: int) -> None:
-        """The leader was awake all the time from ``since_us`` until ``until_us``; what lies before does not count."""
+        """Add an interval during which the leader was continuously active.
+
+        Any gap between the last update and ``since_us`` is skipped.
+        """
         if until_us > self.seen_us:
             self.passed_us += until_us - max(since_us, self.seen_us)
             self.seen_us = until_us

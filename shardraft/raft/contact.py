@@ -1,8 +1,8 @@
-"""What a host knows of one peer host on behalf of all its groups: when it was heard, and who rests on that.
+"""The liveness of one peer host, shared by all local groups, and the list of quiescent groups that depend on it.
 
-A quiescent group sends nothing of its own. Its leader and its followers *rest* on the rounds between
-their hosts: they hold this object and look at it only when they need to know (docs/protocol.md, "Idle groups"). The
-host owns it and runs the rounds; raft lists itself, leaves, and reads the times.
+A quiescent group sends no heartbeats. Its leader and followers rely on the host-level rounds between their hosts, and
+read the ``Contact`` only when they need its timestamps (docs/protocol.md, "Idle groups"). The host owns each contact
+and runs the rounds. A Raft group only adds itself, removes itself and reads the timestamps.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from shardraft.types import ReplicaId, ShardId, Term
 
 @attrs.frozen(slots=True)
 class QuiescentGroup:
-    """One group on the list of a host's rounds: who leads it there, in which term, and who follows."""
+    """An item in the list of a host-level round: a quiescent group, its term, its leader and the receiving follower."""
 
     shard: ShardId
     term: Term
@@ -25,16 +25,7 @@ class QuiescentGroup:
 
 
 class Contact:
-    """One peer host. Times are this host's own, in microseconds.
-
-    ``is_open``: its connection is not known to be closed. ``heard_us``: when a round of the peer arrived last.
-    ``answered_us``: when it last answered one of this host's, or one of a group that then came to rest. ``led``: the
-    groups that are led here and rest. ``version`` counts the changes of that list. ``left``: the shards on the peer's
-    list whose replica here does not rest on it (any more).
-
-    ``sends_us``: when part of a long message of the peer arrived last. ``receives_us``: when the peer last said so of
-    one of this host's. Whatever else the two have to say waits behind it, heartbeats included.
-    """
+    """The liveness of one peer host, and the quiescent groups shared with it. Times are on this host's clock."""
 
     __slots__ = (
         "_changed",
@@ -52,48 +43,68 @@ class Contact:
 
     def __init__(self, first_version: int) -> None:
         self.is_open = True
+        """Whether the connection to the peer is open. True unless it is known to be closed."""
         self.heard_us = 0
+        """When the peer's latest round, or part of a long message from the peer, arrived."""
         self.heard_since_us = 0
-        """From when on the peer was heard without a pause."""
+        """The start of the peer's current period of uninterrupted activity."""
         self.answered_us = 0
+        """When the peer last replied to a host-level round, or to a leader whose group then became quiescent."""
         self.sends_us = 0
+        """When part of a long message from the peer last arrived.
+
+        The peer's heartbeats are queued behind such a message.
+        """
         self.receives_us = 0
+        """When the peer last reported receiving part of a long message.
+
+        This host's heartbeats are queued behind that message.
+        """
         self.led: dict[ShardId, QuiescentGroup] = {}
+        """The quiescent groups that this host leads and that have a follower on the peer."""
         self.left: set[ShardId] = set()
+        """The shards on the peer's list whose local replica is not quiescent. Round replies report them to the peer."""
         self.version = first_version
+        """The version of ``led_groups``, incremented by each change."""
         self._changed: dict[ShardId, int] = {}
+        """The version at which each shard was last added or removed, in ascending order of version."""
         self._forgotten = first_version
 
     @property
     def silent_since_us(self) -> int:
-        """When the peer last answered a round, or received part of a message behind which the next one waits."""
+        """When the peer last replied to a round, or reported receiving part of a long message that delays the next
+        round.
+        """
         return max(self.answered_us, self.receives_us)
 
     def hear(self, now_us: int, pause_us_min: int) -> None:
-        """The peer gave a sign of life."""
+        """Record that the peer is active. A gap of more than ``pause_us_min`` starts a new period of activity."""
         if now_us - self.heard_us > pause_us_min:
             self.heard_since_us = now_us
         self.heard_us = max(self.heard_us, now_us)
 
-    # The list of what this host leads
+    # The list of quiescent groups that this host leads
 
     def lead(self, place: QuiescentGroup, heard_us: int) -> None:
-        """A group begins to rest; its leader heard the follower at ``heard_us``."""
+        """Add a group that becomes quiescent. Its follower on the peer last replied at ``active_us``."""
         self.answered_us = max(self.answered_us, heard_us)
         self.led[place.shard] = place
         self._change(place.shard)
 
     def wake(self, shard: ShardId) -> None:
-        """A group rests no more."""
+        """Remove the group of ``shard`` from the list, if it is listed."""
         if self.led.pop(shard, None) is not None:
             self._change(shard)
 
     def version_of(self, shard: ShardId) -> int:
-        """The version of the list that last changed ``shard``."""
+        """Return the list version at which ``shard`` was last added or removed."""
         return self._changed[shard]
 
     def changes_since(self, version: int, changes_max: int) -> tuple[int, list[ShardId]]:
-        """The first shards that changed after ``version``, and the version of the list that they lead to."""
+        """Return a list version, and the shards that changed after ``version`` up to that version.
+
+        At most ``changes_max`` shards are returned, oldest change first.
+        """
         if version == self.version:
             return version, []
         newest_first = takewhile(lambda shard: self._changed[shard] > version, reversed(self._changed))
@@ -103,7 +114,7 @@ class Contact:
         return self._changed[shards[changes_max - 1]], shards[:changes_max]
 
     def forget_until(self, version: int) -> None:
-        """The peer holds ``version``: what was taken off the list until then need not be told any more."""
+        """Discard the records of removals up to ``version``, which the peer has acknowledged."""
         if version <= self._forgotten:
             return
         self._forgotten = version

@@ -1,7 +1,7 @@
-"""One Raft group on one host: the caller's face of it, and its changes of role.
+"""The API of one Raft replica, and its role transitions.
 
-``Raft`` owns the term, the vote, the commit index and the log; the role object in ``state`` owns
-what only its role has. ``table.HANDLERS`` says what each role does with each message.
+``Raft`` owns the term, the vote, the commit index and the log. The role object in ``state`` owns the state that only
+its role needs. ``table.HANDLERS`` maps each role and message type to a handler.
 """
 
 from __future__ import annotations
@@ -42,12 +42,10 @@ _ANSWERS: Final = (AppendEntriesReply, HeartbeatReply, RequestPreVoteReply, Requ
 
 
 class Raft(Group):
-    """One replica of one group (the contract is in the package's docstring).
+    """One replica of a Raft group. The package docstring describes the caller's contract.
 
-    For the caller to read: ``role``, ``term``, ``voted_for``, ``leader`` (0: unknown), ``leader_host``,
-    ``commit_index``, ``membership``, ``log``, ``has_ready`` (whether ``take_ready`` may return
-    anything) and ``deadline_us`` (when ``tick`` must be called at the latest). Only its own methods
-    and its roles change any of it.
+    The caller may read ``role``, ``term``, ``voted_for``, ``leader``, ``leader_host``, ``commit_index``,
+    ``membership``, ``log``, ``has_ready`` and ``deadline_us``. Only this class and its roles may change them.
     """
 
     __slots__ = ("_handlers", "leading", "role", "state")
@@ -55,6 +53,7 @@ class Raft(Group):
     state: Follower | PreCandidate | Candidate | Leader
     role: Role
     leading: Leader | None
+    """The same object as ``state`` while this replica leads; otherwise None."""
 
     def __init__(
         self,
@@ -72,17 +71,18 @@ class Raft(Group):
         preferred: ReplicaId = NO_REPLICA,
         contact_of: Callable[[HostId], Contact] | None = None,
     ) -> None:
-        """Start as a follower from what is durable: ``log`` and ``hard_state``.
+        """Start as a follower from the durable ``log`` and ``hard_state``.
 
-        ``membership`` is the configuration as of ``membership_index``, at least ``log.first_index - 1`` and
-        at most committed: that of the applied state and its ``last_applied``. The log is read from there on
-        for later ones; without ``membership_index`` all of it is. A replica that was just added knows
-        ``membership.UNKNOWN``. ``preferred``: the replica that should lead when it can; every member should
-        be given the same. ``time_us``: the highest leader's time among entries that are compacted, as the
-        applied state knows it; it matters only while the log is empty. ``contact_of``: the caller runs rounds
-        between hosts, and this is its contact with each; without it the group never rests.
+        - ``membership``, ``membership_index``: the applied state's configuration and its ``last_applied``. The index
+          must be committed, and at least ``log.first_index - 1``. The log after it is scanned for later configurations;
+          without an index, the entire log is. A newly added replica passes ``membership.UNKNOWN``.
+        - ``time_us``: the highest ``time_us`` of the compacted entries, from the applied state. It matters only while
+          the log is empty.
+        - ``preferred``: the replica that should lead whenever it can. All members should get the same value.
+        - ``contact_of``: returns the ``Contact`` for a host, if the caller runs host-level rounds. Without it, the
+          group never becomes quiescent.
 
-        Raises ``StorageError`` when a configuration in the log cannot be read.
+        Raises ``StorageError`` if a configuration in the log cannot be decoded.
         """
         super().__init__(
             shard=shard,
@@ -101,16 +101,16 @@ class Raft(Group):
         follower = Follower(self)
         self._enter(follower)
         if self.is_sole_voter:
-            follower.start_early(now_us)  # There is nobody to wait for.
+            follower.start_early(now_us)  # No other replica can lead, so campaign at once.
         elif self.is_voter and preferred == replica:
             follower.start_early(now_us + self.election_timeout_us // 2)
 
     # Inputs
 
     def step(self, message: ShardMessage, now_us: int) -> None:
-        """Take a ``RaftMessage`` of another replica: late, twice, out of order, or of one that cannot exist.
+        """Process a ``RaftMessage`` from another replica. It may be late, duplicated, reordered or invalid.
 
-        What no correct replica sends has no effect but a ``Refused`` note.
+        A message that no correct replica would send is dropped with a ``Refused`` log event.
         """
         self.advance(now_us)
         reason = self._misaddressed(message) or impossible(message)
@@ -124,16 +124,16 @@ class Raft(Group):
             STALE[type(message)](self.state, message)
 
     def tick(self, now_us: int) -> None:
-        """Time has passed; acts when it is ``deadline_us`` or later, and is free otherwise."""
+        """Advance the time, and fire the role's timer if ``deadline_us`` has passed. An early call is cheap."""
         self.advance(now_us)
         if self.now_us >= self.deadline_us:
             self.state.on_deadline()
 
     def propose(self, kind: int, payload: bytes, now_us: int) -> Entry:
-        """Append an entry of one ``EntryKind`` as the leader and return it.
+        """Append an entry of the given ``EntryKind`` as the leader, and return it.
 
-        Its ``time_us`` goes on from the entry before it and never goes back. Raises ``NotLeader``, and
-        ``Overloaded`` at ``uncommitted_bytes_max`` and during a handover; nothing was appended then.
+        The entry's ``time_us`` is at least that of the previous entry. Raises ``NotLeader``, or ``Overloaded`` at
+        ``uncommitted_bytes_max`` and during a leadership transfer. Nothing is appended in those cases.
         """
         self.advance(now_us)
         assert kind != EntryKind.MEMBERSHIP, "the membership is changed by propose_membership"
@@ -142,29 +142,37 @@ class Raft(Group):
         return entry
 
     def propose_membership(self, change: MembershipChange, now_us: int) -> Entry:
-        """Begin a change of the membership; the leader, or any later one, goes through with it by itself.
+        """Begin a membership change, and return the entry of its first step.
 
-        Returns the entry of the first step. The change is done when ``membership_settled`` is true with
-        the membership that was asked for; until replicas to add have caught up they are ``staging``.
-        Raises ``NotLeader``, ``InvalidArgument`` for what makes no sense (an unknown replica, one that is
-        a member already, two on one host, no voter left), and ``Conflict`` when it may not begin yet:
-        another change or a handover is under way, or nothing of this term is committed.
+        This leader, or a later one, takes the remaining steps automatically. New replicas are ``staging`` until they
+        have caught up. The change is complete when ``membership_settled`` is true and ``membership`` is the requested
+        configuration.
+
+        Raises ``NotLeader``. Raises ``InvalidArgument`` for an invalid change: removing an unknown replica, adding an
+        existing member, two replicas on one host, or no remaining voter. Raises ``Conflict`` while another change or a
+        leadership transfer is in progress, or before an entry of this term is committed.
         """
         self.advance(now_us)
         return self._lead().reconfiguration.propose(change)
 
     def transfer(self, replica: ReplicaId | None, now_us: int, *, keep: bool = False) -> None:
-        """Hand the leadership to ``replica``, or to the best voter (thesis 3.10).
+        """Transfer the leadership to ``replica``, or to the best voter if it is None (thesis 3.10).
 
-        ``keep``: the preferred replica does not take it back. Proposals are refused as ``Overloaded`` until it
-        leads, or for an election timeout at most; reads go on. Raises ``NotLeader``, ``InvalidArgument`` when
-        ``replica`` is no other voter, ``Conflict`` while another is under way and when no voter was heard lately.
+        With ``keep``, the new leader does not pass the leadership on to the preferred replica. Proposals are rejected
+        as ``Overloaded`` until the target leads, for at most an election timeout. Reads continue.
+
+        Raises ``NotLeader``, or the errors of ``LeadershipTransfer.begin``: ``InvalidArgument`` if ``replica`` is not
+        another voter, and ``Conflict`` if the transfer cannot start.
         """
         self.advance(now_us)
         self._lead().transfer.begin(replica, keep)
 
     def campaign_early(self, now_us: int) -> bool:
-        """Ask for pre-votes without waiting for the timer. False if a leader is known or an election has begun."""
+        """Start a pre-vote without waiting for the election timer.
+
+        Returns False, and does nothing, if a leader is known, this replica has voted in this term, a lease may be held,
+        or the replica may not campaign.
+        """
         self.advance(now_us)
         if self.leader != NO_REPLICA or self.voted_for != NO_REPLICA or self.has_promised or not self.may_campaign():
             return False
@@ -173,27 +181,32 @@ class Raft(Group):
 
     @property
     def transferee(self) -> ReplicaId:
-        """To whom this leader is handing over, or ``NO_REPLICA``."""
+        """The target of this leader's leadership transfer, or ``NO_REPLICA`` if none is in progress."""
         return self.leading.transfer.target if self.leading is not None else NO_REPLICA
 
     def prefer(self, replica: ReplicaId) -> None:
-        """From this moment on ``replica`` should lead when it can (``NO_REPLICA``: anybody may)."""
+        """Make ``replica`` the preferred leader. ``NO_REPLICA`` means no preference."""
         self.preferred = replica
         if self.leading is not None:
             self.leading.wake()
 
     def read_index(self, context: int, now_us: int) -> None:
-        """Ask for a linearizable read; a ``ReadState`` or ``ReadLost`` of ``context`` answers it.
+        """Request a linearizable read. A later ``Ready`` has a ``ReadState`` or a ``ReadLost`` with the same
+        ``context``.
 
-        ``now_us`` must not be before the read arrived: under a lease it is answered as of ``now_us``.
-        Raises ``NotLeader``, and ``Overloaded`` at ``read_indexes_max``.
+        ``now_us`` must not be earlier than the read's arrival, because the lease is checked at that time. Raises
+        ``NotLeader``, or ``Overloaded`` at ``read_indexes_max``.
         """
         self.advance(now_us)
         self._lead().read_index(context)
         self.has_ready = True
 
     def peer_disconnected(self, host: HostId, now_us: int) -> None:
-        """The connection to ``host`` closed: a hint when it leads, lost messages when it follows."""
+        """Handle a closed connection to ``host``.
+
+        A leader assumes that its messages in flight to that host are lost. A follower whose leader is on that host
+        schedules an early pre-vote.
+        """
         self.advance(now_us)
         if self.leading is not None:
             self.leading.disconnected(host)
@@ -201,7 +214,9 @@ class Raft(Group):
             self.state.leader_disconnected()
 
     def peer_connected(self, host: HostId, now_us: int) -> None:
-        """There is a connection to ``host`` again."""
+        """Handle a new connection to ``host``: a leader probes its follower there, and a follower cancels an early
+        pre-vote.
+        """
         self.advance(now_us)
         if self.leading is not None:
             self.leading.connected(host)
@@ -209,36 +224,43 @@ class Raft(Group):
             self.state.leader_connected()
 
     def quiesce(self, contact: Contact, place: QuiescentGroup, now_us: int) -> bool:
-        """The leader's group rests on its host's rounds: rest too. False when this is not, durably, its follower."""
+        """Make this follower quiescent, because a round from the leader's host lists ``group``.
+
+        Returns False if this replica is not the follower of that leader and term, has not persisted the term, or is
+        installing a snapshot.
+        """
         self.advance(now_us)
         return self.state.quiesce_on(contact, place)
 
     def wake(self, now_us: int) -> None:
-        """There are no rounds to rest on any more: a leader sends its own again, a follower waits for those."""
+        """End quiescence: a leader resumes its own heartbeats, and a follower resumes its election timer."""
         self.advance(now_us)
         self.state.wake()
 
     def space_changed(self, lacks_space: bool, now_us: int) -> None:
-        """Its host has little room on its disk, or has enough again: the leader is to look who should lead."""
+        """Record whether the host is low on disk space, and wake the group so that the leader reconsiders who should
+        lead.
+        """
         self.advance(now_us)
         self.lacks_space = lacks_space
         if self.quiescent_contact is not None:
-            self.quiescent_contact.left.add(
-                self.shard
-            )  # So the leader's group goes on with rounds of its own, and hears it.
+            # This wakes the leader, which then gets ``lacks_space`` in a heartbeat reply.
+            self.quiescent_contact.left.add(self.shard)
         if self.leading is not None:
             self.leading.transfer.ask_for_space()
         self.state.wake()
 
     def contact_silent(self, now_us: int) -> None:
-        """A follower's contact was not heard for the shortest election timeout: its own timer matters again."""
+        """Resume a quiescent follower's election timer, because the leader's host was silent for the minimum election
+        timeout.
+        """
         self.advance(now_us)
         self.state.contact_silent()
 
     # Outputs
 
     def take_ready(self) -> Ready:
-        """Everything that came of the inputs since the last call, once. Nearly free when there is nothing."""
+        """Return and clear all output since the previous call. This is cheap if there is none."""
         if not self.has_ready:
             return _NOTHING
         self.has_ready = False
@@ -247,7 +269,11 @@ class Raft(Group):
         return self.outbox.take(self._take_write(), self.now_us)
 
     def _take_write(self) -> LogWrite | None:
-        """What must become durable. The commit index alone is no reason to write, it goes along now and then."""
+        """Return the pending log write, or None if nothing must be persisted.
+
+        A new commit index alone causes no write. It is written with a new term or vote, or with a log change once it
+        has advanced by ``COMMIT_STEP``.
+        """
         taken, hard_state = self.taken_hard_state, None
         changed = self.term != taken.current_term or self.voted_for != taken.voted_for
         if changed or (self.commit_index - taken.commit_index >= COMMIT_STEP and self.log.has_unwritten):
@@ -255,7 +281,10 @@ class Raft(Group):
         return self.log.take_write(hard_state)
 
     def persisted(self, write: LogWrite) -> None:
-        """``write`` is durable. Every write is reported, in the order in which the readies were taken."""
+        """Record that ``write`` is durable.
+
+        The caller must report every write, in the order of the ``take_ready`` calls.
+        """
         if self.outbox.write_persisted():
             self.has_ready = True
         self.log.persisted(write)
@@ -270,7 +299,7 @@ class Raft(Group):
     # Compaction and snapshots
 
     def compact(self, index: Index) -> None:
-        """Drop the log's entries up to and with ``index``; the caller guarantees that their effects are durable."""
+        """Discard the entries up to and including ``index``. The caller guarantees that their effects are durable."""
         assert index <= self.commit_index, "only committed entries are compacted"
         if index >= self.log.last_index:
             self.time_floor_us = self.last_time_us()
@@ -278,15 +307,18 @@ class Raft(Group):
         self.configurations.compact_to(index)
 
     def snapshot_finished(self, replica: ReplicaId, index: Index | None) -> None:
-        """The snapshot that ``Ready.snapshots_wanted`` asked for is installed at ``index``, or failed (None)."""
+        """Record the outcome of a snapshot that ``Ready.snapshots_wanted`` requested.
+
+        ``index`` is the index of the snapshot that ``replica`` installed, or None if the transfer failed.
+        """
         if self.leading is not None:
             self.leading.snapshot_finished(replica, index)
 
     def accept_snapshot(self, from_replica: ReplicaId, term: Term, now_us: int) -> bool:
-        """Whether a snapshot, or a part of one, comes from this term's leader; counts as hearing from it.
+        """Returns whether a snapshot chunk comes from the current leader, and should be accepted.
 
-        Like AppendEntries (section 7): a later term is adopted, candidates step down, the election
-        timer starts over. False when it is stale or impossible.
+        The term is handled as for AppendEntries (section 7): a later term is adopted, a candidate steps down, and the
+        election timer restarts. A chunk of an earlier term, or from an impossible sender, is rejected.
         """
         self.advance(now_us)
         if not 0 < term <= TERM_MAX or from_replica in (NO_REPLICA, self.replica):
@@ -303,16 +335,19 @@ class Raft(Group):
         return self.state.hear(from_replica)
 
     def force_commit(self, index: Index) -> None:
-        """Only for a forced recovery, which ends this log: treat the entries up to ``index`` as committed."""
+        """Mark the entries up to ``index`` as committed without a quorum.
+
+        Only for a forced recovery, which then resets the log.
+        """
         assert self.commit_index <= index <= self.log.last_index, "only entries of the log can be committed"
         self.commit_index = index
 
     def begin_restore(self, index: Index, term: Term) -> bool:
-        """Whether a snapshot at (``index``, ``term``) should be installed; asked right before the install begins.
+        """Returns whether the snapshot at (``index``, ``term``) should be installed. Call this right before installing.
 
-        False when this replica holds that entry or has committed it otherwise: resetting the log
-        would forget entries that it acknowledged (section 7, rule 6). After True nothing is appended
-        until ``restore`` or ``abandon_restore``.
+        The result is False if this replica leads, has committed ``index``, or has that entry in its log. Resetting the
+        log could then discard entries that the replica has acknowledged (section 7, rule 6). After a True result,
+        nothing is appended until ``restore`` or ``abandon_restore`` is called.
         """
         if self.leading is not None or index <= self.commit_index or self.log.term_at(index) == term:
             return False
@@ -320,15 +355,15 @@ class Raft(Group):
         return True
 
     def abandon_restore(self) -> None:
-        """The install that ``begin_restore`` allowed did not happen."""
+        """Resume appending entries, because the install that ``begin_restore`` allowed did not happen."""
         self.restoring = None
 
     def restore(self, index: Index, term: Term, membership: Membership, time_us: int = 0) -> None:
-        """A snapshot at (``index``, ``term``) is installed and durable, and the stored log was reset there.
+        """Complete the install of a snapshot at (``index``, ``term``), and acknowledge it to the leader.
 
-        The log starts anew at ``index + 1``, everything up to ``index`` is committed, and the leader is told.
-        ``membership``: the configuration as of ``index``, which the snapshot holds. ``time_us``: the highest
-        leader's time in the snapshot.
+        The snapshot must be durable, and the stored log must already be reset. The log continues at ``index + 1``, and
+        ``index`` becomes the commit index. ``membership`` and ``time_us`` are the snapshot's configuration and log
+        time.
         """
         assert self.leading is None, "a leader needs no snapshot"
         assert index > self.commit_index, "begin_restore refuses a snapshot of what is committed here"
@@ -343,14 +378,14 @@ class Raft(Group):
         if self.leader != NO_REPLICA:
             self.acknowledge(self.leader, index)
 
-    # Changes of role and configuration, for the roles
+    # Role transitions and configuration changes, called by the roles
 
     def membership_changed(self) -> None:
-        """Another configuration is in effect: the role sees to what follows from it."""
+        """Notify the current role that another configuration has taken effect."""
         self.state.membership_changed()
 
     def become_follower(self, term: Term, leader: ReplicaId, reason: str) -> None:
-        """Follow ``leader`` (0: unknown) in ``term``, giving up any other role (section 5.1)."""
+        """Become a follower of ``leader`` in ``term`` (section 5.1). ``leader`` is ``NO_REPLICA`` if it is unknown."""
         assert term >= self.term, "terms never go back"
         if self.leading is not None:
             self.leading.step_down()
@@ -363,7 +398,7 @@ class Raft(Group):
         self.log_event(BecameFollower(self.shard, term, leader, reason))
 
     def become_pre_candidate(self, hint: bool) -> None:
-        """Ask whether an election would be won (thesis 9.6)."""
+        """Start a pre-vote (thesis 9.6). ``hint`` marks it as an early pre-vote."""
         self.leader = NO_REPLICA
         self.log_event(Campaigned(self.shard, self.term, True))
         state = PreCandidate(self, hint)
@@ -381,7 +416,7 @@ class Raft(Group):
         state.campaign(transfer)
 
     def become_leader(self) -> None:
-        """Lead the term that was won, and open it with an empty entry (section 8)."""
+        """Become the leader of the current term, and append an empty entry (section 8)."""
         assert self.role is Role.CANDIDATE, "only a candidate is elected"
         assert self.term_is_persisted, "nobody leads in a term it has not persisted"
         assert self.membership.voters, "nobody leads a group that it does not know"
@@ -393,14 +428,14 @@ class Raft(Group):
 
     def _enter(self, state: Follower | PreCandidate | Candidate | Leader) -> None:
         if self.quiescent_contact is not None:
-            self.quiescent_contact.left.add(self.shard)  # The leader's host hears of it with the next answer.
+            self.quiescent_contact.left.add(self.shard)  # The next round reply reports this to the leader's host.
             self.quiescent_contact = None
         self.state = state
         self.role = state.role
         self.leading = state if isinstance(state, Leader) else None
         self._handlers = HANDLERS[state.role]
 
-    # Inside
+    # Internals
 
     def _lead(self) -> Leader:
         if self.leading is None:
@@ -408,7 +443,11 @@ class Raft(Group):
         return self.leading
 
     def _misaddressed(self, message: ShardMessage) -> str | None:
-        """Only the address is judged: the receiver's configuration may be older than the sender's (thesis 4.1)."""
+        """Return why ``message`` has an invalid sender or recipient, or None if both are valid.
+
+        The sender need not be a member, because this replica's configuration may be older than the sender's (thesis
+        4.1).
+        """
         if message.to_replica != self.replica or message.shard != self.shard:
             return f"a message for replica {message.to_replica} of shard {message.shard}"
         if message.from_replica in (NO_REPLICA, self.replica):
@@ -416,7 +455,12 @@ class Raft(Group):
         return None
 
     def _step_later_term(self, message: ShardMessage) -> None:
-        """A later term ends every role, unless that would let anybody depose a live leader (thesis 4.2.3, 9.6)."""
+        """Process a message of a later term, normally by first becoming a follower in that term (section 5.1).
+
+        Pre-vote requests and grants never change the term (thesis 9.6). Two kinds of message are dropped, so that they
+        cannot depose a live leader (thesis 4.2.3): a vote request while there is a live leader or a lease, unless it
+        results from a leadership transfer; and a reply to a leader from a replica that is not a member.
+        """
         if isinstance(message, RequestPreVote) or (isinstance(message, RequestPreVoteReply) and message.vote_granted):
             self._handlers[type(message)](self.state, message)
             return
@@ -424,7 +468,7 @@ class Raft(Group):
         if heard and isinstance(message, RequestVote) and not message.transfer:
             return
         if self.leading is not None and isinstance(message, _ANSWERS) and not self.is_member(message.from_replica):
-            return  # It campaigned unheard, and has left since then.
+            return  # The sender raised its term while it was partitioned, and has since been removed.
         leads = isinstance(message, AppendEntries | CommitAdvance | Heartbeat | TimeoutNow)
         self.become_follower(message.term, message.from_replica if leads else NO_REPLICA, "a later term was seen")
         self._handlers[type(message)](self.state, message)

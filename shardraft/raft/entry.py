@@ -1,13 +1,13 @@
-"""One log entry and its encoded form: the bytes that lie in every log and cross every wire.
+"""Log entries and their encoding, which is the same on disk and on the wire.
 
-An entry is encoded once, by the leader that appends it. Followers, learners and watches carry
-those very bytes. The layout is fixed, little-endian, 40 bytes and then the payload::
+An entry is encoded once, by the leader that appends it. Followers, learners and watches use the same bytes. The layout
+is a fixed little-endian header of 40 bytes, followed by the payload::
 
     checksum u32 | format u8 | kind u8 | reserved u16 | shard u32 | payload_bytes u32
     | index u64 | term u64 | time_us u64 | payload
 
-The checksum is CRC-32 over everything after it. ``time_us`` is the leader's time: it never goes
-back along one log, whoever leads, and keys and sessions expire by it.
+The checksum is a CRC-32 of all bytes after it. ``time_us`` is the log's time, by which keys and sessions expire. It
+never decreases along a log, even across leader changes.
 """
 
 from __future__ import annotations
@@ -29,18 +29,24 @@ _CHECKSUM: Final = struct.Struct("<I")
 
 
 class EntryKind(IntEnum):
-    """What an entry carries. Numbers are never reused; an unknown kind stops the replica, it never skips."""
+    """The type of an entry's payload.
+
+    Values are never reused. A replica stops when it has to apply an unknown kind, and never skips the entry.
+    """
 
     NOOP = 1
-    """The empty entry with which a leader opens its term (section 8)."""
+    """The empty entry that a leader appends at the start of its term (section 8)."""
     BATCH = 2
     """A client's batch, exactly the bytes that the client sent."""
     MEMBERSHIP = 3
     """A new configuration of the group; takes effect on append (section 6)."""
     EXPIRY = 4
-    """Sessions last used before the time in the payload (u64, microseconds of leader time) end here."""
+    """Expires the sessions that were last used before the time in the payload (u64, microseconds of the log's time)."""
     KEY_EXPIRY = 5
-    """Keys that are due at this entry's time end here, as many as the payload allows (``kv.expiries``); level 1."""
+    """Deletes the keys that are due at this entry's time, up to the limits in the payload (``kv.expiries``).
+
+    Level 1.
+    """
     FOUNDING = 6
     """Proposes the founding id of an upgraded cluster; only the first such entry has an effect. Level 2."""
     TRANSACTION = 7
@@ -50,7 +56,7 @@ class EntryKind(IntEnum):
 
 
 class EntryError(ValueError):
-    """The bytes are no entry of this format: wrong checksum, length, format version or impossible numbers."""
+    """The bytes are not a valid entry: the checksum, length, format version, shard, index or term is wrong."""
 
 
 class NewerEntryFormat(EntryError):
@@ -59,17 +65,16 @@ class NewerEntryFormat(EntryError):
 
 @attrs.frozen(slots=True, eq=False)
 class Entry:
-    """One log entry. ``encoded`` is the whole of it, header included; the other fields are read from there.
-
-    ``kind`` is a plain integer: an entry of a newer kind is replicated as it is and refused at apply.
-    """
+    """One log entry. All other fields are decoded from ``encoded``."""
 
     index: Index
     term: Term
     kind: int
+    """An ``EntryKind`` value. It is a plain integer so that an unknown kind can be replicated; applying it fails."""
     time_us: int
     checksum: int
     encoded: bytes
+    """The complete entry, including its header."""
 
     @property
     def payload(self) -> bytes:
@@ -86,17 +91,20 @@ class Entry:
 
 
 def encode_entry(shard: ShardId, index: Index, term: Term, kind: int, time_us: int, payload: bytes = b"") -> Entry:
-    """Make an entry of one ``EntryKind``; the only place where entries are encoded."""
+    """Create an entry of the given ``EntryKind``. No other function encodes entries."""
     checked = _CHECKSUMMED.pack(FORMAT_VERSION, kind, 0, shard, len(payload), index, term, time_us)
     checksum = crc32(payload, crc32(checked))
     return Entry(index, term, int(kind), time_us, checksum, _CHECKSUM.pack(checksum) + checked + payload)
 
 
 def decode_entry(encoded: bytes, shard: ShardId) -> Entry:
-    """Read the header of an entry of ``shard`` and verify its checksum; the payload is not looked at."""
+    """Decode the header of an entry of ``shard`` and verify the checksum, without interpreting the payload.
+
+    Raises ``EntryError`` if the entry is invalid.
+    """
     if len(encoded) < HEADER_BYTES:
         raise EntryError(f"an entry of {len(encoded)} bytes is shorter than its header")
-    # Declared, since a compiled program compares integers at once, and what it knows nothing of by calls.
+    # These annotations let mypyc compare the values as native integers instead of generic objects.
     checksum: int
     version: int
     its_shard: int

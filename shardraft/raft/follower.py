@@ -1,4 +1,4 @@
-"""The follower: appends what its leader sends, votes, and waits for silence (sections 5.2, 5.3)."""
+"""The follower: appends the leader's entries, votes, and starts an election on a timeout (sections 5.2, 5.3)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Follower(RoleState):
-    """Its fields are about the leader: when it was last heard and whether its connection is open."""
+    """The follower role. Its state is the election timer and the liveness of the leader."""
 
     role: ClassVar[Role] = Role.FOLLOWER
     __slots__ = ("_connected", "_election_us", "_heard_us", "_hint_us", "_timeout_us")
@@ -31,15 +31,19 @@ class Follower(RoleState):
         super().__init__(raft)
         self._timeout_us = raft.draw_election_timeout_us()
         self._heard_us = raft.now_us
+        """When the leader's last message or host-level round arrived. Initially, when this role began."""
         self._connected = True
+        """Whether the connection to the leader is believed to be open."""
         self._hint_us: int | None = None
+        """When to start an early pre-vote, or None if none is scheduled."""
         self._election_us = 0
+        """When the election timer expires. ``NEVER_US`` for a replica that is not electable."""
         self.restart_timer()
 
     # The election timer
 
     def restart_timer(self) -> None:
-        """Wait a whole election timeout from this moment on; a replica that cannot be needed waits for ever."""
+        """Restart the election timer and cancel any early pre-vote. A replica that is not electable gets no timer."""
         self._hint_us = None
         self._start_timer(self.raft.now_us)
         self.raft.deadline_us = self._election_us
@@ -49,24 +53,29 @@ class Follower(RoleState):
         self._election_us = heard_us + self._timeout_us if raft.is_voter or raft.may_stand() else NEVER_US
 
     def on_deadline(self) -> None:
-        """Silence for an election timeout, or a closed connection to the leader: ask whether an election would win."""
+        """Start a pre-vote if the election timer has expired or an early pre-vote is due, and campaigning is
+        allowed.
+        """
         raft = self.raft
         self._catch_up()
         hint = self._hint_us is not None and raft.now_us < self._election_us
         if raft.quiescent_contact is not None and not hint and raft.now_us < self._election_us:
-            raft.deadline_us = NEVER_US  # The contact is heard; its silence sets the deadline again.
+            raft.deadline_us = NEVER_US  # The leader's host is active. ``contact_silent`` sets the deadline again.
             return
         if not hint and self._wait_for_long_message():
             return
         if raft.has_promised:
-            raft.deadline_us = raft.promised_until_us  # The leader may hold a lease, and one's own vote counts too.
+            raft.deadline_us = raft.promised_until_us  # Campaigning includes a vote for oneself, which a lease forbids.
         elif raft.may_campaign():
             raft.become_pre_candidate(hint=hint)
         else:
             self.restart_timer()
 
     def _wait_for_long_message(self) -> bool:
-        """Whether the leader's messages wait behind a long one that arrives: the timer runs from its last part."""
+        """Extend the election timer while a long message from the leader's host delays its heartbeats.
+
+        The timer then runs from the arrival of that message's latest part. Returns whether it was extended.
+        """
         election_us = self._sign_of_life_us() + self._timeout_us
         if election_us <= max(self.raft.now_us, self._heard_us + self._timeout_us):
             return False
@@ -74,61 +83,69 @@ class Follower(RoleState):
         return True
 
     def _sign_of_life_us(self) -> int:
-        """When the leader was heard last, or part of a long message of its host."""
+        """Return when the leader was last active, including progress of a long message from its host."""
         raft, host = self.raft, self.raft.leader_host
         if raft.contact_of is None or host == NO_HOST:
             return self._heard_us
         return raft.last_sign_us(self._heard_us, raft.contact_of(host).sends_us)
 
     def start_early(self, deadline_us: int) -> None:
-        """Ask at ``deadline_us`` for the first time, ahead of the others."""
+        """Set the first election deadline to ``deadline_us``, so that this replica campaigns before the others."""
         self._election_us = self.raft.deadline_us = deadline_us
 
     def membership_changed(self) -> None:
-        """It may be a voter since then, or a voter no more."""
+        """Restart the election timer, because this replica may have gained or lost its vote."""
         self.restart_timer()
 
     def hears_leader(self) -> bool:
-        """Heard within the shortest election timeout, over a connection that is still open."""
+        """Returns whether the leader was active within the minimum election timeout and its connection is open."""
         raft = self.raft
         self._catch_up()
         recent = raft.now_us - self._sign_of_life_us() < raft.election_timeout_us
         return raft.leader != NO_REPLICA and self._connected and recent
 
     def leader_disconnected(self) -> None:
-        """The leader's connection closed: ask early, after a short random wait so that not all ask at once."""
+        """Record that the connection to the leader has closed, and schedule an early pre-vote."""
         self._catch_up()
         self._connected = False
         self.ask_early(NO_REPLICA)
 
     def ask_early(self, voter: ReplicaId) -> None:
-        """Ask after a short random wait, unless that is planned already."""
+        """Schedule an early pre-vote, unless one is scheduled.
+
+        A random delay keeps the voters from all starting at once.
+        """
         raft = self.raft
         if raft.is_voter and self._hint_us is None:
             self._hint_us = raft.now_us + raft.random.randrange(raft.config.pre_vote_hint_ms_max * 1000 + 1)
             raft.deadline_us = min(self._election_us, self._hint_us)
 
     def leader_connected(self) -> None:
-        """The leader's connection is open again: there is no reason to ask early any more."""
+        """Record that the connection to the leader is open again, and cancel any early pre-vote."""
         self._catch_up()
         self._connected = True
         self._hint_us = None
         self.raft.deadline_us = self._election_us
 
     def granted_vote(self) -> None:
-        """A candidate that got this vote may win: give it an election timeout."""
+        """Restart the election timer, to give the candidate time to win."""
         self.restart_timer()
 
     def granted_pre_vote(self) -> None:
-        """Another asks early too: let it, rather than split the vote."""
+        """Cancel this replica's early pre-vote, to avoid a split vote."""
         self._catch_up()
         self._hint_us = None
         self.raft.deadline_us = self._election_us
 
-    # Rest
+    # Quiescence
 
     def quiesce_on(self, contact: Contact, place: QuiescentGroup) -> bool:
-        """The leader's host was heard a moment ago, and is to be as long as the group rests."""
+        """Rely on the rounds of the leader's host instead of the group's heartbeats. Returns False if that is not
+        allowed.
+
+        ``group`` must name this replica and its current term and leader. The term must be durable, and no snapshot
+        install may be in progress.
+        """
         raft = self.raft
         follows = (place.term, place.from_replica, place.to_replica) == (raft.term, raft.leader, raft.replica)
         if not follows or not raft.term_is_persisted or raft.restoring is not None:
@@ -143,19 +160,19 @@ class Follower(RoleState):
         return True
 
     def wake(self) -> None:
-        """The leader sends rounds of the group's own again."""
+        """End quiescence and resume the election timer, because the leader sends the group's own heartbeats again."""
         if self.raft.quiescent_contact is not None:
             self.contact_silent()
             self.raft.quiescent_contact = None
 
     def contact_silent(self) -> None:
-        """The timer runs from when the contact was last heard."""
+        """Resume a quiescent follower's election timer, measured from the last activity of the leader's host."""
         self._catch_up()
         if self.raft.quiescent_contact is not None and self._hint_us is None:
             self.raft.deadline_us = self._election_us
 
     def _catch_up(self) -> None:
-        """Learn what came through the contact since this replica last looked."""
+        """Update the election timer and the log's time from the host-level rounds that arrived during quiescence."""
         contact = self.raft.quiescent_contact
         if contact is not None and contact.heard_us > self._heard_us:
             self.raft.clock.ran(contact.heard_since_us, contact.heard_us)
@@ -165,7 +182,10 @@ class Follower(RoleState):
             self._start_timer(self._heard_us)
 
     def hear(self, sender: ReplicaId) -> bool:
-        """A message of the current term's leader arrived. False, and refused, when another leads this term."""
+        """Record a message from ``sender`` as the leader of the current term, and restart the election timer.
+
+        Returns False, and logs ``Refused``, if another replica is known to lead this term.
+        """
         raft = self.raft
         if raft.leader != sender:
             if raft.leader != NO_REPLICA:
@@ -183,16 +203,16 @@ class Follower(RoleState):
     # Messages
 
     def append_entries(self, message: AppendEntries) -> None:
-        """Section 5.3: append what follows a matching entry, refuse what does not, and learn the commit index.
+        """Append the entries if the log matches at ``prev_log_index``, and update the commit index (section 5.3).
 
-        The acknowledgement is fixed here, with the term that accepted the entries, and leaves when
-        they are durable.
+        Otherwise reject them. The acknowledgement is built here, with the term in which the entries were accepted, and
+        is sent once they are durable. Later changes to the log or the term do not alter it.
         """
         if not self.hear(message.from_replica):
             return
         raft = self.raft
         if raft.restoring is not None:
-            return  # The log is about to be replaced by a snapshot; what is not acknowledged is sent again.
+            return  # A snapshot is about to replace the log. The leader resends unacknowledged entries.
         log = raft.log
         prev_log_index = message.prev_log_index
         entries = message.entries
@@ -208,14 +228,16 @@ class Follower(RoleState):
         commit_index = min(message.leader_commit, last_new_index)
         if commit_index > raft.commit_index:
             raft.commit_index = commit_index
-        # What is committed matches every leader's log (section 5.4), even where this message ends earlier.
+        # Committed entries match the leader's log (section 5.4), so acknowledge them even if this message ends earlier.
         match_index = max(last_new_index, raft.commit_index)
         raft.acknowledge(message.from_replica, match_index)
         if not raft.caught_up_term and match_index >= message.leader_commit:
             raft.note_caught_up(message.leader_commit)
 
     def _refuse_entries(self, message: AppendEntries) -> None:
-        """Tell the leader where the logs can agree at the latest, so that it skips whole terms (end of 5.3)."""
+        """Reject the entries, with a conflict index and term that let the leader skip entire terms (end of section
+        5.3).
+        """
         raft = self.raft
         prev_log_index = message.prev_log_index
         conflict_index = raft.log.last_index_of_term_at_most(message.prev_log_term, prev_log_index)
@@ -234,9 +256,10 @@ class Follower(RoleState):
         )
 
     def _merge(self, message: AppendEntries) -> bool:
-        """Entries that overlap this log: skip the equal ones, overwrite from the first that differs.
+        """Merge entries that overlap the log: skip those that it has, and overwrite it from the first conflict.
 
-        False, and refused, when that would overwrite a committed entry: no leader asks for that.
+        Returns False, and logs ``Refused``, if the message contradicts a committed entry. No correct leader sends such
+        a message.
         """
         raft = self.raft
         log = raft.log
@@ -272,15 +295,17 @@ class Follower(RoleState):
         return True
 
     def commit_advance(self, message: CommitAdvance) -> None:
-        """Learn the commit index."""
+        """Update the commit index from the leader's notification."""
         self._learn_commit(message)
 
     def _learn_commit(self, message: CommitAdvance | Heartbeat) -> bool:
-        """Hear from the leader, and how far what it knows to be held here is committed; False when it is refused.
+        """Update the commit index from a heartbeat or a commit notification, and check for lost state.
 
-        It knows that from this replica's own acknowledgements in this term, which were durable before they
-        left, and what is committed is never truncated. So the message may be as old as it likes: what is not
-        here was lost, and with it perhaps a vote.
+        Returns False if the sender is not the leader, or if this replica has lost state.
+
+        The leader caps the index at what this replica acknowledged in this term. Those entries were durable before they
+        were acknowledged, and committed entries are never truncated. So however old the message is, an index beyond the
+        log, or in a term without an acknowledgement, proves that the disk lost data. A vote may have been lost too.
         """
         raft = self.raft
         if not self.hear(message.from_replica):
@@ -294,9 +319,10 @@ class Follower(RoleState):
         return True
 
     def heartbeat(self, message: Heartbeat) -> None:
-        """A round of the leader: say that it is still followed, and learn the commit index.
+        """Update the commit index, and acknowledge the leader's round.
 
-        The answer promises the term, so it waits while that is not durable.
+        The reply asserts that this replica is in the current term, so it is sent only once the term is durable. With
+        leases on, the replica then grants no vote for ``lease_ms``.
         """
         raft = self.raft
         if not self._learn_commit(message):
@@ -308,7 +334,7 @@ class Follower(RoleState):
         )
 
     def timeout_now(self, message: TimeoutNow) -> None:
-        """Leadership transfer (thesis 3.10): campaign at once, without asking first."""
+        """Campaign immediately, without a pre-vote, as the target of a leadership transfer (thesis 3.10)."""
         if self.hear(message.from_replica) and self.raft.may_campaign():
             self.raft.keeps_leadership = message.keep
             self.raft.become_candidate(transfer=True)

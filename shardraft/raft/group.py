@@ -1,4 +1,4 @@
-"""What all roles of one group share: term, vote, log, commit index, and what the group has to say."""
+"""The state that all roles of one replica share: term, vote, log, commit index, configuration and pending output."""
 
 from __future__ import annotations
 
@@ -17,16 +17,9 @@ from shardraft.types import NO_HOST, NO_REPLICA, TERM_MAX, HostId, Index, Member
 
 
 class Group:
-    """The state of Figure 2 that outlives a change of role; ``Raft`` adds the roles and the caller's face.
+    """The state that survives role transitions (Figure 2).
 
-    ``restoring`` is the index of a snapshot that is being installed, or None. ``promised_until_us``:
-    with leases on, no vote is given before (0 with leases off). ``preferred``: who should lead when it
-    can, or ``NO_REPLICA``. ``keeps_leadership``: an operator wants this replica to lead all the same, until it
-    follows another leader (docs/protocol.md, "Handing over leadership"). ``contact_of``: how the group comes to rest on
-    its host's rounds, or None: it never does. ``quiescent_contact``: the contact with the leader's host that a follower rests
-    on. ``host_disk_is_stalled``: the host says so, of writes of whatever group. ``lacks_space``: the host's disk has
-    little room, so this replica leads only while no other can. ``acknowledged_term``: the last one in which entries
-    were acknowledged, as far as it is known: that of the start, or later.
+    The subclass ``Raft`` adds the roles and the caller's API.
     """
 
     __slots__ = (
@@ -86,62 +79,103 @@ class Group:
         preferred: ReplicaId = NO_REPLICA,
         contact_of: Callable[[HostId], Contact] | None = None,
     ) -> None:
-        """See ``Raft``."""
+        """See ``Raft.__init__`` for the parameters."""
         self.shard = shard
         self.replica = replica
         self.log = log
         self.config = config
         self.random = random
         self.now_us = now_us
+        """The latest time that the caller has passed in. It never decreases."""
         self.heartbeat_us = config.heartbeat_ms * 1000
         self.commit_push_us = config.commit_push_ms * 1000
         self.election_timeout_us = config.election_timeout_ms * 1000
         self.election_timeout_us_max = 2 * self.election_timeout_us
         assert hard_state.commit_index <= log.last_index, "the durable commit index is beyond the durable log"
-        # A snapshot may come from a later term than the last hard state; no vote was given in that one.
+        # An installed snapshot may have a later term than the hard state. This replica has not voted in that term.
         self.term: Term = max(hard_state.current_term, log.last_term)
+        """The current term. It never decreases, and is at least the term of the last entry."""
         self.voted_for: ReplicaId = hard_state.voted_for if self.term == hard_state.current_term else NO_REPLICA
+        """The candidate that has this replica's vote in ``term``, or ``NO_REPLICA``.
+
+        Once set, it is fixed for the term.
+        """
         self.commit_index: Index = max(hard_state.commit_index, log.first_index - 1)
+        """The highest index known to be committed. It never decreases, and entries up to it are never truncated.
+
+        It is at most ``log.last_index``, but may exceed ``log.persisted_index``.
+        """
         self.taken_hard_state = hard_state
+        """The latest hard state that was handed to the caller for writing. It may not be durable yet."""
         self.persisted_term = hard_state.current_term
+        """The term of the latest durable hard state."""
         self.acknowledged_term: Term = hard_state.current_term
+        """An upper bound on the last term in which this replica acknowledged entries. It starts as the stored term.
+
+        Followers use it to detect lost state (docs/protocol.md, "Lost state").
+        """
         self.time_floor_us = time_us
+        """A lower bound on the last entry's ``time_us``. It preserves the log's time when all entries are compacted."""
         self.clock = LogClock(config, now_us)
         self.restoring: Index | None = None
+        """The index of the snapshot that is being installed, or None.
+
+        While set, the replica neither appends nor campaigns.
+        """
         self.outbox = ReadyBuilder()
         self.leader: ReplicaId = NO_REPLICA
+        """The leader of ``term``, or ``NO_REPLICA`` if it is unknown."""
         self.deadline_us = 0
+        """When the caller must next call ``tick``."""
         self.has_ready = self.term != hard_state.current_term
+        """Whether ``take_ready`` may have output. Code that produces output must set it."""
         self.preferred = preferred
+        """The replica that should lead whenever it can, or ``NO_REPLICA``."""
         self.keeps_leadership = False
+        """Whether this replica was chosen to lead, and so does not transfer the leadership to ``preferred``.
+
+        It is cleared when the replica follows another leader (docs/protocol.md, "Handing over leadership").
+        """
         self.contact_of = contact_of
+        """Returns the ``Contact`` for a host. If None, the group never becomes quiescent."""
         self.quiescent_contact: Contact | None = None
+        """The contact with the leader's host while this replica is a quiescent follower; otherwise None."""
         self.host_disk_is_stalled = False
+        """Whether a log write of any group on this host is stalled. The host sets it."""
         self.lacks_space = False
+        """Whether the host is low on disk space. If so, this replica leads only while no other voter can."""
         self.feeds = False
-        """The host says that learners follow this replica."""
+        """Whether learners follow this replica. The host sets it."""
         self.caught_up_index: Index = 0
+        """The commit index at which this log first contained everything that the leader had committed."""
         self.caught_up_term: Term = 0
-        """Where the log first held all that its leader had committed; term 0 until then. Used only for readiness."""
+        """The term in which ``caught_up_index`` was recorded, or 0 until then. Both are used only for readiness."""
         self.lease_us = config.lease_ms * 1000
-        # What this replica acknowledged before its start is unknown (docs/protocol.md, "Leases").
+        # Before a restart, this replica may have acknowledged a round that still supports a lease (docs/protocol.md,
+        # "Leases").
         self.promised_until_us = now_us + self.lease_us if self.lease_us else 0
+        """Until this time the replica grants no new vote and does not campaign, except in a leadership transfer.
+
+        It is 0 if leases are off.
+        """
         base_index = log.first_index - 1 if membership_index is None else membership_index
         self.configurations = Configurations.of_log(base_index, membership, log)
         self._set_membership()
 
     @property
     def leader_host(self) -> HostId:
-        """The host of the leader as far as known, 0 when unknown."""
+        """The host of the current leader, or ``NO_HOST`` if it is unknown."""
         return self.host_of(self.leader) if self.leader else NO_HOST
 
     def note_caught_up(self, index: Index) -> None:
-        """The log reaches ``index``, and the leader of this term has committed nothing beyond it."""
+        """Record, the first time only, that the log reaches ``index``, the commit index of this term's leader."""
         if not self.caught_up_term:
             self.caught_up_index, self.caught_up_term = index, self.term
 
     def host_of(self, replica: ReplicaId) -> HostId:
-        """The host of a present or former member, as far as the kept log tells; 0 when unknown."""
+        """Return the host of a current or former member according to the retained log, or ``NO_HOST`` if it is
+        unknown.
+        """
         host = self.membership.host_of(replica)
         if host:
             return host
@@ -150,35 +184,36 @@ class Group:
         return host
 
     def committed_host_of(self, replica: ReplicaId) -> HostId:
-        """The host of a present or former member, as far as committed entries of the kept log tell; 0 when unknown."""
+        """Return the host of a current or former member according to committed configurations, or ``NO_HOST``."""
         committed = self.configurations.until(self.commit_index)
         return next((host for _, membership in reversed(committed) if (host := membership.host_of(replica))), NO_HOST)
 
     @property
     def awaited(self) -> ReplicaId:
-        """Which other replica this one, when it leads, hands over to as soon as it can; ``NO_REPLICA`` for none."""
+        """The replica to which this replica should transfer the leadership when it leads, or ``NO_REPLICA``."""
         return NO_REPLICA if self.keeps_leadership or self.preferred == self.replica else self.preferred
 
     def keep_leadership(self) -> None:
-        """An operator wants this leader to go on leading, whatever replica is preferred."""
+        """Keep the leadership even if another replica is preferred, as an operator has requested."""
         self.keeps_leadership = True
 
     def advance(self, now_us: int) -> None:
-        """Learn the time; a caller's time that goes back is taken as standing still."""
+        """Advance ``now_us``. An earlier time is ignored."""
         if now_us > self.now_us:
             self.now_us = now_us
 
     def last_sign_us(self, heard_us: int, long_message_us: int) -> int:
-        """When another replica gave the last sign of life, if it was heard itself at ``heard_us``.
+        """Return when a peer last counted as alive, given that its last message arrived at ``active_us``.
 
-        At ``long_message_us`` a long message was under way on its link, behind which its own wait.
+        ``long_message_us`` is when a long message last made progress on the peer's link. Such a message delays
+        heartbeats, so it extends the peer's liveness, by at most ``long_message_ms_max``.
         """
         return max(heard_us, min(long_message_us, heard_us + self.config.long_message_ms_max * 1000))
 
     # The configuration
 
     def append(self, entries: tuple[Entry, ...]) -> None:
-        """Append what a leader sent; a configuration among it takes effect at once (section 6)."""
+        """Append entries from the leader. A configuration among them takes effect immediately (section 6)."""
         self.clock.restart(self.now_us)
         for entry in entries:
             self.log.add(entry)
@@ -186,13 +221,13 @@ class Group:
                 self.configure(entry.index, decode_membership(entry.payload))
 
     def truncate_from(self, index: Index) -> None:
-        """Drop the entries from ``index`` up, and with them the configurations that they brought (section 6)."""
+        """Delete the entries from ``index`` on, and roll back any configurations among them (section 6)."""
         self.log.truncate_from(index)
         if self.configurations.truncate_from(index):
             self._reconfigured()
 
     def configure(self, index: Index, membership: Membership) -> None:
-        """The entry at ``index``, which is appended, brings ``membership``."""
+        """Put ``membership`` into effect. Its entry has just been appended at ``index``."""
         self.configurations.append(index, membership)
         self._reconfigured()
 
@@ -204,7 +239,7 @@ class Group:
         self.membership_changed()
 
     def membership_changed(self) -> None:
-        """Another configuration is in effect; the roles hear of it."""
+        """Notify the current role that another configuration has taken effect."""
         raise NotImplementedError
 
     def _set_membership(self) -> None:
@@ -214,39 +249,44 @@ class Group:
 
     @property
     def membership_index(self) -> Index:
-        """The index of the entry that brought ``membership``, or of where it is known from."""
+        """The index of the current configuration's entry, or of the applied state or snapshot that supplied it."""
         return self.configurations.index
 
     @property
     def committed_membership(self) -> tuple[Index, Membership]:
-        """The latest configuration that is known to be committed, after its index (see ``membership_index``)."""
+        """The index (as in ``membership_index``) and value of the latest configuration that is known to be
+        committed.
+        """
         return self.configurations.until(self.commit_index)[-1]
 
     @property
     def membership_settled(self) -> bool:
-        """Whether no change of the membership is under way: the last one is committed, and nothing follows from it."""
+        """Whether no membership change is in progress: the configuration is committed, not joint, and has no staging
+        replica.
+        """
         membership = self.membership
         return not membership.is_joint and not membership.staging and self.membership_index <= self.commit_index
 
     @property
     def has_left(self) -> bool:
-        """Whether this replica was a member and it is committed that it is none any more: it may be destroyed.
+        """Whether this replica's removal is committed, so that it may be deleted.
 
-        A configuration without it is not enough: one that catches up meets those from before its time.
+        An earlier configuration must have included the replica. A new replica that is catching up also sees committed
+        configurations without itself, from before it was added.
         """
         if self.membership_index > self.commit_index or self.membership.host_of(self.replica):
             return False
         return self.configurations.knows(self.replica)
 
     def is_member(self, replica: ReplicaId) -> bool:
-        """Whether ``replica`` is a member of any configuration that may count (see ``may_stand``)."""
+        """Returns whether ``replica`` is in the latest committed configuration or in any later one."""
         return any(membership.host_of(replica) for membership in self.configurations.since(self.commit_index))
 
     def may_stand(self) -> bool:
-        """Whether this replica may be needed as a leader: as a voter of any configuration that may count.
+        """Returns whether this replica is a voter in the latest committed configuration or in any later one.
 
-        That is the latest one, or a former one while the latest is not known to be committed: the log
-        of a replica that is leaving may be the only one that can win (thesis 4.2.2, Figure 4.6).
+        A voter must still be able to campaign while its removal is uncommitted, because its log may be the only one
+        that can win an election (thesis 4.2.2, Figure 4.6).
         """
         if self.is_voter:
             return True
@@ -254,69 +294,84 @@ class Group:
 
     @property
     def term_is_persisted(self) -> bool:
-        """Whether the current term, and the vote cast when it began, are durable."""
+        """Whether the current term is durable. For a candidate, this includes its vote for itself."""
         return self.persisted_term == self.term
 
     @property
     def disk_is_stalled(self) -> bool:
-        """Whether a write is not durable after an election timeout: such a host neither leads nor campaigns."""
+        """Whether a log write has been in flight for over an election timeout.
+
+        If so, the replica neither leads nor campaigns.
+        """
         return self.host_disk_is_stalled or self.outbox.stalled(self.now_us, self.election_timeout_us_max)
 
     def may_campaign(self) -> bool:
-        """Only a voter with a working disk and no snapshot under way campaigns, and never past ``TERM_MAX``."""
+        """Returns whether this replica may start an election.
+
+        It must be electable, its disk must not be stalled, no snapshot install may be in progress, and its term must be
+        below ``TERM_MAX``.
+        """
         return self.restoring is None and self.term < TERM_MAX and not self.disk_is_stalled and self.may_stand()
 
     @property
     def has_promised(self) -> bool:
-        """Whether a leader may still hold a lease that rests on this replica (docs/protocol.md, "Leases")."""
+        """Whether a leader may still hold a lease that depends on this replica not voting (docs/protocol.md,
+        "Leases").
+        """
         return self.now_us < self.promised_until_us
 
     def log_is_up_to_date(self, message: RequestVote | RequestPreVote) -> bool:
-        """Whether the asker's log is at least as up to date as this one (section 5.4.1)."""
+        """Returns whether the candidate's log is at least as up to date as this replica's (section 5.4.1)."""
         log = self.log
         return (message.last_log_term, message.last_log_index) >= (log.last_term, log.last_index)
 
     def draw_election_timeout_us(self) -> int:
-        """A fresh random election timeout (section 5.2)."""
+        """Return a random election timeout, between the configured value and twice that (section 5.2)."""
         return self.election_timeout_us + self.random.randrange(self.election_timeout_us)
 
     def last_time_us(self) -> int:
-        """The leader's time of the last entry, or what is known of it when the log is empty."""
+        """Return the ``time_us`` of the last entry, or ``time_floor_us`` if that is higher or the log is empty."""
         log = self.log
         if log.last_index < log.first_index:
             return self.time_floor_us
         return max(self.time_floor_us, log.entries(log.last_index, log.last_index + 1, 0)[0].time_us)
 
     def send(self, message: ShardMessage) -> None:
-        """``message`` rests on nothing that is not durable."""
+        """Queue ``message`` to be sent without waiting for the disk. It must not depend on unpersisted state."""
         self.outbox.messages.append(message)
         self.has_ready = True
 
     def acknowledge(self, leader: ReplicaId, match_index: Index) -> None:
-        """Tell the leader, once it is durable, that this log matches its own up to ``match_index``."""
+        """Acknowledge that this log matches the leader's up to ``match_index``.
+
+        The reply is sent once that is durable.
+        """
         self.acknowledged_term = self.term
         reply = AppendEntriesReply(self.shard, self.term, self.replica, leader, True, match_index, 0, 0, self.feeds)
         self.send_after_persist(reply)
 
     def send_after_persist(self, message: ShardMessage) -> None:
-        """``message`` leaves when everything that is appended, voted and adopted up to here is durable."""
+        """Queue ``message`` to be sent once the current term, vote and log are durable."""
         self.outbox.after_persist.append(message)
         self.has_ready = True
 
     def send_promising_term(self, message: ShardMessage) -> None:
-        """``message`` promises the current term and nothing else."""
+        """Queue ``message`` to be sent once the current term is durable.
+
+        It must not depend on other unpersisted state.
+        """
         if self.term_is_persisted:
             self.send(message)
         else:
             self.send_after_persist(message)
 
     def log_event(self, log_event: RaftLogEvent) -> None:
-        """Say what happened; the shell logs it."""
+        """Add a log event to the next ``Ready``, for the driver to log."""
         self.outbox.log_events.append(log_event)
         self.has_ready = True
 
     def refuse(self, reason: str) -> None:
-        """Count a message that no correct replica sends."""
+        """Log a ``Refused`` event for a message that no correct replica would send."""
         self.log_event(Refused(self.shard, reason))
 
 

@@ -1,4 +1,4 @@
-"""The leader: replicates, commits by counting, proves that it still leads (sections 5.3, 5.4.2; thesis 6.2, 6.4)."""
+"""The leader: replicates and commits entries, and confirms its leadership (sections 5.3, 5.4.2; thesis 6.2, 6.4)."""
 
 from __future__ import annotations
 
@@ -22,16 +22,20 @@ if TYPE_CHECKING:
     from shardraft.raft.core import Raft
 
 _Batches = dict[Index, tuple[tuple[Entry, ...], int]]
-"""Entries and their bytes by first index: followers that are equally far get the same tuple."""
+"""Maps a first index to a batch of entries and its size in bytes.
+
+Followers at the same ``next_index`` share a batch.
+"""
 
 TRANSFER_RETRY_MS: Final = 10
-"""What a client whose proposal meets a handover is asked to wait; most take a few milliseconds."""
+"""The retry delay for a proposal that is rejected during a leadership transfer.
+
+Most transfers take a few milliseconds.
+"""
 
 
 class HeartbeatTimer:
-    """When a leader's group is due for a round of its own, which is what a heartbeat is (section 5.2; thesis 6.2, 6.4).
-
-    The beat of one leader: ``due_us`` is when ``beat`` must be called, ``round_wanted`` whether a round is to leave.
+    """Decides when a leader sends a round of heartbeats (section 5.2; thesis 6.2, 6.4).
 
     Entries serve as heartbeats, and their acknowledgements as replies. So while all followers replicate normally and
     reply, a heartbeat round is skipped. The next heartbeat is due one interval after the last message to the follower
@@ -44,10 +48,12 @@ class HeartbeatTimer:
         self._leader = leader
         self._round_sent_us = 0
         self.due_us = NEVER_US
+        """When ``fire`` must be called next."""
         self.round_wanted = False
+        """Whether the next ``Ready`` must include a round."""
 
     def beat(self) -> None:
-        """It is due: want a round, unless everybody has heard of the leader since the last."""
+        """Request a round, unless every follower was sent a heartbeat or its equivalent within the last interval."""
         raft = self._leader.raft
         fed_us = self._all_fed_us()
         if raft.now_us - fed_us >= raft.heartbeat_us:
@@ -55,25 +61,26 @@ class HeartbeatTimer:
         self.start(raft.now_us if self.round_wanted else fed_us)
 
     def start(self, since_us: int) -> None:
-        """The next beat is due a heartbeat's time after ``since_us``."""
+        """Schedule the timer for one heartbeat interval after ``since_us``."""
         leader = self._leader
         self.due_us = since_us + leader.raft.heartbeat_us
         leader.raft.deadline_us = min(self.due_us, leader.push.due_us)
 
     def round_sent(self) -> None:
-        """A round leaves, whatever for."""
+        """Record that a round is sent, whether for this timer or for a read."""
         self.round_wanted = False
         self._round_sent_us = self._leader.raft.now_us
 
     def _all_fed_us(self) -> int:
-        """Since when every follower was sent something that does for a heartbeat; 0 when a round is needed.
+        """Return the time since which every follower has been sent a heartbeat or its equivalent; 0 forces a round.
 
-        Entries do where they are taken as they come and answered. A read waits for a round and nothing else, a lease is
-        made of rounds, changes of the membership and handovers rest on them, and answers say whose disk has room.
+        AppendEntries replaces a heartbeat for a follower that is in REPLICATE and replied within the last interval. It
+        cannot replace the rounds that reads, leases, membership changes and leadership transfers depend on, and only
+        heartbeat replies report disk space.
         """
         leader, raft = self._leader, self._leader.raft
         if leader.reads.unacknowledged:
-            return self._round_sent_us  # Nothing but a round answers them, and this one may have been lost.
+            return self._round_sent_us  # Only a round confirms pending reads, and the last round may have been lost.
         if raft.lease_us or leader.change_in_progress or leader.transfer.has_transfer_candidate or not leader.followers:
             return 0
         answered_us = raft.now_us - raft.heartbeat_us
@@ -81,10 +88,10 @@ class HeartbeatTimer:
 
 
 class CommitPush:
-    """One leader's commit index on its way to those who do not know it; ``due_us``: when it leaves alone.
+    """Sends a new commit index to the followers that have not been sent it.
 
-    Entries carry it along, and any frame of the host may (``piggyback``), so under load no frame is sent for its sake.
-    It is not answered. What is lost the next heartbeat repeats.
+    The index is normally piggybacked on entries, or on any other frame to the follower's host, so under load it needs
+    no frame of its own. There is no reply; the next heartbeat repeats a lost notification.
     """
 
     __slots__ = ("_leader", "awaited_index", "due_us")
@@ -92,16 +99,17 @@ class CommitPush:
     def __init__(self, leader: Leader) -> None:
         self._leader = leader
         self.due_us = NEVER_US
+        """When to send the commit index on its own. ``NEVER_US`` if no notification is pending."""
         self.awaited_index: Index = 0
-        """Up to here a follower that feeds learners holds the log. They should not wait, so it is told at once."""
+        """The highest ``match_index`` of any follower that feeds learners. Commits up to it are sent without delay."""
 
     @property
     def is_pending(self) -> bool:
-        """Whether somebody waits to be told."""
+        """Whether a commit notification is waiting to be sent."""
         return self.due_us != NEVER_US
 
     def soon(self) -> None:
-        """Some follower is to learn the commit index, if no entries tell it within ``commit_push_ms``."""
+        """Schedule a commit notification within ``commit_push_ms``, or immediately if learners are waiting for it."""
         raft = self._leader.raft
         if self.awaited_index >= raft.commit_index:
             self.at_once()
@@ -111,11 +119,11 @@ class CommitPush:
             raft.deadline_us = min(raft.deadline_us, self.due_us)
 
     def at_once(self) -> None:
-        """It leaves with the next messages."""
+        """Make the commit notification due with the next ``Ready``."""
         self.due_us = self._leader.raft.now_us
 
     def send(self) -> None:
-        """Tell it to those who hold what is committed and were not told, if it is time."""
+        """If the notification is due, send ``CommitAdvance`` to each follower with an unsent commit index."""
         leader, raft = self._leader, self._leader.raft
         if raft.now_us < self.due_us:
             return
@@ -126,7 +134,9 @@ class CommitPush:
                 raft.outbox.messages.append(self._advance(progress, told))
 
     def carried(self) -> None:
-        """Entries left, and the commit index with them: perhaps nobody is left to be told."""
+        """Cancel the pending notification if the entries just sent carried the commit index to every follower that
+        needs it.
+        """
         if self.is_pending:
             commit_index = self._leader.raft.commit_index
             for progress in self._leader.followers:
@@ -135,7 +145,10 @@ class CommitPush:
             self._end()
 
     def piggyback(self, hosts: Container[HostId]) -> list[CommitAdvance]:
-        """What may be told now to followers on ``hosts``, for whom frames leave anyway."""
+        """Return the pending notifications for followers on ``hosts``, to which frames are being sent anyway.
+
+        The notifications are marked as sent.
+        """
         if not self.is_pending:
             return []
         leader, raft = self._leader, self._leader.raft
@@ -151,19 +164,21 @@ class CommitPush:
         return CommitAdvance(raft.shard, raft.term, raft.replica, progress.replica, told)
 
     def _end(self) -> None:
-        """Nobody is left to be told."""
+        """Cancel the notification timer, which leaves the heartbeat as the leader's next deadline."""
         self.due_us = NEVER_US
         self._leader.raft.deadline_us = self._leader.heartbeat_timer.due_us
 
 
 class Quiescence:
-    """Whether one leader's group rests, and on which contacts.
+    """Decides when a leader's group is quiescent (docs/protocol.md, "Idle groups").
 
-    It rests when nothing is under way and every follower that lives holds everything, durably, and
-    knows that it is committed. A follower that was silent for an election timeout is left out: a connection that
-    opens wakes the group when it is back, and where none was closed the leader asks it now and then. Rounds between
-    hosts serve the timers only, and stand for a follower only as long as it has answered a round of the group's own
-    since the last rest. Reads, leases and changes of the membership always rest on rounds of the group's own.
+    A group becomes quiescent when nothing is in progress, and every live follower has persisted the entire log and
+    knows that it is committed. A follower that was silent for an election timeout is left out. If its connection is
+    closed, a new connection wakes the group; otherwise the leader probes it periodically.
+
+    Host-level rounds affect only timers. They stand in for a follower's replies only if that follower has acknowledged
+    one of the group's own rounds since the group was last quiescent. Reads, leases and membership changes always use
+    the group's own rounds.
     """
 
     __slots__ = ("_leader", "_left_out", "_on", "_settled_index", "_settled_round", "is_quiescent")
@@ -171,14 +186,20 @@ class Quiescence:
     def __init__(self, leader: Leader) -> None:
         self._leader = leader
         self._on: dict[Progress, Contact] = {}
+        """The contact with the host of each quiescent follower. Empty unless the group is quiescent."""
         self._left_out: list[Progress] = []
-        """Followers that may come back without anybody else noticing."""
+        """The silent followers whose connection is open.
+
+        They must be probed, since no new connection will signal their return.
+        """
         self._settled_index = 0
+        """The last index at which the entire log was found to be committed and persisted."""
         self._settled_round = 0
+        """The round that every live follower must have acknowledged before the group may become quiescent."""
         self.is_quiescent = False
 
     def begin(self) -> bool:
-        """Rest if nothing speaks against it; asked when a round of the group's own is due."""
+        """Become quiescent if possible, and return whether the group did. Called when a heartbeat is due."""
         raft = self._leader.raft
         if not self._is_possible() or not self._is_settled():
             return False
@@ -198,7 +219,7 @@ class Quiescence:
         raft.deadline_us = raft.now_us + raft.election_timeout_us_max if self._left_out else NEVER_US
 
     def ask_left_out(self) -> None:
-        """Ask those who were left out whether they are back."""
+        """Send a heartbeat to each follower that was left out, to detect its return."""
         leader, raft = self._leader, self._leader.raft
         for progress in self._left_out:
             commit_index = min(raft.commit_index, progress.match_index)
@@ -206,17 +227,20 @@ class Quiescence:
         self._wait()
 
     def answered(self, progress: Progress) -> None:
-        """``progress`` answers while the group rests: one that was left out is back."""
+        """Handle a reply during quiescence: wake the group if it comes from a follower that was left out."""
         if progress not in self._on:
             self._leader.wake()
 
     def heard_us(self, progress: Progress) -> int:
-        """When ``progress`` was heard last; while the group rests on its host, by the rounds of that."""
+        """Return when the follower last replied.
+
+        For a quiescent follower, this includes replies to host-level rounds.
+        """
         contact = self._on.get(progress)
         return progress.active_us if contact is None else max(progress.active_us, contact.answered_us)
 
     def end(self) -> None:
-        """Something happens: go on with the group's own rounds."""
+        """End quiescence, if the group is quiescent, and restart the heartbeat timer."""
         if not self.is_quiescent:
             return
         self._leader.keep_time()
@@ -230,7 +254,11 @@ class Quiescence:
         self._leader.heartbeat_timer.start(self._leader.raft.now_us)
 
     def _is_possible(self) -> bool:
-        """A lease wants rounds of its own, and so does an eye on a preferred replica that lives and could lead."""
+        """Returns whether the leader has no work that needs the group's own rounds.
+
+        Leases, reads, membership changes and commit notifications prevent quiescence. So does a possible leadership
+        transfer, to a live preferred replica or away from a host that is low on disk space.
+        """
         leader, raft = self._leader, self._leader.raft
         if (
             raft.contact_of is None
@@ -250,7 +278,11 @@ class Quiescence:
         return raft.now_us - preferred.active_us > raft.election_timeout_us_max
 
     def _is_settled(self) -> bool:
-        """Whether all is committed, and a round that said so has been sent."""
+        """Returns whether the entire log is committed and persisted, and already was at an earlier call.
+
+        The first such call records the next round in ``_settled_round``, because that round carries the final commit
+        index.
+        """
         raft, last_index = self._leader.raft, self._leader.raft.log.last_index
         if raft.commit_index != last_index or raft.log.persisted_index != last_index:
             return False
@@ -260,13 +292,13 @@ class Quiescence:
         return True
 
     def _is_connected(self, progress: Progress) -> bool:
-        """Whether the connection to its host is not known to be closed."""
+        """Returns whether the connection to the follower's host is open, as far as is known."""
         raft = self._leader.raft
         assert raft.contact_of is not None
         return raft.contact_of(raft.host_of(progress.replica)).is_open
 
     def _live_contacts(self) -> dict[Progress, Contact] | None:
-        """Each follower that lives, with its host; None while one of them may lack anything."""
+        """Return the contact of each live follower, or None if a follower is not ready for quiescence."""
         raft = self._leader.raft
         assert raft.contact_of is not None
         on = {}
@@ -277,7 +309,7 @@ class Quiescence:
             if raft.now_us - self._leader.sign_of_life_us(progress) > raft.election_timeout_us_max:
                 continue
             if raft.now_us - progress.active_us > 2 * raft.heartbeat_us:
-                return None  # It may be dying; resting now would prolong the time until that is known.
+                return None  # The follower may have just failed, and quiescence would delay detecting that.
             if progress.match_index < self._settled_index or progress.round < self._settled_round:
                 return None
             on[progress] = raft.contact_of(host)
@@ -285,7 +317,7 @@ class Quiescence:
 
 
 class Leader(RoleState):
-    """Its fields are what only a leader has: the followers' progress, rounds, reads, and the log's time."""
+    """The leader role for one term. Its state includes the followers' progress, heartbeat rounds and pending reads."""
 
     role: ClassVar[Role] = Role.LEADER
     __slots__ = (
@@ -310,17 +342,25 @@ class Leader(RoleState):
         super().__init__(raft)
         log, now_us = raft.log, raft.now_us
         self.followers: list[Progress] = []
+        """The progress of every replica that this leader sends to, including staging and recently removed replicas."""
         self.progress: dict[ReplicaId, Progress] = {}
+        """The same objects as ``followers``, by replica id."""
         self.reads = ReadIndex()
         self.round = 0
+        """The number of the last heartbeat round sent. Rounds are numbered from 1 in each term."""
         self.heartbeat_timer = HeartbeatTimer(self)
         self.push = CommitPush(self)
         self.committed_own_term = False
+        """Whether an entry of this term is committed.
+
+        Until then ``commit_index`` may be outdated, so no read is answered and no membership change begins (section 8;
+        thesis 4.1).
+        """
         self._uncommitted_bytes = log.bytes_between(raft.commit_index + 1, log.last_index + 1)
-        # The log's time goes on from the last entry at the pace of this host's clock: it never goes
-        # back, and a clock that is far ahead of the former leader's expires nothing early.
+        # The log's time continues from the last entry at the rate of this host's clock. So it never decreases, and a
+        # clock that is far ahead of the previous leader's expires nothing early.
         self._last_time_us = raft.last_time_us()
-        raft.clock.ran(now_us, now_us)  # The election does not count.
+        raft.clock.ran(now_us, now_us)  # Exclude the duration of the election from the log's time.
         self.lease = LeaderLease(raft.config)
         self.transfer = LeadershipTransfer(self)
         self.quiescence = Quiescence(self)
@@ -331,23 +371,24 @@ class Leader(RoleState):
         raft.note_caught_up(raft.commit_index)
 
     def update_engagement(self) -> None:
-        """Look anew whether proposals are taken, and whether a step may follow from an answer or a commit."""
+        """Recompute whether proposals are accepted, and whether a transfer or a membership change is in progress."""
         is_transferring = self.transfer.target != NO_REPLICA
         takes_proposals = self.raft.is_voter and not is_transferring
         self._uncommitted_bytes_max = self.raft.config.uncommitted_bytes_max if takes_proposals else -1
+        """The limit for proposals. -1 rejects all of them, during a transfer or this leader's own removal."""
         self.change_in_progress = is_transferring or self.reconfiguration.in_progress
 
     def hears_leader(self) -> bool:
-        """A leader in office is itself the live leader (check-quorum ends its office when it is not)."""
+        """Returns True: a leader is its own live leader. Check-quorum makes it step down if it loses its quorum."""
         return True
 
     # Proposals
 
     def propose(self, kind: int, payload: bytes) -> Entry:
-        """Append an entry of this term; followers get it with the next ready, one message for all of a turn.
+        """Append an entry of this term. The next ``Ready`` sends it together with the turn's other entries.
 
-        Raises ``Overloaded`` when ``uncommitted_bytes_max`` would be passed (an entry alone always fits), and
-        while the leadership is being handed over.
+        Raises ``Overloaded`` during a leadership transfer, or if the entry would exceed ``uncommitted_bytes_max``. An
+        entry of any size is accepted if no other is uncommitted.
         """
         if self._uncommitted_bytes + len(payload) > self._uncommitted_bytes_max:
             self._check_room()
@@ -361,25 +402,25 @@ class Leader(RoleState):
             raise Overloaded(f"{self._uncommitted_bytes} bytes wait to be committed", shard=raft.shard)
 
     def open_term(self) -> None:
-        """Append the empty entry whose commit commits everything before it (section 8; 5.4.2)."""
+        """Append an empty entry of this term. Committing it also commits all earlier entries (sections 5.4.2, 8)."""
         self.append_entry(EntryKind.NOOP, b"")
 
     @property
     def time_us(self) -> int:
-        """The leader's time at this moment; never below that of the last entry."""
+        """The log's current time, which is at least the ``time_us`` of the last entry."""
         self.keep_time()
         return self._last_time_us + self.raft.clock.passed_us
 
     def keep_time(self) -> None:
-        """Count what has passed since the last call, unless this process was paused."""
+        """Add the host time since the last update to the log's time, unless this process was paused."""
         raft = self.raft
         if self.quiescence.is_quiescent and not raft.clock.is_watched:
-            raft.clock.ran(0, raft.now_us)  # Nothing had to wake this leader, so a long gap is no pause.
+            raft.clock.ran(0, raft.now_us)  # A quiescent leader does not run regularly, so a long gap is not a pause.
         else:
             raft.clock.sign_of_life(raft.now_us)
 
     def append_entry(self, kind: int, payload: bytes) -> Entry:
-        """Append an entry of this term, whatever the limits say."""
+        """Append an entry of this term without checking any limit."""
         raft, log = self.raft, self.raft.log
         self.quiescence.end()
         self._last_time_us = time_us = self.time_us
@@ -392,7 +433,7 @@ class Leader(RoleState):
     # Reads
 
     def read_index(self, context: int) -> None:
-        """Take a linearizable read; raises ``Overloaded`` at ``read_indexes_max`` unanswered ones."""
+        """Accept a linearizable read. Raises ``Overloaded`` if ``read_indexes_max`` reads are pending."""
         raft = self.raft
         if self.reads.count >= raft.config.read_indexes_max:
             raise Overloaded(f"{self.reads.count} reads wait for a round", shard=raft.shard)
@@ -412,9 +453,10 @@ class Leader(RoleState):
     # The commit rule
 
     def count_replicas(self) -> None:
-        """Commit what a majority has durably, if its term is the current one (section 5.4.2, Figure 8).
+        """Commit the highest index that is durable on a quorum, if its entry is of the current term.
 
-        The leader counts itself by what its own disk has finished, no more.
+        An entry of an earlier term may still be overwritten even if a majority has it (section 5.4.2, Figure 8). The
+        leader counts itself only up to its own ``persisted_index``.
         """
         raft = self.raft
         matched = {progress.replica: progress.match_index for progress in self.followers}
@@ -433,12 +475,13 @@ class Leader(RoleState):
         if self.change_in_progress:
             self.reconfiguration.advance()
 
-    # What leaves with a ready
+    # Outgoing messages
 
     def send(self) -> None:
-        """Build the messages of this ready: a round if one is due, and at most one AppendEntries per follower.
+        """Build the messages of the next ``Ready``: a round if one is due, and at most one AppendEntries per follower.
 
-        Entries carry the commit index along. Where none are sent for ``commit_push_ms``, it is sent alone.
+        AppendEntries carries the commit index. If none is sent within ``commit_push_ms``, ``CommitAdvance`` is sent
+        instead.
         """
         if self.heartbeat_timer.round_wanted or self.reads.forming:
             self._send_round()
@@ -467,7 +510,7 @@ class Leader(RoleState):
                 Heartbeat(raft.shard, raft.term, raft.replica, progress.replica, commit_index, self.round)
             )
         if raft.is_sole_voter:
-            self._count_rounds()  # Its own acknowledgement is all there will be.
+            self._count_rounds()  # The leader alone is a quorum, so the round is already acknowledged.
 
     def _send_append(self, progress: Progress, batches: _Batches) -> None:
         raft, log = self.raft, self.raft.log
@@ -475,7 +518,7 @@ class Leader(RoleState):
         prev_log_term = log.term_at(prev_log_index)
         if prev_log_term is None:
             if self.reconfiguration.has_departed(progress.replica):
-                self.reconfiguration.dismiss([progress.replica])  # It needs no snapshot to learn that it left.
+                self.reconfiguration.dismiss([progress.replica])  # Do not send a snapshot only to announce the removal.
                 return
             progress.become_snapshot()
             raft.outbox.snapshots_wanted.append(progress.replica)
@@ -488,7 +531,7 @@ class Leader(RoleState):
         raft.outbox.messages.append(append)
         progress.sent(prev_log_index + len(entries), entry_bytes, raft.commit_index, raft.now_us)
         if progress.wants_append(log.last_index):
-            raft.has_ready = True  # More than one message holds: the rest follows with the next ready.
+            raft.has_ready = True  # The remaining entries did not fit into this message; the next Ready sends them.
 
     def _entries_for(self, progress: Progress, batches: _Batches) -> tuple[tuple[Entry, ...], int]:
         low, last_index = progress.next_index, self.raft.log.last_index
@@ -502,14 +545,16 @@ class Leader(RoleState):
             known = batches[low] = entries, self.raft.log.bytes_between(low, low + len(entries))
         return known
 
-    # Answers
+    # Replies
 
     def count_append(self, message: AppendEntriesReply) -> None:
-        """A follower matched and persisted, or refused and says where the logs can agree (section 5.3)."""
+        """Process an AppendEntries reply: advance ``match_index`` on success, or back off on rejection (section
+        5.3).
+        """
         raft = self.raft
         progress = self.progress.get(message.from_replica)
         if progress is None:
-            return  # It is not a member any more.
+            return  # The sender is not a member.
         if message.match_index > raft.log.last_index:
             raft.refuse(f"replica {message.from_replica} acknowledges entry {message.match_index}, never sent")
             return
@@ -534,12 +579,16 @@ class Leader(RoleState):
             self._advance(progress)
 
     def _back_off(self, progress: Progress, message: AppendEntriesReply) -> None:
-        """The logs agree at the latest where neither term is above the other's: skip the rest at once."""
+        """Lower ``next_index`` after a rejection, skipping entire terms (end of section 5.3).
+
+        The follower's entries up to ``conflict_index`` have terms of at most ``conflict_term``, so no leader entry with
+        a higher term can match.
+        """
         agree_index = self.raft.log.last_index_of_term_at_most(message.conflict_term, message.conflict_index)
         progress.refused(message.match_index, min(agree_index, message.conflict_index))
 
     def count_round(self, message: HeartbeatReply) -> None:
-        """A follower still follows: this answers the reads of every round that a quorum has acknowledged."""
+        """Process a heartbeat reply, and release the reads of every round that a quorum has acknowledged."""
         raft = self.raft
         progress = self.progress.get(message.from_replica)
         if progress is None:
@@ -561,12 +610,12 @@ class Leader(RoleState):
             raft.has_ready = True
 
     def _advance(self, progress: Progress) -> None:
-        """``progress`` answered while something is under way that may rest on it."""
+        """Continue a leadership transfer or a membership change that may be waiting for this follower's reply."""
         self.transfer.advance()
         self.reconfiguration.acknowledged(progress)
 
     def _count_rounds(self) -> None:
-        """A quorum acknowledged this round and every earlier one: their reads are answered, and the lease begins."""
+        """Find the latest round that a quorum has acknowledged, release the reads up to it, and extend the lease."""
         raft = self.raft
         rounds = {progress.replica: progress.round for progress in self.followers}
         rounds[raft.replica] = self.round
@@ -577,10 +626,10 @@ class Leader(RoleState):
             raft.outbox.read_states += answered
             raft.has_ready = True
 
-    # Time and office
+    # Timers and check-quorum
 
     def on_deadline(self) -> None:
-        """The commit index is to be told, or a heartbeat is due."""
+        """Handle a due commit notification or heartbeat. During quiescence, probe the followers that were left out."""
         raft = self.raft
         self.keep_time()
         if self.quiescence.is_quiescent:
@@ -591,7 +640,11 @@ class Leader(RoleState):
             self._on_beat()
 
     def _on_beat(self) -> None:
-        """Begin a round if it takes one; but who heard no quorum, or whose disk hangs, steps down (thesis 6.2)."""
+        """Step down if the quorum is lost (check-quorum, thesis 6.2) or the disk is stalled.
+
+        Otherwise become quiescent, or run the heartbeat timer and the periodic checks of transfers and membership
+        changes.
+        """
         raft = self.raft
         if raft.now_us - self._quorum_heard_us() > raft.election_timeout_us_max:
             raft.become_follower(raft.term, NO_REPLICA, "no quorum was heard for an election timeout")
@@ -610,7 +663,7 @@ class Leader(RoleState):
         return quorum_index(raft.membership.voters, raft.membership.voters_outgoing, heard)
 
     def sign_of_life_us(self, progress: Progress) -> int:
-        """When a follower was heard last, or a long message was under way on its link."""
+        """Return when the follower last replied, or when a long message that delays its replies last made progress."""
         raft = self.raft
         if raft.contact_of is None or raft.now_us - progress.active_us <= raft.election_timeout_us:
             return progress.active_us
@@ -623,9 +676,10 @@ class Leader(RoleState):
     # The configuration
 
     def membership_changed(self) -> None:
-        """Another configuration is in effect: whom to send to, and what a majority is (section 6).
+        """Update the followers and the quorum for a new configuration, and reset the lease (section 6).
 
-        What that commits is counted when the entry that brought it is durable here.
+        The new quorum may allow a higher commit index. That is checked at the latest when the configuration's entry is
+        durable here.
         """
         self.reconfiguration.follow()
         self.lease.renew()
@@ -633,12 +687,18 @@ class Leader(RoleState):
         self._count_rounds()
 
     def asked_for_vote(self, replica: ReplicaId) -> None:
-        """A replica that left and does not know it is told so; one that hears nothing is to hear something."""
+        """Wake the group, since ``replica`` is missing heartbeats.
+
+        If it was removed, send it the log so that it finds out.
+        """
         self.wake()
         self.reconfiguration.recall(replica)
 
     def retire(self) -> None:
-        """The configuration without this leader is committed (thesis 4.2.2): say so, let another take over, and go."""
+        """Step down because this leader's own removal is committed (thesis 4.2.2).
+
+        First send the final commit index, and transfer the leadership if the best voter has the entire log.
+        """
         raft = self.raft
         self.push.at_once()
         self.send()
@@ -648,26 +708,26 @@ class Leader(RoleState):
         raft.become_follower(raft.term, NO_REPLICA, "it left the configuration")
 
     def step_down(self) -> None:
-        """The office ends, and with it every read that was not answered."""
+        """End quiescence, and report every pending read as lost."""
         self.quiescence.end()
         self.raft.outbox.reads_lost += self.reads.lose_all()
 
     def wake(self) -> None:
-        """End a rest with a round at once."""
+        """If the group is quiescent, end quiescence and send a round immediately."""
         if self.quiescence.is_quiescent:
             self.quiescence.end()
             self.heartbeat_timer.round_wanted = True
             self.raft.has_ready = True
 
     def disconnected(self, host: HostId) -> None:
-        """What was in flight to ``host`` is likely lost."""
+        """Handle a closed connection to ``host``. The messages in flight to its replica are probably lost."""
         self.wake()
         progress = self.progress.get(self.raft.membership.replica_on(host))
         if progress is not None:
             progress.disconnected(self.raft.now_us)
 
     def connected(self, host: HostId) -> None:
-        """Tell the replica on ``host`` at once who leads, and ask where its log ends."""
+        """Probe the replica on ``host`` immediately, which also announces this leader to it."""
         self.wake()
         progress = self.progress.get(self.raft.membership.replica_on(host))
         if progress is not None:
@@ -675,7 +735,7 @@ class Leader(RoleState):
             self.raft.has_ready = True
 
     def snapshot_finished(self, replica: ReplicaId, index: Index | None) -> None:
-        """The snapshot for ``replica`` is installed at ``index``, or failed (None)."""
+        """Record that ``replica`` installed the snapshot at ``index``, or that the transfer failed (None)."""
         progress = self.progress.get(replica)
         if progress is not None and progress.copying:
             progress.snapshot_finished(index, self.raft.log.last_index, self.raft.now_us)

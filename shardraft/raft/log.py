@@ -1,19 +1,17 @@
-"""One replica's log: terms and sizes of every kept entry, the recent entries, and the configurations among them.
+"""The in-memory view of one replica's log: the term and size of every entry, recent entries, and configurations.
 
-The log is the in-memory face of what lies in the store. It knows three boundaries::
+The log has three boundaries::
 
     first_index ........ persisted_index ........ last_index
        | on disk, readable    | in memory, perhaps being written
 
-Unpersisted entries are always in memory; persisted ones are there as long as the cache has room
-and are read from the store otherwise. The log stands alone: a learner keeps one of committed
-entries only.
+Unpersisted entries are always in memory. Persisted entries stay there until the cache is full, and are then read from
+the store. ``RaftLog`` does not depend on the roles: a learner uses one that has only committed entries.
 
-*Generations.* Several writes may be under way at once, and a truncation may overwrite entries
-whose write is not finished. Truncation and reset therefore raise ``generation``, every write
-carries the generation it was taken in, and the completion of an older one raises
-``persisted_index`` at most to just below the lowest index overwritten since (docs/protocol.md, "Log generations"; the
-append ABA race of etcd-io/raft).
+*Generations.* Several writes may be in flight, and a truncation may overwrite entries whose write has not completed. So
+a truncation or a reset increments ``generation``, and each write carries the generation in which it was taken. When a
+write of an older generation completes, ``persisted_index`` stays below the lowest index that was overwritten since.
+This prevents the append ABA race of etcd-io/raft (docs/protocol.md, "Log generations").
 """
 
 from __future__ import annotations
@@ -30,61 +28,65 @@ from shardraft.raft.ready import HardState, LogReader, LogSummary, LogWrite
 from shardraft.types import Index, Membership, ReplicaId, ShardId, Term
 
 _CUT_BLOCK: Final = 4_096
-"""A log's sizes are added up in blocks of so many entries: a held log may have millions."""
+"""``cut_for_bytes`` sums entry sizes in blocks of this many entries, because a retained log may have millions."""
 
 _SCAN_BYTES_MAX: Final = 1 << 20
 
 
 class Terms:
-    """Where each term begins. The log asks only for what it holds; terms never fall along it (section 5.3)."""
+    """The terms of a log's entries, stored as the first index of each term.
+
+    Terms never decrease along a log (section 5.3). The caller must query only indexes that the log contains.
+    """
 
     __slots__ = ("_firsts", "_terms")
 
     def __init__(self, first_index: Index, terms: tuple[Term, ...]) -> None:
-        """``terms`` names that of each entry from ``first_index`` on."""
+        """``terms`` has the term of each entry from ``first_index`` on."""
         self._firsts: list[Index] = []
         self._terms: list[Term] = []
         for index, term in enumerate(terms, first_index):
             self.append(index, term)
 
     def append(self, index: Index, term: Term) -> None:
-        """The next entry, at ``index``, has ``term``."""
+        """Record the term of the next entry, which is at ``index``."""
         if not self._terms or self._terms[-1] != term:
             self._firsts.append(index)
             self._terms.append(term)
 
     def at(self, index: Index) -> Term:
-        """The term of an entry that the log holds."""
+        """Return the term of the entry at ``index``, which must be in the log."""
         if index >= self._firsts[-1]:
             return self._terms[-1]
         return self._terms[bisect_right(self._firsts, index) - 1]
 
     def last_index_of_term_at_most(self, term: Term, last_index: Index) -> Index:
-        """The largest index up to ``last_index`` whose term is at most ``term``.
+        """Return the highest index up to ``last_index`` whose term is at most ``term``.
 
-        It lies before the first entry when there is none.
+        If there is no such entry, the result is below the log's first index.
         """
         run = bisect_right(self._terms, term)
         return last_index if run == len(self._terms) else min(last_index, self._firsts[run] - 1)
 
     def truncate_from(self, index: Index) -> None:
-        """The entries from ``index`` up are gone."""
+        """Discard the terms of the entries from ``index`` on."""
         while self._firsts and self._firsts[-1] >= index:
             self._firsts.pop()
             self._terms.pop()
 
     def compact_to(self, index: Index) -> None:
-        """The entries up to and with ``index`` are gone; what is known of the last run stands for what follows."""
+        """Discard the terms that end at or before ``index``.
+
+        The last term is always kept, since later entries may share it.
+        """
         while len(self._firsts) > 1 and self._firsts[1] <= index + 1:
             del self._firsts[0], self._terms[0]
 
 
 class RaftLog:
-    """Entries ``first_index`` to ``last_index`` of one shard; empty when ``last_index`` is one less.
+    """The entries of one shard from ``first_index`` to ``last_index``. Only the methods may change the attributes.
 
-    The attributes are for reading; only the methods change them. ``log_bytes`` counts the encoded
-    bytes of all kept entries and ``last_term`` is the term at ``last_index`` (of the entry before
-    ``first_index`` when the log is empty, 0 at the very start).
+    The log is empty when ``last_index == first_index - 1``.
     """
 
     __slots__ = (
@@ -117,34 +119,52 @@ class RaftLog:
         persisted_index: Index | None = None,
         cache_bytes_max: int,
     ) -> None:
-        """``persisted_index`` defaults to all that ``summary`` names; those entries are read through ``reader``."""
+        """Open the log that ``summary`` describes, whose entries ``reader`` reads.
+
+        ``persisted_index`` defaults to its end.
+        """
         self.shard = shard
         self._reader = reader
         self._terms = Terms(summary.first_index, summary.terms)
         self._sizes = array("Q", summary.sizes)
         assert len(summary.terms) == len(self._sizes), "a log summary names one size for each term"
         self._previous_term = summary.previous_term
+        """The term at ``first_index - 1``, or 0 if that index is 0."""
         self.first_index = summary.first_index
         self.last_index = summary.first_index + len(self._sizes) - 1
         self.last_term: Term = summary.terms[-1] if summary.terms else summary.previous_term
+        """The term at ``last_index``. For an empty log, that is the term at ``first_index - 1``."""
         self.persisted_index = self.last_index if persisted_index is None else persisted_index
+        """The index up to which the current entries are durable.
+
+        It is between ``first_index - 1`` and ``last_index``. A truncation may lower it.
+        """
         assert self.first_index - 1 <= self.persisted_index <= self.last_index
         self.log_bytes = sum(self._sizes)
+        """The total encoded size of the entries from ``first_index`` to ``last_index``."""
         self.generation = 0
+        """The number of truncations and resets so far. Each ``LogWrite`` carries the value at which it was taken."""
         self._overwritten: list[tuple[int, Index]] = []
+        """The generation and first overwritten index of the truncations and resets that may affect a write in flight.
+
+        Both values ascend, because a truncation replaces the items at or above its index.
+        """
         self._taken_index = self.last_index
+        """The last index that ``take_write`` has handed out."""
         self._truncated_from: Index | None = None
+        """The index from which the next write must truncate the stored log, or None."""
         self._cache: list[Entry] = []
+        """The entries from ``_cache_first`` to ``last_index``. Entries that are not persisted are never evicted."""
         self._cache_first = self.last_index + 1
         self._cache_bytes = 0
         self._cache_bytes_max = cache_bytes_max
 
-    # Looking things up
+    # Lookups
 
     def term_at(self, index: Index) -> Term | None:
-        """The term of the entry at ``index``; None when it was compacted away or is beyond the log.
+        """Return the term of the entry at ``index``, or None if it is compacted or beyond the end of the log.
 
-        The entry just before ``first_index`` is known by its term (0 for index 0).
+        The term at ``first_index - 1`` is still known. It is 0 for index 0.
         """
         if index == self.last_index:
             return self.last_term
@@ -154,22 +174,22 @@ class RaftLog:
         return self._previous_term if offset == -1 else None
 
     def last_index_of_term_at_most(self, term: Term, limit: Index) -> Index:
-        """The largest index up to ``limit`` whose term is at most ``term``; at least ``first_index - 1``.
+        """Return the highest index up to ``limit`` whose term is at most ``term``, but at least ``first_index - 1``.
 
-        It is what a leader's back-off skips to (end of section 5.3).
+        The fast back-off after a rejected AppendEntries uses this (end of section 5.3).
         """
         return max(self.first_index - 1, self._terms.last_index_of_term_at_most(term, min(limit, self.last_index)))
 
     def bytes_between(self, low: Index, high_exclusive: Index) -> int:
-        """The encoded bytes of the entries from ``low`` up to and without ``high_exclusive``."""
+        """Return the encoded size of the entries in [``low``, ``high_exclusive``)."""
         if high_exclusive - low == 1:
             return self._sizes[low - self.first_index]
         return sum(self._sizes[low - self.first_index : high_exclusive - self.first_index])
 
     def cut_for_bytes(self, bytes_max: int) -> Index:
-        """The index to compact to so that as much as possible, but at most ``bytes_max`` bytes, remains.
+        """Return the lowest index to compact to so that at most ``bytes_max`` bytes remain.
 
-        ``first_index - 1`` when nothing has to go.
+        The result is ``first_index - 1`` if the log already fits.
         """
         excess = self.log_bytes - bytes_max
         if excess <= 0:
@@ -185,10 +205,10 @@ class RaftLog:
         return self.last_index
 
     def entries(self, low: Index, high_exclusive: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries from ``low`` on, without ``high_exclusive``: at most ``bytes_max`` encoded bytes, but at least one.
+        """Return a prefix of the entries in [``low``, ``high_exclusive``), of at most ``bytes_max`` encoded bytes.
 
-        Raises ``Compacted`` when ``low`` is gone and ``StorageError`` when the store returns anything
-        but the entries that this log holds.
+        The first entry is returned even if it is larger. Raises ``Compacted`` if ``low`` is compacted, and
+        ``StorageError`` if the store returns the wrong number of entries, or an unexpected index or term.
         """
         if low >= high_exclusive:
             return ()
@@ -229,7 +249,7 @@ class RaftLog:
             self.add(entry)
 
     def add(self, entry: Entry) -> None:
-        """Add the entry that follows ``last_index``; it is in memory until persisted."""
+        """Append the entry at ``last_index + 1``. It stays in memory at least until it is persisted."""
         assert entry.index == self.last_index + 1, "an entry that does not follow the log"
         assert entry.term >= self.last_term, "terms never fall along a log"
         size = len(entry.encoded)
@@ -244,7 +264,7 @@ class RaftLog:
             self._trim_cache()
 
     def truncate_from(self, index: Index) -> None:
-        """Drop the entries from ``index`` up and raise the generation (section 5.3, conflicting entries)."""
+        """Delete the conflicting entries from ``index`` on, and increment the generation (section 5.3)."""
         assert self.first_index <= index <= self.last_index, "a truncation outside the log"
         offset = index - self.first_index
         self.log_bytes -= sum(self._sizes[offset:])
@@ -264,7 +284,10 @@ class RaftLog:
         self._overwrite_from(index)
 
     def compact_to(self, index: Index) -> None:
-        """Drop the entries up to and with ``index``, which must be persisted; nothing happens when they are gone."""
+        """Discard the entries up to and including ``index``, which must be persisted.
+
+        Does nothing if they are compacted.
+        """
         if index < self.first_index:
             return
         assert index <= self.persisted_index, "unpersisted entries are never compacted"
@@ -278,7 +301,10 @@ class RaftLog:
             self._drop_from_cache(index - self._cache_first + 1)
 
     def reset(self, index: Index, term: Term) -> None:
-        """Start anew after a snapshot of (``index``, ``term``): an empty log whose next index is ``index + 1``."""
+        """Discard all entries after a snapshot at (``index``, ``term``) is installed.
+
+        The next entry is ``index + 1``.
+        """
         self._terms = Terms(index + 1, ())
         del self._sizes[:]
         self._previous_term = self.last_term = term
@@ -293,13 +319,15 @@ class RaftLog:
 
     @property
     def has_unwritten(self) -> bool:
-        """Whether ``take_write`` has a truncation or entries to hand out."""
+        """Whether ``take_write`` has a truncation or entries to return."""
         return self._taken_index < self.last_index or self._truncated_from is not None
 
     def take_write(self, hard_state: HardState | None = None) -> LogWrite | None:
-        """Everything not yet handed out, once, with ``hard_state`` beside it; None when there is nothing at all.
+        """Return the changes since the previous call together with ``hard_state``, or None if there is nothing to
+        write.
 
-        The caller writes it (truncate, append, hard state, in one commit) and says ``persisted``.
+        The caller must truncate, append and store the hard state in one write, and call ``persisted`` once that is
+        durable.
         """
         entries: tuple[Entry, ...] = ()
         if self._taken_index < self.last_index:
@@ -312,14 +340,14 @@ class RaftLog:
         return write
 
     def persisted(self, write: LogWrite) -> None:
-        """``write`` is durable. Writes finish in the order in which they were taken."""
+        """Record that ``write`` is durable. Writes must complete in the order in which they were taken."""
         if self._overwritten:
             self._overwritten = [item for item in self._overwritten if item[0] > write.generation]
         if not write.entries:
             return
         index = write.entries[-1].index
         if self._overwritten:
-            # The stack's lowest index is first: truncations since at higher ones were removed.
+            # The first item has the lowest index that was overwritten since this write was taken.
             index = min(index, self._overwritten[0][1] - 1)
         if index > self.persisted_index:
             self.persisted_index = index
@@ -333,10 +361,10 @@ class RaftLog:
             self._overwritten.pop()
         self._overwritten.append((self.generation, index))
 
-    # The tail in memory
+    # The cache of recent entries
 
     def _trim_cache(self) -> None:
-        """Drop persisted entries down to three quarters of the limit, so that this is rare."""
+        """Evict persisted entries down to three quarters of the limit, so that not every append has to evict."""
         keep_bytes = self._cache_bytes_max * 3 // 4
         dropped, remaining = 0, self._cache_bytes
         for entry in self._cache:
@@ -359,10 +387,10 @@ class RaftLog:
 
 
 class Configurations:
-    """Configurations by the index of their entry, ascending; the last one is in effect (section 6).
+    """The configurations of a log with the indexes of their entries. The last one is in effect (section 6).
 
-    The first is the base: what was in effect where the kept log begins. It is never truncated,
-    since what lies below it is committed.
+    The first one is the *base*: the configuration of the applied state at startup, of a snapshot, or at the start of
+    the retained log. It is committed, so it is never truncated.
     """
 
     __slots__ = ("_kept",)
@@ -372,9 +400,9 @@ class Configurations:
 
     @classmethod
     def of_log(cls, index: Index, membership: Membership, log: RaftLog) -> Configurations:
-        """``membership`` as of ``index``, and every later one that ``log`` holds.
+        """Return the base ``membership`` at ``index``, followed by every later configuration in ``log``.
 
-        Raises ``StorageError`` for a configuration that cannot be read.
+        Raises ``StorageError`` if a configuration cannot be decoded.
         """
         found = cls(index, membership)
         low = max(index + 1, log.first_index)
@@ -397,37 +425,37 @@ class Configurations:
         return self._kept[-1][1]
 
     def until(self, index: Index) -> list[tuple[Index, Membership]]:
-        """The base and every later configuration up to ``index``, ascending, each with the index of its entry."""
+        """Return the index and value of the base and of each later configuration up to ``index``, oldest first."""
         return [self._kept[0], *[each for each in self._kept[1:] if each[0] <= index]]
 
     def at(self, index: Index) -> Membership:
-        """The configuration in effect at ``index``; below the base, the base."""
+        """Return the configuration in effect at ``index``. For an index below the base, return the base."""
         return self.since(index)[0]
 
     def since(self, index: Index) -> list[Membership]:
-        """The configuration in effect at ``index`` and every later one, ascending."""
+        """Return the configuration in effect at ``index`` and every later one, oldest first."""
         kept = self._kept
         first = max((place for place, (at, _) in enumerate(kept) if at <= index), default=0)
         return [membership for _, membership in kept[first:]]
 
     def knows(self, replica: ReplicaId) -> bool:
-        """Whether ``replica`` is or was a member, as far as the kept log tells."""
+        """Returns whether ``replica`` is a member of any retained configuration."""
         return any(membership.host_of(replica) for _, membership in self._kept)
 
     def append(self, index: Index, membership: Membership) -> None:
-        """The entry at ``index`` brings a configuration."""
+        """Add the configuration of the entry at ``index``."""
         assert index > self.index, "configurations come in the order of the log"
         self._kept.append((index, membership))
 
     def truncate_from(self, index: Index) -> bool:
-        """The entries from ``index`` up are gone; True when a configuration went with them."""
+        """Discard the configurations from ``index`` on, except the base. Returns whether any was discarded."""
         kept = len(self._kept)
         while len(self._kept) > 1 and self._kept[-1][0] >= index:
             self._kept.pop()
         return len(self._kept) < kept
 
     def compact_to(self, index: Index) -> None:
-        """The entries up to ``index`` are gone; the configuration in effect there becomes the base."""
+        """Make the configuration in effect at ``index`` the base, and discard earlier ones."""
         while len(self._kept) > 1 and self._kept[1][0] <= index:
             del self._kept[0]
 

@@ -1,16 +1,19 @@
-"""Configurations of a group: their majorities, how one follows from another, how one is written (section 6; thesis 4).
+"""Group configurations: their transitions, their encoding and their quorums (section 6; thesis 4).
 
-Everything here is arithmetic on values; who may change what when is the leader's business
-(``raft/reconfiguration.py``). A change that an operator asks for goes in steps, each of them one
-``MEMBERSHIP`` entry::
+All functions here are pure. ``raft.reconfiguration`` decides when the leader may take a step. A membership change
+consists of steps, each of which is one ``MEMBERSHIP`` entry::
 
     voters ---- replicas to add? ----> the same voters, and the new replicas staging
        |                                         |  caught up
        +------------------------------>----------+--- one voter differs ----> the voters wanted
                                                  +--- more ----> joint ---- committed ----^
 
-*Staging* replicas receive everything and count for nothing. A joint configuration is always left as
-soon as it is committed; nobody has to ask for that.
+*Staging* replicas receive the log, but are part of no quorum. The leader leaves a joint configuration automatically, as
+soon as it is committed.
+
+A joint configuration has two *halves*, ``voters`` and ``voters_outgoing``, and a decision needs a majority of each
+(thesis 4.3). An empty half agrees to everything, so a plain configuration is treated as a joint one without outgoing
+voters.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from shardraft.types import INTEGER_MAX, NO_HOST, NO_REPLICA, HostId, Member, Me
 
 FORMAT_VERSION: Final = 1
 UNKNOWN: Final = Membership((), ())
-"""What a replica that was just added knows of its group, until its leader sends it a configuration."""
+"""The empty configuration with which a newly added replica starts, until it receives one from the leader."""
 
 _NUMBER_MAX: Final = 2**32 - 1
 _COUNTS: Final = struct.Struct("<BxHHHHH")
@@ -35,41 +38,41 @@ _MEMBER: Final = struct.Struct("<II")
 
 
 class MembershipError(ValueError):
-    """The bytes are no configuration of this format: damaged, impossible, or of a newer version."""
+    """The bytes are not a valid configuration: they are damaged, inconsistent, or in a newer format."""
 
 
 @attrs.frozen(slots=True)
 class MembershipChange:
-    """What an operator asks for: replicas that become voters and replicas that leave, in one go.
+    """A request to add and remove voters in one change.
 
-    ``add`` are new replicas, each with a number that no replica of the shard ever had, on a host that
-    holds none. ``remove`` are replica numbers. Both together replace voters without ever having fewer.
-    Removing staging replicas gives up the change that brought them, all of it.
+    With both ``add`` and ``remove``, voters are replaced without the number of voters dropping in between.
     """
 
     add: tuple[Member, ...] = ()
+    """The new replicas. Each needs an id that the shard has never used, and a host without a replica of the shard."""
     remove: tuple[ReplicaId, ...] = ()
+    """The ids of the replicas to remove. Removing any staging replica cancels the entire change that added it."""
 
 
-# One configuration from another
+# Configuration transitions
 
 
 class EditKind(Enum):
     """What one edit does to one replica."""
 
     VOTE = "vote"
-    """It becomes a voter."""
+    """Make the replica a voter."""
     STAGE = "stage"
-    """It is replicated to and has no vote; a voter keeps its vote in the half that is being left."""
+    """Make the replica staging: it receives the log without voting. It keeps any vote in ``voters_outgoing``."""
     REMOVE = "remove"
-    """It is a member no more; in a joint step it stays one until the joint configuration is left."""
+    """Remove the replica. An outgoing voter remains a member until the joint configuration is left."""
 
 
 @attrs.frozen(slots=True)
 class Edit:
-    """One step of a configuration change. ``host`` is needed for a replica that is no member yet.
+    """A change to the status of one replica. ``host`` is required if the replica is not a member yet.
 
-    An edit that changes nothing is no mistake: edits are idempotent.
+    Edits are idempotent: an edit that changes nothing is not an error.
     """
 
     kind: EditKind
@@ -78,10 +81,10 @@ class Edit:
 
 
 def simple(membership: Membership, edits: Sequence[Edit]) -> Membership:
-    """The configuration after ``edits``, of which at most one may change the set of voters (thesis 4.1).
+    """Return the configuration after ``edits``, which may add or remove at most one voter (thesis 4.1).
 
-    Any majority of the one then overlaps any majority of the other. Raises ``Conflict`` when
-    ``membership`` is joint, ``InvalidArgument`` when more than one voter changes or none remains.
+    Every majority of the old voters then overlaps every majority of the new voters. Raises ``Conflict`` if
+    ``membership`` is joint, and ``InvalidArgument`` if more than one voter changes or none remains.
     """
     if membership.is_joint:
         raise Conflict("the configuration is joint; it has to be left first")
@@ -92,10 +95,9 @@ def simple(membership: Membership, edits: Sequence[Edit]) -> Membership:
 
 
 def enter_joint(membership: Membership, edits: Sequence[Edit]) -> Membership:
-    """The joint configuration of ``membership`` and what ``edits`` make of it (section 6).
+    """Return the joint configuration of the current voters and the voters after ``edits`` (section 6).
 
-    Raises ``Conflict`` when ``membership`` is joint already, ``InvalidArgument`` when either half
-    would have no voters.
+    Raises ``Conflict`` if ``membership`` is already joint, and ``InvalidArgument`` if either half would have no voters.
     """
     if membership.is_joint:
         raise Conflict("the configuration is joint already")
@@ -105,7 +107,7 @@ def enter_joint(membership: Membership, edits: Sequence[Edit]) -> Membership:
 
 
 def leave_joint(membership: Membership) -> Membership:
-    """The incoming half alone. Raises ``Conflict`` when ``membership`` is not joint."""
+    """Return the configuration without its outgoing voters. Raises ``Conflict`` if ``membership`` is not joint."""
     if not membership.is_joint:
         raise Conflict("the configuration is not joint")
     hosts = {member.replica: member.host for member in membership.members}
@@ -136,21 +138,21 @@ def _configuration(
     voters_outgoing: tuple[ReplicaId, ...],
     staging: set[ReplicaId],
 ) -> Membership:
-    """A configuration whose members are exactly those that have a part in it."""
+    """Build a configuration whose members are exactly the given voters, outgoing voters and staging replicas."""
     replicas = sorted(voters | set(voters_outgoing) | staging)
     members = tuple(Member(replica, hosts[replica]) for replica in replicas)
     return Membership(members, tuple(sorted(voters)), voters_outgoing, tuple(sorted(staging)))
 
 
-# What an operator asks for
+# The steps of a requested change
 
 
 def begin_change(membership: Membership, change: MembershipChange, members_max: int) -> Membership:
-    """The first configuration on the way to what ``change`` asks for.
+    """Return the configuration of the first step of ``change``.
 
-    With replicas to add, these are staging, and ``leaving`` keeps in mind which voters go when they
-    are promoted: so any later leader can finish the change. Raises ``InvalidArgument`` for what makes
-    no sense and ``Conflict`` while another change is not finished.
+    New replicas start as staging, and ``leaving`` records the voters to remove when they are promoted, so that any
+    later leader can complete the change. Raises ``InvalidArgument`` for an invalid change, and ``Conflict`` while
+    another change is in progress.
     """
     if membership.is_joint:
         raise Conflict("another change of the membership is not finished")
@@ -164,18 +166,21 @@ def begin_change(membership: Membership, change: MembershipChange, members_max: 
 
 
 def promote(membership: Membership) -> Membership:
-    """What follows when the staging replicas have caught up: they get their votes, and ``leaving`` go."""
+    """Return the next configuration, which makes the staging replicas voters and removes the ``leaving`` voters."""
     edits = [Edit(EditKind.VOTE, replica) for replica in membership.staging]
     return _step(membership, edits + [Edit(EditKind.REMOVE, replica) for replica in membership.leaving])
 
 
 def _step(membership: Membership, edits: list[Edit]) -> Membership:
-    """One voter more or less takes one step, anything else goes through a joint configuration."""
+    """Apply a single edit directly, and several edits through a joint configuration."""
     return simple(membership, edits) if len(edits) == 1 else enter_joint(membership, edits)
 
 
 def _given_up(membership: Membership, change: MembershipChange) -> Membership:
-    """The configuration without its staging replicas, when that is what ``change`` asks for."""
+    """Return the configuration without any staging replicas, which cancels the change in progress.
+
+    Raises ``Conflict`` unless ``change`` only removes staging replicas.
+    """
     if change.add or not change.remove or not set(change.remove) <= set(membership.staging):
         raise Conflict(f"replicas {_listed(membership.staging)} are staging; remove them to give that change up")
     return simple(membership, [Edit(EditKind.REMOVE, replica) for replica in membership.staging])
@@ -214,10 +219,10 @@ def _listed(replicas: Iterable[ReplicaId]) -> str:
 
 
 def encode_membership(membership: Membership) -> bytes:
-    """The bytes of a configuration; equal configurations have equal bytes. Little-endian::
+    """Encode a configuration. Equal configurations have equal encodings. The layout is little-endian::
 
     format u8 | pad u8 | members u16 | voters u16 | voters_outgoing u16 | staging u16 | leaving u16
-    | (replica u32, host u32) of each member | replica u32 of each of the others, in that order
+    | (replica u32, host u32) of each member | replica u32 of each item of the other four lists, in that order
     """
     lists = (membership.voters, membership.voters_outgoing, membership.staging, membership.leaving)
     numbers = [replica for replicas in lists for replica in replicas]
@@ -231,7 +236,7 @@ def encode_membership(membership: Membership) -> bytes:
 
 
 def decode_membership(encoded: bytes) -> Membership:
-    """Read a configuration; raises ``MembershipError`` for anything that ``encode_membership`` does not write."""
+    """Decode a configuration. Raises ``MembershipError`` unless the bytes are the encoding of a valid configuration."""
     if len(encoded) < _COUNTS.size:
         raise MembershipError("a configuration is shorter than its header")
     if encoded[0] != FORMAT_VERSION:
@@ -249,7 +254,7 @@ def decode_membership(encoded: bytes) -> Membership:
 
 
 def _check_possible(membership: Membership) -> None:
-    """Refuse what no sequence of changes leads to."""
+    """Raise ``MembershipError`` for a configuration that no sequence of changes can produce."""
     replicas = tuple(member.replica for member in membership.members)
     hosts = {member.host for member in membership.members}
     voters, staging = set(membership.voters), set(membership.staging)
@@ -270,7 +275,7 @@ def _check_possible(membership: Membership) -> None:
 
 
 class VoteResult(Enum):
-    """What the votes that have come in so far decide."""
+    """The outcome of an election, given the votes received so far."""
 
     PENDING = "pending"
     WON = "won"
@@ -278,13 +283,13 @@ class VoteResult(Enum):
 
 
 def majority_index(voters: tuple[ReplicaId, ...], reached: dict[ReplicaId, int]) -> int:
-    """The largest number that a majority of ``voters`` has reached; a voter not in ``reached`` is at 0.
+    """Return the highest value that a majority of ``voters`` has reached. A voter missing from ``reached`` is at 0.
 
-    No voters at all have reached everything: ``INTEGER_MAX``.
+    Without voters the result is ``INTEGER_MAX``, so that an empty half never limits a joint quorum.
     """
     if not voters:
         return INTEGER_MAX
-    if len(voters) == 3:  # As nearly all groups have: the one in the middle, without a list.
+    if len(voters) == 3:  # Fast path for the usual group size: the median, without building a list.
         first, second, third = reached.get(voters[0], 0), reached.get(voters[1], 0), reached.get(voters[2], 0)
         return max(min(first, second), min(max(first, second), third))
     ascending = sorted([reached.get(voter, 0) for voter in voters])
@@ -294,10 +299,10 @@ def majority_index(voters: tuple[ReplicaId, ...], reached: dict[ReplicaId, int])
 def quorum_index(
     voters: tuple[ReplicaId, ...], voters_outgoing: tuple[ReplicaId, ...], reached: dict[ReplicaId, int]
 ) -> int:
-    """The largest number that a majority of each half has reached.
+    """Return the highest value that a majority of ``voters`` and a majority of any ``voters_outgoing`` have reached.
 
-    With match indexes this is the index that counting would commit, with acknowledged rounds the
-    last round of which a quorum knows, with times of last contact the time a quorum was heard.
+    For match indexes, this is the highest index that a quorum has stored. For rounds, it is the latest round that a
+    quorum has acknowledged. For reply times, it is the time since which a quorum has replied.
     """
     index = majority_index(voters, reached)
     if voters_outgoing:
@@ -306,12 +311,9 @@ def quorum_index(
 
 
 def majority_vote(voters: tuple[ReplicaId, ...], votes: Mapping[ReplicaId, bool]) -> VoteResult:
-    """Majorities, plain and joint, as pure functions of numbers (section 6; thesis 4.3).
+    """Return the outcome of ``votes`` among ``voters``.
 
-    A configuration has two halves, ``voters`` and ``voters_outgoing``; a decision needs a majority of each. An empty
-    half agrees with everything, so a plain configuration is a joint one whose second half is empty.
-
-    What ``votes`` decide among ``voters``; no voters at all agree to everything.
+    Without voters the result is ``WON``, so that an empty half never blocks a joint quorum (section 6; thesis 4.3).
     """
     if not voters:
         return VoteResult.WON
@@ -329,7 +331,7 @@ def majority_vote(voters: tuple[ReplicaId, ...], votes: Mapping[ReplicaId, bool]
 def quorum_vote(
     voters: tuple[ReplicaId, ...], voters_outgoing: tuple[ReplicaId, ...], votes: Mapping[ReplicaId, bool]
 ) -> VoteResult:
-    """An election is won in both halves and lost in either (section 6, joint consensus)."""
+    """Return the outcome of ``votes``: won if both halves grant it, and lost if either half rejects it (section 6)."""
     halves = (majority_vote(voters, votes), majority_vote(voters_outgoing, votes))
     if VoteResult.LOST in halves:
         return VoteResult.LOST

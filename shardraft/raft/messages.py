@@ -1,8 +1,7 @@
-"""The messages of one Raft group, one frozen class each.
+"""The messages between the replicas of one Raft group.
 
-Every message names its shard, the sender's term and both replica numbers; the host routes by
-``to_replica`` through the group's membership. Integrity: nothing here has been trusted yet;
-``Raft.step`` checks terms and indexes before it believes them.
+The host routes a message by looking up ``to_replica`` in the group's configuration. The classes validate nothing:
+``Raft.step`` checks terms and indexes before it uses them.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from shardraft.types import Index, ReplicaId, ShardId, Term
 
 @attrs.frozen(slots=True)
 class ShardMessage:
-    """What one replica of a shard tells another: the sender's term, and both replica numbers."""
+    """The base class of messages from one replica of a shard to another. ``term`` is normally the sender's term."""
 
     shard: ShardId
     term: Term
@@ -27,46 +26,54 @@ class ShardMessage:
 
 @attrs.frozen(slots=True)
 class RequestPreVote(ShardMessage):
-    """Would you vote for me in ``term`` (the sender's term plus one)? Changes nobody's term (thesis 9.6).
+    """Asks whether the receiver would vote for the sender in ``term``, the sender's term plus one (thesis 9.6).
 
-    ``hint``: the sender asks early because its connection to the leader closed; a voter grants it
-    only if its own connection to that leader closed too, or its election timer ran out.
+    A pre-vote changes no replica's term.
     """
 
     last_log_index: Index
     last_log_term: Term
     hint: bool = False
+    """Whether this is an early pre-vote, started because a connection to the leader closed.
+
+    A voter grants it only if its own connection to that leader has closed too, or the leader has been silent for the
+    minimum election timeout.
+    """
 
 
 @attrs.frozen(slots=True)
 class RequestPreVoteReply(ShardMessage):
-    """``term`` is the term asked about when granted, the voter's own term when refused."""
+    """The reply to a pre-vote. ``term`` is the requested term in a grant, and the voter's own term in a rejection."""
 
     vote_granted: bool
 
 
 @attrs.frozen(slots=True)
 class RequestVote(ShardMessage):
-    """Section 5.2. Leaves only after the candidate's own term and vote are durable.
-
-    ``transfer``: sent after TimeoutNow, so voters that still hear the old leader do not refuse it.
-    """
+    """A candidate's vote request (section 5.2). It is sent only after the candidate's term and vote are durable."""
 
     last_log_index: Index
     last_log_term: Term
     transfer: bool = False
+    """Whether ``TimeoutNow`` started this election.
+
+    If so, voters consider the request despite a live leader or a lease.
+    """
 
 
 @attrs.frozen(slots=True)
 class RequestVoteReply(ShardMessage):
-    """Leaves only after the voter's term and vote are durable."""
+    """The reply to a vote request. It is sent only after the voter's term and vote are durable."""
 
     vote_granted: bool
 
 
 @attrs.frozen(slots=True)
 class AppendEntries(ShardMessage):
-    """Section 5.3. ``entries`` follow ``prev_log_index`` without a gap; empty ones probe."""
+    """Replicates ``entries``, which directly follow ``prev_log_index`` (section 5.3).
+
+    Without entries, the message only probes whether the logs match at that index.
+    """
 
     prev_log_index: Index
     prev_log_term: Term
@@ -76,27 +83,31 @@ class AppendEntries(ShardMessage):
 
 @attrs.frozen(slots=True)
 class AppendEntriesReply(ShardMessage):
-    """Leaves only after what it acknowledges is durable.
-
-    On success ``match_index`` is the last index known to match and to be persisted. On refusal
-    ``conflict_index`` and ``conflict_term`` bound where the logs can agree (the fast back-off at
-    the end of section 5.3): the follower's largest index whose term is at most the leader's
-    ``prev_log_term``, and its term; and ``match_index`` echoes the refused ``prev_log_index``.
-    ``feeds``: learners wait for this follower to hear what is committed.
-    """
+    """The reply to ``AppendEntries``. It is sent only after the entries that it acknowledges are durable."""
 
     success: bool
     match_index: Index
+    """On success, the last index that matches the leader's log and is durable.
+
+    On rejection, the rejected ``prev_log_index``.
+    """
     conflict_index: Index = 0
+    """On rejection, an upper bound on the last index at which the logs match (fast back-off, end of section 5.3).
+
+    This is the follower's highest index, up to ``prev_log_index``, whose term is at most ``prev_log_term``.
+    """
     conflict_term: Term = 0
+    """On rejection, the follower's term at ``conflict_index``."""
     feeds: bool = False
+    """Whether the follower feeds learners, and so should be notified of commits without delay."""
 
 
 @attrs.frozen(slots=True)
 class CommitAdvance(ShardMessage):
-    """The leader's commit index where no entries carry it, capped to what the receiver is known to match.
+    """Notifies a follower of the commit index when no ``AppendEntries`` carries it.
 
-    It asks for no answer: the next heartbeat says the same.
+    ``commit_index`` is capped at the receiver's ``match_index``. There is no reply, because the next heartbeat repeats
+    a lost notification.
     """
 
     commit_index: Index
@@ -104,7 +115,7 @@ class CommitAdvance(ShardMessage):
 
 @attrs.frozen(slots=True)
 class Heartbeat(ShardMessage):
-    """A numbered round. ``commit_index`` is capped to what the receiver is known to match."""
+    """The leader's heartbeat of one numbered round. ``commit_index`` is capped at the receiver's ``match_index``."""
 
     commit_index: Index
     round: int
@@ -112,23 +123,26 @@ class Heartbeat(ShardMessage):
 
 @attrs.frozen(slots=True)
 class HeartbeatReply(ShardMessage):
-    """``round`` echoes the heartbeat; it counts for check-quorum and read indexes of that round or earlier.
-
-    ``lacks_space``: the sender's host has little room on its disk, and should lead only where all others are so, too.
-    """
+    """The reply to a heartbeat. The leader uses it for check-quorum, read indexes and its lease."""
 
     round: int
+    """The acknowledged round, which also confirms all earlier rounds.
+
+    0 in a reply to a heartbeat of an earlier term.
+    """
     lacks_space: bool = False
+    """Whether the sender's host is low on disk space.
+
+    If so, the sender should lead only if all other voters are low too.
+    """
 
 
 @attrs.frozen(slots=True)
 class TimeoutNow(ShardMessage):
-    """Leadership transfer (thesis 3.10): campaign at once.
-
-    ``keep``: an operator asked for it, so the receiver does not hand the office on to the preferred replica.
-    """
+    """Instructs the target of a leadership transfer to campaign immediately (thesis 3.10)."""
 
     keep: bool = False
+    """Whether the new leader should keep the leadership instead of transferring it to the preferred replica."""
 
 
 RaftMessage: TypeAlias = (
@@ -143,4 +157,4 @@ RaftMessage: TypeAlias = (
     | HeartbeatReply
     | TimeoutNow
 )
-"""Those that ``Raft.step`` takes."""
+"""The messages that ``Raft.step`` accepts."""

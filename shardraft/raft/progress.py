@@ -1,17 +1,18 @@
-"""One follower as its leader sees it (Figure 2, nextIndex and matchIndex; thesis 10.2.1 for the pipeline).
+"""A leader's replication state for one follower (Figure 2, nextIndex and matchIndex; thesis 10.2.1).
 
 ::
 
     PROBE ------ the follower's log matches ------> REPLICATE
      ^ |                                                |
-     | +---- its next entry is compacted --> COPY       |
+     | +-- its next entry is compacted --> SNAPSHOT     |
      |                                        |         |
-     +------- copy finished or failed --------+         |
-     +------- refused, or its connection closed --------+
+     +----- snapshot installed or failed -----+         |
+     +------- rejected, or its connection closed -------+
 
-*Probe*: one AppendEntries at a time, to find where the logs agree. *Replicate*: entries stream,
-``next_index`` advances when they are sent, and what is not answered is bounded by count and
-bytes. *Copy*: a snapshot is on its way and no entries are sent.
+- PROBE: one AppendEntries is in flight at a time, to find the last index at which the logs match.
+- REPLICATE: entries are pipelined, and ``next_index`` advances when they are sent. The messages in flight are limited
+  in number and in bytes.
+- SNAPSHOT: a snapshot transfer is in progress, and no entries are sent.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from shardraft.types import Index, ReplicaId
 
 
 class ProgressState(Enum):
-    """How the leader feeds one follower."""
+    """How the leader replicates to one follower. The module docstring has the transitions."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -31,13 +32,7 @@ class ProgressState(Enum):
 
 
 class Progress:
-    """What one leader knows of one follower during one term.
-
-    ``match_index``: the last index known to match and to be durable there. ``next_index``: what is
-    sent next. ``commit_sent``: the commit index that the messages sent so far tell it. ``round``:
-    the last round that it acknowledged. ``active_us``: when it was last heard, for check-quorum.
-    ``lacks_space``: what it said of its host's disk with that round.
-    """
+    """One leader's replication state for one follower, valid for one term."""
 
     __slots__ = (
         "_bytes_max",
@@ -61,58 +56,84 @@ class Progress:
         self.replica = replica
         self.state = ProgressState.PROBE
         self.next_index = next_index
+        """The index of the next entry to send. Always above ``match_index``."""
         self.match_index: Index = 0
+        """The highest index that is known to match the leader's log and to be durable on the follower.
+
+        It never decreases.
+        """
         self.commit_sent: Index = 0
+        """The highest commit index that AppendEntries or CommitAdvance has sent to the follower."""
         self.round = 0
+        """The latest heartbeat round that the follower has acknowledged, or 0."""
         self.lacks_space = False
+        """Whether the follower's host was low on disk space, according to its reply to ``round``."""
         self.active_us = now_us
+        """When the follower last replied, for check-quorum. It starts at the creation time, as a grace period."""
         self._messages_max = config.in_flight_messages_max
         self._bytes_max = config.in_flight_bytes_max
         self._in_flight: list[tuple[Index, int]] = []
+        """The last index and the entry bytes of each unacknowledged AppendEntries in REPLICATE, oldest first."""
         self._in_flight_bytes = 0
         self._probing = False
+        """Whether probing is paused in PROBE, normally because a probe is in flight."""
         self._nudged = False
+        """Whether to send an AppendEntries in REPLICATE even without new entries, to detect a lost message."""
         self._sent_us = now_us
 
     # What to send
 
     @property
     def window_full(self) -> bool:
-        """Whether as much is unanswered as may be; nothing with entries is sent until an answer comes."""
+        """Whether the flow-control window is full. If so, no entries are sent until an acknowledgement arrives."""
         return len(self._in_flight) >= self._messages_max or self._in_flight_bytes >= self._bytes_max
 
     @property
     def in_flight(self) -> tuple[int, int]:
-        """AppendEntries with entries that are sent and not answered: how many, and their entry bytes."""
+        """The number of unacknowledged AppendEntries messages that have entries, and the total bytes of those
+        entries.
+        """
         return len(self._in_flight), self._in_flight_bytes
 
     @property
     def has_answered(self) -> bool:
-        """Whether it was ever heard in this term; ``active_us`` gives a new leader's followers time."""
+        """Whether the follower has acknowledged an entry or a round in this term.
+
+        ``active_us`` is set even before that.
+        """
         return bool(self.match_index or self.round)
 
     @property
     def copying(self) -> bool:
-        """Whether a snapshot is on its way."""
+        """Whether a snapshot transfer to the follower is in progress."""
         return self.state is ProgressState.SNAPSHOT
 
     def wants_append(self, last_index: Index) -> bool:
-        """Whether an AppendEntries should leave: for entries, or as a probe."""
+        """Returns whether an AppendEntries should be sent, with entries or as a probe."""
         if self.state is ProgressState.REPLICATE:
             return self._nudged or (self.next_index <= last_index and not self.window_full)
         return self.state is ProgressState.PROBE and not self._probing
 
     def fed_us(self, answered_us: int) -> int:
-        """When it was last sent an AppendEntries, if it takes them as they come and answered since ``answered_us``."""
+        """Return when the last AppendEntries was sent, if it can replace a heartbeat; otherwise 0.
+
+        It can if the follower is in REPLICATE and has replied after ``answered_us``.
+        """
         return self._sent_us if self.state is ProgressState.REPLICATE and self.active_us > answered_us else 0
 
     def unsent_commit(self, commit_index: Index) -> Index:
-        """Up to where it holds what is committed and was not told so; 0 when nothing is untold."""
+        """Return the commit index to send, capped at ``match_index``.
+
+        0 if it was already sent or the state is not REPLICATE.
+        """
         told = min(commit_index, self.match_index)
         return told if told > self.commit_sent and self.state is ProgressState.REPLICATE else 0
 
     def sent(self, last_index: Index, entry_bytes: int, commit_index: Index, now_us: int) -> None:
-        """An AppendEntries that ends at ``last_index`` leaves; one with entries counts as in flight."""
+        """Record that an AppendEntries ending at ``last_index`` is sent.
+
+        In REPLICATE, its entries count as in flight.
+        """
         self._nudged = False
         self._sent_us = now_us
         self.commit_sent = max(self.commit_sent, min(commit_index, last_index))
@@ -123,10 +144,13 @@ class Progress:
             self._in_flight.append((last_index, entry_bytes))
             self._in_flight_bytes += entry_bytes
 
-    # What comes back
+    # Replies
 
     def acknowledged(self, match_index: Index) -> bool:
-        """The follower holds everything up to ``match_index`` durably; True when that was not known yet."""
+        """Record that the follower has persisted the log up to ``match_index``.
+
+        Returns whether ``match_index`` advanced.
+        """
         in_flight = self._in_flight
         while in_flight and in_flight[0][0] <= match_index:
             self._in_flight_bytes -= in_flight.pop(0)[1]
@@ -139,14 +163,14 @@ class Progress:
         return True
 
     def refused(self, prev_log_index: Index, agree_index: Index) -> bool:
-        """The follower does not match at ``prev_log_index``; the logs agree at ``agree_index`` at the latest.
+        """Handle a rejection at ``prev_log_index``. The logs match at most up to ``agree_index``.
 
-        False when the refusal is stale: it answers something that was overtaken by later messages.
+        Returns False if the rejection is stale, because later messages have superseded the rejected one.
         """
         if self.state is ProgressState.REPLICATE:
             if prev_log_index <= self.match_index:
                 return False
-            # An earlier message was lost, so everything sent after it is refused too.
+            # An earlier message was lost, so the follower will also reject all later ones.
             self.become_probe()
             return True
         if self.state is ProgressState.SNAPSHOT or prev_log_index != self.next_index - 1:
@@ -156,10 +180,10 @@ class Progress:
         return True
 
     def heartbeat_answered(self, last_index: Index, quiet_us: int, now_us: int) -> bool:
-        """The follower answers. True when something it should have acknowledged may be lost and is asked for again.
+        """Handle a heartbeat reply. Returns whether an AppendEntries should be sent because an earlier one may be lost.
 
-        That is so when it lacks entries and nothing was sent to it for ``quiet_us``: the last of a
-        row of messages has no successor whose refusal would show the loss.
+        That is the case if the follower is in PROBE or lacks entries, and was sent no AppendEntries for ``quiet_us``.
+        The loss of the last message in a sequence is not revealed by the rejection of a later one.
         """
         if now_us - self._sent_us < quiet_us:
             return False
@@ -172,41 +196,50 @@ class Progress:
         return False
 
     def ask(self) -> None:
-        """Ask at once where its log ends: what was sent last may be lost, and nothing would follow to show it."""
+        """Send an AppendEntries with the next ``Ready``, because the last one may be lost and no later one would reveal
+        that.
+        """
         self._probing = False
         self._nudged = self.state is ProgressState.REPLICATE
 
     # Changing state
 
     def become_probe(self) -> None:
-        """Start over from what is known to match."""
+        """Enter PROBE, starting from the entry after ``match_index``."""
         self._enter(ProgressState.PROBE, self.match_index + 1)
 
     def become_snapshot(self) -> None:
-        """A snapshot is wanted: the entry before ``next_index`` is gone."""
+        """Enter SNAPSHOT, because the entry at ``next_index`` has been compacted."""
         self._enter(ProgressState.SNAPSHOT, self.next_index)
 
     def resume_from_log(self, first_index: Index) -> None:
-        """Leave the state copy when the log still holds all that the follower lacks (it was not so far behind)."""
+        """Switch from SNAPSHOT to REPLICATE if the log, which starts at ``first_index``, has every entry that the
+        follower lacks.
+        """
         if self.state is ProgressState.SNAPSHOT and self.match_index + 1 >= first_index:
             self._enter(ProgressState.REPLICATE, self.match_index + 1)
 
     def disconnected(self, now_us: int) -> None:
-        """The connection closed and what was in flight is likely lost: probe, once there is a sign of life."""
+        """Handle a closed connection, which probably lost the messages in flight.
+
+        Probing resumes when the follower answers a heartbeat or reconnects.
+        """
         if self.state is ProgressState.REPLICATE:
             self.become_probe()
-        if self.state is ProgressState.PROBE:  # A probe keeps its place: nothing may be known to match yet.
+        # A probe keeps its ``next_index``, because ``match_index`` may still be 0.
+        if self.state is ProgressState.PROBE:
             self._await_sign_of_life(now_us)
 
     def connected(self) -> None:
-        """A connection exists again: probe at once."""
+        """Resume probing immediately, because the connection is open again."""
         self._probing = False
 
     def snapshot_finished(self, index: Index | None, last_index: Index, now_us: int) -> None:
-        """The snapshot at ``index`` is installed there, or failed (None): probe from what is now known.
+        """Enter PROBE after the follower installed the snapshot at ``index``, or the transfer failed (None).
 
-        After a failure the probe waits for a sign of life, lest a failing copy is wanted again at once. It asks at
-        the end of the log: who refuses a copy may hold more than is known, and would refuse the next one, too.
+        After a failure, the probe waits for a heartbeat reply, so that a failing transfer is not retried in a tight
+        loop. The probe also starts at the end of the log: a follower that rejects a snapshot may have more entries than
+        the leader knows, and would reject the next snapshot too.
         """
         self.become_probe()
         if index is None:

@@ -1,9 +1,9 @@
-"""Linearizable reads without log entries: ReadIndex, batched into rounds, and the leader's lease (thesis 6.4).
+"""Linearizable reads without log entries: ReadIndex and the leader lease (thesis 6.4).
 
-A leader notes its commit index when a read arrives, then makes sure that it still leads: it sends
-a numbered round of heartbeats and waits for a quorum to acknowledge it. A read joins the first
-round sent *after* it arrived, since an older round proves nothing about the time since
-(docs/protocol.md, "Linearizable reads"). All reads of one turn share one round.
+A leader records its commit index when a read arrives, and then confirms that it still leads: it sends a numbered round
+of heartbeats and waits for a quorum to acknowledge it. A read must use a round sent *after* it arrived, because another
+leader may have been elected since an earlier round (docs/protocol.md, "Linearizable reads"). All reads of one turn
+share one round.
 """
 
 from __future__ import annotations
@@ -19,53 +19,57 @@ _MILLION: Final = 1_000_000
 
 
 class ReadIndex:
-    """The reads that one leader of one term has not answered; gone with the term.
-
-    ``count`` is how many there are; the leader refuses more than ``read_indexes_max``.
-    """
+    """The pending reads of one leader in one term."""
 
     __slots__ = ("_forming", "_rounds", "_waiting", "count")
 
     def __init__(self) -> None:
         self.count = 0
+        """The total number of pending reads. The leader limits it to ``read_indexes_max``."""
         self._waiting: list[int] = []
+        """The contexts of the reads that wait for the term's first commit."""
         self._forming: list[ReadState] = []
+        """The reads that will join the next round."""
         self._rounds: deque[tuple[int, list[ReadState]]] = deque()
+        """The number and the reads of each round that waits for a quorum, oldest first."""
 
     @property
     def forming(self) -> bool:
-        """Whether reads have arrived since the last round was sent."""
+        """Whether any read is waiting for the next round to be sent."""
         return bool(self._forming)
 
     @property
     def unacknowledged(self) -> bool:
-        """Whether any round with reads waits for its quorum."""
+        """Whether any read is waiting for a quorum to acknowledge its round."""
         return bool(self._rounds)
 
     def wait(self, context: int) -> None:
-        """A read came before the leader committed anything in its own term; its commit index may be out of date."""
+        """Defer a read until the leader commits an entry of its own term.
+
+        Before that, its commit index may be outdated.
+        """
         self._waiting.append(context)
         self.count += 1
 
     def add(self, context: int, commit_index: Index) -> None:
-        """A read arrives; it will be answered at ``commit_index``, the commit index of this moment."""
+        """Add a read to the next round. Its read index is ``commit_index``, the leader's current commit index."""
         self._forming.append(ReadState(context, commit_index))
         self.count += 1
 
     def take_waiting(self) -> list[int]:
-        """The reads that waited for the first commit of the term, which has come."""
+        """Remove and return the contexts of the deferred reads, once an entry of the term is committed."""
         taken, self._waiting = self._waiting, []
         self.count -= len(taken)
         return taken
 
     def begin_round(self, number: int) -> None:
-        """Round ``number`` leaves: every read that has arrived so far joins it."""
+        """Assign the reads added since the previous round to round ``number``, which is about to be sent."""
         if self._forming:
             self._rounds.append((number, self._forming))
             self._forming = []
 
     def acknowledged(self, number: int) -> list[ReadState]:
-        """A quorum acknowledged round ``number``, and so every earlier one: these reads may be answered."""
+        """Remove and return the reads of all rounds up to ``number``, which a quorum has acknowledged."""
         answered: list[ReadState] = []
         while self._rounds and self._rounds[0][0] <= number:
             answered += self._rounds.popleft()[1]
@@ -73,7 +77,7 @@ class ReadIndex:
         return answered
 
     def lose_all(self) -> list[ReadLost]:
-        """The leader steps down: a change of term voids every unanswered read."""
+        """Remove all pending reads and return them as lost, because the leader steps down."""
         lost = [ReadLost(context) for context in self._waiting]
         lost += [ReadLost(state.context) for _, states in self._rounds for state in states]
         lost += [ReadLost(state.context) for state in self._forming]
@@ -83,12 +87,12 @@ class ReadIndex:
 
 
 class LeaderLease:
-    """A leader's lease: for how long a round that a quorum acknowledged answers reads (thesis 6.4.1).
+    """The period during which a leader may answer reads without a heartbeat round (thesis 6.4.1).
 
-    Whoever acknowledges a round gives no vote for ``lease_ms`` of its own clock, so nobody else can be elected before
-    that has passed since the round was *sent*. Nothing is known of when the round arrived, and both clocks may be off
-    by rho, each in its own direction: hence the lease runs from the sending and is shortened by both. Times are those
-    of the leader's clock. See docs/protocol.md, "Leases".
+    A voter that acknowledges a round grants no vote for ``lease_ms`` on its own clock. So once a quorum has
+    acknowledged a round, no other leader can be elected within ``lease_ms`` of when it was *sent*. The lease starts at
+    the send time because the arrival time is unknown. It is shortened by ``rho_ppm`` twice, because the two clocks may
+    drift in opposite directions. All times are on the leader's clock. See docs/protocol.md, "Leases".
     """
 
     __slots__ = ("_duration_us", "_ended", "_expires_us", "_rounds")
@@ -96,30 +100,39 @@ class LeaderLease:
     def __init__(self, config: RaftConfig) -> None:
         self._duration_us = config.lease_ms * 1000 * (_MILLION - config.rho_ppm) // (_MILLION + config.rho_ppm)
         self._rounds: deque[tuple[int, int]] = deque()
+        """The number and send time of each round that no quorum has acknowledged yet, oldest first."""
         self._expires_us = 0
         self._ended = config.lease_ms == 0
+        """Whether leases are disabled for the rest of this term."""
 
     def holds(self, now_us: int) -> bool:
-        """Whether nobody else can lead at ``now_us``."""
+        """Returns whether the lease is valid at ``now_us``, so that no other replica can be the leader."""
         return now_us < self._expires_us
 
     def round_sent(self, number: int, now_us: int) -> None:
-        """Round ``number`` leaves at ``now_us`` or later."""
+        """Record the send time of round ``number``. ``now_us`` must not be later than the actual send time."""
         if not self._ended:
             self._rounds.append((number, now_us))
 
     def acknowledged(self, number: int) -> None:
-        """A quorum acknowledged round ``number``, and so every earlier one."""
+        """Extend the lease from the send time of round ``number``, which a quorum has acknowledged."""
         rounds = self._rounds
         while rounds and rounds[0][0] <= number:
             self._expires_us = rounds.popleft()[1] + self._duration_us
 
     def renew(self) -> None:
-        """The configuration changed: what the former quorum promised does not count against the next but one."""
+        """Invalidate the lease until a quorum acknowledges a round that is sent after this call.
+
+        A configuration change requires this: the quorum that granted the lease need not overlap the quorums of the
+        configuration after the next.
+        """
         self._rounds.clear()
         self._expires_us = 0
 
     def end(self) -> None:
-        """TimeoutNow is about to leave. There is no lease in this term any more: the message may arrive at any time."""
+        """Disable the lease for the rest of this term. This must precede sending TimeoutNow.
+
+        That message may be delayed arbitrarily, and starts an election that ignores the lease.
+        """
         self.renew()
         self._ended = True

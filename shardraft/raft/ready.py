@@ -1,4 +1,4 @@
-"""What a group asks of its caller: one value that holds the whole contract."""
+"""The output of a Raft replica: ``Ready``, and the writes, read results and log events that it contains."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _Item = TypeVar("_Item")
 
 
 class Role(Enum):
-    """Raft's roles; a pre-candidate asks before it raises its term."""
+    """The role of a replica. A pre-candidate runs a pre-vote, and has not incremented its term yet."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -24,43 +24,45 @@ class Role(Enum):
 
 
 COMMIT_STEP: Final = 32
-"""The commit index is written again when it has grown by so much.
+"""The commit index is persisted again, along with entries, once it has advanced by this many entries.
 
-It lets a replica that starts before it hears a leader apply what it holds, and nothing rests on it; to write it with
-each entry would cost about as much as the entry.
+The stored value only lets a restarted replica apply entries before it finds a leader; safety does not depend on it.
+Writing it with every entry would cost about as much as the entry itself.
 """
 
 
 @attrs.frozen(slots=True)
 class HardState:
-    """Durable before anything that rests on it leaves (Figure 2, persistent state). Never goes back.
+    """Raft's persistent state (Figure 2). It must be durable before any message that depends on it is sent.
 
-    ``commit_index`` is written along with other writes only, and not with each; it is a lower bound after a restart.
+    The term and the commit index never decrease, and a vote never changes within a term.
     """
 
     current_term: Term = 0
     voted_for: ReplicaId = NO_REPLICA
     commit_index: Index = 0
+    """A lower bound on the commit index. It is written only along with other changes, and not with each of them."""
 
 
 @attrs.frozen(slots=True)
 class LogWrite:
-    """What one group writes in one commit: truncate, then append, then hard state.
+    """One group's part of a log write: truncate, then append, then store the hard state.
 
-    ``truncate_from``: delete all entries from that index up. ``generation`` is the log's when the
-    write was taken; the caller hands the write back to ``Raft.persisted`` unchanged.
+    The caller passes it unchanged to ``Raft.persisted`` once it is durable.
     """
 
     shard: ShardId
     generation: int
+    """The log's generation when this write was taken (docs/protocol.md, "Log generations")."""
     truncate_from: Index | None = None
+    """If not None, the stored entries from this index on are deleted before ``entries`` are appended."""
     entries: tuple[Entry, ...] = ()
     hard_state: HardState | None = None
 
 
 @attrs.frozen(slots=True)
 class ReadState:
-    """The read of ``context`` may be answered once ``index`` is applied."""
+    """A confirmed linearizable read: the read identified by ``context`` may be answered once ``index`` is applied."""
 
     context: int
     index: Index
@@ -68,7 +70,7 @@ class ReadState:
 
 @attrs.frozen(slots=True)
 class ReadLost:
-    """The read of ``context`` lost its leader before its round was acknowledged; nothing was answered."""
+    """A failed linearizable read: the leader stepped down before it confirmed the read identified by ``context``."""
 
     context: int
 
@@ -81,7 +83,10 @@ class BecameLeader:
 
 @attrs.frozen(slots=True)
 class BecameFollower:
-    """``leader`` is the leader of ``term`` as far as known; ``reason`` is a few words for a person."""
+    """The replica became a follower in ``term``, or identified its leader.
+
+    ``leader`` is ``NO_REPLICA`` if it is unknown. ``reason`` is a short text for the log.
+    """
 
     shard: ShardId
     term: Term
@@ -91,7 +96,7 @@ class BecameFollower:
 
 @attrs.frozen(slots=True)
 class Campaigned:
-    """An election began (``pre_vote``: a question that raises no term)."""
+    """The replica started an election, or a pre-vote if ``pre_vote`` is set."""
 
     shard: ShardId
     term: Term
@@ -100,7 +105,7 @@ class Campaigned:
 
 @attrs.frozen(slots=True)
 class Truncated:
-    """Uncommitted entries from ``index`` up were overwritten by the leader of ``term``."""
+    """The leader of ``term`` overwrote this replica's uncommitted entries from ``index`` on."""
 
     shard: ShardId
     term: Term
@@ -109,7 +114,7 @@ class Truncated:
 
 @attrs.frozen(slots=True)
 class Refused:
-    """A message that no correct replica sends was refused and counted; nothing changed."""
+    """A message that no correct replica would send was dropped."""
 
     shard: ShardId
     reason: str
@@ -117,11 +122,11 @@ class Refused:
 
 @attrs.frozen(slots=True)
 class StateLost:
-    """This replica's disk lost something: the leader of ``term`` was told, durably, of more than it holds.
+    """This replica's disk has lost data that the replica acknowledged to the leader of ``term``.
 
-    It acknowledged the entries up to ``index`` in that term. Either its log ends before, at ``last_index``, or it
-    started from a state of an earlier term. Whatever else is missing, a vote may be, so it takes part in nothing
-    any more, and an operator replaces it (docs/protocol.md, "Lost state").
+    The leader has an acknowledgement up to ``index``, but the log ends earlier, at ``last_index``, or the replica
+    started from the state of an earlier term. A vote may have been lost too, so the host must stop the replica, and an
+    operator must replace it (docs/protocol.md, "Lost state").
     """
 
     shard: ShardId
@@ -132,7 +137,7 @@ class StateLost:
 
 @attrs.frozen(slots=True)
 class Reconfigured:
-    """``membership`` is in effect here: its entry at ``index`` was appended, or a later one was truncated."""
+    """``membership``, the configuration at ``index``, took effect through an append, a truncation or a snapshot."""
 
     shard: ShardId
     index: Index
@@ -141,7 +146,10 @@ class Reconfigured:
 
 @attrs.frozen(slots=True)
 class TransferBegan:
-    """The leader of ``term`` takes no proposals until ``target`` leads, or an election timeout has passed."""
+    """A leadership transfer began.
+
+    The leader rejects proposals until ``target`` leads or an election timeout passes.
+    """
 
     shard: ShardId
     term: Term
@@ -150,7 +158,7 @@ class TransferBegan:
 
 @attrs.frozen(slots=True)
 class TransferGivenUp:
-    """``target`` did not take over in time; the leader of ``term`` takes proposals again."""
+    """A leadership transfer to ``target`` timed out. The leader of ``term`` accepts proposals again."""
 
     shard: ShardId
     term: Term
@@ -172,35 +180,39 @@ RaftLogEvent: TypeAlias = (
 
 @attrs.frozen(slots=True)
 class Ready:
-    """Everything that came of the inputs since the last one was taken. See the package's contract.
-
-    ``snapshots_wanted``: followers whose next entry is compacted; the caller sends each a snapshot and
-    says ``Raft.snapshot_finished``. Each is named once per need.
-    """
+    """The output of a replica since the previous ``take_ready``. The package docstring describes how to process it."""
 
     messages: tuple[ShardMessage, ...] = ()
+    """The messages that may be sent immediately."""
     messages_after_persist: tuple[ShardMessage, ...] = ()
+    """The messages that must not be sent before ``write`` is durable. Empty if there is no ``write``."""
     write: LogWrite | None = None
     read_states: tuple[ReadState, ...] = ()
     reads_lost: tuple[ReadLost, ...] = ()
     snapshots_wanted: tuple[ReplicaId, ...] = ()
+    """The followers whose next entry is compacted. Each is listed once per snapshot that it needs.
+
+    The caller sends each a snapshot, and reports the outcome to ``Raft.snapshot_finished``.
+    """
     log_events: tuple[RaftLogEvent, ...] = ()
 
 
 class LogReader(Protocol):
-    """Where entries are read from that the in-memory tail no longer holds. Synchronous."""
+    """Synchronously reads persisted entries that are not in the log's cache."""
 
     def read_entries(self, shard: ShardId, low: Index, high: Index, bytes_max: int) -> list[bytes]:
-        """Encoded entries from ``low`` up to and without ``high``, at least one, at most ``bytes_max`` bytes."""
+        """Return a prefix of the encoded entries in [``low``, ``high``): at most ``bytes_max`` bytes, but at least one
+        entry.
+        """
         ...
 
 
 @attrs.frozen(slots=True)
 class LogSummary:
-    """What a log is known by at start, without its payloads.
+    """The metadata of a stored log, from which ``RaftLog`` is built at startup.
 
-    Entries run from ``first_index``; ``terms`` and ``sizes`` (encoded bytes) name each of them in
-    order. ``previous_term`` is the term at ``first_index - 1`` (0 at the very start).
+    ``terms`` and ``sizes`` (encoded bytes) have one item for each entry from ``first_index`` on. ``previous_term`` is
+    the term at ``first_index - 1``, or 0 if that index is 0.
     """
 
     first_index: Index = 1
@@ -210,12 +222,11 @@ class LogSummary:
 
 
 class ReadyBuilder:
-    """What a group has to say, collected until the next ready is taken, and what still rests on its disk.
+    """Collects a replica's output for the next ``Ready``, and tracks its writes in flight.
 
-    Messages that rest on a write leave with it. A message that rests on an *earlier* write which is still under way,
-    and has none of its own to travel with, is held here until that one is durable.
-
-    The lists are appended to by the roles and emptied by ``take``.
+    The roles append to the public lists, and ``take`` empties them. Messages in ``after_persist`` are returned together
+    with the next write. If there is nothing to write, they may still depend on an *earlier* write, so they are held
+    here until all writes then in flight are durable.
     """
 
     __slots__ = (
@@ -239,12 +250,14 @@ class ReadyBuilder:
         self.snapshots_wanted: list[ReplicaId] = []
         self.log_events: list[RaftLogEvent] = []
         self._held: list[tuple[int, ShardMessage]] = []
+        """The held messages, each with the value that ``_writes_persisted`` must reach before it is sent."""
         self._in_flight_us: list[int] = []
+        """The start time of each write in flight, oldest first."""
         self._writes_taken = 0
         self._writes_persisted = 0
 
     def take(self, write: LogWrite | None, now_us: int) -> Ready:
-        """Everything collected, with ``write``, which begins at ``now_us``."""
+        """Return the collected output together with ``write``, which starts at ``now_us``."""
         if write is not None:
             self._writes_taken += 1
             self._in_flight_us.append(now_us)
@@ -261,7 +274,10 @@ class ReadyBuilder:
         )
 
     def write_persisted(self) -> bool:
-        """The oldest write under way is durable; True when held messages may leave."""
+        """Record that the oldest write in flight is durable, and release the messages held for it.
+
+        Returns whether any messages are waiting to be sent.
+        """
         assert self._in_flight_us, "a write was reported as persisted that was never taken"
         self._in_flight_us.pop(0)
         self._writes_persisted += 1
@@ -271,11 +287,13 @@ class ReadyBuilder:
         return bool(self.messages)
 
     def stalled(self, now_us: int, stall_us_max: int) -> bool:
-        """Whether the oldest write under way began more than ``stall_us_max`` ago."""
+        """Returns whether the oldest write in flight started more than ``stall_us_max`` ago."""
         return bool(self._in_flight_us) and now_us - self._in_flight_us[0] > stall_us_max
 
     def _release_or_hold(self) -> None:
-        """Nothing is written with these messages: they wait for the writes under way, or for none."""
+        """Hold the ``after_persist`` messages until the writes in flight are durable, or release them if there are
+        none.
+        """
         if self._in_flight_us:
             self._held.extend([(self._writes_taken, message) for message in self.after_persist])
         else:
@@ -284,7 +302,7 @@ class ReadyBuilder:
 
 
 def _taken(items: list[_Item]) -> tuple[_Item, ...]:
-    """What is in a list, which is empty from then on, as most of them always are."""
+    """Return the items as a tuple, and clear the list. Most lists are empty, so that case allocates nothing."""
     if not items:
         return ()
     taken = tuple(items)

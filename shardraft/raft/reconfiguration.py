@@ -1,8 +1,8 @@
-"""The leader's part in a change of membership: it takes every step as soon as that is safe (section 6; thesis 4).
+"""The leader's side of a membership change: it takes each step as soon as that is safe (section 6; thesis 4).
 
-One change is under way at a time, and no step is taken before the one before it is committed and
-the leader has committed an entry of its own term (thesis 4.1, and the correction to it of 2015).
-All there is to know about a change lies in the log, so that any later leader goes on with it.
+Only one change is in progress at a time. Each step waits until the previous step is committed and the leader has
+committed an entry of its own term (thesis 4.1, and its correction of 2015). The log contains the entire state of a
+change, so any later leader can continue it.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
 
 class CatchUp:
-    """The rounds in which a staging replica catches up (thesis 4.2.1).
+    """Decides when a staging replica has caught up enough to be promoted (thesis 4.2.1).
 
-    A round brings it everything that the leader held when the round began. Once a round took less
-    than the shortest election timeout, no more than that much is missing when it gets its vote.
+    Each catch-up round replicates the entries that the leader had when the round began. If a round takes at most the
+    minimum election timeout, the replica lags by no more than that, so promoting it will not stall commits for long.
     """
 
     __slots__ = ("_began_us", "_fast", "_until_index")
@@ -34,23 +34,21 @@ class CatchUp:
         self._fast = False
 
     def acknowledged(self, match_index: Index, last_index: Index, now_us: int, round_us_max: int) -> None:
-        """The replica holds everything up to ``match_index``; a finished round is followed by the next."""
+        """Record the replica's ``match_index``. If that completes the catch-up round, start the next."""
         if match_index >= self._until_index:
             self._fast = now_us - self._began_us <= round_us_max
             self._until_index = last_index
             self._began_us = now_us
 
     def done(self, match_index: Index, last_index: Index, now_us: int, round_us_max: int) -> bool:
-        """Whether it lacks nothing, or the last round was fast and this one is not yet slow."""
+        """Returns whether the replica has the entire log, or neither the last nor the current round exceeded
+        ``round_us_max``.
+        """
         return match_index >= last_index or (self._fast and now_us - self._began_us <= round_us_max)
 
 
 class Reconfiguration:
-    """What one leader knows of changes under way.
-
-    ``_departed`` are replicas that left: they still get the log, until they know that they did. The
-    value is the first round whose acknowledgement proves that, 0 while none is sent.
-    """
+    """One leader's state for membership changes: the staging replicas, and the removed replicas that it must notify."""
 
     __slots__ = ("_catch_ups", "_departed", "_leader")
 
@@ -58,18 +56,23 @@ class Reconfiguration:
         self._leader = leader
         self._catch_ups: dict[ReplicaId, CatchUp] = {}
         self._departed: dict[ReplicaId, int] = {}
+        """The removed replicas that still receive the log, so that they learn of their removal.
+
+        Each value is the first heartbeat round that told the replica that its removal is committed, or 0 if none has.
+        The replica is dropped once it acknowledges that round.
+        """
 
     @property
     def in_progress(self) -> bool:
-        """Whether a step may follow from an answer or a commit; False nearly always."""
+        """Whether a reply or a commit may enable another step of a membership change. This is rarely true."""
         raft = self._leader.raft
         return bool(self._departed) or not raft.membership_settled or not raft.is_voter
 
     def propose(self, change: MembershipChange) -> Entry:
-        """Take the first step toward ``change``; all others follow by themselves.
+        """Append the first step of ``change``, and return its entry. The later steps follow automatically.
 
-        Raises ``InvalidArgument`` for what makes no sense, and ``Conflict`` while a change is under way,
-        the leadership is being handed over, or nothing of this term is committed.
+        Raises ``InvalidArgument`` for an invalid change. Raises ``Conflict`` while another change or a leadership
+        transfer is in progress, or before an entry of this term is committed.
         """
         leader, raft = self._leader, self._leader.raft
         try:
@@ -92,12 +95,12 @@ class Reconfiguration:
         leader.raft.configure(entry.index, membership)
         return entry
 
-    # Whom the leader sends to
+    # The replicas that the leader sends to
 
     def follow(self) -> None:
-        """Another configuration is in effect, or this leader just began: send to all of its members.
+        """Rebuild the leader's list of followers, after its election or a configuration change.
 
-        Former members of a configuration that is not known to be superseded are sent to as well.
+        The list has all other members, and the removed replicas that may not know of their removal yet.
         """
         leader, raft = self._leader, self._leader.raft
         membership = raft.membership
@@ -121,7 +124,10 @@ class Reconfiguration:
         return Progress(replica, raft.log.last_index + 1, raft.config, raft.now_us) if known is None else known
 
     def recall(self, replica: ReplicaId) -> None:
-        """A replica asks for votes. If the log tells that it left, it does not know: send it the log until it does."""
+        """Resume replication to ``replica`` if it is a former member.
+
+        Its pre-vote request shows that it missed its removal.
+        """
         leader, raft = self._leader, self._leader.raft
         if replica not in leader.progress and raft.configurations.knows(replica):
             self._departed[replica] = 0
@@ -131,11 +137,11 @@ class Reconfiguration:
             raft.has_ready = True
 
     def has_departed(self, replica: ReplicaId) -> bool:
-        """Whether ``replica`` is sent to only so that it learns that it left."""
+        """Returns whether ``replica`` was removed, and receives the log only to learn of its removal."""
         return replica in self._departed
 
     def round_sent(self, number: int) -> None:
-        """Round ``number`` leaves: whoever left and holds the entry that says so learns that it is committed."""
+        """Record round ``number`` for each removed replica that learns from it that its removal is committed."""
         raft = self._leader.raft
         told_index = raft.membership_index
         if raft.commit_index < told_index:
@@ -145,7 +151,7 @@ class Reconfiguration:
                 self._departed[replica] = number
 
     def dismiss(self, replicas: list[ReplicaId]) -> None:
-        """Send nothing more to these that left."""
+        """Stop sending to the given removed replicas."""
         leader = self._leader
         for replica in replicas:
             del self._departed[replica]
@@ -156,7 +162,10 @@ class Reconfiguration:
     # Steps
 
     def acknowledged(self, progress: Progress) -> None:
-        """``progress`` has moved: a staging replica may have caught up, one that left may have learned it."""
+        """Process a follower's reply: update its catch-up state, or drop it if it has learned of its removal.
+
+        Then take the next step, if possible.
+        """
         raft = self._leader.raft
         catch_up = self._catch_ups.get(progress.replica)
         if catch_up is not None:
@@ -166,7 +175,7 @@ class Reconfiguration:
         self.advance()
 
     def on_deadline(self) -> None:
-        """Time has passed: those that left and are silent are left alone."""
+        """Drop the removed replicas that were silent for an election timeout, and take the next step if possible."""
         raft, progress = self._leader.raft, self._leader.progress
         silent_us = raft.now_us - raft.election_timeout_us_max
         self.dismiss([replica for replica in self._departed if progress[replica].active_us < silent_us])
@@ -176,11 +185,11 @@ class Reconfiguration:
         """Take the next step, if there is one and it is safe."""
         leader, raft = self._leader, self._leader.raft
         if raft.leading is not leader:
-            return  # The last step was its own retirement.
+            return  # This leader has already stepped down after its own removal.
         if not leader.committed_own_term or raft.membership_index > raft.commit_index:
             return
         if leader.transfer.target != NO_REPLICA:
-            return  # The target would have to catch up with the step.
+            return  # Another entry would delay the transfer, whose target needs the entire log.
         membership = raft.membership
         if membership.is_joint:
             self._append(leave_joint(membership))

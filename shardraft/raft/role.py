@@ -1,4 +1,4 @@
-"""What every role does: answer votes, ignore what comes late, refuse what no correct replica sends."""
+"""The behavior that all roles share: answering vote requests, and handling stale or impossible messages."""
 
 from __future__ import annotations
 
@@ -24,10 +24,9 @@ if TYPE_CHECKING:
 
 
 class RoleState:
-    """One role of one group. It owns the fields that only this role has; ``raft`` owns the rest.
+    """The base class of the roles. A role object owns the state that only its role needs; ``raft`` owns the rest.
 
-    A role object lives from one change of role to the next; its handlers are named in the role x
-    message table (``raft/table.py``) and are called with messages of the group's current term.
+    Each role transition creates a new object. ``table.HANDLERS`` maps each message type to a method of the role.
     """
 
     role: ClassVar[Role]
@@ -37,44 +36,48 @@ class RoleState:
         self.raft = raft
 
     def on_deadline(self) -> None:
-        """``Raft.deadline_us`` has passed; every role sets the next one."""
+        """Handle the expiry of ``Raft.deadline_us``. Every role must set the next deadline."""
         raise NotImplementedError
 
     def hears_leader(self) -> bool:
-        """Whether a live leader is heard, so that elections are refused (thesis 4.2.3, 9.6)."""
+        """Returns whether this replica has a live leader, and so must not support an election (thesis 4.2.3, 9.6)."""
         return False
 
     def quiesce_on(self, contact: Contact, place: QuiescentGroup) -> bool:
-        """Rest on the rounds that ``contact`` hears, if this is the follower that ``place`` names."""
+        """Become quiescent and rely on ``contact``, if this replica is the follower that ``group`` names.
+
+        Returns whether the replica is quiescent as a result.
+        """
         return False
 
     def wake(self) -> None:
-        """Rest no more."""
+        """End quiescence, if the replica is quiescent."""
 
     def contact_silent(self) -> None:
-        """The contact that a follower rests on was not heard for a while."""
+        """Handle the silence of the host on whose rounds a quiescent follower relies."""
 
     def membership_changed(self) -> None:
-        """Another configuration is in effect."""
+        """Update the role's state after another configuration has taken effect."""
 
     def asked_for_vote(self, replica: ReplicaId) -> None:
-        """``replica`` asks whether it would win an election."""
+        """React to a pre-vote request from ``replica``, whether or not it is granted."""
 
     def goes_first(self, message: RequestPreVote) -> bool:
-        """Whether this replica asks the same question and is to be answered first."""
+        """Returns whether this replica runs a competing early pre-vote that has priority over ``message``."""
         return False
 
     def granted_vote(self) -> None:
-        """This replica just gave its vote of the current term to another."""
+        """React to having granted the current term's vote to another replica."""
 
     def answer_pre_vote(self, message: RequestPreVote) -> None:
-        """Would this replica vote so? It promises nothing and changes no term (thesis 9.6).
+        """Grant or reject a pre-vote, without changing the term or the vote (thesis 9.6).
 
-        Granted only when the term asked about is ahead, the asker's log is up to date and no live
-        leader is heard. An early question after a closed connection (``hint``) follows the same
-        rule: a voter whose own connection to the leader closed too does not hear it any more. With
-        leases on nothing is granted while the leader may hold one, hint or not. Who asks early and cannot
-        win has noticed by now what it may not have when this replica asked: it is asked again.
+        A grant requires that the requested term is higher than this replica's, that the sender's log is up to date, and
+        that this replica has no live leader. An early pre-vote (``hint``) follows the same rule; a leader whose
+        connection has closed is not live. With leases on, no pre-vote is granted while the leader may hold a lease.
+
+        If the sender of an early pre-vote is the worse candidate, this replica starts its own pre-vote or repeats its
+        request. The sender may have rejected an earlier request because it had not yet noticed the leader's failure.
         """
         raft = self.raft
         is_better = not raft.log_is_up_to_date(message) or self.goes_first(message)
@@ -88,16 +91,18 @@ class RoleState:
             self.ask_early(message.from_replica)
 
     def ask_early(self, voter: ReplicaId) -> None:
-        """``voter`` asks early and would rather vote for this replica: if this one hears no leader, it asks, too."""
+        """Start an early pre-vote, or repeat the request to ``voter``, whose own early pre-vote lost to this
+        replica.
+        """
 
     def granted_pre_vote(self) -> None:
-        """This replica just told another that it would vote for it."""
+        """React to having granted a pre-vote to another replica."""
 
     def answer_vote(self, message: RequestVote) -> None:
-        """One vote per term, first come first served, to a candidate whose log is up to date (5.2, 5.4.1).
+        """Grant at most one vote per term, to the first candidate whose log is up to date (sections 5.2, 5.4.1).
 
-        Once the term has a leader nobody else can win it, so no vote is given away either. Nor is one
-        while a leader may hold a lease, unless that leader itself ended it and handed over.
+        No new vote is granted if the term already has a leader, since no other candidate can win it. Nor is one granted
+        while a leader may hold a lease, unless that leader ended the lease by transferring its leadership.
         """
         raft = self.raft
         free = raft.voted_for == NO_REPLICA and raft.leader == NO_REPLICA
@@ -108,39 +113,39 @@ class RoleState:
             self.granted_vote()
         raft.send_after_persist(RequestVoteReply(raft.shard, raft.term, raft.replica, message.from_replica, granted))
 
-    # Messages of an earlier term: the answer tells the sender that its time is over (section 5.1).
+    # Messages of an earlier term. The higher term in the reply makes the sender step down (section 5.1).
 
     def refuse_stale_vote(self, message: RequestVote) -> None:
-        """A candidate of an earlier term."""
+        """Reject a vote request of an earlier term."""
         raft = self.raft
         raft.send_after_persist(RequestVoteReply(raft.shard, raft.term, raft.replica, message.from_replica, False))
 
     def refuse_stale_entries(self, message: AppendEntries) -> None:
-        """A deposed leader that does not know it yet."""
+        """Reject entries from a deposed leader."""
         raft = self.raft
         raft.send_after_persist(
             AppendEntriesReply(raft.shard, raft.term, raft.replica, message.from_replica, False, message.prev_log_index)
         )
 
     def answer_stale_heartbeat(self, message: Heartbeat) -> None:
-        """A round of a deposed leader: the higher term in the answer ends its office.
+        """Reply to a deposed leader's heartbeat with the current term, so that it steps down.
 
-        It acknowledges no round: its sender may lead that term by the time the answer arrives, and have
-        sent a round of the same number since.
+        The reply must acknowledge no round. By the time it arrives, the sender may lead the current term and have sent
+        a round with the same number, which this replica never received.
         """
         raft = self.raft
         raft.send_promising_term(HeartbeatReply(raft.shard, raft.term, raft.replica, message.from_replica, 0))
 
     def ignore(self, message: ShardMessage) -> None:
-        """An answer that comes too late to matter in this role."""
+        """Drop a message that arrives too late to matter in this role."""
 
     def forbid(self, message: ShardMessage) -> None:
-        """A message that Raft's rules exclude in this role and term: there would be two leaders in one term."""
+        """Reject a message that would imply two leaders in one term."""
         self.raft.refuse(f"{type(message).__name__} in the same term reached a {self.role.value}")
 
 
 def other_voters(raft: Raft) -> list[ReplicaId]:
-    """Every voter of either half of the configuration but this replica, in order."""
+    """Return the old and new voters of the configuration, except this replica, in ascending order."""
     membership = raft.membership
     both = {*membership.voters, *membership.voters_outgoing}
     return sorted(both - {raft.replica})

@@ -1,12 +1,11 @@
-"""The protocol's table of contents: what each role does with each message of its own term, and what all refuse.
+"""The message dispatch tables, and the validation of incoming messages.
 
-A message of a later term makes its receiver a follower in that term first (section 5.1), except
-for the question before an election and its grant, which change nobody's term; ``Raft.step`` sees
-to that. ``STALE`` says what becomes of a message of an earlier term, whatever the role.
+``HANDLERS`` has each role's handlers for messages of the current term. For a message of a later term, ``Raft.step``
+first makes the receiver a follower in that term (section 5.1), except for pre-vote requests and grants, which change no
+term. ``STALE`` has the handlers for messages of an earlier term, in any role.
 
-``forbid`` marks the cells that Raft's rules exclude, since they would mean two leaders in one
-term; such a message is refused and noted, and nothing changes. ``ignore`` marks answers that come
-too late to matter: they were asked for in a former role, maybe in an earlier term.
+``forbid`` marks messages that would imply two leaders in one term. They are dropped with a ``Refused`` log event.
+``ignore`` marks messages that arrive too late to matter, such as replies to requests of an earlier role or term.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from shardraft.raft.ready import Role
 from shardraft.raft.role import RoleState
 from shardraft.types import TERM_MAX
 
-# A handler takes a role's object and a message of its row; the table itself pairs their types.
+# A handler takes a role object and a message. The types are ``Any`` because they depend on the table's keys.
 Handler = Callable[[Any, Any], None]
 
 HANDLERS: Final[dict[Role, dict[type[Any], Handler]]] = {
@@ -114,7 +113,11 @@ def _vote(message: RequestVote | RequestPreVote) -> str | None:
 
 
 def _append_entries(message: AppendEntries) -> str | None:
-    """Entries follow one another from ``prev_log_index``; their terms never fall nor pass the leader's."""
+    """Return why an AppendEntries is invalid, or None if it is valid.
+
+    Indexes must be consecutive after ``prev_log_index``, terms must neither decrease nor exceed the leader's, and
+    configurations must be decodable.
+    """
     index, term = message.prev_log_index, message.prev_log_term
     if not 0 <= index <= TERM_MAX or not 0 <= term <= message.term or not 0 <= message.leader_commit <= TERM_MAX:
         return "an impossible index or term in AppendEntries"
@@ -185,7 +188,7 @@ _CHECKS: Final[dict[type[Any], Any]] = {
 
 
 def impossible(message: ShardMessage) -> str | None:
-    """Why ``message`` cannot come from a correct replica; None when it can. Its addresses are not looked at."""
+    """Return why no correct replica could have sent ``message``, or None if it is valid. Addresses are not checked."""
     if not 0 <= message.term <= TERM_MAX:
         return f"term {message.term} is impossible"
     check = _CHECKS.get(type(message))

@@ -1,6 +1,7 @@
-"""How a leader hands its office over: leadership transfer, and who should lead (thesis 3.10).
+"""Leadership transfer (thesis 3.10), and the policy that starts a transfer automatically.
 
-That is the preferred replica, unless its host lacks room on its disk and another's does not.
+A leader transfers to the preferred replica, unless that replica's host is low on disk space. A leader whose own host is
+low transfers to a voter whose host is not.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ if TYPE_CHECKING:
 
 
 class LeadershipTransfer:
-    """One leader's transfer under way, if any (``target``), and its eye on the preferred replica.
+    """Runs one leader's leadership transfers, and decides when to start one automatically.
 
-    A transfer stops proposals, asks the target what it lacks, waits until that holds the whole log, and tells it
-    to campaign at once. It is given up after one election timeout; then proposals are taken again.
+    During a transfer the leader rejects proposals, probes the target's log, and sends TimeoutNow once the target has
+    the entire log. After one election timeout it abandons the transfer and accepts proposals again.
     """
 
     __slots__ = (
@@ -42,21 +43,29 @@ class LeadershipTransfer:
         raft = leader.raft
         self._leader = leader
         self.target = NO_REPLICA
+        """The target of the transfer in progress, or ``NO_REPLICA``."""
         self._deadline_us = 0
         self._keep = False
         self._told = False
         self._committed_before = self._committed_lately = raft.commit_index
+        """The commit index at the second-last and the last heartbeat.
+
+        A follower that has reached the former is keeping up.
+        """
         self._make_way_us = raft.now_us
+        """The earliest time for a transfer because of low disk space. A failed transfer postpones it."""
         self._asked_round = 1
-        """Who answered this round or a later one has said whether its host has room."""
+        """The first round whose replies count as current reports of disk space."""
         self._preferred_since_us = raft.now_us
+        """Since when the preferred replica has kept up without interruption."""
         self._preferred_wait_us = raft.config.preferred_after_ms * 1000
 
     def begin(self, replica: ReplicaId | None, keep: bool) -> None:
-        """Hand over to ``replica``, or to whoever is best, who is to ``keep`` the office or not.
+        """Begin a transfer to ``replica``, or to the best voter if it is None. ``keep`` is passed on in ``TimeoutNow``.
 
-        Raises ``InvalidArgument`` for what is no other voter, ``Conflict`` while a transfer to another is
-        under way, when no other voter was heard for an election timeout, and for one whose host lacks room.
+        Raises ``InvalidArgument`` if ``replica`` is not another voter. Raises ``Conflict`` if a transfer to a different
+        replica is in progress, if ``replica`` is None and no other voter replied within an election timeout, or if the
+        host of ``replica`` is low on disk space and this host is not.
         """
         raft = self._leader.raft
         if replica is not None and (replica == raft.replica or replica not in raft.membership.voters):
@@ -89,9 +98,10 @@ class LeadershipTransfer:
         self.advance()
 
     def _best(self) -> Progress | None:
-        """The voter that was heard and holds most; of several the preferred one, then the lowest number.
+        """Return the best transfer target among the voters that replied within an election timeout, or None.
 
-        One whose host has room comes first, unless it is far behind.
+        Voters that have disk space and are keeping up rank first. Ties are broken by the highest ``match_index``, then
+        the preferred replica, then the lowest id.
         """
         preferred = self._leader.raft.preferred
         return max(
@@ -101,7 +111,7 @@ class LeadershipTransfer:
         )
 
     def _heard(self) -> list[Progress]:
-        """The other voters that were heard within an election timeout."""
+        """Return the other voters that replied within an election timeout."""
         raft = self._leader.raft
         return [
             progress
@@ -111,12 +121,15 @@ class LeadershipTransfer:
         ]
 
     def _may_succeed(self, progress: Progress) -> bool:
-        """Whether its host has room, as far as it is known, and it holds what was committed a heartbeat ago."""
+        """Returns whether the follower, as far as is known, has disk space and is keeping up with the commit index.
+
+        Its log position is checked only once it has acknowledged ``_space_round``.
+        """
         is_asked = progress.round < self._asked_round
         return not progress.lacks_space and (is_asked or progress.match_index >= self._committed_before)
 
     def advance(self) -> None:
-        """Tell the target to campaign, once it holds everything."""
+        """Send TimeoutNow if the target has the entire log and has not been sent it yet."""
         leader = self._leader
         if self.target == NO_REPLICA or self._told:
             return
@@ -125,20 +138,28 @@ class LeadershipTransfer:
             self.tell(self.target, self._keep)
 
     def tell(self, replica: ReplicaId, keep: bool = False) -> None:
-        """TimeoutNow leaves; the lease ends before it (docs/protocol.md, "Leases")."""
+        """Send TimeoutNow to ``replica``.
+
+        The lease must end first, because the election ignores it (docs/protocol.md, "Leases").
+        """
         raft = self._leader.raft
         self._leader.lease.end()
         raft.send(TimeoutNow(raft.shard, raft.term, raft.replica, replica, keep))
 
     def best_for_retirement(self) -> ReplicaId:
-        """Who may take over at once from a leader that left the configuration; 0 when nobody holds the whole log."""
+        """Return the successor of a removed leader: the best voter if it has the entire log, otherwise
+        ``NO_REPLICA``.
+        """
         best = self._best()
         return best.replica if best is not None and best.match_index == self._leader.raft.log.last_index else NO_REPLICA
 
-    # Time
+    # Periodic checks
 
     def on_deadline(self) -> None:
-        """Give up on a target that is dead or too slow, ask again one whose order may be lost; see to preference."""
+        """Abandon a transfer that has timed out, or resend TimeoutNow in case it was lost.
+
+        If no transfer is in progress, consider starting one.
+        """
         raft = self._leader.raft
         if self.target == NO_REPLICA:
             self._look()
@@ -159,23 +180,30 @@ class LeadershipTransfer:
 
     @property
     def has_transfer_candidate(self) -> bool:
-        """Whether another replica may be about to lead, and what it says of its host's room matters."""
+        """Whether an automatic transfer may become necessary, so that the followers' reports of disk space are
+        needed.
+        """
         raft = self._leader.raft
         return raft.lacks_space or raft.awaited != NO_REPLICA
 
     @property
     def will_transfer(self) -> bool:
-        """Whether this leader, whose host lacks room, is about to hand over to one whose host may have some."""
+        """Whether this leader, which is low on disk space, is transferring or may start a transfer to an eligible
+        voter.
+        """
         if self.target != NO_REPLICA:
             return True
         return self._leader.raft.now_us >= self._make_way_us and any(map(self._may_succeed, self._heard()))
 
     def ask_for_space(self) -> None:
-        """This leader's host has little room since now: what others said of theirs before may be old."""
+        """Treat the followers' reports of disk space as outdated until they acknowledge a new round."""
         self._asked_round = self._leader.round + 1
 
     def _look(self) -> None:
-        """A heartbeat is due: see whether another should lead."""
+        """Start a transfer if this host is low on disk space or the preferred replica should lead.
+
+        Called at each heartbeat.
+        """
         raft = self._leader.raft
         self._committed_before, self._committed_lately = self._committed_lately, raft.commit_index
         if not raft.lacks_space:
@@ -187,10 +215,10 @@ class LeadershipTransfer:
             self._begin(best.replica, keep=False)
 
     def _prefer(self) -> None:
-        """Hand over to the preferred replica once it has followed without a gap for ``preferred_after_ms``.
+        """Transfer to the preferred replica once it has kept up without interruption for ``preferred_after_ms``.
 
-        It follows while it is heard and holds what was committed a heartbeat ago. Each time that it
-        does not take over, the wait doubles.
+        To keep up, it must reply regularly, have disk space, and have the entries that were committed one heartbeat
+        ago. The wait doubles after each failed transfer to it.
         """
         leader, raft = self._leader, self._leader.raft
         if raft.awaited == NO_REPLICA:
