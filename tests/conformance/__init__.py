@@ -1,1 +1,1 @@
-"""Public conformance data of other projects, run against this one."""
+"""Tests that run the public test data of other projects against shardraft."""

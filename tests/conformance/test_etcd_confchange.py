@@ -1,11 +1,9 @@
-"""Configurations follow one another as in etcd-io/raft's data files (its ``confchange/testdata``).
+"""Configuration changes give the same results as in etcd-io/raft's ``confchange/testdata``.
 
-Those files speak of voters (``v``), learners (``l``), removal (``r``) and updates (``u``). What they
-call a learner is *staging* here, and a voter that becomes a learner when the joint configuration is
-left (``learners_next``) is staging while it is still among the outgoing voters. An update changes
-nothing there; here a member is nothing but its replica number and host, so there is nothing to
-update. The files also tell what a leader keeps of each replica: from which index on it sends, fixed
-when the replica became a member and kept while it stays one.
+The files use the edits voter (``v``), learner (``l``), remove (``r``) and update (``u``). An etcd learner is a
+*staging* replica here. A voter that becomes a learner when the joint configuration is left (``learners_next``) is both
+staging and an outgoing voter. An update changes nothing in etcd, and is skipped here. The files also show the leader's
+``next_index`` for each replica, which is set when the replica becomes a member and kept while it remains one.
 """
 
 from __future__ import annotations
@@ -56,7 +54,7 @@ REFUSALS = {
 
 @attrs.frozen(slots=True)
 class Otherwise:
-    """A case in which this project chose otherwise: why, and what it answers instead."""
+    """A case in which shardraft deliberately differs from etcd: the reason, and shardraft's result."""
 
     reason: str
     answer: str
@@ -76,7 +74,7 @@ EXCEPTIONS = {
 
 @attrs.frozen(slots=True)
 class Case:
-    """One command of a data file with its edits, and its answer."""
+    """One command of a data file, with its edits and its expected output."""
 
     line: int
     command: str
@@ -97,7 +95,9 @@ def cases_of(text: str) -> list[Case]:
 
 
 class Files:
-    """The state that one file's commands act upon: a configuration, and what a leader would keep of its members."""
+    """The state on which one file's commands operate: a configuration, and the leader's ``next_index`` for each
+    member.
+    """
 
     def __init__(self) -> None:
         self.membership = UNKNOWN
@@ -166,15 +166,15 @@ def test_every_case_gives_the_same_answer(name: str) -> None:
             assert answer == expected, (case, answer)
 
 
-def test_no_command_of_the_files_is_overlooked() -> None:
-    """Each command ends with a line of dashes."""
+def test_the_parser_finds_every_command() -> None:
+    """Each command ends with a line of dashes, so their count must equal the number of cases."""
     for name in FILES:
         cases = _load(name)
         path = DATA / "etcd-raft" / "confchange" / "testdata" / f"{name}.txt"
         assert len(cases) == path.read_text().splitlines().count("----")
 
 
-def test_there_are_no_more_files() -> None:
+def test_every_data_file_is_listed() -> None:
     _load(FILES[0])
     folder = DATA / "etcd-raft" / "confchange" / "testdata"
     assert sorted(path.stem for path in folder.glob("*.txt")) == sorted(FILES)

@@ -1,7 +1,7 @@
-"""The quorum arithmetic gives the answers of etcd-io/raft's data files (its ``quorum/testdata``).
+"""The quorum functions give the same results as in etcd-io/raft's ``quorum/testdata``.
 
-The files are found through ``SHARDRAFT_CONFORMANCE_DIR`` (default ``../shared/conformance`` beside
-the repository). Ids are given their numbers in the order in which the configurations name them.
+The files are found through ``SHARDRAFT_CONFORMANCE_DIR`` (default ``../shared/conformance``, beside the repository). A
+command's values belong to the voters in the order in which its configurations first list them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ RESULTS = {"VoteWon": VoteResult.WON, "VoteLost": VoteResult.LOST, "VotePending"
 
 @attrs.frozen(slots=True)
 class Case:
-    """One command of a data file and the last line of its answer."""
+    """One command of a data file, and the last line of its expected output."""
 
     line: int
     verb: str
@@ -34,7 +34,7 @@ class Case:
     expected: str
 
     def assign(self) -> dict[int, str]:
-        """Which voter each given value belongs to; ``_`` means that nothing is known of it."""
+        """Map each voter to its given value, omitting ``_``, which means unknown."""
         ids = list(dict.fromkeys((*self.voters, *(self.voters_outgoing or ()))))
         return {voter: value for voter, value in zip(ids, self.given, strict=False) if value != "_"}
 

@@ -1,11 +1,11 @@
-"""A small world for Raft groups: replicas with disks of their own, and messages that wait to be delivered.
+"""A test harness for one Raft group: replicas with in-memory disks, and a queue of undelivered messages.
 
-Nothing happens by itself. A test takes readies, finishes writes, delivers messages and lets time
-pass, one by one or with ``stabilize``, which does all of it until nothing is left to do. A disk
-keeps exactly the writes that were finished; a crash loses the others. Replica n is on host n.
+Nothing happens automatically. A test takes each ``Ready``, completes writes, delivers messages and advances the time
+step by step, or calls ``stabilize`` to run until no work is left. A disk contains exactly the completed writes; a crash
+loses the others. Replica n is on host n.
 
-Every message that leaves is checked against the disk it must rest on, every append and commit
-against what all other replicas appended and committed (``Law``).
+``Law`` checks every outgoing message against the sender's disk, and every append and commit against those of all other
+replicas.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ ONE_SECOND_US = 1_000_000
 
 
 class Node:
-    """One replica, its disk, and the readies whose writes are not finished.
+    """One replica, its disk, and the ``Ready`` values whose writes are in flight.
 
-    ``drift_ppm``: how far the rate of its clock is off.
+    ``drift_ppm`` is the error in the rate of the replica's clock.
     """
 
     def __init__(self, cluster: Cluster, replica: ReplicaId, membership: Membership, drift_ppm: int = 0) -> None:
@@ -67,18 +67,20 @@ class Node:
 
     @property
     def now_us(self) -> int:
-        """What this replica's own clock shows."""
+        """The time on this replica's own clock, including its drift."""
         return self.cluster.now_us * (1_000_000 + self.drift_ppm) // 1_000_000
 
     def memberships(self) -> list[Membership]:
-        """The configuration in effect here, as the law reads it from the log, and the one that was before this turn.
+        """Return the configurations that were appended since the last write was taken, newest first, and the one before
+        them.
 
-        A commit may have been counted by the one, and have led to the other at once.
+        They are read from the log, independently of ``Raft``. A commit under the older configuration may have
+        immediately caused the newer one to be appended.
         """
         log, index = self.raft.log, self.raft.log.last_index
         found = []
         while index >= log.first_index and (index, log.term_at(index)) not in self.cluster.law.appended:
-            (entry,) = log.entries(index, index + 1, 0)  # It is not written yet.
+            (entry,) = log.entries(index, index + 1, 0)  # No write has included this entry yet.
             if entry.kind == EntryKind.MEMBERSHIP:
                 found.append(decode_membership(entry.payload))
             index -= 1
@@ -92,14 +94,14 @@ class Node:
         return self.cluster.law.membership_at(index, self.raft.log, self.disk.membership)[1]
 
     def restart(self) -> None:
-        """Crash, losing every write that is not finished, and start from the disk."""
+        """Crash, losing every write in flight, and restart from the disk."""
         self.pending.clear()
         self.snapshots_wanted.clear()
         self.checked_index = 0
         self.raft = self._start()
 
     def take(self) -> Ready:
-        """Take what came of the inputs; its messages leave, its write begins."""
+        """Take the replica's ``Ready``, send its messages, and start its write."""
         before = self.raft.log.last_index
         ready = self.raft.take_ready()
         assert ready.write is not None or not ready.messages_after_persist
@@ -125,7 +127,7 @@ class Node:
         return ready
 
     def persist(self) -> None:
-        """Finish the oldest write; what rests on it leaves."""
+        """Complete the oldest write, and send the messages that waited for it."""
         ready = self.pending.popleft()
         assert ready.write is not None
         self.disk.write(ready.write)
@@ -134,7 +136,7 @@ class Node:
         self.check_commits()
 
     def install(self, copy: Copy) -> None:
-        """Install a snapshot: earlier writes finish first, then the log is reset, then the core is told."""
+        """Install a snapshot: complete the writes in flight, reset the disk, and then call ``Raft.restore``."""
         while self.pending:
             self.persist()
         self.disk.reset(copy.index, copy.index_term, copy.time_us, copy.membership)
@@ -168,12 +170,12 @@ class Node:
 
 
 def group(*replicas: ReplicaId) -> Membership:
-    """The plain configuration of these voters; replica n is on host n."""
+    """Return the non-joint configuration of these voters. Replica n is on host n."""
     return Membership.of({replica: replica for replica in replicas})
 
 
 class Cluster:
-    """Replicas 1..n of one group. ``messages`` are on their way; ``cuts`` are directed links that lose everything."""
+    """The replicas of one group. ``messages`` are in flight; ``cuts`` are directed links that drop every message."""
 
     def __init__(
         self,
@@ -185,7 +187,7 @@ class Cluster:
         preferred: ReplicaId = NO_REPLICA,
     ) -> None:
         self.random = random.Random(seed)
-        # Stories are told in messages: a commit index that waits for company would only blur them.
+        # Send commit indexes without delay, so that the message sequence in a test is easy to follow.
         self.config = RaftConfig(commit_push_ms=0) if config is None else config
         plain = Membership.of({replica: replica for replica in sorted({*voters, *voters_outgoing})})
         self.membership = attrs.evolve(plain, voters=voters, voters_outgoing=voters_outgoing)
@@ -203,7 +205,7 @@ class Cluster:
         return self.nodes[replica].raft
 
     def node(self, replica: ReplicaId) -> Node:
-        """A replica; one that nobody has met yet starts empty, as the host of a new member would make it."""
+        """Return the node of ``replica``. An unknown replica is created empty, as a host would create a new member."""
         if replica not in self.nodes:
             self.nodes[replica] = Node(self, replica, UNKNOWN)
         return self.nodes[replica]
@@ -217,7 +219,7 @@ class Cluster:
         self.messages.append(message)
 
     def deliver(self, message: Message) -> None:
-        """Hand over a message, wherever it comes from; a cut link loses it."""
+        """Deliver a message, which need not come from the queue. A cut link drops it."""
         if (message.from_replica, message.to_replica) in self.cuts:
             self.say(NOBODY, Lost(message))
             return
@@ -240,16 +242,17 @@ class Cluster:
             return
         if node.raft.begin_restore(copy.index, copy.index_term):
             node.install(copy)
-        self.send(SnapshotDone(node.replica, copy.from_replica, copy.index))  # It is held, by this copy or before.
+        # The follower has the entries up to this index, whether or not it needed the snapshot.
+        self.send(SnapshotDone(node.replica, copy.from_replica, copy.index))
 
     def deliver_all(self) -> None:
-        """Deliver what is on its way at this moment, in order."""
+        """Deliver the messages that are currently in flight, in order."""
         waiting, self.messages = self.messages, []
         for message in waiting:
             self.deliver(message)
 
     def send_snapshots(self, node: Node) -> None:
-        """Answer every wish for a snapshot with one of all that the node has committed."""
+        """Send a snapshot at the node's commit index to every follower in its ``snapshots_wanted``."""
         raft = node.raft
         for replica in node.snapshots_wanted:
             index = raft.commit_index
@@ -260,7 +263,7 @@ class Cluster:
         node.snapshots_wanted.clear()
 
     def prepare(self, replica: ReplicaId, terms: tuple[Term, ...], *, current_term: Term = 0) -> None:
-        """Start ``replica`` anew from a disk that holds one entry of each of ``terms``, in that order."""
+        """Restart ``replica`` from a disk that has one entry for each item of ``terms``, with that term."""
         node = self.nodes[replica]
         node.disk.entries = [
             encode_entry(SHARD, index, term, EntryKind.BATCH, index, f"{index}/{term}".encode())
@@ -272,7 +275,7 @@ class Cluster:
     # Running
 
     def turn(self) -> None:
-        """Every replica takes its ready, and disks that are not paused finish their writes."""
+        """Take every replica's ``Ready``, and complete the writes of all disks that are not paused."""
         for node in list(self.nodes.values()):
             if node.raft.has_ready:
                 node.take()
@@ -281,7 +284,7 @@ class Cluster:
             self.send_snapshots(node)
 
     def stabilize(self, turns_max: int = 200) -> None:
-        """Turns and deliveries until nothing is left to do; no time passes."""
+        """Run turns and deliver messages until no work is left, without advancing the time."""
         for _ in range(turns_max):
             self.turn()
             if not self.messages and not any(node.raft.has_ready for node in self.nodes.values()):
@@ -290,7 +293,7 @@ class Cluster:
         raise AssertionError(f"still busy after {turns_max} turns: {self.messages[:3]}")
 
     def run(self, seconds: float, *, paused: tuple[ReplicaId, ...] = (), tick_ms: int = 10) -> None:
-        """Let time pass, tick by tick, delivering everything; ``paused`` replicas get no ticks."""
+        """Advance the time tick by tick, and stabilize after each tick. ``paused`` replicas are not ticked."""
         end_us = self.now_us + round(seconds * ONE_SECOND_US)
         while self.now_us < end_us:
             self.now_us += tick_ms * 1000
@@ -300,7 +303,7 @@ class Cluster:
             self.stabilize()
 
     def campaign(self, replica: ReplicaId) -> None:
-        """Let time pass until ``replica``, and only it, notices that its election timer ran out."""
+        """Advance the time to the election deadline of ``replica``, and tick only that replica."""
         raft = self.raft(replica)
         assert raft.role is not Role.LEADER
         self.now_us = max(self.now_us, raft.deadline_us)
@@ -324,7 +327,7 @@ class Cluster:
         return self.raft(replica)
 
     def heartbeat(self, replica: ReplicaId) -> None:
-        """Let time pass until the leader's next heartbeat is due, and deliver all that follows."""
+        """Advance the time to the leader's next deadline, tick the leader, and stabilize."""
         raft = self.raft(replica)
         assert raft.role is Role.LEADER
         self.now_us = max(self.now_us, raft.deadline_us)
@@ -335,25 +338,25 @@ class Cluster:
         return self.raft(replica).propose(EntryKind.BATCH, text.encode(), self.now_us)
 
     def change(self, replica: ReplicaId, add: tuple[ReplicaId, ...] = (), remove: tuple[ReplicaId, ...] = ()) -> Entry:
-        """Ask ``replica`` for a change of membership; replica n is on host n."""
+        """Propose a membership change at ``replica``. Replica n is on host n."""
         change = MembershipChange(tuple(Member(new, new) for new in add), remove)
         return self.raft(replica).propose_membership(change, self.now_us)
 
     def destroy(self, replica: ReplicaId) -> None:
-        """The host of a replica that left destroys it, and remembers its number."""
+        """Delete a removed replica, and record its id so that it is not recreated."""
         self.law.check_left(replica, self.membership)
         del self.nodes[replica]
         self.destroyed.add(replica)
 
     def settle(self, seconds: float = 1.0) -> None:
-        """Let everything that is under way happen, and those that left hear of it."""
+        """Stabilize and then advance the time, so that changes complete and removed replicas learn of their removal."""
         self.stabilize()
         self.run(seconds)
 
-    # Trouble
+    # Faults
 
     def lose(self, replica: ReplicaId) -> None:
-        """What ``replica`` has to say gets lost on its way; its write begins."""
+        """Take the ``Ready`` of ``replica``, which starts its write, and drop all messages in flight."""
         self.nodes[replica].take()
         self.messages.clear()
 
@@ -368,7 +371,7 @@ class Cluster:
     def disconnect(self, replica: ReplicaId, host: HostId) -> None:
         self.raft(replica).peer_disconnected(host, self.now_us)
 
-    # Looking
+    # Inspection
 
     def leaders(self) -> list[ReplicaId]:
         return [node.replica for node in self.nodes.values() if node.raft.role is Role.LEADER]

@@ -1,4 +1,4 @@
-"""What a test cluster's replicas share and are held to: disks, messages on their way, and the law."""
+"""The test cluster's disks and snapshot messages, and ``Law``, which checks Raft's safety invariants."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NOBODY: ReplicaId = 0
 
 @attrs.frozen(slots=True)
 class Copy:
-    """A whole snapshot in one message; only its place in the log matters here."""
+    """An entire snapshot in one message. It has only the metadata that Raft uses."""
 
     term: Term
     from_replica: ReplicaId
@@ -38,7 +38,7 @@ class Copy:
 
 @attrs.frozen(slots=True)
 class SnapshotDone:
-    """The answer to a snapshot; ``index`` is None when it was not wanted."""
+    """The reply to a snapshot. ``index`` is None if the snapshot was rejected."""
 
     from_replica: ReplicaId
     to_replica: ReplicaId
@@ -50,15 +50,15 @@ Message = ShardMessage | Copy | SnapshotDone
 
 @attrs.frozen(slots=True)
 class Lost:
-    """A message that a cut link swallowed."""
+    """A message that a cut link dropped."""
 
     message: Message
 
 
 class Disk:
-    """What survives a crash: the entries and hard state of every finished write.
+    """The durable state of a replica: the entries and the hard state of all completed writes.
 
-    ``membership`` is the configuration as of the entry before ``first_index``, as an applied state would hold it.
+    ``membership`` is the configuration at ``first_index - 1``, which in production the applied state stores.
     """
 
     def __init__(self, membership: Membership = UNKNOWN) -> None:
@@ -118,17 +118,17 @@ class Disk:
 
 
 def is_majority(voters: tuple[ReplicaId, ...], some: set[ReplicaId]) -> bool:
-    """Whether ``some`` hold more than half of ``voters``; of no voters at all they hold enough."""
+    """Returns whether ``some`` includes more than half of ``voters``. Always True if there are no voters."""
     return not voters or 2 * len(some & set(voters)) > len(voters)
 
 
 def is_quorum(membership: Membership, some: set[ReplicaId]) -> bool:
-    """Section 6: a majority of each half."""
+    """Returns whether ``some`` includes a majority of both the old and the new voters (section 6)."""
     return is_majority(membership.voters, some) and is_majority(membership.voters_outgoing, some)
 
 
 def check_step(before: Membership, after: Membership) -> None:
-    """Section 6 and thesis 4.1: no two configurations next to each other have majorities that do not overlap."""
+    """Assert that the quorums of two consecutive configurations always overlap (section 6; thesis 4.1)."""
     if before.is_joint:
         assert not after.is_joint, "a joint configuration is left before the next change"
         assert after.voters == before.voters, "leaving a joint configuration changes no voter"
@@ -139,7 +139,7 @@ def check_step(before: Membership, after: Membership) -> None:
 
 
 class Law:
-    """What must hold across all replicas and all time (Figure 3), checked as things happen."""
+    """Checks the safety invariants that span all replicas and the entire run (Figure 3), after each event."""
 
     def __init__(self) -> None:
         self.leaders: dict[Term, ReplicaId] = {}
@@ -152,7 +152,7 @@ class Law:
         self.commit_index: Index = 0
 
     def membership_at(self, index: Index, log: RaftLog, base: Membership) -> tuple[Index, Membership]:
-        """The configuration that ``log`` has in effect at ``index``, and its entry's index (0: ``base``)."""
+        """Return the entry index and the value of the configuration that ``log`` has at ``index``, or (0, ``base``)."""
         for at, term in sorted(self.memberships, reverse=True):
             if log.first_index <= at <= index and log.term_at(at) == term:
                 return at, self.memberships[at, term]
@@ -168,7 +168,9 @@ class Law:
         )
 
     def check_entry(self, entry: Entry, log: RaftLog, base: Membership) -> None:
-        """``entry`` begins to be written by the replica whose ``log`` this is."""
+        """Check log matching, the log's time and any configuration, when the owner of ``log`` starts to write
+        ``entry``.
+        """
         previous_term = log.term_at(entry.index - 1) or 0
         is_new = (entry.index, entry.term) not in self.appended
         known = self.appended.setdefault((entry.index, entry.term), (entry, previous_term))
@@ -179,7 +181,7 @@ class Law:
             self.check_membership(entry, *self.membership_at(entry.index - 1, log, base))
 
     def check_membership(self, entry: Entry, former_index: Index, former: Membership) -> None:
-        """Thesis 4.1: no change before the last one is committed, nor before the leader committed in its own term."""
+        """Assert that the previous configuration and an entry of the leader's term are committed (thesis 4.1)."""
         self.memberships[entry.index, entry.term] = membership = decode_membership(entry.payload)
         check_step(former, membership)
         assert former_index <= self.commit_index, f"two changes at once: {former_index} and {entry.index}"
@@ -192,7 +194,7 @@ class Law:
         self.commit_index = max(self.commit_index, entry.index)
 
     def check_left(self, replica: ReplicaId, first: Membership) -> None:
-        """It was a member once, and the last committed configuration is without it."""
+        """Assert that ``replica`` was once a member, and is not in the last committed configuration."""
         known = [first]
         known += [
             decode_membership(self.committed[at].payload) for at in sorted(self.committed) if self._configures(at)
@@ -204,7 +206,10 @@ class Law:
         return self.committed[index].kind == EntryKind.MEMBERSHIP
 
     def check_message(self, message: ShardMessage, disk: Disk) -> None:
-        """Nothing is promised before it is persisted, and nobody is told of more than it acknowledged itself."""
+        """Assert that the state on which ``message`` depends is durable.
+
+        Also assert that a heartbeat or a commit notification does not exceed what its receiver has acknowledged.
+        """
         durable = disk.hard_state
         later = durable.current_term > message.term
         if isinstance(message, RequestVote):

@@ -1,6 +1,7 @@
-"""Messages that no correct replica sends, to every role: refused and noted, no crash, no change of term.
+"""Every role rejects invalid messages with a log event, without crashing or changing its term.
 
-``test_refusals`` has the cells that need a story; here is every message at every role, and noise.
+These tests cover every combination of role and message type, and random messages. ``test_refusals`` has the cases that
+need a particular replica state.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ FIELDS: dict[type[Any], tuple[str, ...]] = {
     HeartbeatReply: ("round",),
     TimeoutNow: (),
 }
-"""The indexes, terms and rounds that a message names besides its own term."""
+"""The index, term and round fields of each message type, other than ``term``."""
 
 
 def state_of(raft: Raft) -> tuple[object, ...]:
@@ -72,7 +73,7 @@ def check_refused(raft: Raft, message: RaftMessage, now_us: int) -> None:
     assert state_of(raft) == before
 
 
-def test_every_field_that_is_a_number_is_in_the_table() -> None:
+def test_the_table_lists_every_numeric_field() -> None:
     addresses = {"shard", "term", "from_replica", "to_replica"}
     for kind in MESSAGES:
         numbers = {field.name for field in attrs.fields(kind) if field.type in ("Index", "Term", "int")} - addresses
@@ -82,7 +83,7 @@ def test_every_field_that_is_a_number_is_in_the_table() -> None:
 @pytest.mark.parametrize("role", Role)
 @pytest.mark.parametrize("kind", MESSAGES)
 def test_a_message_for_or_from_another_address_is_refused(role: Role, kind: type[Any]) -> None:
-    """For another replica or shard, from oneself, from nobody."""
+    """The message is for another replica or shard, or its sender is the receiver itself or replica 0."""
     cluster = cluster_with(role)
     message: Any = example(kind, 2)
     for change in ({"to_replica": 2}, {"shard": SHARD + 1}, {"from_replica": 1}, {"from_replica": 0}):
@@ -92,7 +93,7 @@ def test_a_message_for_or_from_another_address_is_refused(role: Role, kind: type
 @pytest.mark.parametrize("role", Role)
 @pytest.mark.parametrize("kind", MESSAGES)
 def test_a_message_of_an_impossible_term_is_refused(role: Role, kind: type[Any]) -> None:
-    """Negative, above ``TERM_MAX``, or 0, which nobody leads or campaigns for."""
+    """The term is negative, above ``TERM_MAX``, or 0, which has no candidate or leader."""
     cluster = cluster_with(role)
     for term in (*IMPOSSIBLE_TERMS, *((0,) if kind is not RequestPreVoteReply else ())):
         check_refused(cluster.raft(1), attrs.evolve(example(kind, 2), term=term), cluster.now_us)
@@ -101,7 +102,7 @@ def test_a_message_of_an_impossible_term_is_refused(role: Role, kind: type[Any])
 @pytest.mark.parametrize("role", Role)
 @pytest.mark.parametrize("kind", MESSAGES)
 def test_a_message_that_names_an_impossible_index_term_or_round_is_refused(role: Role, kind: type[Any]) -> None:
-    """In its own term, and in a later one that it must not bring about."""
+    """The message has the current term, or a later term that the receiver must not adopt."""
     cluster = cluster_with(role)
     for field in FIELDS[kind]:
         too_high = () if field == "round" else ABOVE
@@ -120,7 +121,7 @@ def test_a_message_that_names_an_impossible_index_term_or_round_is_refused(role:
     ],
 )
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.PRE_CANDIDATE, Role.CANDIDATE])
-def test_a_configuration_that_cannot_be_is_refused_before_it_is_appended(role: Role, payload: bytes) -> None:
+def test_an_invalid_configuration_is_refused_before_it_is_appended(role: Role, payload: bytes) -> None:
     cluster = cluster_with(role)
     entry = encode_entry(SHARD, 1, 1, EntryKind.MEMBERSHIP, 1, payload)
     for term in (2, 9):
@@ -130,8 +131,8 @@ def test_a_configuration_that_cannot_be_is_refused_before_it_is_appended(role: R
 @pytest.mark.parametrize("role", Role)
 @pytest.mark.parametrize("kind", MESSAGES)
 @pytest.mark.parametrize("term", [1, 2, 5])
-def test_the_second_copy_of_a_message_changes_nothing(role: Role, kind: type[Any], term: int) -> None:
-    """Whatever the first one did; an order to campaign is of the term before by then."""
+def test_a_duplicate_message_changes_nothing(role: Role, kind: type[Any], term: int) -> None:
+    """This includes TimeoutNow, whose duplicate is stale because the first delivery incremented the term."""
     cluster = cluster_with(role)
     raft, message = cluster.raft(1), example(kind, term)
     raft.step(message, cluster.now_us)
@@ -147,7 +148,7 @@ def entries(low: int, high: int) -> tuple[Entry, ...]:
 
 @pytest.mark.parametrize("order", list(permutations(range(4))))
 def test_messages_in_any_order_leave_a_log_without_gaps(order: tuple[int, ...]) -> None:
-    """What does not fit yet is refused in Raft's own way, which tells the leader where to go on."""
+    """Entries that would leave a gap get an ordinary AppendEntries rejection, and no ``Refused`` log event."""
     raft = Cluster().raft(2)
     stream = [AppendEntries(SHARD, 1, 1, 2, 2 * n, min(n, 1), 2 * n, entries(2 * n + 1, 2 * n + 2)) for n in range(4)]
     held = 0
@@ -163,7 +164,7 @@ def test_messages_in_any_order_leave_a_log_without_gaps(order: tuple[int, ...]) 
 
 
 def noise(dice: random.Random) -> RaftMessage:
-    """Any message with any numbers, half of them addressed rightly."""
+    """Return a message of a random type with random field values. Most have a valid address."""
     kind = dice.choice(MESSAGES)
     message: RaftMessage = example(kind, dice.choice((0, 1, 2, 2, 2, 3, dice.choice(NUMBERS))))
     changes: dict[str, Any] = {}
@@ -188,7 +189,7 @@ def some_entry(dice: random.Random) -> Entry:
 
 
 def follow(dice: random.Random, given: tuple[Entry, ...]) -> dict[str, Any]:
-    """The same entries as a row that may stand in a log."""
+    """Return AppendEntries fields that renumber the ``given`` entries into a valid consecutive sequence."""
     first, term = dice.randrange(1, 6), dice.randrange(1, 4)
     row = [
         encode_entry(SHARD, first + place, term, EntryKind(entry.kind), 1, entry.payload)
@@ -200,8 +201,10 @@ def follow(dice: random.Random, given: tuple[Entry, ...]) -> dict[str, Any]:
 
 @pytest.mark.parametrize("role", Role)
 @pytest.mark.parametrize("seed", range(12))
-def test_noise_crashes_nobody_and_what_is_refused_has_no_effect(role: Role, seed: int) -> None:
-    """Terms, commit indexes and votes only move as Raft lets them, whoever writes the messages."""
+def test_random_messages_cause_no_crash_and_refused_ones_have_no_effect(role: Role, seed: int) -> None:
+    """Even for arbitrary messages, the term and the commit index never decrease, and a vote never changes in
+    its term.
+    """
     dice = random.Random(f"{role.value} {seed}")
     cluster = cluster_with(role)
     raft, now_us = cluster.raft(1), cluster.now_us

@@ -1,4 +1,4 @@
-"""How followers learn what is committed: with the next entries, or alone when none come for ``commit_push_ms``."""
+"""Followers get the commit index with the next entries, or on its own if none are sent within ``commit_push_ms``."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_commit_index_is_sent_alone_after_the_wait_and_not_before(cluster: Clu
     assert leader.deadline_us > cluster.now_us + PUSH_US, "the next is the heartbeat's"
 
 
-def test_entries_carry_it_along_and_nothing_is_sent_alone(cluster: Cluster) -> None:
+def test_entries_carry_the_commit_index_so_no_notification_is_sent(cluster: Cluster) -> None:
     leader = cluster.raft(1)
     entry = cluster.propose(1, "a")
     cluster.stabilize()
@@ -49,8 +49,8 @@ def test_entries_carry_it_along_and_nothing_is_sent_alone(cluster: Cluster) -> N
     assert not any(isinstance(message, CommitAdvance) for message in leader.take_ready().messages)
 
 
-def test_a_follower_that_acknowledges_late_is_told_too(cluster: Cluster) -> None:
-    """What it holds was committed without it, while it was not known to hold it."""
+def test_a_follower_that_acknowledges_late_is_notified_too(cluster: Cluster) -> None:
+    """The entry was committed before the leader knew that this follower has it."""
     leader = cluster.raft(1)
     cluster.cuts |= {(3, 1)}
     entry = cluster.propose(1, "a")
@@ -61,7 +61,7 @@ def test_a_follower_that_acknowledges_late_is_told_too(cluster: Cluster) -> None
     assert committed(cluster) == [entry.index, entry.index, entry.index - 1]
     cluster.heal()
     cluster.now_us = leader.deadline_us
-    leader.tick(cluster.now_us)  # The heartbeat finds out that an answer is missing, and asks for it again.
+    leader.tick(cluster.now_us)  # The heartbeat reply makes the leader probe for the lost acknowledgement.
     cluster.stabilize()
     cluster.now_us = leader.deadline_us
     leader.tick(cluster.now_us)
@@ -69,7 +69,7 @@ def test_a_follower_that_acknowledges_late_is_told_too(cluster: Cluster) -> None
     assert committed(cluster) == [entry.index] * 3
 
 
-def test_a_lost_one_is_made_good_by_the_next_heartbeat(cluster: Cluster) -> None:
+def test_the_next_heartbeat_repeats_a_lost_notification(cluster: Cluster) -> None:
     leader = cluster.raft(1)
     entry = cluster.propose(1, "a")
     cluster.stabilize()
@@ -83,7 +83,7 @@ def test_a_lost_one_is_made_good_by_the_next_heartbeat(cluster: Cluster) -> None
     assert committed(cluster) == [entry.index] * 3
 
 
-def test_nobody_answers_one(cluster: Cluster) -> None:
+def test_a_commit_notification_gets_no_reply(cluster: Cluster) -> None:
     leader = cluster.raft(1)
     cluster.propose(1, "a")
     cluster.stabilize()
@@ -97,13 +97,13 @@ def test_nobody_answers_one(cluster: Cluster) -> None:
 
 
 def piggyback(cluster: Cluster, hosts: set[int]) -> list[tuple[int, int]]:
-    """Who is told which commit index by frames that leave for ``hosts`` anyway."""
+    """Return the (follower, commit index) pairs that the leader piggybacks on frames to ``hosts``."""
     leading = cluster.raft(1).leading
     assert leading is not None
     return [(message.to_replica, message.commit_index) for message in leading.push.piggyback(hosts)]
 
 
-def test_it_rides_along_to_those_for_whom_something_leaves(cluster: Cluster) -> None:
+def test_the_commit_index_is_piggybacked_only_to_the_given_hosts(cluster: Cluster) -> None:
     leader = cluster.raft(1)
     assert piggyback(cluster, {2, 3}) == [], "they know all of it"
     entry = cluster.propose(1, "a")
@@ -116,7 +116,7 @@ def test_it_rides_along_to_those_for_whom_something_leaves(cluster: Cluster) -> 
     assert alone == [2]
 
 
-def test_when_all_were_told_that_way_nothing_is_due(cluster: Cluster) -> None:
+def test_no_notification_is_due_after_piggybacking_to_all_followers(cluster: Cluster) -> None:
     leader = cluster.raft(1)
     entry = cluster.propose(1, "a")
     cluster.stabilize()
@@ -124,8 +124,8 @@ def test_when_all_were_told_that_way_nothing_is_due(cluster: Cluster) -> None:
     assert leader.deadline_us > cluster.now_us + PUSH_US, "the next is the heartbeat's"
 
 
-def test_nobody_is_told_of_more_than_it_holds(cluster: Cluster) -> None:
-    """docs/protocol.md, "Lost state": a follower that lacks what it is told of has lost something."""
+def test_a_notification_never_exceeds_what_the_follower_acknowledged(cluster: Cluster) -> None:
+    """docs/protocol.md, "Lost state": a follower treats a commit index beyond its log as proof of lost data."""
     cluster.cuts |= {(3, 1)}
     entry = cluster.propose(1, "a")
     cluster.stabilize()

@@ -1,4 +1,4 @@
-"""Which configuration is in effect at a replica, and what it keeps of former ones (section 6)."""
+"""When a configuration takes effect at a replica, and which earlier configurations the replica retains (section 6)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_a_configuration_is_in_effect_as_soon_as_it_is_appended() -> None:
     assert cluster.raft(1).membership_settled
 
 
-def test_where_a_replica_is_for_certain_is_known_once_that_is_committed() -> None:
+def test_committed_host_of_uses_only_committed_configurations() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.change(1, add=(4,))
@@ -39,7 +39,7 @@ def test_where_a_replica_is_for_certain_is_known_once_that_is_committed() -> Non
     assert (leader.host_of(4), leader.committed_host_of(4)) == (4, 4), "as far as the log goes back"
 
 
-def test_a_follower_becomes_a_voter_with_a_timer_and_ceases_to_be_one_on_append() -> None:
+def test_a_follower_has_an_election_timer_only_while_it_is_a_voter() -> None:
     cluster = Cluster()
     cluster.elect(1)
     cluster.change(1, add=(4,))
@@ -55,8 +55,8 @@ def test_a_follower_becomes_a_voter_with_a_timer_and_ceases_to_be_one_on_append(
     assert (staging.is_voter, staging.has_left, staging.deadline_us) == (False, True, NEVER_US)
 
 
-def test_a_replica_whose_promotion_is_the_last_it_hears_has_a_timer() -> None:
-    """It may be needed."""
+def test_appending_its_promotion_starts_a_replicas_election_timer() -> None:
+    """The group may need this replica as its leader even if no further message arrives."""
     raft = Cluster().node(4).raft
     staging = attrs.evolve(group(1, 2, 3, 4), voters=(1, 2, 3), staging=(4,))
     for index, membership, timed in ((1, staging, False), (2, group(1, 2, 3, 4), True)):
@@ -95,8 +95,8 @@ def test_compaction_keeps_the_configuration_in_effect() -> None:
     assert node.raft.membership == group(1, 2, 4)
 
 
-def test_only_the_part_of_the_log_behind_the_given_index_is_read_at_start() -> None:
-    """The applied state knows the configuration as of its ``last_applied``."""
+def test_startup_scans_only_the_log_after_the_given_index() -> None:
+    """The applied state already has the configuration at its ``last_applied``."""
     disk = Disk(group(1, 2, 3))
     memberships = {2: group(1, 2), 5: group(1, 2, 4), 8: group(2, 4)}
     for index in range(1, 10):
@@ -120,7 +120,7 @@ def test_only_the_part_of_the_log_behind_the_given_index_is_read_at_start() -> N
     assert disk.reads == reads
 
 
-def test_a_configuration_on_disk_that_cannot_be_read_ends_the_start() -> None:
+def test_an_undecodable_stored_configuration_fails_startup() -> None:
     disk = Disk(group(1))
     disk.entries.append(encode_entry(SHARD, 1, 1, EntryKind.MEMBERSHIP, 1, b"\x02newer"))
     log = RaftLog(SHARD, disk, disk.summary(), cache_bytes_max=1)

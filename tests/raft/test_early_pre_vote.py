@@ -1,4 +1,4 @@
-"""A closed connection to the leader is a hint: ask early, disturb nobody (docs/protocol.md, "Early pre-votes")."""
+"""A closed connection to the leader starts an early pre-vote (docs/protocol.md, "Early pre-votes")."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.raft.law import SHARD
 MILLISECOND_US = 1000
 
 
-def test_a_closed_connection_to_the_leader_lets_a_follower_ask_early() -> None:
+def test_a_closed_connection_to_the_leader_starts_an_early_pre_vote() -> None:
     """docs/protocol.md, "Early pre-votes": after a random wait of 0 to ``pre_vote_hint_ms_max``."""
     cluster = Cluster()
     cluster.elect(1)
@@ -26,7 +26,7 @@ def test_a_closed_connection_to_the_leader_lets_a_follower_ask_early() -> None:
 
 
 def test_only_the_leaders_connection_matters_to_a_follower() -> None:
-    """docs/protocol.md, "Early pre-votes": another follower's death is no reason to ask."""
+    """docs/protocol.md, "Early pre-votes": the failure of another follower starts no pre-vote."""
     cluster = Cluster()
     cluster.elect(1)
     timer_us = cluster.raft(2).deadline_us
@@ -34,7 +34,7 @@ def test_only_the_leaders_connection_matters_to_a_follower() -> None:
     assert cluster.raft(2).deadline_us == timer_us
 
 
-def test_a_connection_that_comes_back_in_time_makes_the_question_needless() -> None:
+def test_reconnecting_cancels_the_early_pre_vote() -> None:
     cluster = Cluster()
     cluster.elect(1)
     timer_us = cluster.raft(2).deadline_us
@@ -43,8 +43,8 @@ def test_a_connection_that_comes_back_in_time_makes_the_question_needless() -> N
     assert cluster.raft(2).deadline_us == timer_us
 
 
-def test_a_voter_whose_connection_to_the_leader_is_open_refuses_the_early_question() -> None:
-    """docs/protocol.md, "Early pre-votes": one that still hears the leader refuses."""
+def test_a_voter_that_is_connected_to_the_leader_rejects_an_early_pre_vote() -> None:
+    """docs/protocol.md, "Early pre-votes": a voter with a live leader rejects the request."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.disconnect(2, 1)
@@ -55,7 +55,7 @@ def test_a_voter_whose_connection_to_the_leader_is_open_refuses_the_early_questi
     assert cluster.raft(2).leader == 1
 
 
-def test_a_dead_leader_is_replaced_within_the_hint_when_all_connections_to_it_close() -> None:
+def test_a_dead_leader_is_replaced_quickly_when_all_connections_to_it_close() -> None:
     """docs/protocol.md, "Early pre-votes": its followers start a pre-vote at once instead of waiting out the timer."""
     for seed in range(20):
         cluster = Cluster(seed=seed)
@@ -69,8 +69,10 @@ def test_a_dead_leader_is_replaced_within_the_hint_when_all_connections_to_it_cl
 
 @pytest.mark.parametrize("first", [2, 3])
 @pytest.mark.parametrize("has_more", [False, True], ids=["equal logs", "the first has more"])
-def test_who_asks_before_the_other_has_noticed_waits_for_no_timer(first: int, has_more: bool) -> None:
-    """Connections close one after the other: the first question is refused, and the second one cannot win."""
+def test_staggered_disconnects_elect_a_leader_without_an_election_timeout(first: int, has_more: bool) -> None:
+    """The second replica rejects the first pre-vote, and its own pre-vote may then lose, so the first must be
+    repeated.
+    """
     cluster = Cluster()
     cluster.elect(1)
     other = 5 - first
@@ -90,8 +92,8 @@ def test_who_asks_before_the_other_has_noticed_waits_for_no_timer(first: int, ha
     assert [replica for replica in cluster.leaders() if replica != 1] != []
 
 
-def test_whoever_grants_an_early_question_lets_the_other_go_first() -> None:
-    """Two that ask at the same time would split the vote and wait out a whole timer."""
+def test_granting_an_early_pre_vote_cancels_the_voters_own() -> None:
+    """Two simultaneous candidates would split the vote, and lose an entire election timeout."""
     cluster = Cluster()
     cluster.elect(1)
     for replica in (2, 3):
@@ -103,8 +105,8 @@ def test_whoever_grants_an_early_question_lets_the_other_go_first() -> None:
     assert voter.deadline_us > early_us + 100 * MILLISECOND_US
 
 
-def test_of_two_that_ask_early_together_the_lower_number_goes_first() -> None:
-    """Both would win the question, and then split the vote."""
+def test_the_lower_replica_id_wins_simultaneous_early_pre_votes() -> None:
+    """Otherwise both would win the pre-vote, and then split the vote."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.isolate(1)
@@ -118,8 +120,8 @@ def test_of_two_that_ask_early_together_the_lower_number_goes_first() -> None:
     assert (cluster.raft(2).role, cluster.raft(3).role) == (Role.LEADER, Role.FOLLOWER)
 
 
-def test_of_two_that_ask_early_together_the_better_log_goes_first() -> None:
-    """Section 5.4.1: the other could not win anyway."""
+def test_the_more_up_to_date_log_wins_simultaneous_early_pre_votes() -> None:
+    """Section 5.4.1: the replica with the older log could not win the election."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.isolate(2)
@@ -136,8 +138,8 @@ def test_of_two_that_ask_early_together_the_better_log_goes_first() -> None:
     assert (cluster.raft(2).role, cluster.raft(3).role) == (Role.FOLLOWER, Role.LEADER)
 
 
-def test_a_pre_candidate_that_gives_its_vote_stops_asking() -> None:
-    """Section 5.2: it gives the candidate an election timeout to win."""
+def test_a_pre_candidate_that_grants_a_vote_abandons_its_pre_vote() -> None:
+    """Section 5.2: the voter gives the candidate an election timeout to win."""
     cluster = Cluster()
     cluster.prepare(1, (), current_term=3)
     cluster.campaign(1)
@@ -148,11 +150,8 @@ def test_a_pre_candidate_that_gives_its_vote_stops_asking() -> None:
     assert raft.deadline_us >= cluster.now_us + ONE_SECOND_US // 2
 
 
-def test_a_pre_vote_that_is_won_while_the_disk_hangs_leads_to_no_campaign() -> None:
-    """With a disk that hangs nobody campaigns; it may have begun to hang after the question.
-
-    See docs/protocol.md, "Stalled disks".
-    """
+def test_a_pre_vote_won_with_a_stalled_disk_starts_no_election() -> None:
+    """The disk may stall after the pre-vote has started (docs/protocol.md, "Stalled disks")."""
     for hangs, role in ((True, Role.FOLLOWER), (False, Role.CANDIDATE)):
         cluster = Cluster()
         raft = cluster.raft(1)

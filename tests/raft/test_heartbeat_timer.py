@@ -1,4 +1,4 @@
-"""A leader's beat: entries that are taken and answered do for heartbeats, and nothing else does (section 5.2)."""
+"""When a leader sends heartbeats, and when acknowledged entries replace them (section 5.2)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def led(config: RaftConfig | None = None) -> tuple[Cluster, Leader]:
 
 
 def rounds_while(cluster: Cluster, leader: Leader, seconds: float, propose_every_us: int = 0) -> int:
-    """How many rounds the leader sends in that time, while it is given something to do every so often."""
+    """Return how many rounds the leader sends in ``seconds``, with a proposal every ``propose_every_us`` (0: none)."""
     before = leader.round
     for passed_us in range(STEP_US, int(seconds * 1e6) + 1, STEP_US):
         cluster.now_us += STEP_US
@@ -35,13 +35,13 @@ def rounds_while(cluster: Cluster, leader: Leader, seconds: float, propose_every
     return leader.round - before
 
 
-def test_a_leader_with_nothing_to_say_sends_a_round_every_heartbeat() -> None:
+def test_an_idle_leader_sends_a_round_every_heartbeat_interval() -> None:
     cluster, leader = led()
     assert rounds_while(cluster, leader, 1.0) == 20
 
 
 @pytest.mark.parametrize("propose_every_us", [10_000, 40_000])
-def test_entries_that_follow_each_other_closely_do_for_heartbeats(propose_every_us: int) -> None:
+def test_frequent_entries_replace_heartbeats(propose_every_us: int) -> None:
     cluster, leader = led()
     assert rounds_while(cluster, leader, 2.0, propose_every_us) == 0
     assert [cluster.raft(replica).role for replica in (2, 3)] == [Role.FOLLOWER] * 2
@@ -59,7 +59,7 @@ def test_the_next_round_is_due_a_heartbeat_after_the_last_entries() -> None:
     assert leader.raft.deadline_us == sent_us + BEAT_US
 
 
-def test_rounds_that_reads_ask_for_do_for_heartbeats_too() -> None:
+def test_rounds_for_reads_replace_heartbeats() -> None:
     cluster, leader = led()
     before = leader.round
     for step in range(40):
@@ -72,7 +72,7 @@ def test_rounds_that_reads_ask_for_do_for_heartbeats_too() -> None:
 
 
 def test_a_read_whose_round_was_lost_gets_another_although_entries_flow() -> None:
-    """Nothing but a round answers it (thesis 6.4), and no acknowledgement of entries carries one."""
+    """Only a heartbeat round confirms a read (thesis 6.4); an acknowledgement of entries does not."""
     cluster, leader = led()
     leader.raft.read_index(7, cluster.now_us)
     cluster.node(1).take()
@@ -83,19 +83,19 @@ def test_a_read_whose_round_was_lost_gets_another_although_entries_flow() -> Non
 
 
 @pytest.mark.parametrize("cut", [(1, 3), (3, 1)])
-def test_one_follower_that_does_not_hear_or_is_not_heard_and_rounds_go_on(cut: tuple[int, int]) -> None:
+def test_rounds_continue_while_one_follower_is_cut_off_in_either_direction(cut: tuple[int, int]) -> None:
     cluster, leader = led()
     cluster.cuts |= {cut}
     assert rounds_while(cluster, leader, 1.0, 10_000) >= 15
 
 
-def test_a_lease_is_made_of_rounds_whatever_is_written() -> None:
+def test_entries_do_not_replace_rounds_when_leases_are_on() -> None:
     cluster, leader = led(RaftConfig(commit_push_ms=0, lease_ms=400))
     assert rounds_while(cluster, leader, 1.0, 10_000) == 20
 
 
-def test_a_leader_that_nobody_hears_steps_down_although_it_is_given_entries() -> None:
-    """Check-quorum (thesis 6.2) does not rest on rounds being sent."""
+def test_a_leader_without_replies_steps_down_although_it_sends_entries() -> None:
+    """Check-quorum (thesis 6.2) does not depend on rounds being sent."""
     cluster, leader = led()
     cluster.cuts |= {(2, 1), (3, 1)}
     rounds_while(cluster, leader, 1.2, 10_000)

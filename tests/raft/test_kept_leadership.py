@@ -1,4 +1,4 @@
-"""A leader that an operator asked for stays although another is preferred.
+"""A leader that an operator has chosen does not transfer the leadership to the preferred replica.
 
 See docs/protocol.md, "Handing over leadership".
 """
@@ -8,8 +8,8 @@ from __future__ import annotations
 from tests.raft.cluster import Cluster
 
 
-def test_a_leader_that_an_operator_asked_for_keeps_the_office_from_the_preferred_replica() -> None:
-    """docs/protocol.md, "Handing over leadership": as long as it leads."""
+def test_a_transfer_with_keep_overrides_the_preferred_replica() -> None:
+    """docs/protocol.md, "Handing over leadership": the override lasts as long as the new leader leads."""
     cluster = Cluster(preferred=3)
     cluster.elect(3).transfer(2, cluster.now_us, keep=True)
     cluster.stabilize()
@@ -26,8 +26,8 @@ def test_without_keep_the_preferred_replica_takes_over_again() -> None:
     assert cluster.leaders() == [3]
 
 
-def test_the_office_is_not_kept_beyond_the_next_leader() -> None:
-    """Who led by order and leads again by chance hands over to the preferred replica like anybody."""
+def test_keep_ends_when_another_replica_leads() -> None:
+    """If the chosen replica later leads again without ``keep``, it transfers to the preferred replica as usual."""
     cluster = Cluster(preferred=3)
     cluster.elect(3).transfer(2, cluster.now_us, keep=True)
     cluster.stabilize()
@@ -41,7 +41,7 @@ def test_the_office_is_not_kept_beyond_the_next_leader() -> None:
     assert cluster.leaders() == [3]
 
 
-def test_a_restart_forgets_that_the_office_was_to_be_kept() -> None:
+def test_keep_ends_with_a_restart() -> None:
     cluster = Cluster(preferred=3)
     cluster.elect(3).transfer(2, cluster.now_us, keep=True)
     cluster.stabilize()
@@ -50,7 +50,7 @@ def test_a_restart_forgets_that_the_office_was_to_be_kept() -> None:
     assert cluster.leaders() == [3]
 
 
-def test_an_operators_word_counts_for_a_transfer_that_is_under_way_as_well() -> None:
+def test_keep_can_be_added_to_a_transfer_in_progress() -> None:
     cluster = Cluster(preferred=3)
     leader = cluster.elect(1)
     cluster.propose(1, "x")
@@ -61,7 +61,7 @@ def test_an_operators_word_counts_for_a_transfer_that_is_under_way_as_well() -> 
     assert cluster.leaders() == [2]
 
 
-def test_a_leader_may_be_told_to_stay() -> None:
+def test_keep_leadership_prevents_the_transfer_to_the_preferred_replica() -> None:
     cluster = Cluster(preferred=3)
     cluster.elect(1).keep_leadership()
     cluster.run(12)

@@ -24,11 +24,11 @@ from tests.raft.law import SHARD
 
 LEASE_US = 400_000
 HELD_US = LEASE_US * 999_000 // 1_001_000
-"""What is left of it when both clocks may be off by 1,000 ppm."""
+"""The lease duration after the allowance for 1,000 ppm of drift on both clocks."""
 
 
 def leased(voters: tuple[int, ...] = (1, 2, 3), *, seed: int = 1) -> Cluster:
-    """1 leads a group with leases of 400 ms on, and has not sent a round."""
+    """Return a cluster with 400 ms leases, in which replica 1 leads and has not sent a round."""
     cluster = Cluster(voters, config=RaftConfig(lease_ms=LEASE_US // 1000, commit_push_ms=0), seed=seed)
     cluster.now_us = 3 * LEASE_US
     cluster.elect(1)
@@ -36,13 +36,13 @@ def leased(voters: tuple[int, ...] = (1, 2, 3), *, seed: int = 1) -> Cluster:
 
 
 def read(raft: Raft, now_us: int) -> tuple[ReadState, ...]:
-    """What answers a read that arrives at ``now_us``, before any message is exchanged."""
+    """Request a read at ``now_us``, and return the read states that are ready without any message exchange."""
     raft.read_index(7, now_us)
     return raft.take_ready().read_states
 
 
 def send_round(cluster: Cluster) -> int:
-    """1 sends a round, which nobody gets yet; its number."""
+    """Make replica 1 send a round, without delivering it, and return its number."""
     cluster.now_us = cluster.raft(1).deadline_us
     cluster.raft(1).tick(cluster.now_us)
     messages = cluster.raft(1).take_ready().messages
@@ -50,7 +50,7 @@ def send_round(cluster: Cluster) -> int:
 
 
 def acknowledge(cluster: Cluster, replica: int, number: int) -> None:
-    """``replica`` acknowledges a round of 1 at this moment."""
+    """Deliver round ``number`` to ``replica``, and its reply to replica 1."""
     node = cluster.nodes[replica]
     node.raft.step(Heartbeat(SHARD, 1, 1, replica, 1, number), node.now_us)
     (reply,) = node.raft.take_ready().messages
@@ -61,7 +61,7 @@ def acknowledge(cluster: Cluster, replica: int, number: int) -> None:
 
 
 def test_leases_are_off_by_default() -> None:
-    """Then every read waits for a round."""
+    """Without leases, every read waits for a round."""
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.heartbeat(1)
@@ -91,8 +91,8 @@ def test_less_than_a_quorum_gives_no_lease() -> None:
     assert read(cluster.raft(1), cluster.now_us) != ()
 
 
-def test_a_lease_runs_from_the_rounds_sending() -> None:
-    """Its answer may take any time, and the voter's promise began somewhere in between."""
+def test_a_lease_runs_from_the_send_time_of_the_round() -> None:
+    """The voter's no-vote period may have begun at any time between the send and the arrival of the reply."""
     cluster = leased()
     number = send_round(cluster)
     sent_us = cluster.now_us
@@ -120,7 +120,9 @@ def test_a_late_answer_does_not_shorten_a_lease_and_an_older_round_does_not_prol
 
 @pytest.mark.parametrize("rho_ppm", [0, 1_000, 50_000])
 def test_a_lease_is_shortened_by_rho_for_either_clock(rho_ppm: int) -> None:
-    """The holder's clock may be the slowest there is, the voter's the fastest: in true time it still ends first."""
+    """The lease must end before the voter's no-vote period, even with the slowest leader clock and the fastest voter
+    clock.
+    """
     config = RaftConfig(lease_ms=400, rho_ppm=rho_ppm, commit_push_ms=0)
     lease = LeaderLease(config)
     lease.round_sent(1, 5_000)
@@ -132,7 +134,7 @@ def test_a_lease_is_shortened_by_rho_for_either_clock(rho_ppm: int) -> None:
 
 
 def test_there_is_no_lease_before_the_leader_committed_in_its_own_term() -> None:
-    """Its commit index may be out of date (thesis 6.4)."""
+    """The leader's commit index may be outdated (thesis 6.4)."""
     cluster = Cluster(config=RaftConfig(lease_ms=400, commit_push_ms=0))
     cluster.now_us = 3 * LEASE_US
     leader = cluster.elect_without_stabilizing(1)
@@ -146,7 +148,7 @@ def acknowledge_without_log(cluster: Cluster, replica: int, number: int) -> None
     cluster.raft(1).step(HeartbeatReply(SHARD, 1, replica, 1, number), cluster.now_us)
 
 
-def test_a_lease_ends_before_timeout_now_leaves() -> None:
+def test_a_lease_ends_before_timeout_now_is_sent() -> None:
     cluster = leased()
     acknowledge(cluster, 2, send_round(cluster))
     leader = cluster.raft(1)
@@ -155,7 +157,7 @@ def test_a_lease_ends_before_timeout_now_leaves() -> None:
     assert read(leader, cluster.now_us) == ()
 
 
-def test_a_transfer_that_waits_for_its_target_leaves_the_lease_alone() -> None:
+def test_the_lease_stays_valid_while_a_transfer_waits_for_its_target() -> None:
     cluster = leased()
     cluster.isolate(3)
     cluster.propose(1, "x")
@@ -167,8 +169,8 @@ def test_a_transfer_that_waits_for_its_target_leaves_the_lease_alone() -> None:
     assert read(leader, cluster.now_us) != ()
 
 
-def test_after_timeout_now_left_there_is_no_lease_in_that_term_any_more() -> None:
-    """The message may arrive at any time, also after the transfer was given up."""
+def test_sending_timeout_now_disables_the_lease_for_the_rest_of_the_term() -> None:
+    """TimeoutNow may arrive at any time, even after the transfer was abandoned."""
     cluster = leased()
     leader = cluster.raft(1)
     leader.transfer(2, cluster.now_us)
@@ -185,7 +187,7 @@ def test_after_timeout_now_left_there_is_no_lease_in_that_term_any_more() -> Non
 
 
 def test_a_change_of_the_configuration_voids_the_lease() -> None:
-    """What one quorum promised may not overlap the quorum after the next."""
+    """The quorum that granted the lease need not overlap the quorums of the configuration after the next."""
     cluster = leased()
     acknowledge(cluster, 2, send_round(cluster))
     leader = cluster.raft(1)
@@ -213,7 +215,7 @@ def test_a_leader_that_steps_down_has_no_lease() -> None:
 
 
 def grants(raft: Raft, now_us: int, *, hint: bool = False) -> bool:
-    """Whether a candidate with a perfect log would get, and gets, the vote."""
+    """Returns whether ``raft`` grants both a pre-vote and a vote to a candidate with an up-to-date log."""
     term = raft.term + 1
     raft.step(RequestPreVote(SHARD, term, 3, raft.replica, 99, raft.term, hint), now_us)
     answered = raft.take_ready().messages
@@ -228,7 +230,7 @@ def grants(raft: Raft, now_us: int, *, hint: bool = False) -> bool:
 
 
 @pytest.mark.parametrize("hint", [False, True])
-def test_no_voter_grants_within_lease_ms_of_the_last_round_it_acknowledged_hint_or_not(hint: bool) -> None:
+def test_a_voter_grants_no_vote_within_lease_ms_of_acknowledging_a_round(hint: bool) -> None:
     cluster = leased()
     acknowledge(cluster, 2, send_round(cluster))
     voter, acknowledged_us = cluster.raft(2), cluster.now_us
@@ -245,8 +247,8 @@ def test_without_leases_a_closed_connection_frees_the_vote_at_once() -> None:
     assert grants(cluster.raft(2), cluster.now_us, hint=True)
 
 
-def test_a_promise_outlives_a_change_of_role_and_of_term() -> None:
-    """A later term, learned otherwise, takes nothing back."""
+def test_the_no_vote_period_survives_a_term_change() -> None:
+    """The old leader's lease is still valid after the voter has learned of a later term from another message."""
     cluster = leased()
     acknowledge(cluster, 2, send_round(cluster))
     node, voter = cluster.nodes[2], cluster.raft(2)
@@ -261,7 +263,7 @@ def test_a_promise_outlives_a_change_of_role_and_of_term() -> None:
 
 
 def test_no_voter_grants_within_lease_ms_of_its_own_start() -> None:
-    """It does not know what it acknowledged before."""
+    """A restarted voter does not know which rounds it acknowledged before."""
     cluster = leased()
     cluster.now_us += 10_000_000
     node = cluster.nodes[2]
@@ -271,7 +273,7 @@ def test_no_voter_grants_within_lease_ms_of_its_own_start() -> None:
 
 
 def test_a_vote_given_before_the_restart_is_given_again() -> None:
-    """It may have left already."""
+    """The first reply may already have been sent, so repeating it cannot violate a lease."""
     cluster = leased()
     node = cluster.nodes[2]
     cluster.now_us += 10_000_000
@@ -285,8 +287,8 @@ def test_a_vote_given_before_the_restart_is_given_again() -> None:
     assert reply == RequestVoteReply(SHARD, 2, 2, 3, True)
 
 
-def test_a_voters_own_vote_is_no_exception() -> None:
-    """With a hint it would campaign at once, and its own vote and one other would elect it."""
+def test_a_voter_does_not_campaign_during_its_no_vote_period() -> None:
+    """Otherwise an early pre-vote would start at once, and the voter's own vote plus one other would elect it."""
     cluster = leased()
     acknowledge(cluster, 2, send_round(cluster))
     voter, acknowledged_us = cluster.raft(2), cluster.now_us
@@ -301,8 +303,8 @@ def test_a_voters_own_vote_is_no_exception() -> None:
     assert question.hint
 
 
-def test_a_group_of_one_waits_out_its_promise_too() -> None:
-    """It may be the last of a larger group, whose removed leader still believes."""
+def test_a_sole_voter_also_waits_for_its_no_vote_period() -> None:
+    """The voter may be the remainder of a larger group, whose removed leader still holds a lease."""
     cluster = Cluster((1,), config=RaftConfig(lease_ms=400, commit_push_ms=0))
     raft = cluster.raft(1)
     raft.tick(raft.deadline_us)
@@ -311,8 +313,8 @@ def test_a_group_of_one_waits_out_its_promise_too() -> None:
     assert read(raft, LEASE_US) == (ReadState(7, 1),)
 
 
-def test_a_transfer_is_no_breach_of_a_promise() -> None:
-    """The leader ended its lease before it handed over."""
+def test_a_transfer_vote_is_granted_during_the_no_vote_period() -> None:
+    """This is safe because the leader ends its lease before it sends TimeoutNow."""
     cluster = leased()
     number = send_round(cluster)
     for replica in (2, 3):
@@ -362,7 +364,7 @@ def test_no_read_is_stale_under_leases_while_leaders_come_and_go() -> None:
 
 
 def test_a_lease_must_fit_between_a_heartbeat_and_the_shortest_election_timeout() -> None:
-    """Shorter it would never hold, longer it would keep groups without a leader."""
+    """A shorter lease would expire between heartbeats, and a longer one would delay elections."""
     for lease_ms in (50, 501):
         with pytest.raises(ValueError, match="lease_ms"):
             RaftConfig(lease_ms=lease_ms)

@@ -66,7 +66,7 @@ def test_terms_before_the_first_index_are_unknown_but_for_the_one_just_before_it
     assert log.first_index == 3
 
 
-def test_reading_a_compacted_entry_says_what_is_still_there() -> None:
+def test_reading_a_compacted_entry_reports_the_first_index() -> None:
     log, _ = stored_log((1, 2, 3))
     log.compact_to(2)
     with pytest.raises(Compacted) as refusal:
@@ -81,7 +81,7 @@ def test_compacting_twice_or_backwards_changes_nothing() -> None:
     assert (log.first_index, log.log_bytes) == (3, HEADER_BYTES)
 
 
-def test_a_log_compacted_to_its_end_is_empty_and_goes_on() -> None:
+def test_a_fully_compacted_log_is_empty_and_accepts_appends() -> None:
     log, _ = stored_log((1, 2, 3))
     log.compact_to(3)
     assert (log.first_index, log.last_index, log.last_term, log.log_bytes) == (4, 3, 3, 0)
@@ -169,7 +169,7 @@ def test_truncation_drops_the_tail_and_raises_the_generation() -> None:
     assert log.take_write() == LogWrite(SHARD, 1, 3, (entry(3, 3),), None)
 
 
-def test_truncating_what_no_write_was_taken_of_asks_nothing_of_the_store() -> None:
+def test_truncating_unwritten_entries_needs_no_truncation_in_the_store() -> None:
     log = empty_log()
     log.append(entries(1, (1, 1, 1)))
     log.truncate_from(2)
@@ -178,7 +178,7 @@ def test_truncating_what_no_write_was_taken_of_asks_nothing_of_the_store() -> No
     assert (taken.truncate_from, indexes(taken.entries)) == (None, [1])
 
 
-def test_two_truncations_before_a_write_ask_for_the_lower_one() -> None:
+def test_two_truncations_before_a_write_truncate_the_store_at_the_lower_index() -> None:
     log, _ = stored_log((1, 1, 1, 1))
     log.truncate_from(2)
     log.append(entries(2, (2, 2)))
@@ -259,7 +259,7 @@ def test_the_cut_for_bytes_leaves_as_much_as_fits(bytes_max: int, cut: Index) ->
     assert log.cut_for_bytes(bytes_max) == cut
 
 
-def test_the_cut_of_a_compacted_log_is_an_index() -> None:
+def test_cut_for_bytes_returns_an_absolute_index_after_compaction() -> None:
     log, _ = stored_log((1,) * 6)
     log.compact_to(2)
     assert log.cut_for_bytes(ALL) == 2
@@ -282,8 +282,8 @@ def test_entries_must_follow_the_log() -> None:
         log.append([entry(3, 2)])
 
 
-def test_a_log_stands_alone_with_committed_entries_only() -> None:
-    """A learner's use: append, write, persist, compact, and read back what its children want."""
+def test_a_log_works_without_raft_as_a_learner_uses_it() -> None:
+    """A learner appends, writes, persists and compacts entries, and reads them back for its children."""
     disk = Disk()
     log = RaftLog(SHARD, disk, LogSummary(first_index=11, previous_term=3), cache_bytes_max=KIB)
     for index in range(11, 31):

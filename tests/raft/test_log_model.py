@@ -1,4 +1,4 @@
-"""``RaftLog`` behaves like a plain list with a disk that finishes writes in order, whatever happens in between."""
+"""A model-based test: ``RaftLog`` must behave like a plain list, given a disk that completes writes in order."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ CACHE_BYTES_MAX = 300
 
 
 class LogModel(RuleBasedStateMachine):
-    """``entries`` is the log as a list from ``first``; ``disk`` holds what finished writes left there."""
+    """The model: ``entries`` is the expected log, starting at index ``first``, and ``disk`` has the completed
+    writes.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -84,7 +86,7 @@ class LogModel(RuleBasedStateMachine):
 
     @rule(ahead=st.integers(0, 5))
     def reset(self, ahead: int) -> None:
-        """A snapshot: earlier writes finish first; that they did may be reported later."""
+        """Install a snapshot. Earlier writes complete first, but their completion may be reported to the log later."""
         while self.being_written:
             self.finish_write()
         index = self.last + ahead

@@ -1,4 +1,4 @@
-"""A replica that lacks what it acknowledged says so, and never answers as if it had it.
+"""A replica that has lost acknowledged state logs ``StateLost``, and does not reply to the leader.
 
 See docs/protocol.md, "Lost state".
 """
@@ -15,7 +15,7 @@ from tests.raft.law import SHARD
 
 @pytest.fixture
 def cluster() -> Cluster:
-    """1 leads term 1, in which 2 acknowledged entries 1 to 3."""
+    """A cluster in which replica 1 leads term 1, and replica 2 has acknowledged entries 1 to 3."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.propose(1, "a")
@@ -26,7 +26,7 @@ def cluster() -> Cluster:
 
 
 @pytest.mark.parametrize("message", [Heartbeat(SHARD, 1, 1, 2, 4, 9), CommitAdvance(SHARD, 1, 1, 2, 4)])
-def test_an_entry_that_the_leader_knows_to_be_held_here_and_is_not_was_lost(
+def test_a_commit_index_beyond_the_log_reveals_lost_entries(
     cluster: Cluster, message: Heartbeat | CommitAdvance
 ) -> None:
     raft = cluster.raft(2)
@@ -38,8 +38,8 @@ def test_an_entry_that_the_leader_knows_to_be_held_here_and_is_not_was_lost(
     assert raft.commit_index == 3
 
 
-def test_a_term_in_which_it_acknowledged_and_that_it_does_not_know_was_lost(cluster: Cluster) -> None:
-    """The log is whole, but the hard state is an earlier one: the vote in term 1 is gone."""
+def test_a_commit_index_in_an_unknown_term_reveals_a_lost_hard_state(cluster: Cluster) -> None:
+    """The log is complete, but the hard state is outdated, so the vote in term 1 is lost."""
     cluster.nodes[2].disk.hard_state = HardState(0, 0, 0)
     cluster.nodes[2].restart()
     raft = cluster.raft(2)
@@ -49,7 +49,7 @@ def test_a_term_in_which_it_acknowledged_and_that_it_does_not_know_was_lost(clus
     assert StateLost(SHARD, 1, 3, 3) in log_events
 
 
-def test_whoever_starts_from_all_that_it_acknowledged_is_not_accused(cluster: Cluster) -> None:
+def test_a_restart_with_all_acknowledged_state_reports_no_loss(cluster: Cluster) -> None:
     cluster.nodes[2].restart()
     raft = cluster.raft(2)
     raft.step(Heartbeat(SHARD, 1, 1, 2, 3, 9), cluster.now_us)
@@ -58,7 +58,7 @@ def test_whoever_starts_from_all_that_it_acknowledged_is_not_accused(cluster: Cl
     assert raft.commit_index == 3
 
 
-def test_a_term_that_begins_accuses_nobody_until_something_was_acknowledged_in_it(cluster: Cluster) -> None:
+def test_a_new_term_reports_no_loss_before_or_after_its_first_acknowledgement(cluster: Cluster) -> None:
     raft = cluster.raft(2)
     raft.step(Heartbeat(SHARD, 2, 3, 2, 0, 1), cluster.now_us)
     raft.step(AppendEntries(SHARD, 2, 3, 2, 3, 1, 3), cluster.now_us)
@@ -67,7 +67,7 @@ def test_a_term_that_begins_accuses_nobody_until_something_was_acknowledged_in_i
     assert raft.term == 2
 
 
-def test_another_leader_in_the_same_term_accuses_nobody(cluster: Cluster) -> None:
+def test_a_heartbeat_from_a_second_leader_of_the_term_reports_no_loss(cluster: Cluster) -> None:
     raft = cluster.raft(2)
     raft.step(Heartbeat(SHARD, 1, 3, 2, 4, 9), cluster.now_us)
     assert not any(isinstance(log_event, StateLost) for log_event in raft.take_ready().log_events)

@@ -1,4 +1,4 @@
-"""The arithmetic of configurations and their bytes (section 6; thesis 4). See also ``tests/conformance``."""
+"""Configuration transitions and their encoding (section 6; thesis 4). See also ``tests/conformance``."""
 
 from __future__ import annotations
 
@@ -38,29 +38,29 @@ def change(add: tuple[int, ...] = (), remove: tuple[int, ...] = ()) -> Membershi
 
 
 def steps(membership: Membership, asked: MembershipChange) -> list[Membership]:
-    """Every configuration on the way, when nothing goes wrong."""
+    """Return the configuration after each step of the change ``asked``."""
     way = [begin_change(membership, asked, MEMBERS_MAX)]
     while way[-1].staging or way[-1].is_joint:
         way.append(leave_joint(way[-1]) if way[-1].is_joint else promote(way[-1]))
     return way
 
 
-# What an operator asks for
+# Requested changes
 
 
 def test_a_new_replica_is_staging_before_it_is_a_voter() -> None:
-    """Thesis 4.2.1; one voter more is one step."""
+    """Thesis 4.2.1. Adding a single voter needs no joint configuration."""
     staging, voter = steps(group(1, 2, 3), change(add=(4,)))
     assert (staging.voters, staging.staging, staging.host_of(4)) == ((1, 2, 3), (4,), 104)
     assert voter == group(1, 2, 3, 4)
 
 
-def test_one_voter_less_is_one_step() -> None:
+def test_removing_one_voter_takes_one_step() -> None:
     """Thesis 4.1: any two majorities overlap."""
     assert steps(group(1, 2, 3), change(remove=(2,))) == [group(1, 3)]
 
 
-def test_two_voters_less_go_through_a_joint_configuration() -> None:
+def test_removing_two_voters_uses_a_joint_configuration() -> None:
     """Section 6."""
     joint, left = steps(group(1, 2, 3, 4, 5), change(remove=(1, 4)))
     assert (joint.voters, joint.voters_outgoing, len(joint.members)) == ((2, 3, 5), (1, 2, 3, 4, 5), 5)
@@ -68,7 +68,7 @@ def test_two_voters_less_go_through_a_joint_configuration() -> None:
 
 
 def test_a_replacement_never_has_fewer_voters_and_any_leader_can_finish_it() -> None:
-    """What is to leave is kept in the configuration itself while the new ones catch up."""
+    """The configuration itself records the voters to remove while the new replicas catch up."""
     staging, joint, left = steps(group(1, 2, 3), change(add=(4, 5), remove=(1, 2)))
     assert (staging.voters, staging.staging, staging.leaving) == ((1, 2, 3), (4, 5), (1, 2))
     assert (joint.voters, joint.voters_outgoing, joint.staging, joint.leaving) == ((3, 4, 5), (1, 2, 3), (), ())
@@ -99,13 +99,12 @@ def test_the_only_voter_can_be_replaced() -> None:
         (change(add=tuple(range(4, 34))), "33 replicas, 32 at most"),
     ],
 )
-def test_what_makes_no_sense_is_refused(asked: MembershipChange, why: str) -> None:
+def test_an_invalid_change_is_refused(asked: MembershipChange, why: str) -> None:
     with pytest.raises(InvalidArgument, match=why):
         begin_change(group(1, 2, 3), asked, MEMBERS_MAX)
 
 
-def test_as_many_members_as_the_limit_says_are_fine() -> None:
-    """``members_max``."""
+def test_exactly_members_max_members_are_allowed() -> None:
     assert len(begin_change(group(1, 2, 3), change(add=tuple(range(4, 33))), MEMBERS_MAX).members) == 32
 
 
@@ -117,8 +116,8 @@ def test_nothing_is_changed_while_another_change_is_not_finished() -> None:
                 begin_change(unfinished, asked, MEMBERS_MAX)
 
 
-def test_removing_a_staging_replica_gives_up_all_of_the_change_that_brought_it() -> None:
-    """Else a replica that never catches up would stand in the way for ever."""
+def test_removing_a_staging_replica_cancels_the_entire_change() -> None:
+    """Otherwise a replica that never catches up would block all further changes."""
     staging = begin_change(group(1, 2, 3), change(add=(4, 5), remove=(1,)), MEMBERS_MAX)
     assert begin_change(staging, change(remove=(5,)), MEMBERS_MAX) == group(1, 2, 3)
 
@@ -131,7 +130,7 @@ def test_two_voters_cannot_change_in_one_step() -> None:
         simple(group(1, 2, 3), [Edit(EditKind.REMOVE, 1), Edit(EditKind.VOTE, 4, 104)])
 
 
-def test_a_voter_may_become_staging_and_keeps_its_vote_in_the_half_that_is_left() -> None:
+def test_a_demoted_voter_keeps_its_vote_in_the_outgoing_half() -> None:
     """etcd-io/raft's ``learners_next``."""
     joint = enter_joint(group(1, 2), [Edit(EditKind.STAGE, 1), Edit(EditKind.VOTE, 3, 103)])
     assert (joint.voters, joint.voters_outgoing, joint.staging) == ((2, 3), (1, 2), (1,))
@@ -148,10 +147,10 @@ hosts = st.lists(replicas, max_size=4, unique=True)
 
 
 @given(voters=st.sets(replicas, min_size=1, max_size=6), add=hosts, remove=hosts)
-def test_every_change_that_is_taken_leads_to_what_was_asked_for_in_safe_steps(
+def test_every_accepted_change_reaches_the_requested_voters_in_safe_steps(
     voters: set[int], add: list[int], remove: list[int]
 ) -> None:
-    """Section 6: no two neighbours have majorities that do not overlap."""
+    """Section 6: the quorums of any two consecutive configurations overlap."""
     membership = group(*voters)
     asked = change(tuple(add), tuple(remove))
     try:
@@ -166,11 +165,11 @@ def test_every_change_that_is_taken_leads_to_what_was_asked_for_in_safe_steps(
         assert decode_membership(encode_membership(after)) == after
 
 
-# Bytes
+# Encoding
 
 
-def test_the_bytes_of_a_configuration_are_these() -> None:
-    """They lie in logs: a change of this test is a change of format."""
+def test_the_encoding_of_a_configuration_is_stable() -> None:
+    """These bytes are stored in logs, so changing this test means changing the format."""
     joint = Membership((Member(1, 11), Member(2, 12)), (2,), (1, 2))
     assert encode_membership(joint).hex() == (
         "0100" + "02000100020000000000" + "010000000b000000" + "020000000c000000" + "02000000" + "0100000002000000"
@@ -178,13 +177,13 @@ def test_the_bytes_of_a_configuration_are_these() -> None:
     assert decode_membership(encode_membership(joint)) == joint
 
 
-def test_a_newer_format_is_refused_in_a_sentence() -> None:
+def test_a_newer_format_is_refused_with_a_clear_error() -> None:
     with pytest.raises(MembershipError, match="format 2 is not the one this program reads"):
         decode_membership(b"\x02" + encode_membership(group(1))[1:])
 
 
 @given(st.binary(max_size=80))
-def test_any_other_bytes_are_refused(noise: bytes) -> None:
+def test_random_bytes_are_refused_or_round_trip(noise: bytes) -> None:
     try:
         found = decode_membership(noise)
     except MembershipError:
@@ -194,7 +193,7 @@ def test_any_other_bytes_are_refused(noise: bytes) -> None:
 
 @given(at=st.integers(0, 59), value=st.integers(0, 255))
 def test_a_changed_byte_is_refused_or_gives_another_configuration(at: int, value: int) -> None:
-    """The entry's checksum finds damage; this is about what a hostile leader may write."""
+    """The entry's checksum detects corruption. This test covers malformed payloads with a valid checksum."""
     encoded = bytearray(encode_membership(begin_change(group(1, 2, 3), change(add=(4,), remove=(1,)), MEMBERS_MAX)))
     assert len(encoded) == 64
     encoded[at] = value
@@ -228,7 +227,7 @@ GOOD = Membership((Member(1, 11), Member(2, 12), Member(3, 13)), (1, 2), staging
         pytest.param(Membership((Member(0, 11),), (0,)), id="replica 0"),
     ],
 )
-def test_a_configuration_that_no_change_leads_to_is_refused(impossible: Membership) -> None:
+def test_an_inconsistent_configuration_is_refused(impossible: Membership) -> None:
     assert decode_membership(encode_membership(GOOD)) == GOOD
     with pytest.raises(MembershipError, match="contradicts itself"):
         decode_membership(encode_membership(impossible))

@@ -126,8 +126,8 @@ def test_an_entry_of_the_own_term_commits_everything_before_it() -> None:
     assert cluster.raft(5).role is not Role.LEADER
 
 
-def test_followers_are_told_no_commit_index_beyond_what_they_are_known_to_match() -> None:
-    """Heartbeat: a follower whose log ends in another leader's entries must not commit those."""
+def test_a_heartbeats_commit_index_is_capped_at_the_match_index() -> None:
+    """A follower's log may end in another leader's entries, which a heartbeat must not commit."""
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.isolate(3)
@@ -140,7 +140,7 @@ def test_followers_are_told_no_commit_index_beyond_what_they_are_known_to_match(
 
 
 def test_the_commit_index_is_written_along_with_other_writes_only() -> None:
-    """HardState: after a restart it is a lower bound, and it alone is no reason to write."""
+    """The stored commit index is only a lower bound after a restart, so it never causes a write of its own."""
     cluster = Cluster()
     cluster.elect(1)
     follower = cluster.nodes[2]
@@ -156,8 +156,8 @@ def test_the_commit_index_is_written_along_with_other_writes_only() -> None:
 # The log's time
 
 
-def test_the_time_in_the_log_never_goes_back_whoever_leads() -> None:
-    """Entry: only session expiry uses it, and clocks of two hosts are never compared."""
+def test_the_logs_time_never_decreases_across_leaders() -> None:
+    """Entry timestamps drive expiry, and must not depend on comparing the clocks of two hosts."""
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.now_us += 3_000_000
@@ -177,7 +177,7 @@ def test_the_time_in_the_log_never_goes_back_whoever_leads() -> None:
 
 
 def test_a_leader_whose_clock_is_far_ahead_does_not_make_the_logs_time_jump() -> None:
-    """Else every session would expire at a change of leader."""
+    """Otherwise a leader change could expire every session."""
     cluster = Cluster()
     leader = cluster.elect(1)
     first = leader.propose(EntryKind.BATCH, b"x", cluster.now_us)

@@ -30,7 +30,7 @@ def test_a_server_starts_as_a_follower() -> None:
     assert not cluster.raft(1).has_ready
 
 
-def test_a_follower_remains_one_as_long_as_it_hears_a_leader() -> None:
+def test_a_follower_does_not_campaign_while_it_has_a_live_leader() -> None:
     """Section 5.2: a server remains in follower state as long as it receives valid RPCs from a leader."""
     cluster = Cluster()
     cluster.elect(2)
@@ -55,8 +55,8 @@ def test_a_leader_sends_heartbeats_to_everybody() -> None:
     assert leader.deadline_us == cluster.now_us + leader.config.heartbeat_ms * MILLISECOND_US
 
 
-def test_a_follower_that_hears_nothing_for_an_election_timeout_asks_before_it_campaigns() -> None:
-    """Section 5.2 and thesis 9.6: the question raises no term, so nothing has to be durable before it."""
+def test_an_election_timeout_starts_a_pre_vote() -> None:
+    """Section 5.2 and thesis 9.6: a pre-vote changes no term, so its requests wait for no write."""
     cluster = Cluster()
     raft = cluster.raft(1)
     raft.tick(raft.deadline_us - 1)
@@ -79,7 +79,7 @@ def test_election_timeouts_are_random_between_one_and_two_times_the_configured_o
 def test_a_candidate_increments_its_term_and_votes_for_itself() -> None:
     """Section 5.2: to begin an election, a follower increments its current term and votes for itself.
 
-    docs/protocol.md, "Terms and votes": RequestVote leaves only after both are durable.
+    docs/protocol.md, "Terms and votes": RequestVote is sent only after both are durable.
     """
     cluster = Cluster()
     raft = cluster.raft(1)
@@ -113,7 +113,7 @@ def test_a_candidate_wins_with_the_votes_of_a_majority() -> None:
 
 
 def test_a_candidate_that_a_majority_refuses_gives_up_at_once() -> None:
-    """Section 5.2: it lost as soon as a majority cannot be reached any more."""
+    """Section 5.2: a candidate has lost as soon as it cannot reach a majority."""
     cluster = Cluster()
     raft = cluster.raft(1)
     cluster.campaign(1)
@@ -152,8 +152,8 @@ def test_a_vote_survives_a_restart() -> None:
     assert node.take().messages == (RequestVoteReply(SHARD, 1, 1, 3, False),)
 
 
-def test_a_vote_leaves_only_once_it_is_durable() -> None:
-    """docs/protocol.md, "Terms and votes": terms and votes are durable before the reply leaves."""
+def test_a_vote_is_sent_only_once_it_is_durable() -> None:
+    """docs/protocol.md, "Terms and votes": the term and the vote are durable before the reply is sent."""
     cluster = Cluster()
     raft = cluster.raft(1)
     raft.step(RequestVote(SHARD, 1, 2, 1, 0, 0), 0)
@@ -177,7 +177,7 @@ def test_a_vote_leaves_only_once_it_is_durable() -> None:
 def test_a_voter_denies_its_vote_if_its_own_log_is_more_up_to_date(
     own: tuple[int, ...], last_index: int, last_term: int, granted: bool
 ) -> None:
-    """Section 5.4.1: compare the last terms, then the lengths; the same holds for the question before."""
+    """Section 5.4.1: compare the last terms, then the lengths. The same rule applies to pre-votes."""
     cluster = Cluster()
     cluster.prepare(1, own, current_term=4)
     voter = cluster.raft(1)
@@ -189,7 +189,7 @@ def test_a_voter_denies_its_vote_if_its_own_log_is_more_up_to_date(
     assert reply == RequestVoteReply(SHARD, 5, 1, 2, granted)
 
 
-def test_a_candidate_that_hears_the_leader_of_its_term_follows_it() -> None:
+def test_a_candidate_follows_the_leader_of_its_term() -> None:
     """Section 5.2: if the leader's term is at least as large, the candidate returns to follower state."""
     cluster = Cluster()
     raft = cluster.raft(1)
@@ -223,7 +223,7 @@ def test_a_later_term_in_any_message_is_adopted() -> None:
     assert ready.write.hard_state.current_term == 5
 
 
-def test_a_question_and_its_grant_change_nobodys_term() -> None:
+def test_a_pre_vote_request_or_grant_changes_no_term() -> None:
     """Thesis 9.6: a server increments its term only after it learns that it would win."""
     cluster = Cluster()
     raft = cluster.raft(1)
@@ -233,8 +233,8 @@ def test_a_question_and_its_grant_change_nobodys_term() -> None:
     assert raft.take_ready().write is None
 
 
-def test_a_refused_question_teaches_the_asker_a_later_term() -> None:
-    """Thesis 9.6: else a server whose term fell behind could never win."""
+def test_a_pre_candidate_adopts_the_later_term_of_a_rejection() -> None:
+    """Thesis 9.6: otherwise a server whose term fell behind could never win."""
     cluster = Cluster()
     cluster.prepare(2, (), current_term=7)
     cluster.isolate(3)
@@ -246,8 +246,8 @@ def test_a_refused_question_teaches_the_asker_a_later_term() -> None:
     assert (cluster.leaders(), cluster.raft(1).term) == ([1], 8)
 
 
-def test_grants_of_an_earlier_question_say_nothing_about_this_one() -> None:
-    """Thesis 9.6: the grant names the term that was asked about."""
+def test_a_grant_from_an_earlier_pre_vote_is_ignored() -> None:
+    """Thesis 9.6: a grant carries the requested term, which identifies its pre-vote."""
     cluster = Cluster()
     raft = cluster.raft(1)
     raft.step(RequestVoteReply(SHARD, 3, 2, 1, False), 0)
@@ -259,8 +259,10 @@ def test_grants_of_an_earlier_question_say_nothing_about_this_one() -> None:
     assert (raft.role, raft.term) == (Role.CANDIDATE, 4)
 
 
-def test_voters_that_hear_a_live_leader_refuse_to_elect_another() -> None:
-    """Thesis 4.2.3: within the minimum election timeout of hearing a leader, it neither votes nor updates its term."""
+def test_a_voter_with_a_live_leader_grants_no_vote() -> None:
+    """Thesis 4.2.3: within the minimum election timeout of a leader's message, a server neither votes nor updates its
+    term.
+    """
     cluster = Cluster()
     cluster.elect(1)
     voter = cluster.raft(2)
@@ -274,8 +276,8 @@ def test_voters_that_hear_a_live_leader_refuse_to_elect_another() -> None:
     assert (voter.term, voter.voted_for) == (9, 3)
 
 
-def test_a_leader_in_office_refuses_to_elect_another() -> None:
-    """Thesis 6.2, 9.6: check-quorum ends its office when nobody hears it, not a candidate that it hears."""
+def test_a_leader_grants_no_vote_or_pre_vote() -> None:
+    """Thesis 6.2, 9.6: a leader steps down through check-quorum, and not because of a vote request."""
     cluster = Cluster()
     leader = cluster.elect(1)
     leader.step(RequestPreVote(SHARD, 2, 3, 1, 99, 1), cluster.now_us)
@@ -285,7 +287,7 @@ def test_a_leader_in_office_refuses_to_elect_another() -> None:
 
 
 def test_an_isolated_replica_that_returns_does_not_disturb_the_group() -> None:
-    """Thesis 9.6: its term did not rise while nobody could hear it."""
+    """Thesis 9.6: pre-vote keeps the replica's term from increasing while it is partitioned."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.isolate(3)
@@ -298,7 +300,7 @@ def test_an_isolated_replica_that_returns_does_not_disturb_the_group() -> None:
     assert not any(isinstance(what, Campaigned) for _, what in cluster.trace[before:])
 
 
-def test_a_leader_that_hears_no_quorum_for_an_election_timeout_steps_down() -> None:
+def test_a_leader_without_a_quorum_for_an_election_timeout_steps_down() -> None:
     """Thesis 6.2: so that clients of a partitioned leader are not delayed indefinitely."""
     cluster = Cluster()
     cluster.elect(1)
@@ -310,7 +312,7 @@ def test_a_leader_that_hears_no_quorum_for_an_election_timeout_steps_down() -> N
     assert cluster.raft(1).term == 1
 
 
-def test_a_leader_that_hears_one_of_two_followers_stays_in_office() -> None:
+def test_a_leader_that_reaches_one_of_two_followers_keeps_leading() -> None:
     """Thesis 6.2: a majority includes the leader itself."""
     cluster = Cluster()
     cluster.elect(1)
@@ -320,7 +322,7 @@ def test_a_leader_that_hears_one_of_two_followers_stays_in_office() -> None:
 
 
 def test_partial_connectivity_does_not_depose_leaders_for_ever() -> None:
-    """Pre-vote and check-quorum together; here 1 and 3 cannot talk, 2 hears both.
+    """This needs both pre-vote and check-quorum. Replicas 1 and 3 are disconnected, and 2 reaches both.
 
     See docs/protocol.md, "Terms and votes".
     """
@@ -332,7 +334,7 @@ def test_partial_connectivity_does_not_depose_leaders_for_ever() -> None:
 
 
 def test_a_group_of_one_elects_itself_at_once() -> None:
-    """Section 5.2: it is a majority of itself, and there is nobody to wait for."""
+    """Section 5.2: a sole voter is a majority by itself, so it need not wait for an election timeout."""
     cluster = Cluster((1,))
     raft = cluster.raft(1)
     assert raft.deadline_us == 0
@@ -341,7 +343,7 @@ def test_a_group_of_one_elects_itself_at_once() -> None:
     assert raft.role is Role.LEADER
 
 
-def test_nobody_leads_in_a_term_it_has_not_persisted() -> None:
+def test_a_replica_never_leads_in_a_term_it_has_not_persisted() -> None:
     """The votes of all others do not help a candidate whose own term is not durable.
 
     See docs/protocol.md, "Terms and votes".
@@ -360,7 +362,7 @@ def test_nobody_leads_in_a_term_it_has_not_persisted() -> None:
 
 
 def test_an_older_write_does_not_make_a_candidate_leader() -> None:
-    """docs/protocol.md, "Terms and votes": the write that must be finished is the one with this term and vote."""
+    """docs/protocol.md, "Terms and votes": the candidate must wait for the write that has its current term and vote."""
     cluster = Cluster((1,))
     node = cluster.nodes[1]
     node.raft.step(RequestVoteReply(SHARD, 3, 2, 1, False), 0)
@@ -386,8 +388,8 @@ def test_a_replica_outside_the_configuration_never_campaigns_but_answers() -> No
     assert (raft.term, raft.leader, raft.leader_host) == (3, 78, 0)
 
 
-def test_timeout_now_makes_a_follower_campaign_at_once_and_nobody_refuses_it() -> None:
-    """Thesis 3.10: the target starts a new election; other servers vote although they hear a leader."""
+def test_timeout_now_starts_an_election_that_voters_accept_despite_a_live_leader() -> None:
+    """Thesis 3.10: the target starts a new election, and the other servers vote although they have a live leader."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.deliver(TimeoutNow(SHARD, 1, 1, 2))
@@ -397,7 +399,9 @@ def test_timeout_now_makes_a_follower_campaign_at_once_and_nobody_refuses_it() -
 
 
 def test_no_term_above_the_limit_is_ever_campaigned_for() -> None:
-    """docs/protocol.md, "Terms and votes": no honest cluster reaches ``TERM_MAX``; reaching it crashes nobody."""
+    """docs/protocol.md, "Terms and votes": no correct cluster reaches ``TERM_MAX``, but reaching it must not cause a
+    crash.
+    """
     cluster = Cluster()
     cluster.prepare(1, (), current_term=TERM_MAX)
     raft = cluster.raft(1)

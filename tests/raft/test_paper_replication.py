@@ -30,7 +30,7 @@ def test_a_leader_opens_its_term_with_an_empty_entry() -> None:
     assert (noop.kind, noop.term, noop.payload, leader.commit_index) == (EntryKind.NOOP, 1, b"", 1)
 
 
-def test_an_entry_is_appended_sent_in_parallel_committed_and_the_commit_is_pushed_at_once() -> None:
+def test_an_entry_is_replicated_and_committed_everywhere_without_a_heartbeat() -> None:
     """Section 5.3: commit advances are pushed at once, not at the next heartbeat."""
     cluster = Cluster()
     leader = cluster.elect(1)
@@ -41,7 +41,7 @@ def test_an_entry_is_appended_sent_in_parallel_committed_and_the_commit_is_pushe
     assert leader.log.entries(2, 3, 0) == (appended,)
 
 
-def test_proposals_of_one_turn_leave_in_one_message_per_follower_and_one_write() -> None:
+def test_proposals_of_one_turn_share_one_message_per_follower_and_one_write() -> None:
     """docs/architecture.md, "Turns": cost per operation falls as load rises."""
     cluster = Cluster()
     leader = cluster.elect(1)
@@ -134,7 +134,7 @@ def test_an_existing_entry_that_conflicts_is_deleted_with_all_that_follow_it() -
     assert [each.term for each in node.disk.entries] == [1, 1, 3]
 
 
-def test_entries_that_are_held_already_change_nothing_whatever_follows_them() -> None:
+def test_a_message_with_existing_entries_does_not_truncate_later_ones() -> None:
     """Figure 2, AppendEntries steps 3 and 4: a message that was overtaken must not delete later entries."""
     cluster = Cluster()
     cluster.prepare(2, (1, 1, 2, 2), current_term=2)
@@ -146,7 +146,7 @@ def test_entries_that_are_held_already_change_nothing_whatever_follows_them() ->
 
 
 def test_the_commit_index_follows_the_leader_but_not_past_the_last_new_entry() -> None:
-    """Figure 2, AppendEntries step 5: what lies behind it here may be an overwritten tail."""
+    """Figure 2, AppendEntries step 5: the follower's later entries may conflict with the leader's log."""
     cluster = Cluster()
     cluster.prepare(2, (1, 1, 1, 1), current_term=2)
     follower = cluster.raft(2)
@@ -190,7 +190,7 @@ def test_whole_terms_are_skipped_when_logs_disagree() -> None:
 
 
 def test_a_lost_message_is_noticed_by_the_refusal_of_the_next() -> None:
-    """Thesis 10.2.1: when it does not fit, the leader reverts next_index and sends again."""
+    """Thesis 10.2.1: after a rejection, the leader reverts next_index and resends the entries."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.propose(1, "lost")
@@ -201,7 +201,7 @@ def test_a_lost_message_is_noticed_by_the_refusal_of_the_next() -> None:
 
 
 def test_a_lost_last_message_is_noticed_at_the_next_heartbeats() -> None:
-    """Section 5.3: the leader retries AppendEntries indefinitely; the last one has no successor to be refused."""
+    """Section 5.3: the leader retries indefinitely, although no rejection of a later message reveals this loss."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.propose(1, "lost")
@@ -210,7 +210,7 @@ def test_a_lost_last_message_is_noticed_at_the_next_heartbeats() -> None:
     assert [node.raft.commit_index for node in cluster.nodes.values()] == [2, 2, 2]
 
 
-def test_a_follower_that_restarts_is_found_by_the_heartbeat() -> None:
+def test_a_restarted_follower_catches_up_after_a_heartbeat() -> None:
     cluster = Cluster()
     cluster.elect(1)
     cluster.isolate(3)
@@ -224,7 +224,7 @@ def test_a_follower_that_restarts_is_found_by_the_heartbeat() -> None:
 
 
 def test_a_closed_connection_makes_the_leader_probe_from_what_is_known_to_match() -> None:
-    """What was in flight on a closed connection is lost; waiting for a refusal would cost a heartbeat."""
+    """Messages in flight on a closed connection are lost. Waiting for a rejection would take a heartbeat interval."""
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.propose(1, "lost")
@@ -239,7 +239,7 @@ def test_a_closed_connection_makes_the_leader_probe_from_what_is_known_to_match(
     assert [each.index for each in probe.entries] == [2, 3]
 
 
-def test_a_proposal_elsewhere_names_the_leader() -> None:
+def test_a_follower_rejects_proposals_and_names_the_leader() -> None:
     cluster = Cluster()
     with pytest.raises(NotLeader) as nobody:
         cluster.propose(2, "x")

@@ -1,4 +1,4 @@
-"""Nothing is promised before it is persisted, also when several writes are under way at once."""
+"""Votes and acknowledgements are sent only after their state is durable, even with several writes in flight."""
 
 from __future__ import annotations
 
@@ -28,8 +28,10 @@ def acknowledgements(ready: Ready) -> list[int]:
     return [each.match_index for each in replies if isinstance(each, AppendEntriesReply) and each.success]
 
 
-def test_an_acknowledgement_leaves_with_the_write_it_rests_on() -> None:
-    """docs/protocol.md, "Persistence": votes, acks and replies leave only after the fsync they rest on."""
+def test_an_acknowledgement_waits_for_the_write_of_its_entries() -> None:
+    """docs/protocol.md, "Persistence": votes, acknowledgements and replies are sent only after the sync they
+    depend on.
+    """
     follower = Cluster().raft(2)
     follower.step(AppendEntries(SHARD, 1, 1, 2, 0, 0, 0, (entry(1, 1),)), 0)
     ready = follower.take_ready()
@@ -38,8 +40,8 @@ def test_an_acknowledgement_leaves_with_the_write_it_rests_on() -> None:
     assert ready.messages_after_persist == (AppendEntriesReply(SHARD, 1, 2, 1, True, 1),)
 
 
-def test_an_acknowledgement_of_what_is_still_being_written_waits_for_it() -> None:
-    """A message that arrives twice: the second ready writes nothing, and still may not acknowledge."""
+def test_an_acknowledgement_waits_for_an_earlier_write_in_flight() -> None:
+    """A duplicate message causes no write of its own, but its acknowledgement must still wait for the first write."""
     follower = Cluster().raft(2)
     message = AppendEntries(SHARD, 1, 1, 2, 0, 0, 0, (entry(1, 1),))
     follower.step(message, 0)
@@ -71,7 +73,7 @@ def test_a_held_message_waits_for_every_write_before_it_and_for_no_later_one() -
     assert released == [[], [2], []]
 
 
-def test_an_acknowledgement_is_fixed_when_the_turn_begins_with_the_term_that_accepted_it() -> None:
+def test_an_acknowledgement_keeps_the_term_that_accepted_the_entries() -> None:
     """A later term, or a truncation, does not change what is acknowledged and to whom.
 
     See docs/protocol.md, "Persistence".
@@ -89,8 +91,8 @@ def test_an_acknowledgement_is_fixed_when_the_turn_begins_with_the_term_that_acc
 def test_a_late_completion_does_not_make_a_new_entry_look_persisted() -> None:
     """docs/protocol.md, "Log generations"; etcd-io/raft's append ABA race.
 
-    Entry 2 of term 1 is being written when entry 2 of term 2 replaces it. The first write finishes:
-    that says nothing about the second.
+    Entry 2 of term 2 replaces entry 2 of term 1 while the latter is being written. The completion of the first write
+    must not mark the new entry as persisted.
     """
     cluster = Cluster()
     node = cluster.nodes[2]
@@ -106,8 +108,8 @@ def test_a_late_completion_does_not_make_a_new_entry_look_persisted() -> None:
     assert node.raft.log.persisted_index == 2
 
 
-def test_a_deposed_leaders_own_writes_do_not_count_for_what_replaced_them() -> None:
-    """The same race on a leader that is deposed while its disk is slow."""
+def test_a_deposed_leaders_late_write_does_not_mark_new_entries_as_persisted() -> None:
+    """The append ABA race, on a leader that is deposed while its disk is slow."""
     cluster = Cluster()
     cluster.elect(1)
     node = cluster.nodes[1]
@@ -142,7 +144,7 @@ def test_a_heartbeat_is_answered_at_once_when_the_term_is_durable_whatever_the_d
 
 
 def test_a_heartbeat_of_a_term_that_is_not_durable_is_answered_after_the_write() -> None:
-    """docs/protocol.md, "Persistence": replies likewise."""
+    """docs/protocol.md, "Persistence": a heartbeat reply depends on the term, so it waits until the term is durable."""
     follower = Cluster().raft(2)
     follower.step(Heartbeat(SHARD, 3, 1, 2, 0, 1), 0)
     ready = follower.take_ready()
@@ -155,7 +157,7 @@ def test_a_heartbeat_of_a_term_that_is_not_durable_is_answered_after_the_write()
     assert follower.take_ready().messages == (HeartbeatReply(SHARD, 3, 2, 1, 2),)
 
 
-def test_a_vote_that_is_asked_for_twice_waits_for_the_same_write() -> None:
+def test_the_reply_to_a_duplicate_vote_request_waits_for_the_same_write() -> None:
     voter = Cluster().raft(2)
     request = RequestVote(SHARD, 1, 1, 2, 0, 0)
     voter.step(request, 0)
@@ -167,7 +169,7 @@ def test_a_vote_that_is_asked_for_twice_waits_for_the_same_write() -> None:
     assert voter.take_ready().messages == (RequestVoteReply(SHARD, 1, 2, 1, True),)
 
 
-def test_what_was_not_persisted_is_gone_after_a_crash_and_comes_again() -> None:
+def test_unpersisted_entries_are_lost_in_a_crash_and_resent() -> None:
     cluster = Cluster()
     cluster.elect(1)
     cluster.nodes[3].disk_paused = True
@@ -219,7 +221,7 @@ def test_reporting_a_write_that_was_never_taken_is_a_bug() -> None:
 
 
 def test_a_term_learned_from_a_snapshot_only_is_adopted_and_written() -> None:
-    """State first, then the log; a crash in between may leave an older hard state behind.
+    """An install writes the state before the log, so a crash in between may leave an older hard state.
 
     See docs/protocol.md, "Snapshot transfers".
     """

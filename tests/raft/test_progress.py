@@ -1,4 +1,4 @@
-"""One follower as its leader sees it: probe, replicate, copy."""
+"""A leader's ``Progress`` for one follower, in the states PROBE, REPLICATE and SNAPSHOT."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_a_probe_is_sent_once_until_it_is_answered() -> None:
     assert not progress.wants_append(last_index=12)
 
 
-def test_a_probe_is_repeated_at_a_sign_of_life_when_it_has_been_quiet() -> None:
+def test_a_probe_is_repeated_on_a_heartbeat_reply_after_a_quiet_period() -> None:
     progress = probing()
     progress.sent(10, 0, 0, now_us=0)
     assert not progress.heartbeat_answered(10, QUIET_US, now_us=QUIET_US - 1)
@@ -50,8 +50,8 @@ def test_a_probe_that_matches_at_index_0_begins_to_replicate_too() -> None:
     assert (progress.state, progress.next_index) == (ProgressState.REPLICATE, 1)
 
 
-def test_an_acknowledgement_below_what_is_known_ends_no_probe() -> None:
-    """It was sent before whatever made the leader probe again."""
+def test_an_acknowledgement_below_the_match_index_does_not_end_probing() -> None:
+    """Such an acknowledgement was sent before the event that made the leader probe again."""
     progress = replicating(10)
     progress.become_probe()
     assert not progress.acknowledged(5)
@@ -86,7 +86,7 @@ def test_a_stale_refusal_moves_nothing() -> None:
     assert streaming.state is ProgressState.REPLICATE
 
 
-def test_a_refusal_while_streaming_means_that_something_was_lost() -> None:
+def test_a_rejection_in_replicate_returns_to_probe() -> None:
     progress = replicating(10)
     for last_index in (12, 14):
         progress.sent(last_index, 100, 0, now_us=0)
@@ -111,7 +111,7 @@ def test_what_is_in_flight_is_counted_and_freed_by_acknowledgements() -> None:
     assert progress.in_flight == (2, 1000)
 
 
-def test_a_commit_is_worth_a_message_only_if_the_follower_has_not_been_told() -> None:
+def test_a_commit_index_is_sent_only_if_it_is_new_to_the_follower() -> None:
     progress = replicating(10)
     assert progress.unsent_commit(0) == 0
     assert progress.unsent_commit(10) == 10
@@ -123,13 +123,13 @@ def test_a_commit_is_worth_a_message_only_if_the_follower_has_not_been_told() ->
     assert progress.unsent_commit(12) == 12
 
 
-def test_a_follower_that_is_probed_is_told_no_commit_alone() -> None:
+def test_a_follower_in_probe_gets_no_commit_notification() -> None:
     progress = replicating(10)
     progress.become_probe()
     assert progress.unsent_commit(10) == 0
 
 
-def test_a_full_window_can_still_be_asked_whether_anything_arrived() -> None:
+def test_a_full_window_still_allows_an_empty_probe() -> None:
     progress = replicating(10)
     progress.sent(20, 1000, 0, now_us=0)
     assert not progress.wants_append(30)
@@ -140,12 +140,12 @@ def test_a_full_window_can_still_be_asked_whether_anything_arrived() -> None:
     assert not progress.wants_append(30)
 
 
-def test_a_follower_that_has_everything_is_not_asked() -> None:
+def test_an_up_to_date_follower_is_not_probed() -> None:
     progress = replicating(10)
     assert not progress.heartbeat_answered(10, QUIET_US, now_us=10 * QUIET_US)
 
 
-def test_nothing_is_sent_while_a_snapshot_is_on_its_way() -> None:
+def test_no_entries_are_sent_during_a_snapshot_transfer() -> None:
     progress = probing(5)
     progress.become_snapshot()
     assert progress.copying
@@ -161,7 +161,7 @@ def test_a_finished_snapshot_is_probed_from_its_index() -> None:
     assert progress.wants_append(20)
 
 
-def test_a_failed_snapshot_is_wanted_again_only_after_a_sign_of_life() -> None:
+def test_probing_after_a_failed_snapshot_waits_for_a_heartbeat_reply() -> None:
     progress = probing(5)
     progress.become_snapshot()
     progress.snapshot_finished(None, 20, now_us=0)
@@ -171,7 +171,7 @@ def test_a_failed_snapshot_is_wanted_again_only_after_a_sign_of_life() -> None:
     assert progress.next_index == 21, "it may hold everything"
 
 
-def test_a_follower_that_was_not_so_far_behind_goes_on_from_the_log() -> None:
+def test_a_follower_leaves_snapshot_state_if_the_log_has_its_next_entry() -> None:
     progress = probing(5)
     progress.become_snapshot()
     progress.acknowledged(9)
@@ -182,7 +182,7 @@ def test_a_follower_that_was_not_so_far_behind_goes_on_from_the_log() -> None:
 
 
 def test_a_closed_connection_does_not_move_a_probe_to_the_start_of_the_log() -> None:
-    """The start may be compacted, and then a follower that lacks nothing would be sent a snapshot."""
+    """The start of the log may be compacted, and an up-to-date follower would then be sent a snapshot."""
     progress = probing(500)
     progress.disconnected(now_us=0)
     assert not progress.wants_append(500)
@@ -192,14 +192,14 @@ def test_a_closed_connection_does_not_move_a_probe_to_the_start_of_the_log() -> 
 
 
 def test_a_closed_connection_does_not_end_a_snapshot() -> None:
-    """Whoever sends it says whether it failed."""
+    """The sender of the snapshot reports whether the transfer failed."""
     progress = probing(5)
     progress.become_snapshot()
     progress.disconnected(now_us=0)
     assert progress.copying
 
 
-def test_it_is_fed_by_entries_that_it_takes_as_they_come_and_answers() -> None:
+def test_entries_replace_heartbeats_only_in_replicate_with_recent_replies() -> None:
     progress = Progress(2, 1, RaftConfig(), now_us=0)
     progress.sent(1, 10, 0, now_us=100)
     assert progress.fed_us(answered_us=-1) == 0, "a probe may be lost, and only a heartbeat's answer would tell"

@@ -22,7 +22,7 @@ def answer(raft: Raft, follower: int, number: int, now_us: int) -> tuple[ReadSta
     return raft.take_ready().read_states
 
 
-def test_a_read_is_answered_at_the_commit_index_of_its_arrival_once_a_quorum_acknowledged_a_round() -> None:
+def test_a_confirmed_read_uses_the_commit_index_at_its_arrival() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     leader.read_index(77, cluster.now_us)
@@ -82,7 +82,7 @@ def test_a_quorum_may_form_over_several_rounds() -> None:
 
 
 def test_acknowledged_entries_do_not_answer_reads() -> None:
-    """They may answer what was sent before the read arrived."""
+    """An acknowledgement may belong to entries that were sent before the read arrived."""
     cluster = Cluster()
     leader = cluster.elect(1)
     leader.read_index(1, cluster.now_us)
@@ -93,7 +93,7 @@ def test_acknowledged_entries_do_not_answer_reads() -> None:
 
 
 def test_a_fresh_leader_answers_no_read_before_it_committed_in_its_term() -> None:
-    """Thesis 6.4: it does not know yet which entries are committed."""
+    """Thesis 6.4: a new leader does not yet know which entries are committed."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.propose(1, "committed by 1 only")
@@ -135,7 +135,7 @@ def test_a_group_of_one_waits_for_its_first_commit_too() -> None:
 
 
 def test_a_change_of_term_voids_every_read() -> None:
-    """Those that wait for the term's first commit, for a round, and for its answers.
+    """This covers reads that wait for the term's first commit, for the next round, and for a round's replies.
 
     See docs/protocol.md, "Linearizable reads".
     """
@@ -153,7 +153,7 @@ def test_a_change_of_term_voids_every_read() -> None:
     assert raft.take_ready().reads_lost == (ReadLost(3),)
 
 
-def test_rounds_acknowledged_in_an_earlier_term_count_for_nothing() -> None:
+def test_a_round_acknowledged_in_an_earlier_term_is_ignored() -> None:
     cluster = Cluster()
     cluster.elect(2)
     cluster.now_us += cluster.config.election_timeout_ms * 1000
@@ -165,7 +165,7 @@ def test_rounds_acknowledged_in_an_earlier_term_count_for_nothing() -> None:
 
 
 def test_an_answer_to_a_round_of_an_earlier_term_acknowledges_no_round_of_this_one() -> None:
-    """The same replica leads both terms, and its old heartbeat arrives when the new term has such a round too."""
+    """The same replica leads both terms, and the new term has a round with the same number as the delayed heartbeat."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.heartbeat(1)
@@ -192,7 +192,7 @@ def test_a_follower_refuses_reads_and_names_the_leader() -> None:
     assert refusal.value.leader == 1
 
 
-def test_waiting_reads_are_bounded_and_answered_ones_make_room() -> None:
+def test_pending_reads_are_limited_and_answered_reads_free_capacity() -> None:
     """``read_indexes_max``: above it reads are refused as Overloaded."""
     cluster = Cluster(config=RaftConfig(read_indexes_max=2))
     leader = cluster.elect(1)

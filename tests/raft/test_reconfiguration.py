@@ -16,7 +16,7 @@ from shardraft.raft.ready import ReadState
 from tests.raft.cluster import Cluster, group
 from tests.raft.law import SHARD
 
-# Who may change what, and when
+# Preconditions of a change
 
 
 def test_only_the_leader_changes_the_membership() -> None:
@@ -28,7 +28,7 @@ def test_only_the_leader_changes_the_membership() -> None:
 
 
 def test_nothing_is_changed_before_the_leader_committed_in_its_own_term() -> None:
-    """The correction of 2015 to thesis 4.1: else two changes of different leaders may both seem committed."""
+    """The 2015 correction to thesis 4.1: otherwise conflicting changes of two leaders could both be committed."""
     cluster = Cluster()
     leader = cluster.elect_without_stabilizing(1)
     with pytest.raises(Conflict, match="own term") as refusal:
@@ -38,8 +38,10 @@ def test_nothing_is_changed_before_the_leader_committed_in_its_own_term() -> Non
     cluster.change(1, remove=(3,))
 
 
-def test_one_change_is_under_way_at_a_time() -> None:
-    """Section 6: the next one begins when the last one is committed and left."""
+def test_only_one_change_is_in_progress_at_a_time() -> None:
+    """Section 6: the next change may begin only once the previous one is committed and its joint configuration
+    is left.
+    """
     cluster = Cluster((1, 2, 3, 4))
     cluster.elect(1)
     cluster.change(1, remove=(2, 3))
@@ -63,8 +65,8 @@ def test_a_change_that_is_refused_appends_nothing() -> None:
     assert (cluster.raft(1).log.last_index, cluster.raft(1).membership) == (before, group(1))
 
 
-def test_a_change_is_taken_although_proposals_are_at_their_limit() -> None:
-    """A group that cannot commit may be short of voters that live."""
+def test_a_change_is_accepted_at_the_limit_of_uncommitted_bytes() -> None:
+    """A group that cannot commit may need the change because it has too few live voters."""
     cluster = Cluster(config=RaftConfig(uncommitted_bytes_max=100))
     cluster.elect(1)
     cluster.nodes[1].disk_paused = True
@@ -79,7 +81,7 @@ def test_a_change_is_taken_although_proposals_are_at_their_limit() -> None:
 
 @pytest.mark.parametrize("round_is_sent", [False, True])
 def test_reads_that_wait_are_answered_by_the_majority_of_the_new_configuration(round_is_sent: bool) -> None:
-    """The group shrinks to one voter while others were to acknowledge a round, who are members no more."""
+    """The group shrinks to one voter while a read waits for the acknowledgement of the removed voter."""
     cluster = Cluster((1, 2))
     leader = cluster.elect(1)
     leader.read_index(6, cluster.now_us)
@@ -90,7 +92,7 @@ def test_reads_that_wait_are_answered_by_the_majority_of_the_new_configuration(r
 
 
 def test_in_a_joint_configuration_a_round_needs_both_majorities() -> None:
-    """Section 6: agreement needs a majority of each half; 1 alone is one of the incoming half."""
+    """Section 6: agreement needs a majority of each half. Replica 1 alone is a majority only of the new voters."""
     cluster = Cluster((1, 2, 3, 4, 5))
     leader = cluster.elect(1)
     cluster.change(1, remove=(2, 3, 4, 5))
@@ -103,7 +105,7 @@ def test_in_a_joint_configuration_a_round_needs_both_majorities() -> None:
     assert answered == [(), (), (ReadState(5, 1),)]
 
 
-def test_acknowledgements_of_a_replica_that_left_count_for_nothing() -> None:
+def test_acknowledgements_of_a_removed_replica_are_not_counted() -> None:
     cluster = Cluster((1, 2, 3, 4, 5))
     leader = cluster.elect(1)
     cluster.change(1, remove=(4, 5))
@@ -118,13 +120,15 @@ def test_acknowledgements_of_a_replica_that_left_count_for_nothing() -> None:
     assert leader.take_ready().read_states == (ReadState(5, leader.commit_index),)
 
 
-# Whoever dies
+# Failures during a change
 
 
 @pytest.mark.parametrize("turns", range(0, 28, 2))
 @pytest.mark.parametrize("victim", [1, 2])
-def test_a_change_is_finished_by_whoever_leads_next(turns: int, victim: int) -> None:
-    """However far it got: a leader, or a voter that is leaving, dies and comes back after the others went on."""
+def test_the_next_leader_completes_a_change(turns: int, victim: int) -> None:
+    """At any stage of the change, the leader or a leaving voter crashes, and returns after the others have
+    continued.
+    """
     cluster = Cluster(seed=turns)
     cluster.elect(1)
     cluster.change(1, add=(4, 5), remove=(1, 2))

@@ -1,4 +1,6 @@
-"""What no correct replica sends is refused and noted: no crash, no change of term, no effect."""
+"""A message that no correct replica would send is rejected with a log event, and neither crashes nor harms a
+replica.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ def entry(index: int, term: int) -> Entry:
 
 
 def follower() -> Cluster:
-    """2 follows 1 in term 1; entries 1 and 2 are committed, 3 is not."""
+    """Return a cluster in which replica 2 follows 1 in term 1. Entries 1 and 2 are committed, and 3 is not."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.propose(1, "x")
@@ -144,7 +146,7 @@ def test_a_follower_refuses_a_leader_that_disagrees_about_what_is_committed() ->
 
 
 def test_a_follower_refuses_a_leader_that_disagrees_about_the_last_compacted_entry() -> None:
-    """Its term is all that is left of it; what follows must continue from there."""
+    """Only the term of that entry is still known, and the leader's entries must be consistent with it."""
     cluster = Cluster()
     cluster.prepare(2, (1, 2, 2), current_term=2)
     raft = cluster.raft(2)
@@ -159,7 +161,7 @@ def test_a_follower_refuses_a_leader_that_disagrees_about_the_last_compacted_ent
 
 
 def test_entries_below_the_start_of_the_log_are_acknowledged_as_committed() -> None:
-    """A late message about compacted entries: they are committed, so they match."""
+    """A late message may contain compacted entries. They are committed, so they match the leader's log."""
     cluster = Cluster()
     cluster.elect(1)
     for text in "abc":
@@ -175,7 +177,7 @@ def test_entries_below_the_start_of_the_log_are_acknowledged_as_committed() -> N
 
 
 def test_answers_of_replicas_outside_the_configuration_are_not_counted() -> None:
-    """A removed replica may answer late; that is no fault of it."""
+    """A removed replica may reply late, so the reply is ignored without a ``Refused`` log event."""
     cluster = leader()
     raft = cluster.raft(1)
     cluster.propose(1, "x")

@@ -1,4 +1,4 @@
-"""Replicas that leave: leaders and others, those that know it and those that do not (thesis 4.2.2, 4.2.3)."""
+"""Removing leaders and followers, including replicas that miss their removal (thesis 4.2.2, 4.2.3)."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from tests.raft.law import SHARD
 
 
 def receivers(cluster: Cluster, leader: int) -> list[int]:
-    """To whom the next round goes."""
+    """Make the leader send its next round, and return the receivers."""
     raft = cluster.raft(leader)
     raft.tick(raft.deadline_us)
     return [message.to_replica for message in cluster.nodes[leader].take().messages if isinstance(message, Heartbeat)]
 
 
 def test_a_removed_leader_takes_no_proposals_and_does_not_count_itself() -> None:
-    """Thesis 4.2.2; what it takes after the entry that removes it would be of unknown outcome."""
+    """Thesis 4.2.2. A proposal accepted after the leader's removal entry would end with an unknown outcome."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.isolate(3)
@@ -35,8 +35,8 @@ def test_a_removed_leader_takes_no_proposals_and_does_not_count_itself() -> None
     assert (cluster.raft(1).has_left, cluster.raft(1).deadline_us) == (True, NEVER_US)
 
 
-def test_the_group_goes_on_at_once_when_its_leader_is_removed() -> None:
-    """No election timeout passes: the best voter is told to campaign."""
+def test_a_new_leader_is_elected_immediately_when_the_leader_is_removed() -> None:
+    """The removed leader sends TimeoutNow to the best voter, so no election timeout passes."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.change(1, remove=(1,))
@@ -46,7 +46,7 @@ def test_the_group_goes_on_at_once_when_its_leader_is_removed() -> None:
     cluster.propose(leader, "x")
 
 
-def test_a_leader_that_removes_itself_and_adds_another_hands_over() -> None:
+def test_a_leader_that_replaces_itself_transfers_to_the_new_voter() -> None:
     cluster = Cluster((1,))
     cluster.elect(1)
     cluster.change(1, add=(2,), remove=(1,))
@@ -55,7 +55,7 @@ def test_a_leader_that_removes_itself_and_adds_another_hands_over() -> None:
 
 
 def test_a_removed_replica_gets_the_log_until_it_knows_that_it_left() -> None:
-    """Thesis 4.2.3 fears those that do not: they time out and campaign."""
+    """Thesis 4.2.3: a replica that does not know of its removal times out and campaigns."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.change(1, remove=(3,))
@@ -66,7 +66,7 @@ def test_a_removed_replica_gets_the_log_until_it_knows_that_it_left() -> None:
 
 
 def test_a_removed_replica_gets_the_log_until_the_entry_is_committed() -> None:
-    """Before that it has not left for good."""
+    """Until the entry is committed, the removal may still be rolled back."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.isolate(2)
@@ -78,7 +78,7 @@ def test_a_removed_replica_gets_the_log_until_the_entry_is_committed() -> None:
     assert receivers(cluster, 1) == [2, 3]
 
 
-def test_a_removed_replica_that_is_silent_is_left_alone_after_an_election_timeout() -> None:
+def test_a_silent_removed_replica_is_dropped_after_an_election_timeout() -> None:
     cluster = Cluster()
     cluster.elect(1)
     cluster.isolate(3)
@@ -107,8 +107,8 @@ def test_a_removed_replica_is_sent_no_snapshot() -> None:
     assert receivers(cluster, 1) == [2]
 
 
-def test_a_removed_replica_that_asks_for_votes_later_is_told_too() -> None:
-    """A replica known removed is told so; here the log still knows it, otherwise its host's tombstones do.
+def test_a_removed_replica_that_requests_votes_learns_of_its_removal() -> None:
+    """Here the leader's log still records the removal. After compaction, the hosts notify the replica instead.
 
     See docs/protocol.md, "Members".
     """
@@ -126,7 +126,7 @@ def test_a_removed_replica_that_asks_for_votes_later_is_told_too() -> None:
 
 
 @pytest.mark.parametrize("is_removed", [True, False], ids=["removed", "member"])
-def test_who_campaigned_unheard_deposes_the_leader_only_while_it_is_a_member(is_removed: bool) -> None:
+def test_a_replica_with_a_higher_term_deposes_the_leader_only_if_it_is_a_member(is_removed: bool) -> None:
     """Thesis 4.2.3: a server that is not in the configuration must not disrupt the cluster, whatever its term."""
     cluster = Cluster()
     leader = cluster.elect(1)
@@ -151,8 +151,8 @@ def test_a_replica_that_the_group_never_knew_is_answered_and_not_sent_the_log() 
     assert receivers(cluster, 1) == [2, 3]
 
 
-def test_the_hosts_of_former_members_are_known_while_the_log_tells() -> None:
-    """A follower must reach a leader that just left."""
+def test_the_host_of_a_former_member_is_known_until_compaction() -> None:
+    """A follower must be able to reply to a leader whose removal it has just appended."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.isolate(3)

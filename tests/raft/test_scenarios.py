@@ -1,4 +1,4 @@
-"""Every transcript in ``scenarios/`` happens exactly as it is written there."""
+"""Every scenario in ``scenarios/`` produces exactly its expected output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compaction, and the snapshot a follower needs when its next entry is gone (section 7)."""
+"""Compaction, and the snapshot that a follower needs when its next entry is compacted (section 7)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from tests.raft.law import SHARD, Copy
 
 
 def cluster_with_a_follower_behind(*, terms: int = 4) -> Cluster:
-    """3 holds entry 1; 1 leads, committed to 1 + ``terms``, and compacted all of it."""
+    """Return a cluster in which follower 3 has only entry 1, and leader 1 has committed and compacted 1 + ``terms``
+    entries.
+    """
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.isolate(3)
@@ -27,7 +29,7 @@ def cluster_with_a_follower_behind(*, terms: int = 4) -> Cluster:
 
 
 def wish(cluster: Cluster) -> Raft:
-    """Let the leader find out that 3 needs a snapshot, and keep it from being sent."""
+    """Run until the leader requests a snapshot for replica 3, without sending that snapshot. Return the leader."""
     leader = cluster.raft(1)
     cluster.now_us = leader.deadline_us
     leader.tick(cluster.now_us)
@@ -47,7 +49,7 @@ def test_only_committed_entries_are_compacted() -> None:
         leader.compact(2)
 
 
-def test_a_follower_whose_next_entry_is_compacted_is_named_once() -> None:
+def test_a_snapshot_is_requested_once_for_a_follower_whose_next_entry_is_compacted() -> None:
     cluster = cluster_with_a_follower_behind()
     leader = wish(cluster)
     assert cluster.nodes[1].snapshots_wanted == [3]
@@ -67,7 +69,7 @@ def test_after_a_snapshot_replication_goes_on_from_its_index() -> None:
     assert follower.commit_index == 6
 
 
-def test_a_failed_snapshot_is_wanted_again_after_a_sign_of_life() -> None:
+def test_a_failed_snapshot_is_requested_again_after_a_heartbeat_reply() -> None:
     cluster = cluster_with_a_follower_behind()
     leader = wish(cluster)
     cluster.nodes[1].snapshots_wanted.clear()
@@ -78,7 +80,7 @@ def test_a_failed_snapshot_is_wanted_again_after_a_sign_of_life() -> None:
     assert cluster.raft(3).commit_index == 5
 
 
-def test_a_follower_that_needs_no_snapshot_and_refuses_it_is_found_out() -> None:
+def test_a_follower_that_rejects_an_unneeded_snapshot_resumes_replication() -> None:
     cluster = Cluster()
     cluster.elect(1)
     for number in range(4):
@@ -105,7 +107,7 @@ def test_a_follower_that_needs_no_snapshot_and_refuses_it_is_found_out() -> None
     assert leader.leading.progress[3].match_index == leader.log.last_index == 6
 
 
-def test_the_end_of_a_snapshot_that_nobody_waits_for_changes_nothing() -> None:
+def test_an_unexpected_snapshot_completion_changes_nothing() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     for replica in (2, 9):
@@ -116,7 +118,7 @@ def test_the_end_of_a_snapshot_that_nobody_waits_for_changes_nothing() -> None:
     assert leader.leading.progress[2].next_index == 2
 
 
-def test_a_snapshot_counts_as_hearing_from_the_leader() -> None:
+def test_a_snapshot_counts_as_a_message_from_the_leader() -> None:
     """Section 7: the election timer starts over, candidates step down, a later term is adopted."""
     cluster = Cluster()
     raft = cluster.raft(3)
@@ -156,8 +158,8 @@ def test_two_leaders_snapshots_in_one_term_are_refused() -> None:
         assert isinstance(log_event, Refused)
 
 
-def test_a_snapshot_of_what_is_held_already_is_not_installed() -> None:
-    """Section 7, rule 6: what follows it was acknowledged, and resetting the log would forget that."""
+def test_a_snapshot_is_not_installed_if_the_log_has_its_last_entry() -> None:
+    """Section 7, rule 6: later entries may have been acknowledged, and resetting the log would discard them."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.nodes[1].disk_paused = True
@@ -177,7 +179,7 @@ def test_a_leader_needs_no_snapshot() -> None:
 
 
 def test_nothing_is_acknowledged_while_a_snapshot_is_being_installed() -> None:
-    """Else the reset that follows would forget it."""
+    """Otherwise the log reset that follows would discard acknowledged entries."""
     cluster = Cluster()
     cluster.elect(1)
     raft = cluster.raft(2)
@@ -199,7 +201,7 @@ def test_a_replica_does_not_campaign_while_it_installs_a_snapshot() -> None:
     assert raft.role is Role.FOLLOWER
 
 
-def test_restoring_resets_the_log_and_tells_the_leader() -> None:
+def test_restoring_resets_the_log_and_acknowledges_the_snapshot() -> None:
     cluster = cluster_with_a_follower_behind()
     wish(cluster)
     node = cluster.nodes[3]
@@ -225,7 +227,7 @@ def test_restoring_over_a_conflicting_tail_drops_it() -> None:
     assert (node.raft.log.first_index, node.raft.log.last_index, node.raft.log.last_term) == (4, 3, 3)
 
 
-def test_installing_against_the_advice_is_a_bug() -> None:
+def test_restoring_a_snapshot_that_begin_restore_rejects_fails_an_assertion() -> None:
     cluster = Cluster()
     cluster.elect(1)
     raft = cluster.raft(2)
@@ -235,7 +237,7 @@ def test_installing_against_the_advice_is_a_bug() -> None:
         cluster.raft(1).restore(9, 1, cluster.membership)
 
 
-def test_the_logs_time_goes_on_from_the_snapshots() -> None:
+def test_the_logs_time_continues_from_the_snapshot() -> None:
     cluster = Cluster()
     node = cluster.nodes[1]
     assert node.raft.accept_snapshot(2, 1, 0)

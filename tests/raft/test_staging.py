@@ -1,4 +1,4 @@
-"""Replicas that are being added: they catch up first and count for nothing (thesis 4.2.1).
+"""A new replica catches up as a staging replica, and is part of no quorum until then (thesis 4.2.1).
 
 See docs/protocol.md, "Members".
 """
@@ -16,7 +16,10 @@ from tests.raft.law import SHARD
 
 
 def with_two_staging() -> Cluster:
-    """1 leads (1 2 3), which it cannot reach; 4 and 5 are staging and answer rounds, and their disks hang."""
+    """Return a cluster whose leader 1 is cut off from voters 2 and 3.
+
+    Replicas 4 and 5 are staging. They answer heartbeats, but their disks are paused, so they are not promoted.
+    """
     cluster = Cluster()
     cluster.elect(1)
     for replica in (4, 5):
@@ -31,8 +34,8 @@ def with_two_staging() -> Cluster:
     return cluster
 
 
-def test_staging_replicas_count_for_nothing_in_a_commit() -> None:
-    """docs/protocol.md, "Members"; they do get everything."""
+def test_staging_replicas_do_not_count_toward_a_commit() -> None:
+    """docs/protocol.md, "Members": staging replicas receive all entries, but are part of no quorum."""
     cluster = with_two_staging()
     cluster.propose(1, "x")
     cluster.stabilize()
@@ -43,8 +46,8 @@ def test_staging_replicas_count_for_nothing_in_a_commit() -> None:
     assert cluster.raft(1).commit_index == 2
 
 
-def test_staging_replicas_count_for_nothing_in_a_round() -> None:
-    """Neither for reads nor for check-quorum."""
+def test_staging_replicas_do_not_count_toward_a_round() -> None:
+    """Their heartbeat replies confirm no read, and do not satisfy check-quorum."""
     cluster = with_two_staging()
     cluster.raft(1).read_index(7, cluster.now_us)
     cluster.stabilize()
@@ -81,8 +84,8 @@ def test_a_staging_replica_that_is_dead_is_never_promoted() -> None:
     assert (cluster.raft(1).membership, cluster.raft(1).membership_settled) == (group(1, 2, 3), True)
 
 
-def test_a_staging_replica_that_dies_after_it_caught_up_is_not_promoted_with_one_that_is_late() -> None:
-    """All that are staging get their votes together; each must be alive then."""
+def test_promotion_waits_until_all_staging_replicas_are_alive_and_caught_up() -> None:
+    """All staging replicas are promoted together, so one that caught up earlier must still be alive."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.isolate(5)
@@ -102,7 +105,7 @@ def test_a_staging_replica_that_dies_after_it_caught_up_is_not_promoted_with_one
 
 
 def test_a_replica_has_caught_up_after_a_round_shorter_than_an_election_timeout() -> None:
-    """Thesis 4.2.1: each round brings what the leader held when it began."""
+    """Thesis 4.2.1: each catch-up round replicates the entries that the leader had when the round began."""
     catch_up = CatchUp(1000, now_us=0)
     catch_up.acknowledged(999, 2000, 400, 500)
     assert not catch_up.done(999, 2000, 400, 500)
@@ -116,7 +119,7 @@ def test_a_replica_has_caught_up_after_a_round_shorter_than_an_election_timeout(
 
 
 def test_a_busy_leader_promotes_a_replica_that_lags_a_little() -> None:
-    """Under steady writes it never holds everything."""
+    """Under continuous writes, the replica never has the entire log."""
     cluster = Cluster()
     cluster.elect(1)
     for _ in range(200):
@@ -131,15 +134,15 @@ def test_a_busy_leader_promotes_a_replica_that_lags_a_little() -> None:
     assert cluster.raft(1).membership.voters == (1, 2, 3, 4)
 
 
-def test_a_new_replica_knows_nothing_and_waits() -> None:
+def test_a_new_replica_has_no_configuration_and_no_election_timer() -> None:
     raft = Cluster().node(9).raft
     assert (raft.membership, raft.deadline_us, raft.is_voter, raft.has_left) == (UNKNOWN, NEVER_US, False, False)
     raft.step(AppendEntries(SHARD, 3, 1, 9, 50, 3, 0), 0)
     assert (raft.leader, raft.leader_host, raft.role) == (1, 0, Role.FOLLOWER)
 
 
-def test_a_replica_that_catches_up_does_not_believe_that_it_left() -> None:
-    """It meets configurations from before its time."""
+def test_a_replica_that_is_catching_up_does_not_consider_itself_removed() -> None:
+    """The replica replays committed configurations from before it was added."""
     cluster = Cluster(config=RaftConfig(append_entries_max=1))
     cluster.elect(1)
     cluster.change(1, remove=(3,))

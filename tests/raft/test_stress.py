@@ -1,4 +1,4 @@
-"""Random worlds break no law; then everything heals, and progress is demanded (see ``world``)."""
+"""Randomized runs violate no invariant, and the group makes progress once the faults are healed (see ``world``)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SEEDS = range(120)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_random_world_breaks_no_law_and_recovers(seed: int) -> None:
+def test_a_random_world_violates_no_invariant_and_recovers(seed: int) -> None:
     world = World(seed)
     world.live()
     world.recover()
@@ -36,8 +36,8 @@ def test_the_same_seed_makes_the_same_world() -> None:
     assert trace(4) != trace(5)
 
 
-def test_much_happens_in_these_worlds() -> None:
-    """Else they would prove little: configurations of all kinds, transfers, replicas that are destroyed."""
+def test_the_random_worlds_cover_changes_transfers_and_deletions() -> None:
+    """Guard against a stress test that passes only because it never reaches the difficult cases."""
     worlds = [World(seed) for seed in range(0, 120, 4)]
     for world in worlds:
         world.live()

@@ -1,4 +1,4 @@
-"""The role x message table is complete, and its forbidden cells refuse without any effect."""
+"""The dispatch table covers every role and message type, and forbidden messages are rejected without any effect."""
 
 from __future__ import annotations
 
@@ -49,7 +49,10 @@ LATE = {
 
 
 def cluster_with(role: Role) -> Cluster:
-    """Replica 1 of three in ``role``, in term 2, with everything taken; 2 was never heard of."""
+    """Return a cluster of three in which replica 1 has ``role`` in term 2, and no pending output.
+
+    Replica 2 is not the leader.
+    """
     cluster = Cluster()
     for replica in (1, 2, 3):
         cluster.prepare(replica, (), current_term=2 if role is Role.PRE_CANDIDATE else 1)
@@ -71,7 +74,7 @@ def cluster_with(role: Role) -> Cluster:
 
 
 def example(kind: type[Any], term: int) -> RaftMessage:
-    """A message of ``kind`` from replica 2 to 1 that is possible in itself."""
+    """Return a well-formed message of type ``kind`` from replica 2 to replica 1."""
     fields: dict[type[Any], tuple[Any, ...]] = {
         RequestPreVote: (0, 0),
         RequestPreVoteReply: (False,),
@@ -142,8 +145,8 @@ def test_a_message_of_an_earlier_term_changes_nothing(role: Role, kind: type[Any
 
 @pytest.mark.parametrize("role", Role)
 @pytest.mark.parametrize("kind", MESSAGES)
-def test_a_message_of_a_later_term_ends_every_role(role: Role, kind: type[Any]) -> None:
-    """Section 5.1; except for questions before an election, and elections against a leader that is heard."""
+def test_a_message_of_a_later_term_makes_every_role_step_down(role: Role, kind: type[Any]) -> None:
+    """Section 5.1. The exceptions are pre-vote requests, and vote requests while there is a live leader."""
     cluster = cluster_with(role)
     raft = cluster.raft(1)
     before = state_of(cluster)

@@ -20,15 +20,15 @@ MILLISECOND_US = 1000
 
 
 def orders(cluster: Cluster, replica: int) -> list[int]:
-    """To whom ``replica`` says TimeoutNow in its next ready."""
+    """Take the next ``Ready`` of ``replica``, and return the receivers of its TimeoutNow messages."""
     return [message.to_replica for message in cluster.nodes[replica].take().messages if isinstance(message, TimeoutNow)]
 
 
 # Transfer
 
 
-def test_a_target_that_holds_everything_is_told_at_once_and_leads() -> None:
-    """Thesis 3.10: no election timeout passes, and nobody refuses."""
+def test_an_up_to_date_target_gets_timeout_now_immediately_and_leads() -> None:
+    """Thesis 3.10: no election timeout passes, and no voter rejects the target."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.raft(1).transfer(2, cluster.now_us)
@@ -49,8 +49,8 @@ def test_a_target_that_lacks_entries_gets_them_first() -> None:
     assert cluster.raft(3).log.term_at(entry.index) == 1
 
 
-def test_a_target_that_missed_the_last_entries_is_asked_at_once_what_it_lacks() -> None:
-    """Nothing else would follow before the next heartbeat, and proposals are refused meanwhile."""
+def test_a_target_that_missed_the_last_entries_is_probed_immediately() -> None:
+    """Otherwise the transfer would wait for the next heartbeat, while proposals are rejected."""
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.isolate(3)
@@ -63,8 +63,8 @@ def test_a_target_that_missed_the_last_entries_is_asked_at_once_what_it_lacks() 
     assert (cluster.leaders(), cluster.now_us) == ([3], began_us)
 
 
-def test_the_order_waits_for_the_targets_disk() -> None:
-    """What it holds is what it has persisted."""
+def test_timeout_now_waits_for_the_targets_disk() -> None:
+    """The target has the entire log only once it has persisted it."""
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.nodes[3].disk_paused = True
@@ -77,7 +77,7 @@ def test_the_order_waits_for_the_targets_disk() -> None:
     assert cluster.leaders() == [3]
 
 
-def test_no_proposal_is_taken_during_a_transfer_and_reads_go_on() -> None:
+def test_proposals_are_rejected_during_a_transfer_and_reads_continue() -> None:
     """Thesis 3.10: the prior leader stops accepting new client requests."""
     cluster = Cluster()
     leader = cluster.elect(1)
@@ -92,7 +92,7 @@ def test_no_proposal_is_taken_during_a_transfer_and_reads_go_on() -> None:
     assert cluster.nodes[1].read_states == [ReadState(5, 1)]
 
 
-def test_a_dead_target_is_given_up_after_an_election_timeout() -> None:
+def test_a_transfer_to_a_dead_target_is_abandoned_after_an_election_timeout() -> None:
     """Thesis 3.10: if the transfer does not complete after about an election timeout, it is aborted."""
     cluster = Cluster()
     leader = cluster.elect(1)
@@ -110,7 +110,7 @@ def test_a_dead_target_is_given_up_after_an_election_timeout() -> None:
     assert log_events == [TransferBegan(SHARD, 1, 3), TransferGivenUp(SHARD, 1, 3)]
 
 
-def test_a_target_that_dies_after_the_order_is_given_up_too() -> None:
+def test_a_transfer_is_abandoned_if_the_target_dies_after_timeout_now() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     leader.transfer(3, cluster.now_us)
@@ -123,7 +123,7 @@ def test_a_target_that_dies_after_the_order_is_given_up_too() -> None:
     assert leader.commit_index == 2
 
 
-def test_the_order_is_given_once_and_repeated_with_each_heartbeat() -> None:
+def test_timeout_now_is_sent_once_and_repeated_with_each_heartbeat() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     leader.transfer(3, cluster.now_us)
@@ -134,7 +134,7 @@ def test_the_order_is_given_once_and_repeated_with_each_heartbeat() -> None:
     assert orders(cluster, 1) == []
 
 
-def test_the_same_transfer_may_be_asked_for_twice_and_no_other_one() -> None:
+def test_repeating_a_transfer_is_allowed_but_another_target_conflicts() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.isolate(3)
@@ -150,7 +150,7 @@ def test_the_same_transfer_may_be_asked_for_twice_and_no_other_one() -> None:
 
 @pytest.mark.parametrize("target", [1, 4, 9, 0])
 def test_only_another_voter_can_be_the_target(target: int) -> None:
-    """1 leads already, 4 is staging, 9 is nobody."""
+    """Replica 1 is the leader, 4 is staging, and 9 and 0 are not members."""
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.isolate(4)
@@ -162,7 +162,7 @@ def test_only_another_voter_can_be_the_target(target: int) -> None:
 
 
 def test_a_voter_that_is_leaving_cannot_be_the_target() -> None:
-    """It could lead no longer than the joint configuration lasts."""
+    """An outgoing voter could lead only until the joint configuration is left."""
     cluster = Cluster((1, 2), voters_outgoing=(2, 3))
     leader = cluster.elect_without_stabilizing(1)
     with pytest.raises(InvalidArgument):
@@ -170,7 +170,7 @@ def test_a_voter_that_is_leaving_cannot_be_the_target() -> None:
     leader.transfer(2, cluster.now_us)
 
 
-def test_only_a_leader_hands_over() -> None:
+def test_only_a_leader_can_transfer_the_leadership() -> None:
     cluster = Cluster()
     cluster.elect(1)
     with pytest.raises(NotLeader) as refusal:
@@ -179,7 +179,7 @@ def test_only_a_leader_hands_over() -> None:
     assert cluster.raft(2).transferee == 0
 
 
-def test_without_a_name_the_voter_that_holds_most_is_the_target() -> None:
+def test_the_default_target_is_the_voter_with_the_highest_match_index() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.isolate(2)
@@ -189,14 +189,14 @@ def test_without_a_name_the_voter_that_holds_most_is_the_target() -> None:
     assert leader.transferee == 3
 
 
-def test_without_a_name_of_equals_the_preferred_one_is_the_target_else_the_lowest() -> None:
+def test_default_target_ties_go_to_the_preferred_replica_then_the_lowest_id() -> None:
     for preferred, expected in ((3, 3), (0, 2)):
         cluster = Cluster(preferred=preferred)
         cluster.elect(1).transfer(None, cluster.now_us)
         assert cluster.raft(1).transferee == expected
 
 
-def test_without_a_name_a_voter_that_is_silent_is_no_target() -> None:
+def test_a_silent_voter_is_not_the_default_target() -> None:
     cluster = Cluster((1, 2, 3, 4, 5))
     leader = cluster.elect(1)
     for replica in (2, 3):
@@ -206,7 +206,7 @@ def test_without_a_name_a_voter_that_is_silent_is_no_target() -> None:
     assert leader.transferee == 4
 
 
-def test_a_leader_that_heard_nobody_lately_has_nobody_to_hand_over_to() -> None:
+def test_a_transfer_fails_without_another_active_voter() -> None:
     cluster = Cluster((1,))
     leader = cluster.elect(1)
     with pytest.raises(Conflict, match="no other voter was heard"):
@@ -215,7 +215,7 @@ def test_a_leader_that_heard_nobody_lately_has_nobody_to_hand_over_to() -> None:
 
 
 def test_no_change_of_membership_begins_or_goes_on_during_a_transfer() -> None:
-    """The target would have to catch up with its steps."""
+    """Each step appends an entry, which the target would have to replicate before it could campaign."""
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.isolate(4)
@@ -235,7 +235,7 @@ def test_no_change_of_membership_begins_or_goes_on_during_a_transfer() -> None:
     assert leader.membership.voters == (1, 2, 3, 4), "given up, so the change goes on"
 
 
-def test_a_disk_that_hangs_at_the_target_keeps_it_from_leading() -> None:
+def test_a_target_with_a_stalled_disk_does_not_become_leader() -> None:
     """docs/protocol.md, "Stalled disks": such a host neither leads nor campaigns."""
     cluster = Cluster()
     leader = cluster.elect(1)
@@ -251,7 +251,7 @@ def test_a_disk_that_hangs_at_the_target_keeps_it_from_leading() -> None:
 
 
 def test_the_preferred_replica_is_given_the_leadership_after_it_followed_for_a_while() -> None:
-    """``preferred_after_ms``."""
+    """The delay is ``preferred_after_ms``."""
     cluster = Cluster(preferred=3)
     cluster.elect(1)
     cluster.run(4.9)
@@ -275,7 +275,7 @@ def test_the_preferred_replica_must_follow_without_a_gap() -> None:
     assert cluster.leaders() == [3]
 
 
-def test_a_preferred_replica_that_is_behind_or_dead_or_no_voter_costs_nothing() -> None:
+def test_no_transfer_starts_to_a_lagging_dead_or_unknown_preferred_replica() -> None:
     """No transfer begins, so no proposal waits."""
     cluster = Cluster(preferred=3)
     cluster.elect(1)
@@ -296,7 +296,7 @@ def test_a_preferred_replica_that_is_behind_or_dead_or_no_voter_costs_nothing() 
 
 
 def test_a_busy_preferred_replica_that_keeps_up_is_given_the_leadership() -> None:
-    """It always lacks what was proposed a moment ago."""
+    """Under continuous writes, the replica always lacks the newest entries."""
     cluster = Cluster(preferred=3)
     cluster.elect(1)
     for _ in range(600):
@@ -311,7 +311,7 @@ def test_a_busy_preferred_replica_that_keeps_up_is_given_the_leadership() -> Non
 
 
 def test_a_preferred_replica_that_does_not_take_over_is_tried_less_and_less_often() -> None:
-    """Each try costs proposals up to an election timeout."""
+    """Each failed attempt blocks proposals for up to an election timeout."""
     cluster = Cluster(preferred=3)
     leader = cluster.elect(1)
     tries: list[int] = []
@@ -327,8 +327,10 @@ def test_a_preferred_replica_that_does_not_take_over_is_tried_less_and_less_ofte
     assert waits == [11, 21]
 
 
-def test_at_a_cold_start_the_preferred_replica_asks_first() -> None:
-    """So leaders spread over hosts as they are meant to, in half an election timeout."""
+def test_at_a_cold_start_the_preferred_replica_campaigns_first() -> None:
+    """The preferred replica starts after half the minimum election timeout, so leaders spread over the hosts as
+    planned.
+    """
     for seed in range(20):
         cluster = Cluster(preferred=seed % 3 + 1, seed=seed)
         cluster.run(0.4)
@@ -337,7 +339,7 @@ def test_at_a_cold_start_the_preferred_replica_asks_first() -> None:
 
 
 def test_a_preferred_replica_that_starts_does_not_disturb_a_leader() -> None:
-    """Its question is refused by those who hear one."""
+    """Voters that have a live leader reject the preferred replica's pre-vote."""
     cluster = Cluster(preferred=3)
     cluster.elect(1)
     cluster.nodes[3].restart()
@@ -347,7 +349,7 @@ def test_a_preferred_replica_that_starts_does_not_disturb_a_leader() -> None:
     assert not any(isinstance(what, BecameLeader) for _, what in cluster.trace[before:])
 
 
-def test_who_is_preferred_may_change() -> None:
+def test_the_preferred_replica_can_be_changed() -> None:
     cluster = Cluster(config=RaftConfig(preferred_after_ms=100))
     cluster.elect(1)
     cluster.run(1)

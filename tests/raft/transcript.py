@@ -1,8 +1,8 @@
-"""Transcripts: commands to a cluster, and everything that it says in answer, as text.
+"""Runs text scenarios against a test cluster, and prints the resulting messages and log events.
 
-A scenario is a text file of blocks separated by empty lines. Lines that begin with ``#`` explain;
-then come commands, ``----``, and what they are expected to print. ``REWRITE=1`` writes the files
-anew from what happens; look at every line that changes, and at why.
+A scenario is a text file of blocks separated by empty lines. A block has optional ``#`` comments, commands, a ``----``
+line, and the expected output. ``REWRITE=1`` replaces the expected output with the actual output; review every line that
+changes.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def _votes(granted: bool) -> str:
 
 
 def show_membership(membership: Membership) -> str:
-    """The halves in parentheses, and who is staging (+) or leaving (-)."""
+    """Format a configuration as ``(voters)&&(outgoing)+(staging)-(leaving)``, omitting empty parts."""
 
     def listed(replicas: tuple[int, ...]) -> str:
         return f"({' '.join(map(str, replicas))})"
@@ -63,13 +63,13 @@ def show_membership(membership: Membership) -> str:
 
 
 def show_entry(entry: Entry) -> str:
-    """Its index and term, and what is special about it."""
+    """Format an entry as ``index/term``, followed by its configuration if it has one."""
     text = f"{entry.index}/{entry.term}"
     return f"{text}:{show_membership(decode_membership(entry.payload))}" if entry.kind == EntryKind.MEMBERSHIP else text
 
 
 def show_message(message: object) -> str:
-    """What a message says, without its addresses."""
+    """Format the fields of a message, except its term and addresses."""
     match message:
         case RequestPreVote():
             return f"last={message.last_log_index}/{message.last_log_term}{' hint' if message.hint else ''}"
@@ -98,7 +98,7 @@ def show_message(message: object) -> str:
 
 
 def show(replica: int, what: object) -> str:
-    """One line of a transcript."""
+    """Format a message, log event or read result as one line of a transcript."""
     match what:
         case Lost(message):
             return f"{show(0, message)} (lost)"
@@ -131,13 +131,13 @@ def show(replica: int, what: object) -> str:
 
 
 class Scenario:
-    """Carries out commands one by one."""
+    """Executes the commands of a scenario. The docstring of a ``do_`` method shows the command's syntax."""
 
     def __init__(self) -> None:
         self.cluster = Cluster()
 
     def run(self, line: str) -> list[str]:
-        """Carry out one command; everything that is said meanwhile, line by line."""
+        """Execute one command, and return its output lines."""
         verb, _, rest = line.partition(" ")
         command: Callable[..., list[str] | None] = getattr(self, f"do_{verb.replace('-', '_')}")
         shown = len(self.cluster.trace) if verb != "cluster" else 0
@@ -160,12 +160,12 @@ class Scenario:
         self.cluster.change(int(rest.split()[0]), lists.get("add", ()), lists.get("remove", ()))
 
     def do_transfer(self, rest: str) -> None:
-        """transfer 1 [2]: 1 hands over to 2, or to whoever is best"""
+        """transfer 1 [2]: replica 1 transfers the leadership to 2, or to the best voter"""
         replica, *target = map(int, rest.split())
         self.cluster.raft(replica).transfer(target[0] if target else None, self.cluster.now_us)
 
     def do_elect(self, rest: str) -> list[str]:
-        """elect 1: the whole election, without a word"""
+        """elect 1: elect replica 1 without printing anything"""
         self.cluster.elect(int(rest))
         return []
 
@@ -178,7 +178,7 @@ class Scenario:
         self.cluster.propose(int(replica), text)
 
     def do_read(self, rest: str) -> None:
-        """read 1 77: a linearizable read of context 77"""
+        """read 1 77: request a linearizable read with context 77 at replica 1"""
         replica, context = map(int, rest.split())
         self.cluster.raft(replica).read_index(context, self.cluster.now_us)
 
@@ -188,14 +188,14 @@ class Scenario:
         return [] if rest == "quiet" else None
 
     def do_turn(self, rest: str) -> None:
-        """turn: readies are taken and writes finish, nothing is delivered"""
+        """turn: take every Ready and complete the writes, without delivering messages"""
         self.cluster.turn()
 
     def do_take(self, rest: str) -> None:
         self.cluster.nodes[int(rest)].take()
 
     def do_persist(self, rest: str) -> None:
-        """persist 1: the oldest write of 1 finishes"""
+        """persist 1: complete the oldest write of replica 1"""
         self.cluster.nodes[int(rest)].persist()
 
     def do_pause_disk(self, rest: str) -> None:
@@ -205,12 +205,12 @@ class Scenario:
         self.cluster.nodes[int(rest)].disk_paused = False
 
     def do_deliver(self, rest: str) -> None:
-        """deliver 1>2: everything on its way from 1 to 2"""
+        """deliver 1>2: deliver all messages in flight from replica 1 to 2"""
         for message in self._take_messages(rest):
             self.cluster.deliver(message)
 
     def do_drop(self, rest: str) -> list[str]:
-        """drop 1>2: everything on its way from 1 to 2 is lost"""
+        """drop 1>2: drop all messages in flight from replica 1 to 2"""
         return [f"{show(0, message)} (lost)" for message in self._take_messages(rest)]
 
     def _take_messages(self, link: str) -> list[Message]:
@@ -224,7 +224,7 @@ class Scenario:
         self.cluster.isolate(int(rest))
 
     def do_cut(self, rest: str) -> None:
-        """cut 1>2: nothing gets from 1 to 2 any more"""
+        """cut 1>2: drop all further messages from replica 1 to 2"""
         sender, receiver = map(int, rest.split(">"))
         self.cluster.cuts.add((sender, receiver))
 
@@ -232,42 +232,42 @@ class Scenario:
         self.cluster.heal()
 
     def do_restart(self, rest: str) -> None:
-        """restart 1: 1 crashes, loses what was not durable, and starts again"""
+        """restart 1: crash replica 1, losing its writes in flight, and restart it"""
         self.cluster.nodes[int(rest)].restart()
 
     def do_heartbeat(self, rest: str) -> None:
-        """heartbeat 1: time passes until 1's next heartbeat, and all that follows from it happens"""
+        """heartbeat 1: advance the time to the next heartbeat of replica 1, and stabilize"""
         self.cluster.heartbeat(int(rest))
 
     def do_disconnect(self, rest: str) -> None:
-        """disconnect 2 1: 2 notices that its connection to 1 closed, and waits out the random hint"""
+        """disconnect 2 1: notify replica 2 that its connection to host 1 has closed"""
         replica, host = map(int, rest.split())
         self.cluster.disconnect(replica, host)
 
     def do_tick(self, rest: str) -> None:
-        """tick 2: time passes until 2's next deadline"""
+        """tick 2: advance the time to the next deadline of replica 2, and tick it"""
         raft = self.cluster.raft(int(rest))
         self.cluster.now_us = max(self.cluster.now_us, raft.deadline_us)
         raft.tick(self.cluster.now_us)
 
     def do_wait(self, rest: str) -> None:
-        """wait 500: so many milliseconds pass, and nobody is told"""
+        """wait 500: advance the time by 500 ms without ticking any replica"""
         self.cluster.now_us += int(rest) * 1000
 
     def do_prepare(self, rest: str) -> None:
-        """prepare 1 terms=(1 1 4) [current=5]: 1 starts from a disk with these entries"""
+        """prepare 1 terms=(1 1 4) [current=5]: restart replica 1 from a disk with entries of these terms"""
         found = re.fullmatch(r"(\d+) terms=\(([\d ]*)\)(?: current=(\d+))?", rest)
         assert found is not None, rest
         replica, terms, current = found.groups(default="0")
         self.cluster.prepare(int(replica), tuple(map(int, terms.split())), current_term=int(current))
 
     def do_timeout_now(self, rest: str) -> None:
-        """timeout-now 1>2: 1 hands its leadership to 2"""
+        """timeout-now 1>2: deliver a TimeoutNow from replica 1 to 2"""
         sender, receiver = map(int, rest.split(">"))
         self.cluster.deliver(TimeoutNow(SHARD, self.cluster.raft(sender).term, sender, receiver))
 
     def do_compact(self, rest: str) -> None:
-        """compact 1 5: 1 drops its entries up to 5"""
+        """compact 1 5: compact the log of replica 1 up to index 5"""
         replica, index = map(int, rest.split())
         self.cluster.raft(replica).compact(index)
         self.cluster.nodes[replica].disk.compact_to(index)
@@ -287,7 +287,7 @@ def _lists(text: str) -> dict[str, tuple[int, ...]]:
 
 
 def play(text: str) -> str:
-    """Carry out every command of a scenario; the scenario with what is actually said."""
+    """Execute a scenario, and return its text with the actual output in place of the expected output."""
     scenario = Scenario()
     blocks = []
     for block in re.split(r"\n\n+", text.strip("\n")):

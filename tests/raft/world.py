@@ -1,8 +1,8 @@
-"""A random world around one group: messages lost, doubled and reordered, crashes, cuts, drifting clocks, changes.
+"""A randomized test of one group, with message faults, crashes, partitions, clock drift and membership changes.
 
-Every step is checked by ``law.Law``: one leader per term, elected by a quorum; one vote per term;
-log matching; one entry per committed index, commits on a durable quorum; nothing promised before it
-is persisted; one change of membership at a time, each with majorities that overlap those before.
+``law.Law`` checks every step: one leader per term, elected by a quorum; one vote per replica and term; log matching;
+one entry per committed index, durable on a quorum; no vote or acknowledgement before its write is durable; and one
+membership change at a time, with overlapping quorums.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ MEMBERS_MAX = 6
 
 
 class World:
-    """A cluster and a seeded stream of mishaps.
+    """A cluster and a seeded sequence of operations and faults.
 
-    Of the seeds every other one changes the membership, a third has leases on, a third prefers a
-    leader, and half destroy a replica as soon as it knows that it left.
+    Half of the seeds change the membership, and half of those delete a replica once it knows of its removal. A third
+    enable leases, and another third have a preferred leader.
     """
 
     def __init__(self, seed: int) -> None:
@@ -59,14 +59,14 @@ class World:
     def node(self) -> Node:
         return self.random.choice(list(self.cluster.nodes.values()))
 
-    # Mishaps and ordinary life
+    # Operations and faults
 
     def deliver(self) -> None:
-        """One message, any of those on their way; it may be lost, or arrive again later."""
+        """Deliver, drop or duplicate one of the messages in flight."""
         messages = self.cluster.messages
         if not messages:
             return
-        # Mostly in order, as one connection would, sometimes any.
+        # Deliver mostly in order, as a connection would, and sometimes out of order.
         message = messages.pop(0 if self.random.random() < 0.7 else self.random.randrange(len(messages)))
         fate = self.random.random()
         if fate < 0.05:
@@ -81,7 +81,7 @@ class World:
             self.cluster.deliver(message)
 
     def receive_snapshot(self, copy: Copy) -> None:
-        """The install takes a while; meanwhile messages go on arriving."""
+        """Begin installing a snapshot. Other messages keep arriving until ``finish_install`` completes it."""
         node = self.cluster.node(copy.to_replica)
         if copy.to_replica in self.installing or (copy.from_replica, copy.to_replica) in self.cluster.cuts:
             return
@@ -100,14 +100,14 @@ class World:
             node.install(copy)
 
     def snapshot_times_out(self) -> None:
-        """A leader gives up on its snapshots under way, rightly or not."""
+        """Make every leader treat its snapshot transfers as failed, even those that will succeed."""
         for node in self.cluster.nodes.values():
             if node.raft.leading is not None:
                 for progress in node.raft.leading.followers:
                     node.raft.snapshot_finished(progress.replica, None)
 
     def one_of(self, nodes: list[Node]) -> Node:
-        """Any of these, where something would happen, or anybody."""
+        """Return a random one of ``nodes``, or of all nodes if the list is empty."""
         return self.random.choice(nodes or list(self.cluster.nodes.values()))
 
     def take(self) -> None:
@@ -143,7 +143,7 @@ class World:
         self.reads[context] = self.cluster.law.commit_index
 
     def change(self) -> None:
-        """A leader is asked for a change that may make sense."""
+        """Propose a random membership change, which may be invalid, at a leader."""
         if not self.changes:
             return
         node = self.leader()
@@ -162,7 +162,7 @@ class World:
         self.replicas += len(add)
 
     def leader(self) -> Node:
-        """Some leader, or one that believes so; anybody when there is none."""
+        """Return a random leader, possibly a deposed one, or a random node if there is no leader."""
         return self.one_of([self.cluster.nodes[leader] for leader in self.cluster.leaders()])
 
     def transfer(self) -> None:
@@ -174,7 +174,7 @@ class World:
             return
 
     def destroy(self) -> None:
-        """A host destroys a replica that knows that it left."""
+        """Delete the replicas that know of their removal, if this seed deletes replicas."""
         for node in [node for node in self.cluster.nodes.values() if node.raft.has_left and self.destroys]:
             self.installing.pop(node.replica, None)
             self.cluster.destroy(node.replica)
@@ -230,16 +230,16 @@ class World:
             self.check_reads()
 
     def check_reads(self) -> None:
-        """A read sees everything that was committed anywhere when it arrived."""
+        """Assert that each read index covers everything that was committed on any replica when the read arrived."""
         for node in self.cluster.nodes.values():
             for state in node.read_states:
                 assert state.index >= self.reads[state.context], f"a stale read at {node.replica}"
             node.read_states.clear()
 
     def recover(self) -> None:
-        """Everything works again: within a few election timeouts all members hold one fresh entry.
+        """Heal all faults, and assert that all voters commit a new entry within a few election timeouts.
 
-        Changes that were begun are finished by then, by whoever leads.
+        Any membership change must also be complete by then.
         """
         cluster = self.cluster
         self.finish_install()
@@ -262,7 +262,7 @@ class World:
             assert len(node.raft.log.entries(entry.index, entry.index + 1, 0)) == 1
 
     def propose_at_last(self) -> Entry:
-        """A leader takes a proposal, as soon as it hands over to nobody."""
+        """Propose an entry, retrying while a leadership transfer is in progress."""
         for _ in range(20):
             (leader,) = self.cluster.leaders()
             try:
