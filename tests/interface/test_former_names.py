@@ -6,6 +6,7 @@ from pathlib import Path
 import attrs
 import pytest
 
+import shardraft
 import shardraft_router
 from shardraft.config import FORMER_SETTINGS, HostConfig
 from shardraft.errors import InvalidArgument
@@ -13,7 +14,7 @@ from shardraft.server.config_file import read_config
 from shardraft_router import blocking
 
 RENAMED = [(table, former, current) for table, names in FORMER_SETTINGS.items() for former, current in names.items()]
-PICKLES = Path(__file__).parents[1] / "formats" / "pickles-0.2.0.bin"
+PICKLES = Path(__file__).parents[1] / "formats" / f"pickles-0.2.0-{shardraft.build().split()[0]}.bin"
 
 
 @pytest.mark.parametrize(("table", "former", "current"), RENAMED)
