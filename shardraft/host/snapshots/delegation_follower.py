@@ -1,7 +1,7 @@
-"""Copies that a leader ordered from a follower, at their source and at their target.
+"""The followers' side of a delegated snapshot transfer (docs/protocol.md, "Snapshot transfers").
 
-docs/protocol.md, "Snapshot transfers". The copy itself is one of ``outbound``, like those of a leader, and keeps to the
-same limits.
+``DelegatedSnapshots`` runs on the *source*, the follower that sends the snapshot. It sends through ``outbound``, under
+the same limits as a leader. ``SnapshotAdmission`` runs on the *target*, the follower that receives the snapshot.
 """
 
 from __future__ import annotations
@@ -26,22 +26,26 @@ _Key = tuple[ShardId, ReplicaId]
 
 @attrs.define(slots=True, eq=False)
 class _Taken:
-    """An order that was taken, of the leader on ``leader``, for the follower on ``host``.
+    """A delegation that a local follower received as the source.
 
-    ``index`` is what the leader was last told. The order is kept with its outcome, since it may be sent again.
+    It is retained after the transfer ends, so that a repeated delegation message gets the same outcome.
     """
 
     order: SnapshotDelegation
     leader: HostId
+    """The leader's host."""
     host: HostId
+    """The target's host."""
     taken_us: int
     outcome: SnapshotDelegationOutcome = SnapshotDelegationOutcome.SENDING
     is_begun: bool = False
+    """Whether the transfer has been passed to ``OutboundSnapshots``. False while it waits for a flush."""
     index: Index = 0
+    """The snapshot index that was last reported to the leader. 0 while unknown, and after a failure."""
 
 
 class DelegatedSnapshots:
-    """The one owner of the orders that this host's followers took: at most one for each target."""
+    """Sends the snapshots that leaders have delegated to this host's followers."""
 
     def __init__(self, context: HostContext, outbound: OutboundSnapshots) -> None:
         self._outbound = outbound
@@ -50,9 +54,14 @@ class DelegatedSnapshots:
         self._voters = context.voters
         self._wait_us = context.config.limits.snapshot_order_ms_max * 1000
         self._taken: dict[_Key, _Taken] = {}
+        """The latest delegation for each shard and target replica."""
 
     def take(self, voter: Voter, leader: HostId, order: SnapshotDelegation, now_us: int) -> None:
-        """The leader on host ``leader`` lets this follower send a copy, or asks how that goes."""
+        """Handle a delegation from the leader on host ``leader`` that names ``voter`` as the source.
+
+        A newer delegation replaces the previous one for its target. A repeated delegation is the leader's poll, and is
+        answered with the current outcome. An older delegation is ignored.
+        """
         key = voter.shard, order.target
         taken = self._taken.get(key)
         if taken is None or _supersedes(order, taken.order):
@@ -67,14 +76,17 @@ class DelegatedSnapshots:
             self._answer(voter, taken)
 
     def withdraw(self, order: SnapshotDelegation, now_us: int) -> None:
-        """Another replica sends the copy: what was ordered here before that is not sent any more."""
+        """Cancel the local transfer to the target of ``delegation``, if that delegation to another source is newer."""
         key = order.shard, order.target
         taken = self._taken.get(key)
         if taken is not None and _supersedes(order, taken.order):
             self._end(key, now_us)
 
     def _begin(self, voter: Voter, taken: _Taken, now_us: int) -> None:
-        """Send what is flushed, if it is new enough for the leader's log to follow it; else wait for the flush."""
+        """Start the transfer once the flushed state has reached ``index_min``, and fail it if that takes too long.
+
+        The leader's log could not continue an older snapshot.
+        """
         order, machine = taken.order, voter.machine
         if machine.flushed_index >= order.index_min:
             taken.is_begun = True
@@ -94,7 +106,9 @@ class DelegatedSnapshots:
             self._flushing.want()
 
     def ended(self, target: SnapshotTarget, index: Index | None) -> None:
-        """The copy is installed at ``index``, or has failed (None): the leader hears it."""
+        """Report to the leader that the target installed the snapshot at ``index``, or that the transfer failed
+        (None).
+        """
         taken = self._taken.get((target.shard, target.to_replica))
         voter = self._voters.get(target.shard)
         if taken is None or voter is None or taken.order.order != target.order:
@@ -104,7 +118,10 @@ class DelegatedSnapshots:
         self._answer(voter, taken)
 
     def turn(self, now_us: int) -> None:
-        """Begin what waited for a flush, say from where the leader's log is needed, and forget other terms' orders."""
+        """Start transfers that waited for a flush, and drop delegations of other terms or of stopped replicas.
+
+        Each snapshot's index is reported as soon as it is known, so that the leader retains the entries above it.
+        """
         for key, taken in tuple(self._taken.items()):
             voter = self._voters.get(key[0])
             if voter is None or voter.raft.term != taken.order.term or voter.stopped:
@@ -121,7 +138,7 @@ class DelegatedSnapshots:
             self._answer(voter, taken)
 
     def forget(self, shard: ShardId) -> None:
-        """The replica of ``shard`` leaves this host; its copies have ended."""
+        """Drop the delegations of ``shard``. The caller ends their transfers."""
         for key in [key for key in self._taken if key[0] == shard]:
             del self._taken[key]
 
@@ -132,12 +149,12 @@ class DelegatedSnapshots:
 
     @property
     def idle(self) -> bool:
-        """No order is kept."""
+        """Whether no delegation is stored."""
         return not self._taken
 
     @property
     def deadline_us(self) -> int | None:
-        """When one that waits for a flush has waited long enough; None while none waits."""
+        """The earliest time at which a wait for a flush times out, or None if no delegation waits."""
         waiting = [
             taken.taken_us + self._wait_us
             for taken in self._taken.values()
@@ -152,22 +169,26 @@ class DelegatedSnapshots:
 
 
 def _supersedes(order: SnapshotDelegation, former: SnapshotDelegation) -> bool:
-    """Whether ``order`` counts instead of ``former``, which is for the same target."""
+    """Returns whether ``delegation`` is newer than ``former``. Both must have the same target."""
     return (order.term, order.order) > (former.term, former.order)
 
 
 class SnapshotAdmission:
-    """The target's side of copies that a leader ordered from another follower: whose chunks are taken.
+    """Decides, on the target of a delegation, whether to accept chunks that another follower sends.
 
-    It keeps the last order for each replica. Nothing that is refused here changes a term, and nothing that is taken:
-    who leads which term is what the leader itself says. See docs/protocol.md, "Snapshot transfers".
+    Only messages from the leader may change the term or identify the leader. A delegated chunk does neither, whether it
+    is accepted or rejected. See docs/protocol.md, "Snapshot transfers".
     """
 
     def __init__(self) -> None:
         self._orders: dict[ShardId, SnapshotDelegation] = {}
+        """The newest delegation that targets each local replica."""
 
     def admit(self, voter: Voter, order: SnapshotDelegation) -> bool:
-        """From now on chunks of ``order`` are taken; True when that makes those of another source strangers."""
+        """Record ``delegation``, so that its chunks are accepted. An older delegation than the recorded one is ignored.
+
+        Returns whether the source has changed. The caller must then abandon the partly received snapshot.
+        """
         former = self._orders.get(voter.shard)
         if former is not None and (order.term, order.order) < (former.term, former.order):
             return False
@@ -175,7 +196,10 @@ class SnapshotAdmission:
         return former is not None and former.source != order.source
 
     def withdraw(self, shard: ShardId) -> bool:
-        """The leader sends a copy itself; True when another replica was to send one."""
+        """Stop accepting delegated chunks, because the leader itself is sending a snapshot of ``shard``.
+
+        Returns whether another follower was the source until now.
+        """
         order = self._orders.get(shard)
         if order is None or order.source == order.from_replica:
             return False
@@ -183,13 +207,14 @@ class SnapshotAdmission:
         return True
 
     def forget(self, shard: ShardId) -> None:
-        """The replica of ``shard`` leaves this host."""
+        """Drop the delegation of ``shard``, whose replica is being removed from this host."""
         self._orders.pop(shard, None)
 
     def admits(self, voter: Voter, chunk: DelegatedChunk) -> bool:
-        """Whether the leader that is followed here ordered this chunk; refused and counted when it never did.
+        """Returns whether ``voter`` is a follower whose current leader delegated the transfer of ``chunk``.
 
-        A chunk of an earlier order, or of a term that is over, is merely late.
+        A chunk of an earlier delegation or term is only late, and is dropped silently. Any other chunk without a
+        matching delegation is logged as a protocol violation.
         """
         raft, order = voter.raft, self._orders.get(voter.shard)
         if chunk.term < raft.term or (order is not None and (chunk.term, chunk.order) < (order.term, order.order)):

@@ -1,7 +1,7 @@
-"""The leader's side of snapshots that followers send to each other (docs/protocol.md, "Snapshot transfers").
+"""The leader's side of delegated snapshot transfers, and its retries (docs/protocol.md, "Snapshot transfers").
 
-A follower that needs a snapshot gets it from one that has caught up. The leader orders the transfer and polls its
-progress. It sends the snapshot itself if no follower can, or if the transfer stalls.
+The leader delegates a transfer to a follower that has caught up (the *source*), and polls the progress. The leader
+sends the snapshot itself if no follower can, or if the source reports a failure or stops replying.
 """
 
 from __future__ import annotations
@@ -20,39 +20,42 @@ from shardraft.types import Index, ReplicaId, ShardId, Term
 _Key = tuple[ShardId, ReplicaId]
 
 _QUESTIONS: Final = 4
-"""An order is sent again, which asks how it goes, this often before it is given up."""
+"""Poll intervals per ``snapshot_order_ms_max``. The leader polls the source by resending the delegation."""
 
 
 @attrs.define(slots=True, eq=False)
 class _Given:
-    """An order that was given; ``index`` is that of the copy, 0 while it is not known."""
+    """A delegation that a local leader has issued, and whose transfer has not ended."""
 
     order: SnapshotDelegation
     answered_us: int
+    """When the source last replied, or when the delegation was issued if there has been no reply."""
     asked_us: int
     index: Index = 0
+    """The snapshot's index as reported by the source. 0 while unknown."""
 
 
 class SnapshotDelegations:
-    """The one owner of the orders that this host's leaders gave. At most one stands for each follower.
+    """Tracks the delegations that this host's leaders have issued.
 
-    ``send_ourselves`` is called for a follower to whom nobody else sends. ``first_order`` must be above
-    every number that this host used in earlier starts.
+    ``send_ourselves`` is called with the leader, the target replica and the time when a leader takes over a transfer.
     """
 
     def __init__(self, context: HostContext, send_ourselves: Callable[[Voter, ReplicaId, int], None]) -> None:
         self._next_order = context.first_number
+        """Increases across restarts too, so a follower can identify the newer of two delegations in one term."""
         self._voters = context.voters
         self._outbox = context.outbox
         self._send_ourselves = send_ourselves
         self._silence_us = context.config.limits.snapshot_order_ms_max * 1000
         self._ask_us = max(1, self._silence_us // _QUESTIONS)
         self._given: dict[_Key, _Given] = {}
+        """By shard and target replica, so each target has at most one source."""
         self._failed_us: dict[_Key, int] = {}
-        """When a source last failed to send a copy: the others come before it."""
+        """When each source last failed, by shard and source replica. Sources without a recent failure are preferred."""
 
     def give(self, voter: Voter, target: ReplicaId, now_us: int) -> bool:
-        """Order the best source to send ``target`` a copy; False when there is none."""
+        """Delegate a snapshot transfer to ``target`` to the best source. Returns False if no follower can send it."""
         index_min = voter.log.first_index - 1
         sources = snapshot_sources(voter, target, index_min, now_us)
         if not sources:
@@ -73,7 +76,9 @@ class SnapshotDelegations:
         return True
 
     def _busy(self, voter: Voter, source: ReplicaId) -> int:
-        """How many copies the host of ``source`` was ordered to send."""
+        """Return the number of delegations in progress, in any shard, whose source is on the same host as
+        ``source``.
+        """
         host = voter.host_of(source)
         hosts = [self._voters[shard].host_of(given.order.source) for (shard, _), given in self._given.items()]
         return hosts.count(host)
@@ -89,7 +94,7 @@ class SnapshotDelegations:
                 self._outbox.to_host(voter.host_of(replica), attrs.evolve(order, to_replica=replica))
 
     def answered(self, voter: Voter, reply: SnapshotDelegationReply, now_us: int) -> None:
-        """A source says what has come of its order; one that was withdrawn or has ended is nobody's any more."""
+        """Handle a source's progress report. A report about a delegation that was withdrawn or has ended is ignored."""
         key, given = self._find(voter, reply)
         if given is None:
             return
@@ -118,7 +123,9 @@ class SnapshotDelegations:
         return (voter.shard, 0), None
 
     def turn(self, now_us: int) -> None:
-        """Ask again, forget what has ended, and send ourselves what nobody sends."""
+        """Poll the sources, drop obsolete delegations, and take over the transfers whose source has stopped
+        replying.
+        """
         for key, given in tuple(self._given.items()):
             voter = self._voters.get(key[0])
             if voter is None or voter.raft.leading is None or voter.raft.term != given.order.term:
@@ -126,7 +133,7 @@ class SnapshotDelegations:
                 continue
             progress = voter.raft.leading.progress.get(given.order.target)
             if progress is None or not progress.copying:
-                del self._given[key]  # It has the copy and said so, or needs none any more.
+                del self._given[key]  # The target has installed the snapshot, or no longer needs one.
             elif now_us - given.answered_us >= self._silence_us:
                 self._relieve(voter, given, "nothing was heard of the order", now_us)
             elif now_us - given.asked_us >= self._ask_us:
@@ -134,7 +141,11 @@ class SnapshotDelegations:
                 self._send(voter, given.order)
 
     def _relieve(self, voter: Voter, given: _Given, why: str, now_us: int) -> None:
-        """Never two sources for one target: the former and the target hear that the leader sends now."""
+        """Send the snapshot from the leader instead of the delegated source.
+
+        The source and the target both get a newer delegation that names the leader, so the target never has two
+        senders.
+        """
         former = given.order
         del self._given[voter.shard, former.target]
         self._failed_us[voter.shard, former.source] = now_us
@@ -144,29 +155,29 @@ class SnapshotDelegations:
         self._send_ourselves(voter, former.target, now_us)
 
     def forget(self, shard: ShardId) -> None:
-        """The replica of ``shard`` leaves this host."""
+        """Drop the delegations and recorded failures of ``shard``, whose replica has stopped or is being removed."""
         for key in [key for key in self._given if key[0] == shard]:
             del self._given[key]
         for key in [key for key in self._failed_us if key[0] == shard]:
             del self._failed_us[key]
 
     def has_given(self, shard: ShardId, target: ReplicaId) -> bool:
-        """Whether another replica was ordered to send ``target`` a copy."""
+        """Returns whether a delegated transfer to ``target`` is in progress."""
         return (shard, target) in self._given
 
     def index_on_its_way_to(self, shard: ShardId, target: ReplicaId) -> Index:
-        """The index of the copy that another sends ``target``; 0 while it is not known."""
+        """Return the index of the delegated snapshot for ``target``, or 0 if there is none or the index is unknown."""
         given = self._given.get((shard, target))
         return given.index if given is not None else 0
 
     @property
     def idle(self) -> bool:
-        """No order stands."""
+        """Whether no delegation is in progress."""
         return not self._given
 
     @property
     def deadline_us(self) -> int | None:
-        """When ``turn`` has something to do; None while no order stands."""
+        """The time of the next poll or timeout, or None if no delegation is in progress."""
         due = [min(each.asked_us + self._ask_us, each.answered_us + self._silence_us) for each in self._given.values()]
         return min(due, default=None)
 
@@ -178,19 +189,20 @@ class SnapshotDelegations:
 
 @attrs.define(slots=True, eq=False)
 class _Failed:
-    """Copies failed ``failures`` times while the follower stayed where it was, at ``match_index`` in ``term``."""
+    """Consecutive failed transfers to a follower that has stayed at ``match_index`` in ``term``."""
 
     term: Term
     match_index: Index
     failures: int = 0
+    """The number of failures after the first. The first failure is reported to Raft without a backoff."""
     due_us: int | None = None
-    """When Raft hears of the last one; None once it has."""
+    """When to report the latest failure to Raft. None if no report is pending."""
 
 
 class SnapshotRetries:
-    """Tells Raft that a copy failed. Until it hears so it sends the follower nothing, and wants no other copy.
+    """Backs off repeated snapshot transfers to a follower by delaying the report of a failure to Raft.
 
-    ``touch`` lets a voter take part in the next turn.
+    Until Raft gets the report, it sends the follower no entries and requests no other snapshot.
     """
 
     def __init__(self, context: HostContext) -> None:
@@ -199,17 +211,21 @@ class SnapshotRetries:
         self._touch = context.touch
         self._failed: dict[_Key, _Failed] = {}
         self.deadline_us: int | None = None
-        """When ``turn`` has something to do; None while no follower waits."""
+        """When the earliest backoff ends, or None if no follower is in backoff."""
 
     def wanted(self, shard: ShardId, replica: ReplicaId) -> None:
-        """A copy for ``replica`` is made or sent from here on: nobody waits for that any more."""
+        """Cancel any pending failure report, because Raft has requested a new snapshot for ``replica``."""
         failed = self._failed.get((shard, replica))
         if failed is not None and failed.due_us is not None:
             failed.due_us = None
             self._find_deadline()
 
     def failed(self, voter: Voter, replica: ReplicaId, now_us: int) -> None:
-        """The copy that this leader sent to ``replica`` came to nothing."""
+        """Record a failed transfer from this leader to ``replica``.
+
+        The first failure is reported to Raft immediately. Further failures without progress are reported after a
+        backoff.
+        """
         leader = voter.raft.leading
         progress = leader.progress.get(replica) if leader is not None else None
         if progress is None:
@@ -225,7 +241,7 @@ class SnapshotRetries:
         self._find_deadline()
 
     def turn(self, now_us: int) -> None:
-        """Let those have another copy who waited long enough."""
+        """Report to Raft the failures whose backoff has ended, so that those transfers can be retried."""
         if self.deadline_us is None or now_us < self.deadline_us:
             return
         for (shard, replica), failed in self._failed.items():
@@ -237,12 +253,12 @@ class SnapshotRetries:
         self._find_deadline()
 
     def is_waiting(self, shard: ShardId, replica: ReplicaId) -> bool:
-        """Whether no copy is on its way to ``replica``, although Raft thinks so."""
+        """Returns whether ``replica`` is in backoff: no transfer is in flight, although Raft still assumes one."""
         failed = self._failed.get((shard, replica))
         return failed is not None and failed.due_us is not None
 
     def forget(self, shard: ShardId) -> None:
-        """This host does not lead ``shard`` any more."""
+        """Drop the recorded failures of ``shard``, which this host no longer leads."""
         for key in [key for key in self._failed if key[0] == shard]:
             del self._failed[key]
         self._find_deadline()

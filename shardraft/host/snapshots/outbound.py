@@ -1,12 +1,13 @@
-"""All copies that a host sends: which are under way, which wait, and the snapshots they share.
+"""Schedules the snapshot transfers that a host sends, and manages the spooled snapshots that they read.
 
-At most ``snapshots_max`` are sent at once, in the order in which they were wanted. Receivers of one
-shard share one spooled snapshot as long as the log still follows it; one that nobody receives is
-kept for ``snapshot_keep_ms``, so that a broken link resumes, and then dropped. All copies together keep to
-``snapshot_bytes_per_second_max``, and share it evenly: receivers are served chunk by chunk, in turn.
+At most ``snapshots_max`` transfers run at once, and further ones wait in FIFO order. Together they send at most
+``snapshot_bytes_per_second_max``, which they share round-robin, one chunk at a time.
 
-Where the disk has no room for a snapshot, or does not give it back, none of that shard is tried for a while
-(``snapshot_again_ms_min``), and whoever wants one hears at once that it failed.
+Transfers of one shard share a spooled snapshot as long as the log has the entries after it. An unused snapshot is
+retained for ``snapshot_keep_ms``, so that a transfer can resume after a broken connection.
+
+If a snapshot cannot be spooled or read back, no new snapshot of that shard is created for a backoff that starts at
+``snapshot_again_ms_min``. Transfers that need a new snapshot during the backoff fail immediately.
 """
 
 from __future__ import annotations
@@ -25,21 +26,24 @@ from shardraft.host.turn import DropSnapshot, SnapshotImpossible, SnapshotLogEve
 from shardraft.types import NO_HOST, HostId, Index, ShardId
 
 _Key = tuple[ShardId, HostId, int]
+"""Identifies a transfer: (shard, host, 0) for a follower, or (shard, ``NO_HOST``, connection) for a learner."""
 
 
 @attrs.define(slots=True, eq=False)
 class _Snapshot:
-    """One spooled snapshot, or one that is being spooled (``copy`` is None)."""
+    """A snapshot that is spooled or being spooled."""
 
     snapshot_id: int
     shard: ShardId
     index_min: Index
-    """It will be at this index or later: so much was flushed when it was asked for."""
+    """A lower bound of the snapshot's index: the state was flushed at least this far when spooling was requested."""
     copy: SnapshotSpooled | None = None
+    """The store's description of the snapshot. None while it is being spooled."""
     senders: int = 0
+    """The number of transfers that use the snapshot. It is never dropped while this is positive."""
     unused_since_us: int = 0
     is_current: bool = True
-    """Further receivers may share it."""
+    """Whether new transfers may use the snapshot. If False, it is dropped as soon as it is unused."""
 
 
 @attrs.define(slots=True, eq=False)
@@ -50,18 +54,16 @@ class _Transfer:
 
 @attrs.frozen(slots=True)
 class SnapshotsReady:
-    """What comes of the copies being sent.
-
-    ``finished``: the receiver has installed the copy of that index; the caller says so to Raft or to the
-    feed. ``failed``: it has not and will not; the caller lets Raft probe, or lets the learner turn elsewhere.
-    ``possible``: shards of which none could be made for a while (``can_make_snapshot``), and may be again.
-    """
+    """The output of ``OutboundSnapshots`` for one turn."""
 
     chunks: tuple[tuple[SnapshotTarget, SnapshotChunk], ...] = ()
     commands: tuple[SpoolSnapshot | DropSnapshot, ...] = ()
     finished: tuple[tuple[SnapshotTarget, Index], ...] = ()
+    """The targets that have installed a snapshot, each with its index. The caller notifies Raft or the feed."""
     failed: tuple[SnapshotTarget, ...] = ()
+    """The targets whose transfer failed. The caller lets Raft probe the follower, or the learner attach again."""
     possible: tuple[ShardId, ...] = ()
+    """The shards whose backoff has ended, so that ``can_make_snapshot`` is true again."""
     log_events: tuple[SnapshotLogEvent | SnapshotImpossible, ...] = ()
 
 
@@ -69,10 +71,10 @@ _NOTHING: Final = SnapshotsReady()
 
 
 class OutboundSnapshots:
-    """The one owner of all senders of a host and of the snapshots they read.
+    """Owns all snapshot senders of a host, and the spooled snapshots that they read.
 
-    ``first_snapshot_id`` must be above every one this host used in earlier starts:
-    ``incarnation << 32`` is. ``log_first_index`` tells a shard's first kept index at that moment.
+    ``first_snapshot_id`` must exceed every snapshot id of the host's earlier incarnations. ``log_first_index`` returns
+    the current first index of a shard's log.
     """
 
     def __init__(
@@ -83,7 +85,7 @@ class OutboundSnapshots:
         log_first_index: Callable[[ShardId], Index],
     ) -> None:
         self.level = 0
-        """The feature level in use: all who may be sent a copy know it."""
+        """The feature level in use, which selects the snapshot format. Every possible receiver supports it."""
         self._limits = limits
         self._next_snapshot_id = first_snapshot_id
         self._read_chunk = read_chunk
@@ -91,20 +93,26 @@ class OutboundSnapshots:
         self._keep_us = limits.snapshot_keep_ms * 1000
         self._pace = SnapshotPace(limits.snapshot_bytes_per_second_max)
         self._waiting: dict[_Key, SnapshotTarget] = {}
+        """The requested transfers that have not started, oldest first."""
         self._transfers: dict[_Key, _Transfer] = {}
+        """The running transfers, in the round-robin order of their next chunks."""
         self._snapshots: dict[int, _Snapshot] = {}
         self._commands: list[SpoolSnapshot | DropSnapshot] = []
         self._log_events: list[SnapshotLogEvent | SnapshotImpossible] = []
         self._failures: dict[ShardId, int] = {}
-        """How often in a row no snapshot could be made, or read back."""
+        """For each shard, the number of consecutive failures to spool a snapshot or read it back."""
         self._not_before_us: dict[ShardId, int] = {}
-        """When the next of a shard may be tried, where that has to wait."""
+        """For each shard in backoff, the time at which a snapshot may be spooled again."""
         self._possible: list[ShardId] = []
 
     # Inputs.
 
     def want(self, target: SnapshotTarget, now_us: int) -> None:
-        """``target`` needs a full copy. Said again while it is waiting or under way, nothing changes."""
+        """Queue a transfer to ``target``.
+
+        Repeating the request has no effect. A transfer to the same receiver with other parameters, such as an earlier
+        term, is replaced.
+        """
         key = _key(target)
         transfer = self._transfers.get(key)
         if transfer is not None and transfer.sender.target != target:
@@ -114,7 +122,7 @@ class OutboundSnapshots:
             self._waiting[key] = target
 
     def spooled(self, copy: SnapshotSpooled) -> None:
-        """The store made the snapshot that a ``SpoolSnapshot`` asked for."""
+        """Handle the completion of a ``SpoolSnapshot``: start the transfers that waited for that snapshot."""
         snapshot = self._snapshots.get(copy.snapshot_id)
         if snapshot is None:
             return
@@ -126,7 +134,7 @@ class OutboundSnapshots:
         self._drop_if_unused(snapshot, copy.now_us)
 
     def not_spooled(self, event: SnapshotNotSpooled) -> None:
-        """The store could not make it: nobody gets it, and the next is not tried at once."""
+        """Handle a failed ``SpoolSnapshot``: fail the transfers that waited for it, and start the shard's backoff."""
         snapshot = self._snapshots.pop(event.snapshot_id, None)
         if snapshot is None:
             return
@@ -142,7 +150,9 @@ class OutboundSnapshots:
         self._log_events.append(SnapshotImpossible(shard, failures, reason))
 
     def can_make_snapshot(self, shard: ShardId) -> bool:
-        """Whether a snapshot of ``shard`` may be made now."""
+        """Returns whether a new snapshot of ``shard`` may be spooled, which is false during the backoff after a
+        failure.
+        """
         return shard not in self._not_before_us
 
     def reply_of_follower(self, host: HostId, reply: SnapshotChunkReply, now_us: int) -> None:
@@ -157,25 +167,31 @@ class OutboundSnapshots:
             transfer.sender.received(reply, now_us)
 
     def is_receiving(self, host: HostId, connection: int, now_us: int) -> None:
-        """A follower by its ``host``, or a learner by its ``connection``, receives part of a long message."""
+        """Extend the timeouts of the transfers to a peer that has reported a partly received frame.
+
+        ``host`` identifies a follower, and ``connection`` a learner. The unused argument is 0.
+        """
         for (_, to_host, to_connection), transfer in self._transfers.items():
             if (to_host, to_connection) == (host, connection):
                 transfer.sender.is_receiving(now_us)
 
     def forget_connection(self, connection: int, now_us: int) -> None:
-        """The learner's link is gone."""
+        """Cancel the transfers to the learner whose connection has closed."""
         self._forget(lambda key: key[1] == NO_HOST and key[2] == connection, now_us)
 
     def forget_followers(self, shard: ShardId, now_us: int) -> None:
-        """This host no longer leads ``shard``, or its followers changed: their copies end; learners' go on."""
+        """Cancel the transfers of ``shard`` to followers, after a loss of leadership.
+
+        Transfers to learners continue.
+        """
         self._forget(lambda key: key[0] == shard and key[1] != NO_HOST, now_us)
 
     def forget_follower(self, shard: ShardId, host: HostId, now_us: int) -> None:
-        """The copy for the follower on ``host`` is not to be sent any more."""
+        """Cancel the transfer of ``shard`` to the follower on ``host``."""
         self._forget(lambda key: key == (shard, host, 0), now_us)
 
     def leave(self, shard: ShardId, now_us: int) -> bool:
-        """``shard`` leaves this host: nothing of it is sent any more. False while a snapshot of it is being spooled."""
+        """Cancel all transfers of ``shard`` and drop its snapshots. Returns False while one is still being spooled."""
         self._forget(lambda key: key[0] == shard, now_us)
         self.drop_kept(shard, now_us)
         self._failures.pop(shard, None)
@@ -183,7 +199,7 @@ class OutboundSnapshots:
         return not self.is_spooling(shard)
 
     def drop_kept(self, shard: ShardId, now_us: int) -> None:
-        """Give up the snapshots of ``shard`` that nobody receives."""
+        """Drop the snapshots of ``shard`` that no transfer uses, without waiting for ``snapshot_keep_ms``."""
         for snapshot in tuple(self._snapshots.values()):
             if snapshot.shard == shard and not snapshot.senders:
                 snapshot.is_current = False
@@ -194,7 +210,7 @@ class OutboundSnapshots:
             self._possible.append(shard)
 
     def tick(self, now_us: int) -> None:
-        """Retry, give up, and drop what was kept long enough."""
+        """Handle expired timers: retransmit chunks, fail stalled transfers, drop unused snapshots and end backoffs."""
         for transfer in self._transfers.values():
             transfer.sender.tick(now_us)
         for snapshot in tuple(self._snapshots.values()):
@@ -202,16 +218,16 @@ class OutboundSnapshots:
         for shard in [shard for shard, due_us in self._not_before_us.items() if due_us <= now_us]:
             self._snapshot_available(shard)
 
-    # What leaves.
+    # Outputs.
 
     @property
     def next_deadline_us(self) -> int | None:
-        """When there is something to do; None when nothing is under way or kept."""
+        """The next time at which ``tick`` or ``take_ready`` has work to do, or None if there is no such time."""
         if not (self._transfers or self._snapshots or self._not_before_us):
             return None
         due: list[int | None] = list(self._not_before_us.values())
         if any(transfer.sender.state is SenderState.FAILED for transfer in self._transfers.values()):
-            due.append(0)  # Its snapshot could not be read in the last turn: the next one says so.
+            due.append(0)  # A chunk could not be read in the last turn. The next turn reports the failure.
         due += [transfer.sender.next_deadline_us for transfer in self._transfers.values()]
         due += [
             snapshot.unused_since_us + self._keep_us
@@ -224,7 +240,7 @@ class OutboundSnapshots:
 
     @property
     def idle(self) -> bool:
-        """There is nothing to send, to begin, to drop or to say, and no time that matters."""
+        """Whether there are no transfers, snapshots, backoffs or pending outputs."""
         return not (
             self._snapshots
             or self._transfers
@@ -237,14 +253,16 @@ class OutboundSnapshots:
 
     @property
     def is_full(self) -> bool:
-        """One more copy would have to wait."""
+        """Whether another transfer would have to wait because of ``snapshots_max``."""
         return len(self._transfers) + len(self._waiting) >= self._limits.snapshots_max
 
     def needed_above(self, shard: ShardId) -> Index | None:
-        """The lowest index of a snapshot of ``shard`` that is sent, or kept for more: entries above it are needed.
+        """Return the lowest index of a snapshot of ``shard`` that is in use or retained. Later entries must stay in the
+        log.
 
-        0 while one is being spooled, since its index is not known; None when there is none. A snapshot is kept
-        for ``snapshot_keep_ms`` after it was last sent, so its receivers have that time to find what follows it.
+        Returns 0 while a snapshot is being spooled, because its index is unknown, and None if there is no snapshot. A
+        snapshot is retained for ``snapshot_keep_ms`` after its last transfer, which gives the receivers time to fetch
+        the entries after it.
         """
         needed = None
         for snapshot in self._snapshots.values():
@@ -254,20 +272,20 @@ class OutboundSnapshots:
         return needed
 
     def index_on_its_way_to(self, shard: ShardId, host: HostId) -> Index:
-        """The index of the copy that is on its way to the follower on ``host``; 0 while it is not known."""
+        """Return the index of the snapshot being sent to the follower on ``host``, or 0 if none is known."""
         transfer = self._transfers.get((shard, host, 0))
         return 0 if transfer is None or transfer.snapshot.copy is None else transfer.snapshot.copy.index
 
     def sends_to_follower(self, shard: ShardId) -> bool:
-        """A copy of ``shard`` is on its way to a voter host."""
+        """Returns whether a snapshot of ``shard`` is being sent to a follower."""
         return any(key[0] == shard and key[1] != NO_HOST for key in self._transfers)
 
     def is_spooling(self, shard: ShardId) -> bool:
-        """A snapshot of ``shard`` was asked for and is not there yet."""
+        """Returns whether a snapshot of ``shard`` has been requested from the store and is not complete yet."""
         return any(snapshot.shard == shard and snapshot.copy is None for snapshot in self._snapshots.values())
 
     def take_ready(self, now_us: int) -> SnapshotsReady:
-        """Everything to send and to say, once."""
+        """Remove ended transfers, start waiting ones, and return the output since the last call."""
         if not (self._transfers or self._waiting or self._commands or self._possible or self._log_events):
             return _NOTHING
         finished: list[tuple[SnapshotTarget, Index]] = []
@@ -284,7 +302,7 @@ class OutboundSnapshots:
                 if transfer.snapshot.copy is not None:
                     self._note(sender.target, f"copy at index {sender.index} failed: {sender.failure}")
                 if sender.was_refused:
-                    # It is damaged at its source, or too old for those who want one: the next is made anew.
+                    # The snapshot is corrupt or too old for the receiver, so later transfers get a new one.
                     transfer.snapshot.is_current = False
                 self._end(key, now_us)
         failed += self._begin_waiting(now_us)
@@ -303,13 +321,13 @@ class OutboundSnapshots:
         return ready
 
     def _take_chunks(self, now_us: int) -> tuple[tuple[SnapshotTarget, SnapshotChunk], ...]:
-        """What may leave: one chunk of each in turn, while the pace allows; the next turn goes on with the next."""
+        """Take chunks from the transfers round-robin, up to the rate limit. The next call continues the rotation."""
         taken: list[tuple[SnapshotTarget, SnapshotChunk]] = []
         waiting = [key for key, transfer in self._transfers.items() if transfer.sender.has_chunk]
         while waiting and self._pace.is_free(now_us):
             key = waiting.pop(0)
             transfer = self._transfers.pop(key)
-            self._transfers[key] = transfer  # Last from now on.
+            self._transfers[key] = transfer  # Move it to the end of the rotation.
             try:
                 chunk = transfer.sender.take_chunk(now_us)
             except SnapshotFailed as failed:
@@ -322,16 +340,16 @@ class OutboundSnapshots:
         return tuple(taken)
 
     def _unreadable(self, transfer: _Transfer, reason: str, now_us: int) -> None:
-        """The disk does not give a chunk back: the next snapshot is made anew, after a while."""
+        """Fail a transfer whose chunk could not be read. A new snapshot may be spooled after the backoff."""
         transfer.sender.fail("it cannot be read back")
         if transfer.snapshot.is_current:
             transfer.snapshot.is_current = False
             self._snapshot_unavailable(transfer.snapshot.shard, reason, now_us)
 
-    # Snapshots and who shares them.
+    # Sharing spooled snapshots.
 
     def _begin_waiting(self, now_us: int) -> list[SnapshotTarget]:
-        """Begin what there is a place for; those of which no snapshot can be made now."""
+        """Start waiting transfers, up to ``snapshots_max``. Returns the targets for which no snapshot is available."""
         failed = []
         while self._waiting and len(self._transfers) < self._limits.snapshots_max:
             key = next(iter(self._waiting))
@@ -345,15 +363,15 @@ class OutboundSnapshots:
             self._transfers[key] = _Transfer(sender, snapshot)
             if snapshot.copy is not None:
                 sender.begin(snapshot.copy)
-            if target.shard not in self._failures:  # Else it is tried again and again, and that was said.
+            if target.shard not in self._failures:  # Do not log every retry of a failure that is already logged.
                 self._note(target, "copy begun")
         return failed
 
     def _snapshot_for(self, target: SnapshotTarget, now_us: int) -> _Snapshot | None:
-        """The current snapshot of the shard if the log that follows it is still there, else one to be spooled.
+        """Return a snapshot for ``target``: the shard's current one if the log can continue it, otherwise a new one.
 
-        None while that has to wait (``can_make_snapshot``).
-        What follows is in our log, or in that of the leader who ordered the copy.
+        For a delegated transfer, the log that matters is the leader's. Returns None if a new snapshot is needed while
+        the shard is in backoff (``can_make_snapshot``).
         """
         shard = target.shard
         index_min = target.index_min if target.order else self._log_first_index(shard) - 1
@@ -385,7 +403,10 @@ class OutboundSnapshots:
         self._drop_if_unused(snapshot, now_us)
 
     def _drop_if_unused(self, snapshot: _Snapshot, now_us: int) -> None:
-        """A snapshot still being spooled is dropped once it is there: its answer is on the way."""
+        """Drop ``snapshot`` if no transfer uses it, and it is obsolete or has been unused for ``snapshot_keep_ms``.
+
+        A snapshot that is still being spooled is checked again when the store has finished it.
+        """
         if snapshot.senders or snapshot.copy is None:
             return
         if not snapshot.is_current or now_us - snapshot.unused_since_us >= self._keep_us:

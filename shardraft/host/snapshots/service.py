@@ -1,7 +1,7 @@
 """Connects snapshot transfers to Raft, the learner feed, state flushes and the outbox.
 
-``outbound`` and ``transfer`` hold the transfers. For one that a leader delegates, ``orders``, ``ordered`` and
-``admission`` are the leader's, the source's and the target's side (docs/protocol.md, "Snapshot transfers").
+``outbound`` and ``transfer`` run the transfers. In a delegated transfer, ``SnapshotDelegations`` is the leader's side,
+``DelegatedSnapshots`` the source's and ``SnapshotAdmission`` the target's (docs/protocol.md, "Snapshot transfers").
 ``SnapshotRetries`` decides when a failed transfer is repeated.
 """
 
@@ -34,10 +34,7 @@ from shardraft.types import NO_HOST, HostId, Index, Membership, ReplicaId, Shard
 
 
 class SnapshotService:
-    """Sends copies to followers and learners, and takes them in for the replicas of this host.
-
-    ``touch`` lets a voter take part in the next turn.
-    """
+    """Sends snapshots to followers and learners, and receives and installs snapshots for this host's replicas."""
 
     def __init__(self, context: HostContext, outbound: OutboundSnapshots) -> None:
         self._limits = context.config.limits
@@ -53,20 +50,22 @@ class SnapshotService:
         self._admission = SnapshotAdmission()
         self._receivers: dict[ShardId, SnapshotReceiver] = {}
         self._sources: dict[ShardId, int] = {}
+        """The sender of each shard's incoming snapshot: a host id on a voter host, and a connection on a learner."""
         self._not_kept: dict[ShardId, int] = {}
-        """How often in a row a copy came and could not be kept."""
+        """For each shard, the number of consecutive incoming snapshots that the store could not stage."""
         self._held: list[tuple[Replica, InstallSnapshot]] = []
+        """The installs that wait for their replica's flush and log writes (see ``begin_installs``)."""
         self.deadline_us: int | None = None
-        """When the next ``turn`` is due, as the last one saw it; None while there is nothing to copy."""
+        """When ``turn`` is next due, as computed by the last call. None if no timer is pending."""
 
     # Sending.
 
     def use_level(self, level: int) -> None:
-        """This feature level is in use: copies take the form that it brought."""
+        """Create further snapshots in the format of feature level ``level``, which must be in use."""
         self._outbound.level = level
 
     def wanted_by_follower(self, voter: Voter, replica: ReplicaId, now_us: int) -> None:
-        """The follower's next entry is compacted here: let another send it a copy, or else do so."""
+        """Start a transfer to a follower whose next entry is compacted. Delegate it to another follower if possible."""
         self._retries.wanted(voter.shard, replica)
         if not self.orders.give(voter, replica, now_us):
             self._send_ourselves(voter, replica, now_us)
@@ -81,14 +80,20 @@ class SnapshotService:
         self._outbound.forget_followers(shard, now_us)
 
     def leave(self, shard: ShardId, now_us: int) -> bool:
-        """The replica of ``shard`` leaves this host: its copies end. False while the store works on one."""
+        """End all transfers of ``shard``, whose replica is leaving this host.
+
+        Returns False while the store is still spooling a snapshot of the shard.
+        """
         self._receivers.pop(shard, None)
         self._not_kept.pop(shard, None)
         self._admission.forget(shard)
         return self.stop_sending(shard, now_us)
 
     def stop_sending(self, shard: ShardId, now_us: int) -> bool:
-        """Nobody is sent a copy of ``shard`` any more, nor let send one. False while the store works on one."""
+        """End the outgoing transfers and the delegations of ``shard``.
+
+        Returns False while the store is still spooling a snapshot of the shard.
+        """
         self.orders.forget(shard)
         self._retries.forget(shard)
         self._ordered.forget(shard)
@@ -104,11 +109,13 @@ class SnapshotService:
         self._outbound.reply_of_child(connection, message, now_us)
 
     def follower_is_receiving(self, host: HostId, now_us: int) -> None:
-        """``host`` receives part of a long message: what it was sent after that is still on its way."""
+        """Extend the transfer timeouts for ``host``, which is receiving a large frame. Later chunks are still in
+        flight.
+        """
         self._outbound.is_receiving(host, 0, now_us)
 
     def link_is_receiving(self, connection: int, now_us: int) -> None:
-        """The same of a learner."""
+        """Extend the transfer timeouts for the learner on ``connection``, which is receiving a large frame."""
         self._outbound.is_receiving(NO_HOST, connection, now_us)
 
     def spooled(self, event: SnapshotSpooled) -> None:
@@ -118,35 +125,38 @@ class SnapshotService:
         self._outbound.not_spooled(event)
 
     def is_on_its_way_to(self, shard: ShardId, replica: ReplicaId) -> bool:
-        """Whether the copy that Raft wants for that follower is made or sent, and not to be tried again later."""
+        """Returns whether the snapshot that Raft requested for ``replica`` is in progress, and not in retry backoff."""
         return not self._retries.is_waiting(shard, replica)
 
     def sends_to_follower(self, shard: ShardId) -> bool:
         return self._outbound.sends_to_follower(shard)
 
     def needed_above(self, shard: ShardId) -> Index | None:
-        """Entries above this index are or may be asked for by those who receive a copy of this host, or just did."""
+        """Return the index above which current and recent receivers of this host's snapshots need the log.
+
+        Returns None if there is no snapshot of ``shard``, and 0 while one is being spooled.
+        """
         return self._outbound.needed_above(shard)
 
     def drop_kept(self, shard: ShardId, now_us: int) -> None:
-        """Keep neither snapshots nor entries for receivers that may yet come."""
+        """Drop the snapshots of ``shard`` that no transfer uses, so that they stop delaying log compaction."""
         self._outbound.drop_kept(shard, now_us)
 
     def index_on_its_way_to(self, shard: ShardId, replica: ReplicaId) -> Index:
-        """The index of the copy that is on its way to that follower; 0 while it is not known."""
+        """Return the index of the snapshot being sent to ``replica``, whether delegated or not. 0 means unknown."""
         if self.orders.has_given(shard, replica):
             return self.orders.index_on_its_way_to(shard, replica)
         voter = self._voters[shard]
         return self._outbound.index_on_its_way_to(shard, voter.host_of(replica))
 
     def turn(self, now_us: int) -> None:
-        """Send what may be sent, and tell Raft and the feed what was finished or failed."""
+        """Send the chunks that are due, and notify Raft and the feed of finished and failed transfers."""
         for connection, shard in self._tree.take_snapshots_wanted():
             self._outbound.want(SnapshotTarget(shard, connection=connection), now_us)
         self._retries.turn(now_us)
         self.deadline_us = self._retries.deadline_us
         if self.orders.idle and self._ordered.idle and self._outbound.idle:
-            return  # The case of nearly every turn.
+            return  # The fast path: nearly every turn has no transfers.
         self.orders.turn(now_us)
         self._ordered.turn(now_us)
         if not self._outbound.idle:
@@ -169,7 +179,9 @@ class SnapshotService:
             if not target.host:
                 self._outbox.to_link(target.connection, chunk)
             elif not awaits_child(self._voters[target.shard], self._voters):
-                # Otherwise the snapshot would delete the child's keys there. The chunk is sent again, like a lost one.
+                # After a split, chunks are withheld until the child has committed an entry. The follower may have the
+                # child's keys only in its unsplit parent, and the install would delete them. A withheld chunk is
+                # retransmitted like a lost one.
                 self._outbox.to_host(target.host, chunk)
         self._outbox.snapshots.extend(ready.commands)
         self._outbox.log_events.extend(ready.log_events)
@@ -191,7 +203,11 @@ class SnapshotService:
             self._tree.feed.snapshot_finished(target.connection, target.shard, index)
 
     def _failed(self, target: SnapshotTarget, now_us: int) -> None:
-        """A learner turns elsewhere where no copy can be made, and else attaches anew; a follower gets another."""
+        """Handle a failed transfer.
+
+        A delegated transfer is reported to the leader, and a leader's own transfer is retried. A learner is
+        disconnected so that it attaches again, or is sent to another parent if this host cannot create a snapshot.
+        """
         if target.order:
             self._ordered.ended(target, None)
         elif target.host:
@@ -204,10 +220,14 @@ class SnapshotService:
     # Receiving.
 
     def ordered(self, voter: Voter, host: HostId, order: SnapshotDelegation, now_us: int) -> None:
-        """The leader that is followed says who sends a copy to whom: this replica, to this replica, or neither."""
+        """Handle a delegation, which names ``voter`` as the target, as the source, or as neither to withdraw an earlier
+        one.
+
+        Only a delegation from the current leader is accepted.
+        """
         raft = voter.raft
         if order.term < raft.term:
-            return  # It is of a leader that was.
+            return  # The sender is a deposed leader.
         if (order.term, order.from_replica) != (raft.term, raft.leader) or order.source == order.target:
             raft.refuse(f"replica {order.from_replica} orders a snapshot in term {order.term}")
         elif order.target == raft.replica:
@@ -219,17 +239,20 @@ class SnapshotService:
             self._ordered.withdraw(order, now_us)
 
     def chunks_received(self, shard: ShardId) -> int:
-        """How far the last copy for this host's replica has come."""
+        """Return the number of chunks that the local replica has received of its latest incoming snapshot."""
         receiver = self._receivers.get(shard)
         return 0 if receiver is None else receiver.chunks_received
 
     def installs_ordered(self, shard: ShardId) -> bool:
-        """Whether the copy that is being installed here was sent by another than the leader."""
+        """Returns whether a snapshot of ``shard`` is being installed that came from a delegated source."""
         receiver = self._receivers.get(shard)
         return receiver is not None and receiver.installs_ordered
 
     def chunk_for_follower(self, voter: Voter, host: HostId, chunk: SnapshotChunk, now_us: int) -> None:
-        """A follower takes what its leader sends, or ordered another to send, unless it needs no copy (section 7)."""
+        """Handle a chunk from the leader or its delegated source (section 7).
+
+        The snapshot is rejected if the follower has committed its index, or already has the entry at that index.
+        """
         raft = voter.raft
         if isinstance(chunk, DelegatedChunk):
             if not self._admission.admits(voter, chunk):
@@ -240,7 +263,7 @@ class SnapshotService:
             self._receiver(voter.shard).abandon()
         own_index = raft.commit_index
         if raft.log.term_at(chunk.index) == chunk.index_term:
-            own_index = max(own_index, chunk.index)  # It holds that very entry: the log is enough.
+            own_index = max(own_index, chunk.index)  # The log has the snapshot's last entry, so no snapshot is needed.
         if chunk.index > own_index:
             raft.caught_up_term = 0  # The host is not ready while a voter needs a snapshot.
         received = self._receiver(voter.shard).receive(host, chunk, own_index, now_us)
@@ -249,7 +272,10 @@ class SnapshotService:
         self._take(voter, host, received)
 
     def chunk_from_parent(self, connection: int, chunk: SnapshotChunk, now_us: int) -> None:
-        """A learner takes a chunk that its parent announced; others are not for its log."""
+        """Handle a chunk on a learner.
+
+        It is ignored unless the shard's source announced a snapshot on ``connection``.
+        """
         learner = self._tree.learner
         replica = self._tree.replicas.get(chunk.shard)
         if learner is None or replica is None or replica.is_being_filled:
@@ -279,7 +305,7 @@ class SnapshotService:
                 self._outbox.snapshots.append(command)
 
     def _begin_install(self, replica: Replica, command: InstallSnapshot) -> None:
-        """From here on the replica takes no entries, applies nothing and serves nothing, until it is installed."""
+        """Suspend ``replica`` and queue its install. Until the install ends, it appends, applies and serves nothing."""
         if isinstance(replica, Voter):
             allowed = replica.raft.begin_restore(command.index, command.term)
             assert allowed, "a copy of what is held or committed here was refused at its first chunk"
@@ -292,10 +318,11 @@ class SnapshotService:
         self._held.append((replica, command))
 
     def begin_installs(self, has_unsubmitted: Callable[[ShardId], bool]) -> None:
-        """Hand out the installs that nothing may land behind any more; call it once a turn's log batch is made.
+        """Issue the queued installs that no earlier write can overtake. Call this after the turn's log batch is
+        submitted.
 
-        A write of the shard that still waits for a place in flight would reach the log after it was reset,
-        and an image on its way to the disk would overwrite the copy: the install waits for both.
+        An install waits for two kinds of writes to its shard. An unsubmitted log write would reach the log after the
+        reset, and a flush in progress would overwrite the installed state.
         """
         if not self._held:
             return
@@ -307,7 +334,7 @@ class SnapshotService:
                 self._outbox.snapshots.append(command)
 
     def installed(self, event: SnapshotInstalled) -> None:
-        """State and log on disk are the copy's: go on from there, and say so to its source."""
+        """Restore the replica from a snapshot that is durably installed, and acknowledge the transfer to the sender."""
         state = event.state
         replica = self._end_install(event.shard, self._receivers[event.shard].installed(event.number))
         self._flushing.replaced(replica)
@@ -323,7 +350,9 @@ class SnapshotService:
         self._note(event.shard, f"installed a copy at index {state.last_applied}")
 
     def staged(self, event: ChunkStaged) -> None:
-        """The disk keeps up again: the source may send more."""
+        """Send the acknowledgement that was withheld until the store staged a chunk, so that the sender can
+        continue.
+        """
         receiver = self._receivers.get(event.shard)
         reply = receiver.staged(event.receipt) if receiver is not None else None
         if reply is None:
@@ -334,7 +363,7 @@ class SnapshotService:
             self._outbox.to_link(self._sources[event.shard], reply)
 
     def not_staged(self, event: SnapshotNotStaged) -> None:
-        """There is no room for what comes, or the disk does not take it: its source need not send the rest."""
+        """Abort an incoming transfer after a write error or a lack of disk space, and notify the sender."""
         receiver = self._receivers.get(event.shard)
         if receiver is None or not receiver.not_staged(event.receipt):
             return
@@ -351,7 +380,10 @@ class SnapshotService:
             self._tree.snapshot_failed(event.shard, event.now_us)
 
     def rejected(self, event: SnapshotRejected) -> None:
-        """The chunks were no such snapshot: state and log are as they were, and the source makes another."""
+        """Resume the replica after the store rejected the staged snapshot.
+
+        The state and the log are unchanged. The sender gets a refusal, and uses a new snapshot for the next transfer.
+        """
         replica = self._end_install(event.shard, self._receivers[event.shard].rejected(event.number))
         self._flushing.take_back(replica, event.now_us)
         replica.serving &= not replica.awaits_split_state
@@ -364,7 +396,7 @@ class SnapshotService:
         self._note(event.shard, f"a copy was rejected: {event.reason}")
 
     def _end_install(self, shard: ShardId, reply: SnapshotChunkReply | None) -> Replica:
-        """The replica may take entries, apply and serve again, unless it stopped; its source hears how it went."""
+        """Send ``reply`` to the snapshot's sender, and return the replica, which resumes unless it has stopped."""
         source = self._sources.pop(shard)
         voter = self._voters.get(shard)
         replica: Replica = voter if voter is not None else self._tree.replicas[shard]
@@ -383,5 +415,9 @@ class SnapshotService:
 
 
 def _membership_of(state: MachineState, raft: Raft) -> Membership:
-    """The configuration as of a copy. One of an earlier program does not say; then nothing ever changed it."""
+    """Return the configuration at a snapshot's index.
+
+    A snapshot from an older version has no configuration. In that case the membership has never changed, so the local
+    configuration is correct.
+    """
     return decode_membership(state.membership) if state.membership else raft.configurations.at(state.last_applied)

@@ -1,12 +1,12 @@
-"""One full copy of a shard on its way: the sender's and the receiver's side of one transfer.
+"""The sender and the receiver of one snapshot transfer.
 
-A copy is a spooled snapshot, cut into chunks numbered from 0. The same transfer serves a follower
-whose next entry is compacted (Raft section 7) and a learner that its parent has no entries for.
-The receiver says which chunk it needs next and so steers: what is lost, doubled, reordered or
-damaged on the way costs time and nothing else, and a broken link resumes.
+A spooled snapshot is sent in chunks that are numbered from 0. The same protocol serves a follower whose next entry is
+compacted (Raft section 7), and a learner whose parent lacks the entries that it needs. Each reply names the next chunk
+that the receiver needs. So lost, duplicated, reordered or corrupted chunks only delay the transfer, and it can resume
+after a broken connection.
 
-A copy is known by its sender's host, ``snapshot_id``, index, term and number of chunks; chunks of two
-copies never mix. A host never uses a ``snapshot_id`` twice, restarts included, and later ones are higher.
+A snapshot is identified by its sender's host, ``snapshot_id``, index, term and number of chunks, so chunks of two
+snapshots are never mixed. A host's snapshot ids only increase, also across restarts.
 """
 
 from __future__ import annotations
@@ -25,62 +25,66 @@ from shardraft.octets.functions import crc32
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Index, ReplicaId, ShardId, Term
 
 ReadChunk = Callable[[int, int], bytes]
-"""``Store.read_chunk``: the bytes of chunk ``number`` of ``snapshot_id``."""
+"""``Store.read_chunk``: takes a snapshot id and a chunk number, and returns the chunk's bytes."""
 
 _BAD_CHECKSUMS_MAX: Final = 2
-"""The same chunk damaged this often is damaged at its source: the copy is refused."""
+"""After this many checksum failures of one chunk, the receiver assumes that the snapshot is corrupt and rejects it."""
 
 _BURST_US: Final = 50_000
-"""Bandwidth that was not used for this long is made up for at once: a host takes turns, not microseconds."""
+"""Unused bandwidth accumulates for at most this long. It allows bursts, because a host sends only once per turn."""
 
 _SECOND_US: Final = 1_000_000
 
 
 class ResendTimeout:
-    """When a chunk that was not answered is sent again: after ``retry_us``, or once the link had time for it.
+    """The retransmission timer for unacknowledged chunks. It normally expires after ``retry_us``.
 
-    While the receiver says that it receives part of a long message, what was sent after that is still on its way: the
-    wait begins anew. It lasts no longer than ``longest_us``, or twice what the last answer took, since the link may be
-    busy with others and the chunk lost.
+    While the receiver reports a partly received frame, later chunks are probably still in flight, so the timer is
+    extended. The link may also be busy with other traffic and the chunk lost. So the total wait is limited to
+    ``longest_us``, or to twice the longest measured round trip if that is more.
     """
 
     def __init__(self, retry_us: int, longest_us: int) -> None:
         self.due_us = 0
-        """When it is to be sent again."""
+        """When to retransmit."""
         self._retry_us = retry_us
         self._longest_us = longest_us
         self._began_us = 0
         self._timed_number = -1
+        """The chunk whose round trip is being measured, or -1."""
         self._timed_us = 0
 
     def begin(self, now_us: int) -> None:
-        """Something was sent or answered."""
+        """Restart the timer."""
         self._began_us = now_us
         self.due_us = now_us + self._retry_us
 
     def sent(self, number: int, now_us: int) -> None:
-        """Chunk ``number`` leaves. One at a time is timed, from when it was sent first."""
+        """Restart the timer after sending chunk ``number``.
+
+        One chunk at a time is timed, from its first transmission.
+        """
         if self._timed_number < 0:
             self._timed_number, self._timed_us = number, now_us
         self.begin(now_us)
 
     def answered(self, next_number: int, now_us: int) -> None:
-        """The receiver holds all chunks below ``next_number``, which it had not said before."""
+        """Restart the timer after a reply that newly acknowledges the chunks below ``next_number``."""
         if 0 <= self._timed_number < next_number:
             self._longest_us = max(self._longest_us, 2 * (now_us - self._timed_us))
             self._timed_number = -1
         self.begin(now_us)
 
     def extend(self, now_us: int) -> None:
-        """The receiver is busy with a long message."""
+        """Postpone the retransmission, because the receiver has reported a partly received frame."""
         self.due_us = max(self.due_us, min(now_us + self._retry_us, self._began_us + self._longest_us))
 
 
 class SnapshotPace:
-    """At most ``bytes_per_second_max``, of all copies together; 0 means no limit.
+    """Limits all snapshot transfers of a host together to ``bytes_per_second_max``. 0 means no limit.
 
-    What leaves within any time is at most what the limit allows for that time and 50 ms more, and one
-    chunk: a chunk leaves whole once anything is free, so that one larger than a burst leaves at all.
+    In any interval, the bytes sent are at most the allowance for that interval plus 50 ms, plus one chunk. A chunk may
+    be sent as soon as any allowance is available; otherwise a chunk that is larger than a burst would never be sent.
     """
 
     def __init__(self, bytes_per_second_max: int) -> None:
@@ -89,15 +93,15 @@ class SnapshotPace:
 
     @property
     def free_us(self) -> int:
-        """From when on the next chunk may leave."""
+        """The earliest time at which the next chunk may be sent."""
         return self._used_until_us
 
     def is_free(self, now_us: int) -> bool:
-        """Whether a chunk may leave."""
+        """Returns whether the rate limit allows a chunk to be sent now."""
         return now_us >= self._used_until_us
 
     def sent(self, size_bytes: int, now_us: int) -> None:
-        """A chunk of that size leaves; it uses up what follows the bandwidth used before."""
+        """Charge a chunk of ``size_bytes`` against the rate limit."""
         if self._bytes_per_second_max:
             begin_us = max(self._used_until_us, now_us - _BURST_US)
             self._used_until_us = begin_us - (-size_bytes * _SECOND_US // self._bytes_per_second_max)
@@ -105,24 +109,25 @@ class SnapshotPace:
 
 @attrs.frozen(slots=True)
 class SnapshotTarget:
-    """Who receives a copy: a follower by its ``host``, or a learner by its ``connection`` (the other is 0).
-
-    ``term`` is the leader's, ``from_replica`` the sender's, ``to_replica`` the follower's; 0 for a learner.
-    ``order`` is the leader's where another replica sends the copy, and ``index_min`` the index it must have then.
-    """
+    """The receiver of a snapshot transfer: a follower or a learner."""
 
     shard: ShardId
     host: HostId = NO_HOST
+    """The follower's host. ``NO_HOST`` for a learner."""
     connection: int = 0
+    """The learner's connection. 0 for a follower."""
     term: Term = 0
+    """The leader's term. 0 for a learner, as are both replica ids."""
     from_replica: ReplicaId = NO_REPLICA
     to_replica: ReplicaId = NO_REPLICA
     order: int = 0
+    """The id of the leader's delegation. 0 unless the transfer is delegated."""
     index_min: Index = 0
+    """For a delegated transfer, the lowest snapshot index that the leader's log can continue."""
 
 
 class SenderState(Enum):
-    """How far a sender is; it ends in one of the last two."""
+    """The state of a ``SnapshotSender``. ``FINISHED`` and ``FAILED`` are final."""
 
     WAITING = "waiting for the snapshot"
     SENDING = "sending"
@@ -131,49 +136,60 @@ class SenderState(Enum):
 
 
 class SnapshotSender:
-    """Sends one spooled copy to one receiver, at most ``snapshot_chunks_in_flight_max`` chunks ahead of its replies.
-
-    Once the state is FAILED, ``failure`` says why in a few words, and ``was_refused`` whether the
-    receiver said so (else it fell silent).
+    """Sends one spooled snapshot to one receiver, with up to ``snapshot_chunks_in_flight_max`` unacknowledged
+    chunks.
     """
 
     def __init__(self, target: SnapshotTarget, limits: Limits, read_chunk: ReadChunk) -> None:
         self.target = target
         self.state = SenderState.WAITING
         self.failure = ""
+        """A short reason for the failure, once the state is FAILED."""
         self.was_refused = False
+        """Whether the transfer failed because the receiver rejected the snapshot."""
         self._read_chunk = read_chunk
         self._window = limits.snapshot_chunks_in_flight_max
         self._silence_us = limits.snapshot_silence_ms_max * 1000
         self._resend_timeout = ResendTimeout(limits.snapshot_retry_ms * 1000, 3 * self._silence_us)
         self._copy: SnapshotSpooled | None = None
         self._next_number = 0
+        """The start of the send window: the receiver has acknowledged all chunks below this number."""
         self._sent_number = 0
+        """The next chunk to send. A retransmission moves it back."""
         self._told_number = 0
+        """The ``next_number`` of the latest reply.
+
+        It can be below the window after a reordering or a receiver restart.
+        """
         self._going_back_to: int | None = None
+        """The chunk at which the last retransmission started, so that duplicate replies trigger only one."""
         self._link_is_slow = False
         self._doubled_below = -1
-        """On a slow link, chunks below this were sent twice, and probably arrive twice."""
+        """Chunks below this were resent on a slow link, and probably arrive twice.
+
+        Their duplicate replies are ignored.
+        """
         self._waits_since_us: int | None = None
+        """When the current wait for the receiver began. None while no reply is outstanding."""
 
     @property
     def index(self) -> Index:
-        """The index of the copy; it must have been spooled."""
+        """The snapshot's index. The snapshot must have been spooled."""
         assert self._copy is not None
         return self._copy.index
 
     def begin(self, copy: SnapshotSpooled) -> None:
-        """The snapshot is ready."""
+        """Start sending the snapshot, which the store has finished spooling."""
         assert self.state is SenderState.WAITING, "a sender sends one copy"
         assert copy.chunks > 0, "a snapshot has at least one chunk"
         self._copy = copy
         self.state = SenderState.SENDING
 
     def received(self, reply: SnapshotChunkReply, now_us: int) -> None:
-        """The receiver holds all chunks below ``reply.next_number``.
+        """Handle a reply, which acknowledges all chunks below ``reply.next_number``.
 
-        A reply that repeats what was known says that a chunk did not arrive whole: from there on
-        everything is sent again, once; if that fails too, the retry timer sends it.
+        A duplicate acknowledgement means that the next chunk was lost or corrupted. The sender then retransmits from
+        that chunk, but only once; any further retransmission waits for the timer.
         """
         copy = self._copy
         if self.state is not SenderState.SENDING or copy is None or reply.snapshot_id != copy.snapshot_id:
@@ -196,14 +212,14 @@ class SnapshotSender:
             self._waits_since_us = now_us if self._sent_number > number else None
 
     def is_receiving(self, now_us: int) -> None:
-        """The receiver gets part of a long message: it lives, and what follows that is still on its way."""
+        """Extend the timeouts after the receiver reports a partly received frame: it is alive, and the link is slow."""
         if self._waits_since_us is not None:
             self._link_is_slow = True
             self._waits_since_us = now_us
             self._resend_timeout.extend(now_us)
 
     def tick(self, now_us: int) -> None:
-        """Give up a silent receiver; send again, from where it last said it is, what was not answered."""
+        """Fail the transfer if the receiver has timed out. Otherwise retransmit unacknowledged chunks when due."""
         if self.state is not SenderState.SENDING or self._waits_since_us is None:
             return
         if now_us - self._waits_since_us >= self._silence_us:
@@ -211,35 +227,35 @@ class SnapshotSender:
         elif now_us >= self._resend_timeout.due_us:
             if self._link_is_slow:
                 self._doubled_below = self._sent_number
-            # The receiver may have been restarted, so what it said last counts even if it is less than before.
+            # The receiver may have restarted, so resume at its latest reply even if an earlier one was higher.
             self._next_number = self._told_number
             self._go_back_to(self._told_number)
             self._resend_timeout.begin(now_us)
 
     @property
     def next_deadline_us(self) -> int | None:
-        """When ``tick`` is due; None while no answer is awaited."""
+        """When ``tick`` is due, or None while no reply is outstanding."""
         if self.state is not SenderState.SENDING or self._waits_since_us is None:
             return None
         return min(self._resend_timeout.due_us, self._waits_since_us + self._silence_us)
 
     @property
     def has_chunk(self) -> bool:
-        """Whether a chunk may leave, as far as the receiver is concerned."""
+        """Whether there is a chunk to send within the send window. The rate limit is not considered."""
         copy = self._copy
         if self.state is not SenderState.SENDING or copy is None:
             return False
         return self._sent_number < min(copy.chunks, self._next_number + self._window)
 
     def take_chunk(self, now_us: int) -> SnapshotChunk:
-        """The next chunk, once; there must be one (``has_chunk``). From now on an answer is awaited."""
+        """Return the next chunk and record it as sent. ``has_chunk`` must be true."""
         assert self._copy is not None
         assert self.has_chunk, "no chunk may leave"
         chunk = self._chunk(self._copy, self._sent_number)
         self._resend_timeout.sent(self._sent_number, now_us)
         self._sent_number += 1
         if self._waits_since_us is None:
-            # A chunk that waited for bandwidth was not sent: nobody was silent meanwhile.
+            # The timeout starts only now, so that waiting for the rate limit is not blamed on the receiver.
             self._waits_since_us = now_us
         return chunk
 
@@ -265,14 +281,14 @@ class SnapshotSender:
         self._going_back_to = self._sent_number = number
 
     def fail(self, why: str) -> None:
-        """This copy comes to nothing."""
+        """End the transfer as failed, for the reason ``why``."""
         self.state = SenderState.FAILED
         self.failure = why
 
 
 @attrs.frozen(slots=True)
 class _SnapshotKey:
-    """What makes two chunks parts of one copy."""
+    """The identity of a snapshot. Two chunks belong to the same snapshot only if all these fields are equal."""
 
     source: HostId
     snapshot_id: int
@@ -283,7 +299,7 @@ class _SnapshotKey:
 
 @attrs.frozen(slots=True)
 class Received:
-    """What comes of one chunk: the answer, if there is one, and commands for the store, in order."""
+    """The result of receiving a chunk: an optional reply, and commands for the store to execute in order."""
 
     reply: SnapshotChunkReply | None = None
     commands: tuple[StageChunk | InstallSnapshot, ...] = ()
@@ -293,32 +309,38 @@ _SILENCE: Final = Received()
 
 
 class SnapshotReceiver:
-    """Takes the chunks of one copy of one shard in order, has them staged, and has the copy installed.
+    """Receives a shard's snapshot chunk by chunk, in order, and issues the commands that stage and install it.
 
-    Between ``InstallSnapshot`` and ``installed`` the shard must take no entries (``installing``).
+    From the ``InstallSnapshot`` command until ``installed`` or ``rejected``, the replica must not append entries.
     """
 
     def __init__(self, shard: ShardId, limits: Limits) -> None:
         self.shard = shard
         self._silence_us = limits.snapshot_silence_ms_max * 1000
         self._receiving: _SnapshotKey | None = None
+        """The snapshot that is being received or installed, if any."""
         self._installed: _SnapshotKey | None = None
+        """The last snapshot that was installed. Its chunks are acknowledged again, in case the final reply was lost."""
         self._installing: SnapshotChunk | None = None
+        """The last chunk of the snapshot that the store is installing, if any."""
         self._install_number = 0
         self._receipt = 0
-        """How many copies were begun here."""
+        """Numbers the incoming transfers, so that the store's events about an abandoned one are ignored."""
         self._refusal: SnapshotChunkReply | None = None
-        """What the sender of the copy being received hears when it cannot be kept."""
+        """The reply to send if the store cannot stage the current snapshot."""
         self._next_number = 0
         self._unstaged_max = limits.snapshot_chunks_unstaged_max
         self._awaited: SnapshotChunk | None = None
-        """The chunk that the store is to be done with before any further one is answered."""
+        """The chunk that the store must stage before further replies are sent.
+
+        This limits unstaged chunks in memory.
+        """
         self._bad_in_a_row = 0
         self._heard_us = 0
 
     @property
     def installing(self) -> bool:
-        """All chunks are staged and the store is replacing state and log."""
+        """Whether all chunks have arrived and the install has been requested, but has not ended."""
         return self._installing is not None
 
     @property
@@ -327,20 +349,20 @@ class SnapshotReceiver:
 
     @property
     def installs_ordered(self) -> bool:
-        """The copy that the store is installing was sent by another than the leader."""
+        """Whether the snapshot that is being installed came from a delegated source, and not from the leader."""
         return isinstance(self._installing, DelegatedChunk)
 
     def receive(self, source: HostId, chunk: SnapshotChunk, own_index: Index, now_us: int) -> Received:
-        """One chunk from host ``source``. A copy that is not newer than ``own_index`` is refused.
+        """Handle a chunk from host ``source``. A duplicate chunk is acknowledged again.
 
-        ``own_index`` is up to where this replica needs no copy: a follower's commit index, a learner's
-        last index. The same chunk again is answered again.
+        ``own_index`` is the index up to which the replica needs no snapshot, such as a follower's commit index or a
+        learner's last index. A snapshot at or below it is rejected.
         """
         name = _SnapshotKey(source, chunk.snapshot_id, chunk.index, chunk.index_term, chunk.chunks)
         if name == self._installed:
             return Received(_reply(chunk, chunk.chunks))
         if self._installing is not None:
-            # The last chunk is answered only when the copy stands; this says that we live.
+            # The last chunk is acknowledged only once the install is durable. Until then this reply is a keepalive.
             return Received(_reply(chunk, self._next_number - 1)) if name == self._receiving else _SILENCE
         if chunk.index <= own_index or not 0 <= chunk.number < chunk.chunks:
             return Received(_reply(chunk, 0, refused=True))
@@ -352,7 +374,7 @@ class SnapshotReceiver:
         return self._in_order(chunk) if _is_whole(chunk) else self._damaged(chunk)
 
     def installed(self, number: int) -> SnapshotChunkReply | None:
-        """The store installed the copy durably: the sender may hear that it is complete."""
+        """Return the final acknowledgement, now that install ``number`` is durable. None if that install is unknown."""
         chunk = self._installing
         if chunk is None or number != self._install_number:
             return None
@@ -360,7 +382,9 @@ class SnapshotReceiver:
         return _reply(chunk, chunk.chunks)
 
     def rejected(self, number: int) -> SnapshotChunkReply | None:
-        """The store would not install the copy: the sender may hear that it is refused, and make another."""
+        """Return the refusal for the sender, after the store rejected install ``number``. None if that install is
+        unknown.
+        """
         chunk = self._installing
         if chunk is None or number != self._install_number:
             return None
@@ -368,7 +392,9 @@ class SnapshotReceiver:
         return _reply(chunk, 0, refused=True)
 
     def staged(self, receipt: int) -> SnapshotChunkReply | None:
-        """The store is done with the chunk that was awaited: what its sender may hear by now."""
+        """Return the acknowledgement that was withheld until the store staged the awaited chunk, or None if it is
+        obsolete.
+        """
         awaited = self._awaited
         if awaited is None or receipt != self._receipt or self._receiving is None or self._installing is not None:
             return None
@@ -376,7 +402,10 @@ class SnapshotReceiver:
         return _reply(awaited, self._next_number)
 
     def not_staged(self, receipt: int) -> bool:
-        """The store could not keep a chunk; whether that is news of a copy that is still wanted."""
+        """Handle the store's failure to stage a chunk.
+
+        Returns whether it is the first failure of the current transfer.
+        """
         if receipt != self._receipt or self._receiving is None or self._refusal is None:
             return False
         if self._installing is None:
@@ -384,22 +413,28 @@ class SnapshotReceiver:
         return True
 
     def take_refusal(self) -> SnapshotChunkReply | None:
-        """What the sender of a copy that was not staged may hear, once; a copy that is installed will be rejected."""
+        """Return the refusal for the sender after ``not_staged``, at most once.
+
+        Returns None if the install has already been requested, because ``rejected`` then produces the refusal.
+        """
         refusal, self._refusal = self._refusal, None
         return refusal if self._installing is None else None
 
     def abandon(self) -> None:
-        """This copy is not wanted any more; nothing happens to one that is being installed."""
+        """Abandon the partly received snapshot. A snapshot that is already being installed is not affected."""
         if self._installing is None:
             self._receiving = None
 
     def abandon_unless_from(self, source: HostId) -> None:
-        """Only ``source`` sends from now on: its copy need not wait until another's has been silent for long."""
+        """Abandon a partly received snapshot of another sender, so that ``source`` need not wait for it to time out."""
         if self._receiving is not None and self._receiving.source != source:
             self.abandon()
 
     def _start_other_snapshot(self, name: _SnapshotKey, chunk: SnapshotChunk, now_us: int) -> Received:
-        """Begin another copy at its first chunk, if it is the better one (see ``_gives_way``)."""
+        """Start receiving the snapshot ``key`` if it should replace the current one.
+
+        Only an intact chunk 0 starts it.
+        """
         if not self._gives_way(name, now_us):
             return _SILENCE
         if chunk.number != 0:
@@ -415,10 +450,11 @@ class SnapshotReceiver:
         return self._in_order(chunk)
 
     def _gives_way(self, name: _SnapshotKey, now_us: int) -> bool:
-        """Whether the copy being received, if any, gives way to ``name``.
+        """Returns whether the snapshot ``key`` should replace the one that is being received, if any.
 
-        To a later one of the same sender, which has dropped the former; to a newer index; to any when
-        its own sender has fallen silent. A stray chunk of an older copy changes nothing.
+        A snapshot from the same sender does so if it has a higher id, because the sender has dropped the earlier one. A
+        snapshot from another sender does so if it has a higher index, or if the current sender has timed out. So a
+        delayed chunk of an older snapshot does not interrupt a live transfer.
         """
         current = self._receiving
         if current is None:
