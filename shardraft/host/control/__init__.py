@@ -1,1 +1,15 @@
-"""A host's side of administration: members, addresses, reports, feature levels, backup and recovery."""
+"""A host's side of cluster administration: handlers for the requests of operators and the placement coordinator.
+
+Procedures that span several hosts do not belong here: they are in ``admin`` and ``placement``.
+
+- ``administration``: leadership transfers, membership changes, and log compaction on request.
+- ``addresses``: the host's shard map, with the addresses of all hosts and the operators' marks.
+- ``reports``: host reports for the planner, and whether this host is the placement coordinator.
+- ``levels``: raises the feature level during a rolling upgrade.
+- ``backups``: serves snapshots to clients for a backup or a recovery.
+- ``fencing``: permanently rejects the hosts that ``recover`` declares lost.
+- ``recovery``: forced recovery of a shard that has lost its majority.
+
+The modules are largely independent. Start with ``administration``, or with ``fencing`` and ``recovery`` for ``shardraft
+recover``.
+"""

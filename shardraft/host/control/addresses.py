@@ -1,8 +1,9 @@
-"""Where the hosts of the cluster listen, and the map that clients are told: both change while a cluster runs.
+"""A host's shard map: the addresses of the cluster's hosts, and the map that is sent to clients.
 
-The map that a host keeps has the hosts, the operators' marks, and for shards that lie elsewhere the configuration that
-the steward told last. Those of its own shards are replicated state, and the kept map may be far behind them. Clients
-are told the kept map with the configurations that are committed here (docs/protocol.md, "Host addresses").
+The *stored map* has the hosts and the operators' marks. For each shard without a local replica, it has the last
+configuration that the placement coordinator pushed. The configuration of a local replica is replicated state, and the
+stored map may be far behind it. So clients get the *present map*: the stored map, updated with the committed
+configurations of the local replicas (docs/protocol.md, "Host addresses").
 """
 
 from __future__ import annotations
@@ -22,39 +23,54 @@ from shardraft.types import NO_HOST, Endpoint, HostId, Index, Membership, ShardI
 
 
 class AddressBook:
-    """The book of places of one voter host; a learner's never changes and is what its parent said.
+    """Maintains the stored map of a voter host. A learner only holds the map from its parent, in ``followed_map``.
 
-    ``on_change`` is called with the map that clients are told from then on, whenever its hosts changed.
+    ``on_change`` is called with the new present map whenever the stored map changes.
     """
 
     def __init__(self, context: HostContext, shard_map: ShardMap | None, on_change: Callable[[ShardMap], None]) -> None:
         self._host = context.host
         self._map = shard_map
+        """The stored map, including changes that are not durable yet. Always None on a learner."""
         self.followed_map: ShardMap | None = None
-        """On a learner, which changes no map: the one that it heard from a parent and keeps."""
+        """On a learner, the map that it received from a parent and persisted. None on a voter host."""
         self._voters = context.voters
         self._hosts_max = context.config.limits.hosts_max
         self._outbox = context.outbox
         self._on_change = on_change
         self._forgotten: set[HostId] = set()
+        """The hosts that an operator has removed since this process started. Their hellos do not add them again."""
         self.linked: set[HostId] = set()
-        """The voter hosts from which there is a connection."""
+        """The voter hosts that have an open connection to this host."""
         self.changes = 0
-        """How often the kept map has changed."""
+        """The number of changes to the stored map since this process started."""
         self.marked_us = 0
-        """From when the times in the kept marks run. A start begins them anew, until another host knows better."""
-        self._to_keep: ShardMap | None = None
-        self.has_changed = shard_map is not None
-        """A turn is due, in which the driver hears where the others are: without shards, nothing else begins one."""
-        self._asked: list[tuple[int, int]] = []
-        """Requests whose answer waits for the next map to be kept, and then those for the map being kept."""
-        self._keeping: list[list[tuple[int, int]]] = []
-        self._present: tuple[tuple[tuple[ShardId, Index], ...], ShardMap | None] = ((), None)
+        """The time from which the maintenance periods in the stored marks are measured.
 
-    # What happens.
+        A restart begins each period again, until another host reports a shorter remaining time.
+        """
+        self._to_keep: ShardMap | None = None
+        """The changed map that the next turn passes to the driver to persist, if any."""
+        self.has_changed = shard_map is not None
+        """Whether the driver has yet to get the current addresses.
+
+        This forces a turn, because nothing else would start one on a host without shards.
+        """
+        self._asked: list[tuple[int, int]] = []
+        """The (connection, request id) of each request to answer once ``_unpersisted`` is durable."""
+        self._keeping: list[list[tuple[int, int]]] = []
+        """For each map that the driver is persisting, oldest first, the requests to answer once it is durable."""
+        self._present: tuple[tuple[tuple[ShardId, Index], ...], ShardMap | None] = ((), None)
+        """A cache of the present map, with the indexes of the committed configurations from which it was built."""
+
+    # Inputs.
 
     def welcomes(self, host: HostId, endpoint: str) -> bool:
-        """Whether a host that says hello may be a voter host: a known one, or one that says where it listens."""
+        """Returns whether to accept a hello from ``host`` as that of a voter host.
+
+        A host in the map is accepted. A new host needs a valid ``endpoint``, and the cluster must be below
+        ``hosts_max``. A host that an operator has removed is rejected.
+        """
         if host in (NO_HOST, self._host) or host in self._forgotten or self._map is None:
             return False
         if self._map.host_by_id(host) is not None:
@@ -62,30 +78,30 @@ class AddressBook:
         return is_endpoint(endpoint) and len(self._map.hosts) < self._hosts_max
 
     def readmit(self, host: HostId) -> None:
-        """A host that was removed has come back on a new directory, with --rejoin-if-empty."""
+        """Accept a removed host again, because it has rejoined on a new directory with --rejoin-if-empty."""
         self._forgotten.discard(host)
 
     def knows(self, host: HostId) -> bool:
-        """Whether ``host`` is a voter host of the cluster."""
+        """Returns whether ``host`` is a voter host in the stored map."""
         return self._map is not None and self._map.host_by_id(host) is not None
 
     def lacks(self, host: HostId) -> bool:
-        """Whether nobody could say where ``host`` listens: it is not known, or by a text that is no address."""
+        """Returns whether the stored map has no valid address for ``host``."""
         place = None if self._map is None else self._map.host_by_id(host)
         return place is None or not is_endpoint(place.endpoint)
 
     @property
     def others(self) -> tuple[HostId, ...]:
-        """Every voter host of the cluster but this one."""
+        """All voter hosts of the cluster except this one."""
         return () if self._map is None else tuple(place.host for place in self._map.hosts if place.host != self._host)
 
     def met(self, event: HostDiscovered) -> None:
-        """A host that ``lacks`` a place said hello. A place that is known stays: an operator said it."""
+        """Store the address from a host's hello, unless the host already has one, which an operator may have set."""
         if self.lacks(event.host) and self.welcomes(event.host, event.endpoint) and is_endpoint(event.endpoint):
             self._put(HostAddress(event.host, str(Endpoint.of(event.endpoint))))
 
     def asked(self, connection: int, request: AddressRequest, now_us: int) -> None:
-        """An operator says where a host listens, or that it is gone. Answered once that is durable."""
+        """Handle an operator's request to set a host's address or to remove the host. Replies once that is durable."""
         try:
             self._change(request)
         except ShardraftError as error:
@@ -102,7 +118,11 @@ class AddressBook:
             self._outbox.reply(connection, AddressReply(request_id))
 
     def told(self, connection: int, request: PushMapRequest, now_us: int) -> bool:
-        """The steward or an operator tells a map: keep what is news. False when it is refused."""
+        """Merge a map from the placement coordinator or an operator into the stored map, and reply once that is
+        durable.
+
+        Returns False if the map is rejected.
+        """
         kept, told = self._map, request.shard_map
         assert kept is not None, "only voter hosts are told"
         try:
@@ -122,7 +142,10 @@ class AddressBook:
         return True
 
     def adopt_split(self, present: ShardMap, membership: Membership, index: Index) -> None:
-        """A replica here has reached the last split of ``present``. Its child has ``membership`` at ``index``."""
+        """Add the last split of ``present`` to the stored map, because a local replica has reached its entry.
+
+        The child shard gets the configuration ``membership`` at ``index``, if all hosts in it are known.
+        """
         assert self._map is not None, "a voter host has a map"
         shard_map, child = _with_ranges_of(present, self._map, present), present.splits[-1].child
         if all(self.knows(member.host) for member in membership.members):
@@ -134,7 +157,11 @@ class AddressBook:
         self._adopt(shard_map)
 
     def _later(self, kept: Shard, told: Shard | None, shard_map: ShardMap) -> Shard:
-        """Never a configuration that names this host: the store would take it for a first one, and make a voter."""
+        """Return the pushed shard if its configuration is newer and safe to store, and otherwise the stored shard.
+
+        A configuration that includes this host is never stored: the store would treat it as the shard's initial
+        configuration, and create an empty voter.
+        """
         if told is None or kept.shard in self._voters or told.membership.replica_on(self._host):
             return kept
         if told.membership_index <= kept.membership_index or told.membership == kept.membership:
@@ -160,7 +187,7 @@ class AddressBook:
             raise InvalidArgument("0 is not a valid host id")
         try:
             endpoint = str(Endpoint.of(request.endpoint))
-        except ValueError as error:  # Every client would be told it.
+        except ValueError as error:  # An invalid address in the map would reach every client.
             raise InvalidArgument(str(error)) from None
         self._forgotten.discard(host)
         known = self._map.host_by_id(host)
@@ -176,7 +203,7 @@ class AddressBook:
         for shard in self.told_shards():
             voter = self._voters.get(shard.shard)
             if voter is None:
-                continue  # What is kept of it may be long past. Those who hold it are asked as well.
+                continue  # The stored configuration may be outdated. The shard's own hosts get this request too.
             if shard.membership.replica_on(host) or not voter.raft.membership_settled:
                 raise Conflict(f"host {host} may hold a replica of shard {shard.shard}: remove it first")
         self._forgotten.add(host)
@@ -187,7 +214,9 @@ class AddressBook:
         self._adopt(attrs.evolve(self._map, hosts=kept, shards=shards))
 
     def _without(self, host: HostId) -> tuple[Shard, ...]:
-        """The shards as kept; a first configuration that names a host which is forgotten gives way to the present."""
+        """Return the stored shards, with each configuration that includes ``host`` replaced by the present one without
+        it.
+        """
         assert self._map is not None, "checked before"
         told = {shard.shard: shard.without(host) for shard in self.told_shards()}
         return tuple(told[each.shard] if each.membership.replica_on(host) else each for each in self._map.shards)
@@ -207,15 +236,15 @@ class AddressBook:
         assert present is not None, "a map is known"
         self._on_change(present)
 
-    # What comes of it.
+    # Outputs.
 
     @property
     def shard_map(self) -> ShardMap | None:
-        """The map of this process, which all its parts ask for here. None on a learner that never heard one."""
+        """This process's shard map, on a voter host or a learner. None on a learner that has not received one."""
         return self._map or self.followed_map
 
     def take_map(self) -> ShardMap | None:
-        """The map to keep, once per change."""
+        """Return the map for the driver to persist, or None if it has not changed since the last call."""
         taken, self._to_keep = self._to_keep, None
         if taken is not None:
             self._keeping.append(self._asked)
@@ -223,12 +252,12 @@ class AddressBook:
         return taken
 
     def kept(self, event: ShardMapPersisted) -> None:
-        """The oldest map that was taken is durable."""
+        """Answer the requests that waited for the oldest map from ``take_map``, which is now durable."""
         for connection, request_id in self._keeping.pop(0):
             self._outbox.reply(connection, AddressReply(request_id))
 
     def take_addresses(self) -> tuple[HostAddress, ...] | None:
-        """The other hosts to be connected to, all of them, when that has changed."""
+        """Return the addresses of all other voter hosts, or None if the map has not changed since the last call."""
         if not self.has_changed or self._map is None:
             return None
         self.has_changed = False
@@ -236,7 +265,7 @@ class AddressBook:
 
     @property
     def present(self) -> ShardMap | None:
-        """What clients are told: the map with the configurations committed here whose hosts are all known."""
+        """The map for clients: the stored map, updated with the committed configurations of the local replicas."""
         if self._map is None or not self._voters:
             return self._map
         indexes = tuple((shard, voter.raft.committed_membership[0]) for shard, voter in self._voters.items())
@@ -247,7 +276,9 @@ class AddressBook:
         return present
 
     def as_of(self, now_us: int) -> ShardMap:
-        """The present map of a voter host, with the times that remain in its marks."""
+        """Return the present map of a voter host, with each maintenance period reduced to what remains at
+        ``now_us``.
+        """
         present = self.present
         assert present is not None, "a voter host has a map"
         return attrs.evolve(present, marks=self._marks(present, now_us)) if present.marks else present
@@ -260,9 +291,10 @@ class AddressBook:
         )
 
     def allow_splits_by_default(self, now_us: int) -> bool:
-        """Switch reshaping on in a hash cluster, unless the map has a setting. True if a turn is needed.
+        """Enable automatic splits in a hash-partitioned cluster that has no such setting. Returns whether a turn is
+        needed.
 
-        The mark has version 0, so any setting of an operator replaces it, even one that this host hears of later.
+        The mark has version 0, so any operator's setting replaces it, even one that this host receives later.
         """
         kept = self._map
         if kept is None or kept.partitioning is not Partitioning.HASH:
@@ -273,12 +305,16 @@ class AddressBook:
         return self.has_changed
 
     def expire_marks(self, now_us: int) -> None:
-        """Keep that an absence is over, or the next start would begin it again."""
+        """Persist the end of expired maintenance periods. Otherwise a restart would begin them again."""
         if self._map is not None:
             self._keep_news(self._map, (), now_us)
 
     def redirect_target(self, shard: ShardId, former_leader: HostId) -> HostId:
-        """Where to send a client for a shard that lies elsewhere: its map may name none of today's voters."""
+        """Return the host to which to redirect a client for a shard that has no local replica.
+
+        The client's own map may list none of the current voters. So unless ``former_leader`` is a connected voter,
+        another connected voter from the stored map is preferred.
+        """
         known = None if self._map is None else self._map.shard_by_id(shard)
         if known is None or not known.membership_index:
             return former_leader
@@ -287,10 +323,10 @@ class AddressBook:
         return former_leader if former_leader in linked or not linked else linked[0]
 
     def told_shards(self) -> tuple[Shard, ...]:
-        """The shards of the map, each with the latest configuration that is known here to be committed.
+        """Return the shards of the stored map, each with the latest configuration that this host knows to be committed.
 
-        Of two that a client hears it keeps the one of the higher index. One that is lost may have had a higher index
-        than those that came after it.
+        A client that gets two configurations of a shard uses the one with the higher index. Uncommitted configurations
+        are left out, because a lost one may have a higher index than its successors.
         """
         return () if self._map is None else tuple(map(self._told, self._map.shards))
 
@@ -305,10 +341,12 @@ class AddressBook:
 
 
 def _with_ranges_of(later: ShardMap, kept: ShardMap, present: ShardMap) -> ShardMap:
-    """``kept`` after the splits of ``later``. New shards get their parents' configurations from ``present``.
+    """Return ``stored`` with the splits of ``later`` applied. New shards get their parent's configuration in
+    ``present``.
 
-    The others keep theirs: the store would take one that names this host for a first one, and make a voter.
-    Raises ``ValueError`` if the splits do not lead to the ranges of ``later``.
+    Existing shards keep their stored configuration. The store would treat a newer one that includes this host as an
+    initial configuration, and create an empty voter. Raises ``ValueError`` if the splits do not produce the ranges of
+    ``later``.
     """
     split = present.with_splits(later.splits, later.epoch)
     if [each.key_range for each in split.shards] != [each.key_range for each in later.shards]:

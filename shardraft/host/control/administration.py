@@ -1,4 +1,7 @@
-"""What an operator asks of a running host: another leader, a flush now, other voters; answered when that came about."""
+"""Handles requests to transfer leadership, change a shard's voters and compact a log.
+
+Also transfers a host's leaderships before it stops.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ _RETRY_MS: Final = 50
 
 
 class CompactionOnRequest:
-    """Compacts a log up to the flushed state, except for what live followers, learners and open watches need."""
+    """Compacts a log up to the flushed state, but retains the entries that followers, learners and watches need."""
 
     def __init__(self, context: HostContext) -> None:
         self._voters = context.voters
@@ -42,7 +45,7 @@ class CompactionOnRequest:
         self._commits = context.commits
 
     def cut(self, replica: Replica, now_us: int) -> None:
-        """Drop every entry that is flushed here and held by all live followers, and by all children."""
+        """Discard the flushed entries that no live follower, learner, snapshot receiver or open watch still needs."""
         self._snapshots.drop_kept(replica.shard, now_us)
         compaction = compaction_at(replica, min([replica.machine.flushed_index, *self._held(replica, now_us)]))
         if compaction is not None:
@@ -66,7 +69,7 @@ class CompactionOnRequest:
 
 @attrs.frozen(slots=True)
 class _Transfer:
-    """A handover under way, and who waits to hear of its end."""
+    """A request that waits for the leadership to move to ``host``."""
 
     pending: Pending
     voter: Voter
@@ -75,7 +78,7 @@ class _Transfer:
 
 @attrs.frozen(slots=True)
 class _Change:
-    """A change of voters whose first step the leader of ``term`` has appended; answered once that is committed."""
+    """A membership change whose first step the leader of ``term`` has appended. It is answered once that commits."""
 
     pending: Pending
     voter: Voter
@@ -84,7 +87,7 @@ class _Change:
 
 @attrs.frozen(slots=True)
 class _Compaction:
-    """A flush under way: it is over when the state at ``index`` is on disk."""
+    """A compaction request that waits until the state is flushed up to ``index``."""
 
     pending: Pending
     replica: Replica
@@ -94,10 +97,10 @@ class _Compaction:
 
 
 class Administration:
-    """Takes the requests and answers them in the turn in which what they asked for came about.
+    """Starts administrative operations, and answers each request in the turn in which its operation completes.
 
-    Each request counts as one that is in flight; one whose deadline passes first is answered by ``pending``,
-    and what it began goes on.
+    The requests count against the limit of ``PendingRequests``, which also answers any request whose deadline passes.
+    The operation continues after such a timeout.
     """
 
     def __init__(self, context: HostContext) -> None:
@@ -113,10 +116,10 @@ class Administration:
         self._compactions: list[_Compaction] = []
         self._changes: list[_Change] = []
         self.manual_us: int | None = None
-        """When an operator last moved a leader or a replica here."""
+        """When an operator last requested a leadership transfer or a membership change on this host, if ever."""
 
     def turn(self, now_us: int) -> None:
-        """Answer what is done by now. Free while nobody waits."""
+        """Answer the requests whose operations have ended."""
         if self._transfers:
             self._transfers = [each for each in self._transfers if not self._transfer_is_over(each)]
         if self._changes:
@@ -127,7 +130,7 @@ class Administration:
     # Transfers.
 
     def transfer(self, connection: int, request: TransferRequest, now_us: int) -> None:
-        """Begin to hand the shard over, unless the host asked for leads it already."""
+        """Start a leadership transfer to the requested host. If that host already leads, it keeps the leadership."""
         pending = self._pending.admit(connection, request, now_us)
         if pending is None:
             return
@@ -169,7 +172,7 @@ class Administration:
             )
             self._pending.fail(pending, Conflict(text, shard=raft.shard))
         elif leader == NO_HOST:
-            return False  # The successor was told to stand for election, and is about to be heard.
+            return False  # The target has been sent TimeoutNow, and its election is in progress.
         else:
             self._pending.answer(pending, TransferReply(pending.request.request_id, leader, raft.term))
         return True
@@ -177,7 +180,11 @@ class Administration:
     # Members.
 
     def change_members(self, connection: int, request: ChangeMembersRequest | MoveRequest, now_us: int) -> None:
-        """Begin an operator's change of the shard's voters, or a step of the steward's; the status shows the rest."""
+        """Start an operator's membership change or a step of the placement coordinator.
+
+        A membership change is answered once its first configuration is committed; the host's status shows the later
+        steps. A step that transfers the leadership is answered once the transfer ends.
+        """
         pending = self._pending.admit(connection, request, now_us)
         if pending is None:
             return
@@ -214,10 +221,10 @@ class Administration:
             self._pending.answer(pending, reply)
         return True
 
-    # Snapshots.
+    # Log compaction.
 
     def compact(self, connection: int, request: CompactRequest, now_us: int) -> None:
-        """Begin a flush of what is applied of the shard."""
+        """Request a flush of the shard's applied state. The log is compacted once that flush completes."""
         pending = self._pending.admit(connection, request, now_us)
         if pending is None:
             return
@@ -239,7 +246,7 @@ class Administration:
         index = replica.machine.flushed_index
         if index < snapshot.index:
             if not self._flushing.is_flushing(replica):
-                self._flushing.want()  # The flush that was under way when the request came ended too early.
+                self._flushing.want()  # The previous flush began before the request, and did not reach its index.
             return False
         if not replica.installing:
             self._on_request.cut(replica, now_us)
@@ -257,7 +264,7 @@ class Administration:
 
 
 def _voter_on(voter: Voter, host: HostId) -> int:
-    """The replica that ``host`` votes with; ``InvalidArgument`` when it does not."""
+    """Return the id of the voting replica on ``host``. Raises ``InvalidArgument`` if the host has none."""
     membership = voter.raft.membership
     replica = membership.replica_on(host)
     if replica == NO_REPLICA:
@@ -269,11 +276,10 @@ def _voter_on(voter: Voter, host: HostId) -> int:
 
 
 class Departure:
-    """How a host leaves office before it stops: every shard that it leads is handed to another voter (thesis 3.10).
+    """Transfers all of a host's leaderships to other voters before the host stops (thesis 3.10).
 
-    The leaderships that a host is giving up; the host goes on serving, and the driver ends it.
-
-    Without it, clients wait for an election; with it, for the one round in which the successor is elected.
+    Clients then wait only for the targets' elections, and not for an election timeout. The host continues to serve
+    requests until the driver stops it.
     """
 
     def __init__(self, context: HostContext) -> None:
@@ -283,19 +289,23 @@ class Departure:
         self._leaving: list[Voter] = []
 
     def asked(self, event: StopAsked) -> None:
-        """Hand over everything that is led at this moment; what nobody else can lead is kept."""
+        """Start a leadership transfer for each shard that this host leads. A shard without a possible target is
+        skipped.
+        """
         self._asked = True
         self._leaving = [voter for voter in self._voters.values() if voter.raft.role is Role.LEADER]
         for voter in self._leaving:
             try:
                 voter.raft.transfer(None, event.now_us)
             except Conflict:
-                continue  # It is the only voter, or hears no other: there is nobody to hand over to.
+                continue  # There is no other live voter to transfer to.
             self._touch(voter)
 
     @property
     def is_done(self) -> bool:
-        """Whether every successor is known here, so that clients are sent to it, or was given up on."""
+        """Whether a stop was requested, and each transfer has failed or has a known new leader to redirect
+        clients to.
+        """
         return self._asked and all(_has_lost_leadership(voter) for voter in self._leaving)
 
 
@@ -307,11 +317,12 @@ def _has_lost_leadership(voter: Voter) -> bool:
 
 
 def change_members(voter: Voter, request: ChangeMembersRequest, now_us: int) -> None:
-    """Propose the first step toward what is asked, unless it is so already or on its way.
+    """Propose the first step of the requested change, unless that change is complete or in progress. ``voter`` must
+    lead.
 
-    ``voter`` leads. Raises ``InvalidArgument`` for what makes no sense, ``Conflict`` for another change
-    while one is under way and for one after which no majority would be alive, and ``Overloaded`` while the
-    leader is too young, or is transferring its leadership, to begin any.
+    Raises ``InvalidArgument`` for an invalid change. Raises ``Conflict`` if another change is in progress, or if this
+    one would leave no live majority. Raises ``Overloaded`` if the leader has just been elected or is transferring its
+    leadership.
     """
     raft = voter.raft
     if request.add == request.remove:
@@ -322,7 +333,11 @@ def change_members(voter: Voter, request: ChangeMembersRequest, now_us: int) -> 
 
 
 def move(voter: Voter, request: MoveRequest, now_us: int) -> None:
-    """Take the step of a plan, unless the shard has changed since it was made (``Conflict``); else as above."""
+    """Start a step of the planner: a leadership transfer or a membership change.
+
+    Raises ``Conflict`` if the configuration has changed since the step was planned, and otherwise the same errors as
+    ``change_members``.
+    """
     raft = voter.raft
     if request.membership_index != raft.membership_index:
         raise Conflict("the voters have changed since this step was planned")
@@ -347,7 +362,7 @@ def _propose(voter: Voter, add: tuple[HostId, ...], remove: tuple[HostId, ...], 
 
 
 def _is_in_flight(membership: Membership, add: HostId, remove: HostId) -> bool:
-    """Whether the configuration is the one that is asked for, or a step toward it."""
+    """Returns whether ``membership`` is the result of adding ``add`` and removing ``remove``, or a step toward it."""
     added, removed = membership.replica_on(add), membership.replica_on(remove)
     if added in membership.staging and added != NO_REPLICA:
         return removed == NO_REPLICA if remove == NO_HOST else removed in membership.leaving
@@ -366,9 +381,9 @@ def _change(voter: Voter, add: tuple[HostId, ...], remove: tuple[HostId, ...]) -
 
 
 def next_replica(voter: Voter) -> ReplicaId:
-    """A number that no replica of the shard ever had: above all that the log and the state know.
+    """Return an unused replica id for the shard: one above the highest in the log and the applied state.
 
-    See docs/protocol.md, "Members".
+    Replica ids are never reused (docs/protocol.md, "Members").
     """
     configurations = [voter.raft.membership, *voter.raft.configurations.since(0)]
     known = [member.replica for each in configurations for member in each.members]
@@ -376,7 +391,10 @@ def next_replica(voter: Voter) -> ReplicaId:
 
 
 def _check_quorum(voter: Voter, change: MembershipChange, now_us: int) -> None:
-    """Refuse a change after which the shard could not commit: more of its voters would be silent than it bears."""
+    """Reject a change if the live voters would not be a majority of the new configuration.
+
+    Added hosts count as live.
+    """
     raft = voter.raft
     voters = [replica for replica in raft.membership.voters if replica not in change.remove]
     followers = live_followers(voter, now_us)

@@ -27,16 +27,16 @@ from shardraft.requests.recovery import (
 from shardraft.types import FEATURE_LEVEL, Index, ShardId
 
 FETCHES_MAX: Final = 4
-"""Connections that fetch snapshots from one host at a time; one more is refused as Overloaded."""
+"""The most connections that may fetch snapshots from one host at a time. Further ones get ``Overloaded``."""
 FETCH_IDLE_US_MAX: Final = 600_000_000
-"""The snapshots of a connection that is silent for this long are dropped, to free their disk space.
+"""A connection's snapshots are dropped after it has been idle for this long, to free their disk space.
 
-Its hold on splits ends after the same time.
+A connection's hold on splits ends after the same time.
 """
 APPLY_US_MAX: Final = 10_000_000
-"""A replica that has not applied the requested index by then answers Unavailable."""
+"""A request fails with ``Unavailable`` if the replica has not applied the requested index within this time."""
 SPOOLED_AHEAD_MAX: Final = 64
-"""Spooled snapshots per connection. Each keeps a file open."""
+"""The most snapshots that are spooled in advance for one connection. Each keeps a file open."""
 
 
 @attrs.define(slots=True)
@@ -44,28 +44,33 @@ class _Snapshot:
     index_min: Index
     snapshot_id: int = 0
     transaction_index: Index = 0
+    """When the snapshot was pinned, the index of the replica's last step of a writing transaction. 0 if none."""
     end: bytes = b""
+    """The end of the shard's key range when the snapshot was pinned."""
     spooled: SnapshotSpooled | None = None
 
 
 @attrs.define(slots=True)
 class _Fetch:
-    """One connection's snapshots. ``queued`` are pinned but not spooled, and ``waiting`` has no reply yet."""
+    """The snapshots that one connection has requested."""
 
     snapshots: dict[ShardId, _Snapshot]
     waiting: FetchRequest | PinRequest | None
+    """The request that has not been answered yet, if any."""
     active_us: int
     is_pinned: bool = False
     queued: list[ShardId] = attrs.field(factory=list)
+    """The shards whose snapshots are pinned, but not yet being spooled."""
     spooling_id: int = 0
+    """The id of the snapshot that the store is spooling, or 0."""
 
 
 class Backups:
-    """Answers fetch, pin, pause and hold requests. Only its copy ids are above ``first_snapshot_id``."""
+    """Handles ``FetchRequest``, ``PinRequest``, ``PauseRequest`` and ``HoldSplitsRequest``."""
 
     def __init__(self, context: HostContext) -> None:
         self._first_snapshot_id = self._last_snapshot_id = context.first_number + (1 << 31)
-        """Backups number their snapshots in the upper half of this incarnation's range, apart from snapshot transfers."""
+        """Backups use the upper half of this incarnation's snapshot ids, and snapshot transfers the lower half."""
         self._replicas = context.replicas
         self._flushing = context.flusher
         self._outbox = context.outbox
@@ -73,11 +78,11 @@ class Backups:
         self._disk = context.disk_space
         self._pause_shard = context.transactions.pause
         self._pauses_us: dict[int, int] = {}
-        """When each connection's pause ends, so that one backup does not end the pause of another."""
+        """When each connection's pause of transactions ends, so that one backup does not end the pause of another."""
         self._split_holds_us: dict[int, int] = {}
         """When each connection's hold on splits ends."""
         self.fetches: dict[int, _Fetch] = {}
-        """By connection; ``turn`` is needed only while there are any."""
+        """The fetches in progress, by connection. ``turn`` is needed only while this is not empty."""
 
     def pause(self, connection: int, request: PauseRequest, now_us: int) -> None:
         if request.duration_ms > PAUSE_MS_MAX:
@@ -91,7 +96,7 @@ class Backups:
         self._outbox.reply(connection, RecoveryReply(request.request_id))
 
     def _apply_pauses(self) -> None:
-        """Followers are paused too, so that the pause survives an election."""
+        """Pause new writing transactions until the last pause ends. Followers pause too, in case they are elected."""
         until_us = max(self._pauses_us.values(), default=0)
         for shard in self._replicas:
             self._pause_shard(shard, until_us)
@@ -108,7 +113,7 @@ class Backups:
         self._begin(connection, _Fetch(snapshots, request, now_us))
 
     def fetch(self, connection: int, request: FetchRequest, now_us: int) -> None:
-        """Send a chunk. For chunk 0, use this connection's pinned snapshot or make a new one."""
+        """Handle a request for a chunk. Chunk 0 waits for this connection's pinned snapshot, or for a new one."""
         fetch = self.fetches.get(connection)
         snapshot = None if fetch is None else fetch.snapshots.get(request.shard)
         if request.number:
@@ -140,7 +145,7 @@ class Backups:
             if fetch.queued and not fetch.spooling_id:
                 self._spool_next(fetch)
             if fetch.queued and self._disk.spare_bytes() <= 0:
-                # Pinned pages make the state file grow. Writes matter more than this backup.
+                # Pinned pages make the state file grow. Abort the backup, to leave the disk space for writes.
                 self._drop(connection, Overloaded("not enough disk space to keep the snapshots"))
             elif isinstance(request, FetchRequest):
                 if fetch.snapshots[request.shard].spooled is not None:
@@ -183,7 +188,10 @@ class Backups:
             fetch.waiting = None
 
     def _spool_next(self, fetch: _Fetch) -> None:
-        """One at a time, so that snapshots for lagging replicas get their turn on the same thread."""
+        """Spool the snapshot that the client waits for, or else the next queued one if disk space allows.
+
+        Only one is spooled at a time, because snapshots for lagging replicas need the same thread.
+        """
         request, space = fetch.waiting, self._disk.usage
         has_space = space is None or self._disk.spare_bytes() > 2 * space.state_bytes
         if isinstance(request, FetchRequest) and request.shard in fetch.queued:
@@ -197,7 +205,10 @@ class Backups:
         self._outbox.snapshots.append(SpoolSnapshot(shard, fetch.spooling_id, FEATURE_LEVEL))
 
     def takes(self, event: SnapshotSpooled | SnapshotNotSpooled) -> bool:
-        """Handle the result of spooling. False if the event is about a snapshot for another replica."""
+        """Handle the result of spooling.
+
+        Returns False if the snapshot belongs to a snapshot transfer, not to a backup.
+        """
         for connection, fetch in list(self.fetches.items()):
             if fetch.spooling_id != event.snapshot_id or not fetch.spooling_id:
                 continue

@@ -14,16 +14,20 @@ from shardraft.types import HostId
 
 
 class Fencing:
-    """Handles ``FenceRequest``."""
+    """Handles ``FenceRequest``, and replies once the driver has persisted the fence.
+
+    A host that is still connected cannot be fenced, because it is evidently not lost.
+    """
 
     def __init__(self, context: HostContext) -> None:
         self._host = context.host
         self._outbox = context.outbox
         self._commands: tuple[FenceHosts, ...] = ()
         self.is_connected: Callable[[HostId], bool] = lambda peer: False
-        """Set by the driver: whether the outgoing connection to a peer is up.
+        """Returns whether the outgoing connection to a peer is up. Set by the driver.
 
-        ``PeerConnected`` reports incoming connections, which can stay open long after a machine has lost power.
+        ``PeerConnected`` is not used for this: it reports incoming connections, which can stay open long after a
+        machine has lost power.
         """
 
     def requested(self, connection: int, request: FenceRequest, now_us: int) -> None:

@@ -1,34 +1,37 @@
-"""The feature level of one host: what the whole cluster understands, although its hosts are upgraded one by one.
+"""Tracks a host's feature level, so that hosts can be upgraded one at a time (docs/protocol.md, "Feature levels").
 
-A *feature level* is a number for everything that one release of the program can say or store and the one before could
-not: kinds of entries, of operations and of messages, and formats of copies and of what lies on a disk. Whoever writes
-something new asks one of two properties first:
+A *feature level* covers everything that one version can send or store and the previous version could not: kinds of
+entries, operations and messages, and formats of snapshots and files. Code that uses a feature of level n must first
+check one of two conditions:
 
-- ``Store.level >= 1``: is this host's data directory raised to 1? Then forms of level 1 may be written to it.
-- ``Levels.in_use >= 1`` (``Host.levels``): is 1 in use? Then a leader may append entries of level 1, and copies and
-  messages of level 1 may be sent to any host or learner that there is a link to.
+- ``Store.level >= n``: this host's data directory is *raised* to n, so formats of level n may be written to it.
+- ``Levels.in_use >= n``: level n is *in use*, so a leader may append entries of level n, and snapshots and messages of
+  level n may be sent to any linked host or learner.
 
-Neither ever falls. What is new on one link only needs no level in use: the hello tells what the other side knows.
+Neither value ever decreases. A feature that affects only one link needs no level in use, because the hello shows what
+the peer supports.
 
-How it rises, without a vote:
+The level rises in two steps, without a vote:
 
-1. A host that knows level 1 and hears that everybody else does *raises* its data directory, for good: no program of
-   before starts from it again. Everybody is each voter host that there is a link to, and all who share a shard with
-   one of them: so a host that is down keeps the level from rising, until it is back or replaced.
-2. Once it hears that everybody is raised, the level is *in use* here. Whoever hears that it is in use anywhere takes
-   it for in use as well. After a start, a level to which the directory is raised counts as in use.
+1. A host permanently raises its data directory to n once it and all *relevant hosts* support n. Older versions then
+   refuse the directory. The relevant hosts are the linked voter hosts, and all hosts that share a shard with this host
+   or a linked one. So a host that is down blocks the upgrade until it returns or is replaced.
+2. The level is in use at a host once its linked hosts and the members of its shards report that they are raised, or
+   once any host reports that the level is in use. After a restart, the directory's level counts as in use.
 
-Two hosts may see differently who everybody is, while voters change. That does no harm, because of two rules for links:
+During membership changes, hosts may disagree about which hosts are relevant. Safety does not depend on their agreement,
+but on two rules for links:
 
-- Whoever has a level in use says so on each link before anything that rests on it, and has no link to a program that
-  does not know that level: one that asks for a link is told why it gets none.
-- Whoever hears that a level is in use, and is not raised to it, takes in nothing more from there until it is, durably.
+- A host announces its level in use on each link before it sends anything that depends on that level. It rejects links
+  to versions that do not support the level, and reports the reason to them.
+- A host that learns of a level in use above its own processes nothing more from that link until its directory is
+  durably raised.
 
-So what is of level 1 only ever reaches programs that understand it, and lies only in directories that are barred to
-all others, whatever hosts joined, came back from an old disk, or missed what was said meanwhile.
+So data of level n reaches only versions that support n, and is stored only in directories that older versions refuse.
+This also holds for hosts that join later, restart from an old disk, or miss notices.
 
-Learners, and hosts without a shard, have no say. They follow those that they are linked to, so learners are upgraded
-before the voter hosts.
+Learners and hosts without a shard do not take part in the decision. They follow the hosts that they are linked to, so
+learners must be upgraded before the voter hosts.
 """
 
 from __future__ import annotations
@@ -44,57 +47,64 @@ from shardraft.requests import ErrorReply, HoldLevelReply, HoldLevelRequest, Lev
 from shardraft.types import NEVER_US, NO_HOST, HostId
 
 POLL_US: Final = 250_000
-"""While a level may still rise, a host that takes turns looks this often whether the voters are others than before."""
+"""While the level can still rise, it is re-evaluated at this interval to detect membership changes.
+
+This does not wake an idle host.
+"""
 
 _SILENT: Final = LevelNotice(0, 0, 0, 0)
-"""What is known of a host that said nothing of levels: there is no link, or a new one, or its program has none."""
+"""Assumed for a host that has sent no ``LevelNotice``: it has no link, a new link, or a version without levels."""
 
 
 class Levels:
-    """Decides when this host raises its directory, and from when on a level is in use here.
-
-    ``known`` is the highest level of this program, ``raised`` that of the directory, ``hold`` the one above which an
-    operator does not want it raised. ``is_member`` says whether a host is a voter host of the cluster.
-    """
+    """Decides when this host raises its data directory, and when a feature level comes into use."""
 
     def __init__(self, context: HostContext, known: int, raised: int, hold: int) -> None:
         self.known = known
+        """The highest level that this version supports."""
         self.raised = raised
-        """What the store has said, durably."""
+        """The level to which the data directory is durably raised."""
         self.in_use = raised
-        """The level that may be used here (see the module); it changes at the beginning of a turn only."""
+        """The highest level whose features may be used. It never exceeds ``raised``, and changes only in ``turn``."""
         self.blocked_until_level: dict[HostId, int] = {}
-        """Voter hosts from which nothing is taken in before this host is raised to that level."""
+        """The voter hosts whose messages are dropped until this host is raised, each with the level that it uses."""
         self._host = context.host
         self._hold = hold
+        """An operator's limit: this host does not agree to a higher level."""
         self._voters = context.voters
         self._outbox = context.outbox
         self._is_member = context.addresses.knows
         self._heard: dict[HostId, LevelNotice] = {}
-        """What each voter host said last, of those that there is a link from; a learner's parent is ``NO_HOST``."""
+        """The latest notice from each voter host with a link to this host. A learner's parents share the key
+        ``NO_HOST``.
+        """
         self._heard_in_use = 0
-        """The highest level of which anybody said that it is in use."""
+        """The highest level that any peer has reported as in use, limited to ``known``."""
         self._parent_links: set[int] = set()
         self._waiting: list[LinkFrameReceived] = []
+        """On a learner, the frames from parents that are deferred until the directory is raised."""
         self._ordered = raised
-        """The level to which the store is to raise the directory, or did."""
+        """The highest level to which the store has been asked to raise the directory. Never below ``raised``."""
         self._commands: list[LevelCommand] = []
         self._look_us = 0
         self.notice = self._notice()
-        """What is said first on each link, and on all of them when it changes."""
+        """This host's current notice. It is sent first on each new link, and on all links when it changes."""
 
-    # What others say.
+    # Notices from peers.
 
     def connected(self, host: HostId) -> None:
-        """There is a link from a voter host, which has said nothing on it yet."""
+        """Record a new link from a voter host, which has not sent a notice on it yet."""
         self._heard[host] = _SILENT
 
     def disconnected(self, host: HostId) -> None:
-        """There is none any more."""
+        """Discard the notice of a voter host whose link has closed."""
         self._heard.pop(host, None)
 
     def heard(self, host: HostId, notice: LevelNotice) -> None:
-        """A voter host says how far it is."""
+        """Handle a voter host's notice.
+
+        If that host uses a level above ``raised``, its further messages are blocked.
+        """
         if host in self._heard:
             self._heard[host] = notice
         if notice.in_use > self.raised:
@@ -102,20 +112,21 @@ class Levels:
         self._hear_in_use(notice)
 
     def heard_from_parent(self, connection: int, notice: LevelNotice) -> None:
-        """A parent of this learner says how far it is."""
+        """Handle a notice from a parent of this learner."""
         self._parent_links.add(connection)
         self._heard[NO_HOST] = notice
         self._hear_in_use(notice)
 
     def _hear_in_use(self, notice: LevelNotice) -> None:
-        # Who uses more than this program knows has no link to it, and is not believed if it says so all the same.
+        # A peer that uses a level above ``known`` should have no link to this version, so such a claim is capped.
         self._heard_in_use = max(self._heard_in_use, min(notice.in_use, self.known))
         self._look_us = 0
 
     def has_to_wait(self, event: LinkFrameReceived) -> bool:
-        """Whether a frame of the parent is kept until this learner is raised; ``raised_to`` gives it back.
+        """Defer a parent's frame if this learner must be raised first. Returns whether the frame was deferred.
 
-        Those are no more than a parent sends without an answer (``feed_link_bytes_in_flight_max``).
+        ``raised_to`` returns the deferred frames. The parent's flow control (``feed_link_bytes_in_flight_max``) limits
+        their size.
         """
         if self._heard_in_use <= self.raised or event.connection not in self._parent_links:
             return False
@@ -123,15 +134,15 @@ class Levels:
         return True
 
     def link_closed(self, connection: int) -> None:
-        """What came from a parent that is gone is of no use."""
+        """Discard the deferred frames of a parent whose link has closed."""
         if connection in self._parent_links:
             self._parent_links.remove(connection)
             self._waiting = [event for event in self._waiting if event.connection != connection]
 
-    # What the store and operators say.
+    # Events from the store, and requests from operators.
 
     def raised_to(self, event: LevelRaised) -> list[LinkFrameReceived]:
-        """The directory is raised, durably; returns the frames that waited for it."""
+        """Record that the directory is durably raised. Returns the deferred frames that may now be processed."""
         self.raised = event.level
         self.blocked_until_level = {
             host: level for host, level in self.blocked_until_level.items() if level > self.raised
@@ -143,7 +154,7 @@ class Levels:
         return waiting
 
     def asked(self, connection: int, request: HoldLevelRequest, now_us: int) -> None:
-        """Do not raise the directory above a level, or hold it no longer. Answered once that is durable."""
+        """Set or clear an operator's limit on this host's level. Replies once the limit is durable."""
         if request.level < self._ordered:
             error = Conflict(f"host {self._host} is already at feature level {self._ordered}, which cannot be lowered")
             self._outbox.reply(connection, ErrorReply(request.request_id, error))
@@ -153,13 +164,15 @@ class Levels:
         self._look_us = 0
 
     def held(self, event: LevelHeld) -> None:
-        """The store keeps the word of an operator."""
+        """Reply to a ``HoldLevelRequest``, now that the store has persisted the limit."""
         self._outbox.reply(event.command.connection, HoldLevelReply(event.command.request_id))
 
-    # What comes of it.
+    # Outputs.
 
     def turn(self, now_us: int) -> LevelTurn | None:
-        """What is to be said and kept since the last turn; None nearly always."""
+        """Re-evaluate the level when due. Returns a changed notice and commands for the store, or None if there are
+        none.
+        """
         if now_us < self._look_us:
             return None
         aim, common = self._agreement()
@@ -178,11 +191,15 @@ class Levels:
         return LevelTurn(None if self.notice == before else self.notice, commands)
 
     def _agreement(self) -> tuple[int, int]:
-        """The level to which this host is to be raised, and the one to which everybody is, as far as it has a say."""
+        """Return the level to which this host should be raised, and the level to which all its peers and itself are
+        raised.
+
+        The second value is 0 on a learner or a host without a shard, which cannot put a level into use on its own.
+        """
         sharing = self._sharing()
         everybody = [self._heard.get(host, _SILENT) for host in sharing | self._linked()]
         if not sharing and not self._is_alone():
-            # Raised as soon as anybody is, so that there is nothing to wait for once the level is in use.
+            # Follow the first peer that is raised, so that no message has to wait once the level is in use.
             return min(self._able, max([notice.raised for notice in everybody], default=0)), 0
         return (
             min([self._able, *[notice.agreed for notice in everybody]]),
@@ -193,7 +210,7 @@ class Levels:
         return {host for host in self._heard if host == NO_HOST or self._is_member(host)}
 
     def _is_alone(self) -> bool:
-        """Whether this host is the only voter of a shard."""
+        """Returns whether this host is the only voter of some shard."""
         return any(voter.raft.is_sole_voter for voter in self._voters.values())
 
     @property
@@ -201,7 +218,7 @@ class Levels:
         return min(self.known, self._hold)
 
     def _sharing(self) -> set[HostId]:
-        """The other hosts that share a shard with this one."""
+        """Return the other hosts that share a shard with this host."""
         hosts = {member.host for voter in self._voters.values() for member in voter.raft.membership.members}
         return hosts - {self._host}
 
@@ -210,7 +227,7 @@ class Levels:
         return LevelNotice(self._able, agreed, self.raised, self.in_use)
 
     def status(self) -> LevelStatus:
-        """Where this host stands, and which hosts keep the level from rising as far as it sees."""
+        """Return this host's levels, and the peers that it knows to be blocking a higher level."""
         awaited: set[HostId] = set()
         if self.in_use < self.known:
             hosts = self._sharing() | self._linked() - {NO_HOST}

@@ -1,10 +1,11 @@
-"""Force-recovers a shard that lost its majority, on the host that an operator chose (docs/protocol.md, "Lineage").
+"""Force-recovers a shard that has lost its majority, on the host that was chosen for it (docs/protocol.md, "Lineage").
 
-The replica here is withdrawn, applies all that its log holds, and is written with its new numbers and configuration in
-one flush. The rest is the install of a copy: the log is reset behind the state, and a start repairs a crash in between.
-All other shards of the host go on meanwhile.
+The local replica is withdrawn from service and applies its whole log, committed or not. Its state is then written in
+one flush, with the new index, revision and configuration. The rest works like a snapshot install: the log is reset
+after the state is durable, and startup repairs a crash between the two steps. The host's other shards continue to run.
 
-The recovered shard gets the range that it has in this host's map, whichever splits its data has been through.
+The recovered shard gets the range that it has in this host's map, regardless of the splits that its data has been
+through.
 """
 
 from __future__ import annotations
@@ -40,30 +41,40 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_REPLICA, TERM_MAX, Index, Member, Membership, ReplicaId, ShardId
 
 _OURS: Final = -1
-"""In place of the numbers by which replicas tell their copies apart."""
+"""The receipt and install number in a recovery's store commands. Snapshot transfers use positive numbers."""
 _APPLY_BYTES_MAX: Final = 1 << 20
-"""Entry bytes applied per shard in one turn."""
+"""The most entry bytes that are applied per shard in one turn."""
 _REPLICA_MAX: Final = 2**31
 
 
 @attrs.define(slots=True)
 class _Withdrawn:
-    """A shard being recovered: the replica that was here, if any, and the request that is being carried out."""
+    """A shard that is out of service on this host while it is being recovered."""
 
     voter: Voter | None
+    """The former local replica, or None if this host had none."""
     replica: ReplicaId
+    """The replica id of the recovered replica. ``NO_REPLICA`` until one is assigned, if this host had no replica."""
     key_range: KeyRange = attrs.field(factory=KeyRange)
-    """What the voter has the keys of. A split in the rest of its log narrows its machine, but deletes none of them."""
+    """The range whose keys the voter holds. A split in its remaining log narrows its state machine, but deletes no
+    keys.
+    """
     image: MachineImage | None = None
+    """The voter's unflushed state after its whole log is applied. It is taken once, and reused if the install is
+    retried.
+    """
     request: ForceRecoverRequest | None = None
+    """The request in progress. None after the store has rejected the install."""
     connection: int = 0
     is_written: bool = False
+    """Whether the install for ``request`` has been sent to the store."""
 
 
 class Recovery:
-    """Answers ``InventoryRequest``, ``ReplayRequest``, ``StageRequest`` and ``ForceRecoverRequest``.
+    """Handles ``InventoryRequest``, ``ReplayRequest``, ``StageRequest`` and ``ForceRecoverRequest``.
 
-    A shard whose snapshot proves bad stays withdrawn, with all that it held, until the next request or the next start.
+    If the store rejects the staged snapshot, the shard stays withdrawn, with its data intact, until another request
+    succeeds or the host restarts.
     """
 
     def __init__(self, context: HostContext) -> None:
@@ -74,15 +85,16 @@ class Recovery:
         self._outbox = context.outbox
         self._touch = context.touch
         self._staging: dict[ShardId, tuple[int, StageRequest]] = {}
+        """For each shard, the connection and request of the chunk that the store is staging."""
         self.withdrawn: dict[ShardId, _Withdrawn] = {}
-        """``turn`` is needed only while there are any."""
+        """The shards that are being recovered. ``turn`` is needed only while this is not empty."""
         self.is_busy = False
-        """Another turn is due at once."""
+        """Whether entries remain to be applied, so that another turn is due immediately."""
 
-    # What is asked.
+    # Requests.
 
     def inventory(self, connection: int, request: InventoryRequest, now_us: int) -> None:
-        """Say what is held here."""
+        """Reply with a description of each undamaged local replica, including the withdrawn ones."""
         sound = [each for each in self._replicas.values() if not _is_damaged(each)]
         sound += [each.voter for each in self.withdrawn.values() if each.voter is not None]
         self._outbox.reply(
@@ -116,7 +128,11 @@ class Recovery:
         return attrs.evolve(held, replica=raft.replica, membership=raft.membership, may_stand=may_stand)
 
     def replay(self, connection: int, request: ReplayRequest, now_us: int) -> None:
-        """Treat more of the log as committed, as the recovery of this shard is about to do anyway."""
+        """Apply uncommitted entries of a shard without a leader, so that its snapshot can recover a descendant shard.
+
+        This is safe because the shard's own forced recovery is about to apply the same entries. The reply's index is 0
+        until the replay is complete.
+        """
         voter, shard_map = self._replicas.get(request.shard), self._places.shard_map
         child = None if shard_map is None else shard_map.shard_by_id(request.child)
         if not isinstance(voter, Voter) or not voter.serving or shard_map is None or child is None:
@@ -134,7 +150,7 @@ class Recovery:
         self._outbox.reply(connection, RecoveryReply(request.request_id, index=index))
 
     def stage(self, connection: int, request: StageRequest, now_us: int) -> None:
-        """Give a chunk to the store; answered once it has it."""
+        """Pass a snapshot chunk to the store, and reply once it is staged."""
         error = self._refusal(request.shard)
         if error is not None:
             self._answer(connection, request, error)
@@ -143,7 +159,7 @@ class Recovery:
         self._outbox.snapshots.append(StageChunk(request.shard, request.number, request.data, _OURS, is_awaited=True))
 
     def force_recover(self, connection: int, request: ForceRecoverRequest, now_us: int) -> None:
-        """Withdraw the replica; answered once the recovered state is durable."""
+        """Withdraw the local replica and start its recovery. Replies once the recovered state is durable."""
         shard = request.shard
         former = self.withdrawn.get(shard)
         if former is None:
@@ -171,6 +187,10 @@ class Recovery:
         return None
 
     def _mistake_in(self, request: ForceRecoverRequest, former: _Withdrawn) -> ShardraftError | None:
+        """Return the error for an invalid or outdated request, or None.
+
+        The new epoch must start above the index, revision and term of both the local replica and the staged snapshot.
+        """
         highest, term = request.staged_index, request.staged_term
         if former.voter is not None:
             held = self._holding(former.voter)
@@ -190,17 +210,20 @@ class Recovery:
         number = request.request_id
         self._outbox.reply(connection, RecoveryReply(number) if error is None else ErrorReply(number, error))
 
-    # What comes of it.
+    # Progress of a recovery.
 
     def turn(self) -> None:
-        """Go on with the replicas of which nothing waits for the disk any more."""
+        """Apply the remaining log of each withdrawn replica, and then write its recovered state.
+
+        A replica is skipped until the lifecycle has removed it from ``replicas``, which waits for its disk writes.
+        """
         self.is_busy = False
         for shard, former in self.withdrawn.items():
             request, voter = former.request, former.voter
             if request is None or former.is_written or shard in self._replicas:
                 continue
             if voter is not None and voter.machine.last_applied < voter.log.last_index:
-                # Any of these may have been committed by the hosts that are lost, and acknowledged.
+                # The lost hosts may have committed and acknowledged any of these entries.
                 low, high = voter.machine.last_applied + 1, voter.log.last_index + 1
                 for entry in voter.log.entries(low, high, _APPLY_BYTES_MAX):
                     _apply_in_recovery(voter, entry)
@@ -238,7 +261,7 @@ class Recovery:
         former.is_written = True
 
     def takes_staged(self, event: ChunkStaged | SnapshotNotStaged) -> bool:
-        """Whether the store speaks of a chunk that it was given here."""
+        """Handle the result of staging a chunk. Returns False if the chunk belongs to a snapshot transfer."""
         if event.receipt != _OURS:
             return False
         connection, request = self._staging.pop(event.shard)
@@ -246,7 +269,7 @@ class Recovery:
         return True
 
     def takes_installed(self, event: SnapshotInstalled | SnapshotRejected) -> bool:
-        """Handle the result of installing a recovered state. False if the event is about another snapshot."""
+        """Handle the result of installing a recovered state. Returns False if the event is about another install."""
         if event.number != _OURS:
             return False
         former = self.withdrawn[event.shard]
@@ -271,7 +294,11 @@ def _is_damaged(replica: Replica) -> bool:
 
 
 def _apply_in_recovery(voter: Voter, entry: Entry) -> None:
-    """A split only narrows the machine, so that later entries have the outcomes that clients were told."""
+    """Apply an entry to a withdrawn replica.
+
+    A split creates no child here. It only narrows the state machine's range, so that later entries have the outcomes
+    that clients may already have received.
+    """
     voter.apply_entry(entry)
     if voter.machine.last_applied < entry.index:
         voter.machine.divide(entry.index, entry.term, entry.time_us, entry.checksum, decode_split_step(entry.payload))
@@ -280,7 +307,7 @@ def _apply_in_recovery(voter: Voter, entry: Entry) -> None:
 
 
 def _next_division(replica: Replica) -> Entry | None:
-    """The first entry that is not applied and may split the shard."""
+    """Return the first unapplied ``DIVIDE`` entry, or None if there is none or a snapshot is being installed."""
     index, log = replica.machine.last_applied + 1, replica.log
     while index <= log.last_index and not replica.installing:
         entries = log.entries(index, log.last_index + 1, _APPLY_BYTES_MAX)
@@ -292,12 +319,15 @@ def _next_division(replica: Replica) -> Entry | None:
 
 
 def _replayable_index(voter: Voter, shard_map: ShardMap, kept: KeyRange) -> Index:
-    """How far ``voter`` can apply for now without giving up keys of ``kept``, or making a split that the map lacks."""
+    """Return the index up to which ``voter`` can safely apply its log next.
+
+    The replay must not split off keys of the range ``kept``, or make a split that ``shard_map`` does not have.
+    """
     entry = _next_division(voter)
     if entry is None:
         return voter.log.last_index
     if entry.index > voter.machine.last_applied + 1:
-        return entry.index - 1  # Whether the entry divides depends on the state right before it.
+        return entry.index - 1  # Whether the entry splits the shard depends on the state just before it.
     step = decode_split_step(entry.payload)
     is_harmless = step.split in shard_map.splits and b"" < kept.end <= step.split.boundary
     return entry.index if is_harmless or not voter.machine.will_divide(step) else entry.index - 1

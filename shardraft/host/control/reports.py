@@ -1,7 +1,7 @@
-"""A host's part in planning: what it reports to the coordinator, and when it is the coordinator itself.
+"""Builds a host's reports for the planner, and decides when this host acts as the placement coordinator.
 
-See docs/protocol.md, "The placement coordinator". The host sends no requests itself: its driver checks ``is_due``
-whenever it is awake, carries the survey out, and gives the replies to ``steward``.
+The host sends no requests itself. Whenever its driver is awake, the driver checks ``is_due``, collects the reports of
+all hosts, and passes them to ``coordinator``. See docs/protocol.md, "The placement coordinator".
 """
 
 from __future__ import annotations
@@ -33,14 +33,16 @@ PLANNER_LEVEL: Final = 1
 
 
 class HostReporter:
-    """The driver sets ``domain``, this host's failure domain, and ``disk_bytes``, the size of its disk."""
+    """Answers ``HostReportRequest`` and ``PushMapRequest``, and schedules this host's own collection of reports."""
 
     def __init__(self, context: HostContext, now_us: int) -> None:
         self.domain = ""
+        """This host's failure domain. Set by the driver."""
         self.disk_bytes = context.config.limits.state_bytes_max
+        """The size of this host's disk. Set by the driver."""
         self.coordinator = Coordinator(context.host, context.config.planner)
         self.heard_us: dict[HostId, int] = {}
-        """When each other host was heard last, whatever it said."""
+        """When this host last had a message or a connection event from each other host."""
         self._host = context.host
         self._config = context.config
         self._sizes = ShardSizes(context)
@@ -56,13 +58,17 @@ class HostReporter:
         self._administration = context.administration
         self._started_us = context.addresses.marked_us = now_us
         self._visited_us = now_us
-        """When a host with a better claim to be the steward asked last."""
+        """When a host with a better claim to be the coordinator last requested a report."""
         self._due_us = 0
         self._link_changes = 0
         self._seen: list[int] = []
+        """The value of ``_fingerprint`` when this host last started to collect reports."""
 
     def link_changed(self, host: HostId, now_us: int, *, is_open: bool) -> None:
-        """Hosts without a shard in common say nothing to each other: then a link is the sign of life."""
+        """Record that a link from ``host`` has opened or closed.
+
+        Hosts that share no shard exchange no messages, so the link is the only evidence that such a host is alive.
+        """
         self._link_changes += 1
         if is_open or host in self._places.linked:
             self.heard_us[host] = now_us
@@ -71,19 +77,23 @@ class HostReporter:
         else:
             self._places.linked.discard(host)
 
-    # As the steward.
+    # As the placement coordinator.
 
     def _lowest_led(self) -> ShardId:
         return min([shard for shard, voter in self._voters.items() if _leads(voter)], default=0)
 
     def _news(self) -> list[int]:
-        """Differs after anything that the steward should look at soon."""
+        """Return counters that change after any event to which the coordinator should react soon."""
         voters = self._voters.values()
         terms = sum([each.raft.term + each.raft.membership_index + each.machine.splits.intent_epoch for each in voters])
         return [self._link_changes, self._places.changes, terms]
 
     def is_due(self, now_us: int) -> bool:
-        """Whether to survey the cluster now: this host may be the steward, and time is up or something has happened."""
+        """Returns whether this host should collect reports now.
+
+        The host must lead a shard, and unless that is shard 1, no host with a better claim may have requested a report
+        recently. A collection is then due after the coordinator's pause, or as soon as the cluster has changed.
+        """
         led = self._lowest_led()
         if not led or self._levels.in_use < PLANNER_LEVEL:
             return False
@@ -92,14 +102,14 @@ class HostReporter:
         return now_us >= self._due_us or self._news() != self._seen
 
     def begin(self) -> HostReportRequest:
-        """What to ask every host, this one included."""
+        """Start a collection of reports. Returns the request to send to every host, including this one."""
         self._seen = self._news()
         return HostReportRequest(1, self._lowest_led())
 
     def end(self, pause_ms: int, now_us: int) -> None:
         self._due_us = now_us + pause_ms * 1000
 
-    # As any host.
+    # On every voter host.
 
     def _refuses(self, connection: int, request_id: int, level: int = PLANNER_LEVEL) -> bool:
         error: ShardraftError
@@ -153,17 +163,20 @@ class HostReporter:
         self._outbox.reply(connection, reply)
 
     def size_of(self, shard: ShardId) -> int | None:
-        """The estimate in this host's latest report; None if there has been none."""
+        """Return the shard's estimated size in this host's latest report, or None if it was in no such report."""
         return self._sizes.sizes.get(shard)
 
     def _review(self, shard_map: ShardMap, now_us: int) -> None:
-        """Bring loads and timers up to date, and start a walk if one is due. Between surveys nothing needs them."""
+        """Update the shards' loads and split timers, and start a measurement if one is due.
+
+        Only reports use these values, so they are updated only when a report is requested.
+        """
         config, measuring = self._config.planner, self._measuring
         for voter in self._voters.values():
             leadership = (voter.raft.term, voter.machine.key_range.end) if _leads(voter) else None
             voter.load.review(leadership, shard_map.partitioning, 1000 * config.load_window_ms, now_us)
         if self._timers.review(now_us):
-            measuring.rest_until_us = 0  # Either half may have to be split again.
+            measuring.rest_until_us = 0  # Either half may need another split, so measure without delay.
         if measuring.may_start(now_us):
             for voter in self._sizes.to_measure(shard_map, config.split_bytes, now_us)[:1]:
                 measuring.start(voter, now_us)
@@ -206,7 +219,10 @@ def _leads(voter: Voter) -> bool:
 
 
 def _heir(voter: Voter, now_us: int) -> HostId:
-    """To whom a leader hands over without being asked again: the planner must not make up for what is about to end."""
+    """Return the host to which this leader is transferring its leadership, or will on its own. ``NO_HOST`` if none.
+
+    The planner uses this to avoid correcting an imbalance that is about to end.
+    """
     raft = voter.raft
     for progress in live_followers(voter, now_us):
         if progress.replica == (raft.transferee or raft.awaited) and not progress.lacks_space:
