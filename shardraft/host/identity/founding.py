@@ -1,6 +1,7 @@
-"""How empty hosts agree on one founding id: single-decree Paxos, in which hosts poll each other's durable state.
+"""Single-decree Paxos, by which empty hosts agree on one founding id.
 
-Raft cannot choose the id, because hosts must have it before they exchange any Raft message.
+There are no Paxos messages: each host persists its ``Vote``, and polls the votes of the others. Raft cannot choose the
+id, because hosts must have it before they exchange any Raft message.
 """
 
 from __future__ import annotations
@@ -12,15 +13,21 @@ from shardraft.shards.founding import Vote
 from shardraft.types import HostId
 
 _ROUND: Final = 1 << 32
-"""A ballot is a multiple of this plus the id of the host that owns it."""
+"""A ballot number is a multiple of this constant plus its owner's host id, so two hosts never own the same ballot."""
 
 
 def with_new_ballot(host: HostId, own: Vote) -> Vote:
+    """Return ``own`` with a promise for a new, higher ballot that ``host`` owns."""
     return Vote((own.promised // _ROUND + 1) * _ROUND + host, own.accepted, own.proposal)
 
 
 def next_vote(host: HostId, own: Vote, others: Mapping[HostId, Vote], majority: int, candidate: bytes) -> Vote:
-    """This host's vote after it has seen ``others``. It proposes ``candidate`` if no id can have been chosen yet."""
+    """Return this host's next vote, given the latest votes of the other hosts.
+
+    The host promises the highest ballot that it has seen, and accepts that ballot's proposal if any host has. The
+    ballot's owner proposes once a majority has promised. It must propose the id that was accepted in the highest ballot
+    among those promises, and uses ``candidate`` only if there is none.
+    """
     promised = max([host, own.promised, *[vote.promised for vote in others.values()]])
     for vote in [own, *others.values()]:
         if vote.accepted == promised:
@@ -33,5 +40,5 @@ def next_vote(host: HostId, own: Vote, others: Mapping[HostId, Vote], majority: 
 
 
 def supporters(own: Vote, others: Mapping[HostId, Vote]) -> list[HostId]:
-    """The other hosts that accepted the same proposal in the same ballot."""
+    """Return the other hosts that accepted the same proposal as ``own``, in the same ballot."""
     return [host for host, vote in others.items() if (vote.accepted, vote.proposal) == (own.accepted, own.proposal)]

@@ -31,11 +31,14 @@ from shardraft.types import HostId, ReplicaId, ShardId
 FOUNDING_LEVEL: Final = 2
 """The feature level at which an existing cluster commits its founding id."""
 BALLOT_US: Final = (1_000_000, 2_000_000)
-"""A ballot that makes no progress for a random time in this range is replaced: its owner may have crashed."""
+"""A ballot is replaced if it makes no progress for a random time in this range, because its owner may have crashed."""
 _BALLOT_BACKOFF_MAX: Final = 16
-"""That time doubles with each ballot that this host replaces, up to this factor, so that slow probes can finish one."""
+"""The ballot timeout doubles with each replaced ballot, up to this factor, so that slow probes can complete one."""
 CONFLICT_SECONDS: Final = 15
-"""A conflict is reported for this long after it last occurred. Refused processes retry about once a second."""
+"""An identity conflict is reported for this long after it last occurred.
+
+Rejected processes retry about once a second.
+"""
 
 _REMEDY: Final = (
     "Neither side's data was changed. Check the addresses and volumes, and stop the side that you do not want; "
@@ -46,18 +49,24 @@ _NEW_ID: Final = "start a host with an id that was never used, on an empty direc
 
 @attrs.frozen(slots=True, kw_only=True)
 class JoinPolicy:
-    """What the command line allows. ``founders`` are the ids of its --peer list."""
+    """The command-line options that determine how an empty host may enter a cluster."""
 
     founders: tuple[HostId, ...] = ()
+    """The host ids in the --peer list."""
     may_found: bool = True
+    """False with --no-bootstrap."""
     may_rejoin: bool = False
+    """True with --rejoin-if-empty."""
 
 
 class IdentityGuard:
-    """The identity of one process. ``save`` and ``meet`` must have written to disk when they return.
+    """Holds the identity of one process, and checks the identities of its peers.
 
-    The driver probes every peer that ``needs_probe`` and reports the result. It opens a link only after the matching
-    ``admit`` method has returned; these raise ``ProtocolError`` with the text for the other side.
+    The driver probes every peer for which ``needs_probe`` is true, and reports the result. It opens a link only after
+    the matching ``admit_*`` method has returned. Those methods raise ``ProtocolError`` with the text to send to the
+    peer.
+
+    The callbacks ``save`` and ``record_start`` must make their arguments durable before they return.
     """
 
     def __init__(
@@ -72,18 +81,25 @@ class IdentityGuard:
     ) -> None:
         self.host = host
         self.record = record
+        """The persisted identity. Change it only through ``store``, which persists the new record first."""
         self.failure = ""
-        """Why this empty host can never join. The process exits with it."""
+        """The reason why this empty host can never join, or empty. The process exits with this message."""
         self.rejoin_through: list[HostId] = []
-        """Hosts of the cluster that this emptied host is to rejoin."""
+        """The peers through which this emptied host is to rejoin its cluster. Empty unless it is about to rejoin."""
         self.answers: dict[HostId, PeerIdentity | None] = {}
-        """The result of the latest probe of each peer while pending; None if there was no answer."""
+        """While this host is pending, each peer's answer to the latest probe. None if that probe failed."""
         self.conflicts: dict[HostId, str] = {}
+        """A description of each unresolved identity conflict, by peer."""
         self.awaits_founders = False
-        """This empty host has found its cluster, but an unreachable founder may know it with another directory."""
+        """Whether this empty host delays joining, because an unreachable founder may remember it with another
+        directory.
+        """
         self._recent_conflicts: dict[HostId, tuple[str, int]] = {}
+        """The description of each recent conflict, with the number of seconds for which it is still reported."""
         self._restored: set[HostId] = set()
+        """The probed peers whose cluster was restored from a backup."""
         self._outdated: set[HostId] = set()
+        """The admitted peers that run a version without founding ids."""
         self._policy = policy
         self._met = met
         self._meet = meet
@@ -97,7 +113,7 @@ class IdentityGuard:
         return not self.record.founding_id
 
     def expected_founding_id(self) -> bytes:
-        """Of the cluster that this host belongs to, or is about to rejoin."""
+        """Return the founding id of the cluster that this host belongs to or is about to rejoin. Empty if unknown."""
         return self.record.founding_id or self.record.emptied_from or b""
 
     def store(self, record: IdentityRecord) -> None:
@@ -106,7 +122,10 @@ class IdentityGuard:
             self.record = record
 
     def may_be_lost(self, shard: ShardId, replica: ReplicaId) -> bool:
-        """Whether this rejoined host must refuse ``replica`` of a shard that had no leader when it rejoined."""
+        """Returns whether ``replica`` may have been on this host's lost disk, so that the host must not create it.
+
+        This covers the shards that had no confirmed leader when the host rejoined. Tombstones cover the other shards.
+        """
         last_replica = self.record.deferred.get(shard, 0)
         return last_replica is None or replica <= last_replica
 
@@ -131,20 +150,29 @@ class IdentityGuard:
     # Links.
 
     def may_dial(self, peer: HostId) -> bool:
-        """A freshly founded host probes a peer before their first link, because an older program checks no ids."""
+        """Returns whether this host may open a link to ``peer``. A pending host may not.
+
+        In a cluster that was founded with an id, a host must first verify the peer with a probe, because an older
+        version does not check founding ids.
+        """
         if self.record.founding_id.startswith(FRESH):
             return self._met.incarnation_of(peer) > 0
         return not self.is_pending
 
     def admit_peer(self, peer: HostId, start: Start, theirs: PeerIdentity | None) -> None:
-        """Check a voter host and remember it. The founding comes first: another cluster may call no disk stale."""
+        """Check the identity of a voter host, and persist it. ``theirs`` is None if the peer predates founding ids.
+
+        The founding id is checked before the incarnation, so that a host of another cluster can never declare a disk
+        stale.
+        """
         self._check_joined(peer, theirs)
         if theirs is None and not self.may_dial(peer):
             raise ProtocolError(ErrorCode.UNAVAILABLE, f"host {self.host} has not verified host {peer} yet; try again")
         if theirs is not None:
             self._check_history(peer, theirs)
             self._check_directory(peer, theirs.directory)
-            KnownIncarnations(dict(self._met.in_order())).meet(peer, start)  # A trial: learn nothing from a stale disk.
+            # Check on a copy first, so that nothing from a stale disk is stored.
+            KnownIncarnations(dict(self._met.in_order())).meet(peer, start)
             self.store(
                 attrs.evolve(
                     self.record,
@@ -162,11 +190,14 @@ class IdentityGuard:
             self._outdated.discard(peer)
 
     def has_rejoined(self, peer: HostId, theirs: PeerIdentity | None) -> bool:
-        """Whether ``peer`` comes with a directory that replaces the one known here."""
+        """Returns whether ``peer`` presents a rejoined directory that supersedes the one that this host remembers."""
         return theirs is not None and theirs.directory.generation > self._met.incarnation_of(peer)
 
     def check_fenced(self, peer: HostId, theirs: PeerIdentity | None) -> None:
-        """Raises ``ProtocolError`` (STALE_DISK) for a host of this very cluster that ``recover`` gave up."""
+        """Raises ``ProtocolError`` (STALE_DISK) if ``recover`` has fenced ``peer``.
+
+        A host of another cluster gets a conflict instead, even if it has the id of a fenced host.
+        """
         if theirs is not None:
             self._check_history(peer, theirs)
         self._met.check_not_fenced(peer)
@@ -220,7 +251,11 @@ class IdentityGuard:
             raise ProtocolError(ErrorCode.CONFLICT, text)
 
     def admit_parent(self, parent: HostId, theirs: PeerIdentity | None, level: int) -> None:
-        """A parent with founding ids has checked this learner already. ``level`` is the feature level in use here."""
+        """Check a parent of this learner. A pending learner adopts the parent's founding id.
+
+        A parent that supports founding ids has already compared them. ``level`` is the feature level in use on this
+        learner.
+        """
         if theirs is None and level >= FOUNDING_LEVEL:
             self._conflict(parent, self._difference(f"its parent {parent}", UPGRADED))
         if self.is_pending:
@@ -236,10 +271,10 @@ class IdentityGuard:
     # Probes.
 
     def needs_probe(self, peer: HostId, level: int, peers: Collection[HostId]) -> bool:
-        """``peers`` are all other voter hosts."""
+        """Returns whether the driver should probe ``peer``. ``peers`` are all other voter hosts."""
         if not self.may_dial(peer) or (level >= FOUNDING_LEVEL and not is_complete(self.record.founding_id)):
             return True
-        # A late founder may join through ``peer`` alone, and an open link would not pass on its directory.
+        # A late founder may join through ``peer`` alone. An open link would not report that founder's directory.
         if peer not in self.record.peers or peer in self._outdated:
             return False
         unmet = [host for host in self._policy.founders if host in peers and not self.may_dial(host)]
@@ -247,24 +282,31 @@ class IdentityGuard:
 
     @property
     def probe_start(self) -> Start:
-        """Probes always show the directory's first start, which an older program refuses if it met another one."""
+        """The start to present in probes: always the directory's first.
+
+        An older version checks only incarnations, and rejects this start if it has seen another directory of this host.
+        """
         return Start(self.record.directory.generation + 1, self.record.directory.id)
 
     def probe_answered(
         self, peer: HostId, start: Start, theirs: PeerIdentity | None, *, is_restored: bool = False
     ) -> None:
-        """``is_restored``: the peer has another cluster id than this directory, because it comes from a backup."""
+        """Handle a peer's answer to a probe. ``theirs`` is None if the peer predates founding ids.
+
+        ``is_restored`` means that the peer has another cluster id than this directory, because it was restored from a
+        backup.
+        """
         if self.is_pending:
             self._restored = self._restored | {peer} if is_restored else self._restored - {peer}
             self.answers[peer] = theirs or PeerIdentity(founding_id=UPGRADED)
             return
-        with suppress(ProtocolError):  # A conflict has been recorded, and a stale peer is told when it connects.
+        with suppress(ProtocolError):  # A conflict is already recorded. A stale peer is rejected when it connects.
             if theirs is None:
                 self._meet(peer, start)
             self.admit_peer(peer, start, theirs)
 
     def probe_failed(self, peer: HostId, code: ErrorCode = ErrorCode.UNAVAILABLE) -> None:
-        is_remembered = code is ErrorCode.STALE_DISK  # Only an older program refuses a probe this way.
+        is_remembered = code is ErrorCode.STALE_DISK  # Only an older version rejects a probe with this code.
         if self.is_pending:
             self.answers[peer] = PeerIdentity(founding_id=UPGRADED, met_incarnation=1) if is_remembered else None
         elif is_remembered and not self.may_dial(peer):
@@ -277,7 +319,11 @@ class IdentityGuard:
         return self._policy.may_found and self.host in self._policy.founders and self.record.emptied_from is None
 
     def decide(self, peers: Collection[HostId], now_us: int) -> None:
-        """Advance a pending voter host. Each of ``peers`` is probed first, since any of them may remember it."""
+        """Decide whether a pending voter host founds, joins or rejoins a cluster, or must exit.
+
+        Nothing is decided until each of ``peers`` has answered or failed a probe, because any of them may remember this
+        host with another directory.
+        """
         if not self.is_pending or any(peer not in self.answers for peer in peers):
             return
         answers = {peer: answer for peer, answer in sorted(self.answers.items()) if answer is not None}
@@ -304,15 +350,16 @@ class IdentityGuard:
 
     def _knew_another_directory(self, peer: HostId, answer: PeerIdentity) -> bool:
         if peer in self._restored:
-            return not answer.is_unwelcome  # It expects the directory that ``restore`` writes for this host.
+            return not answer.is_unwelcome  # The peer expects the directory that ``restore`` writes for this host.
         own, emptied_from = self.record.directory.id, self.record.emptied_from
         if emptied_from is not None and may_match(emptied_from, answer.founding_id):
             return True
         return answer.met_incarnation > 0 or dict(answer.founders).get(self.host, own) != own
 
     def _was_emptied(self, witnesses: dict[HostId, PeerIdentity]) -> None:
+        """Handle the finding that this host's disk was emptied. ``witnesses`` remember it with another directory."""
         founding_id = _most_common(witnesses).founding_id
-        # Stored, so that a restart while the witnesses are down neither founds a cluster nor joins as a new host.
+        # Persist this, so that a restart while the witnesses are down neither founds a cluster nor joins as a new host.
         self.store(attrs.evolve(self.record, emptied_from=founding_id))
         through = [peer for peer, answer in witnesses.items() if may_match(answer.founding_id, founding_id)]
         if any(witnesses[peer].met_incarnation == FENCED.incarnation for peer in through):
@@ -346,9 +393,10 @@ class IdentityGuard:
             self._become_member(answer.founding_id, dict(answer.founders))
 
     def _must_await_founders(self, answer: PeerIdentity) -> bool:
-        """A late founder cannot be told from an emptied one whose only witnesses are unreachable.
+        """Returns whether this empty founder must delay joining until all other founders have answered a probe.
 
-        Waiting costs availability, so a host waits only if its options say that its disk may have been emptied.
+        A founder that starts late looks the same as an emptied founder whose witnesses are all unreachable. Waiting
+        costs availability, so a host waits only if its options indicate that its disk may have been emptied.
         """
         policy = self._policy
         if self.host not in policy.founders or (self.host, self.record.directory.id) in answer.founders:
@@ -398,16 +446,23 @@ class IdentityGuard:
         self._recent_conflicts[peer] = (text, CONFLICT_SECONDS)
 
     def age_conflicts(self) -> None:
-        """Called about once a second."""
+        """Count down the time for which recent conflicts are reported. The driver calls this about once a second."""
         recent = self._recent_conflicts
         self._recent_conflicts = {peer: (text, left - 1) for peer, (text, left) in recent.items() if left > 1}
 
     def current_conflict(self) -> str:
-        """Describes a host or learner of another cluster that is still running, even if this process stays ready."""
+        """Return the description of a recent conflict with a host or learner, or an empty string.
+
+        Unlike ``blocking_conflict``, this also reports conflicts that leave the process ready.
+        """
         return self._recent_conflicts[min(self._recent_conflicts)][0] if self._recent_conflicts else ""
 
     def blocking_conflict(self, peers: Collection[HostId], linked: Collection[HostId]) -> str:
-        """The conflict that makes this voter host unready. A stray host must not make a working majority unready."""
+        """Return the description of a conflict that makes this voter host unready, or an empty string.
+
+        A host that is linked to a majority stays ready, so that a stray host cannot take a working cluster out of
+        service.
+        """
         counted = [peer for peer in peers if self._met.incarnation_of(peer) != FENCED.incarnation]
         self.conflicts = {peer: text for peer, text in self.conflicts.items() if peer in counted}
         has_majority = 2 * (1 + len([peer for peer in counted if peer in linked])) > 1 + len(counted)
@@ -415,7 +470,10 @@ class IdentityGuard:
 
 
 def _vouches(member: PeerIdentity, host: HostId, other: PeerIdentity) -> bool:
-    """Whether ``host`` has no id only because it ran, or followed, an older program in the cluster of ``member``."""
+    """Returns whether ``member`` knows ``host``, whose identity is ``other``, as a host of its own cluster.
+
+    This applies only to a host that lacks a founding id because it ran an older version, or joined through one.
+    """
     if other.founding_id != UPGRADED:
         return False
     was_met = 0 < member.met_incarnation < FENCED.incarnation and member.met_directory.id in (0, other.directory.id)

@@ -1,9 +1,8 @@
-"""The starts of other hosts that one host has met, so that a wiped disk or an old copy is found out.
+"""Remembers the latest start of each peer, to detect a wiped disk or an old copy of a disk.
 
-A host that lost its disk has forgotten its votes; counted under its old id it could vote twice in a
-term (docs/protocol.md, "Host identity"). Each start of a disk has a higher incarnation than the one
-before and a nonce of its own; whoever shows a lower incarnation than before, or the same with another
-nonce, is refused by everybody who met the former one.
+A host that lost its disk has forgotten its votes, so under its old id it could vote twice in one term
+(docs/protocol.md, "Host identity"). Each start from a disk has a higher incarnation than the previous start, and a new
+nonce. A host rejects a peer that presents a lower incarnation than before, or the same incarnation with another nonce.
 """
 
 from __future__ import annotations
@@ -19,26 +18,30 @@ from shardraft.types import TERM_MAX, HostId
 
 @attrs.frozen(slots=True)
 class Start:
-    """One start of a host from its disk."""
+    """Identifies one start of a host from its data directory."""
 
     incarnation: int
     boot_nonce: int
 
 
 FENCED: Final = Start(TERM_MAX, 0)
-"""Later than any start: so also programs that know nothing of recovery take every disk of such a host for stale."""
+"""The start that is stored for a fenced host.
+
+It is later than any real start, so even versions without fencing reject every disk of that host as stale.
+"""
 
 
 class KnownIncarnations:
-    """The highest start of each host that was met. It must outlive the process: its world keeps it on the disk."""
+    """The latest known start of each peer. The driver must persist these, so that they survive a restart."""
 
     def __init__(self, starts: Mapping[HostId, Start]) -> None:
         self._starts = dict(starts)
 
     def meet(self, host: HostId, start: Start) -> bool:
-        """Judge a host by the start that it shows; True when that is news, to be kept before the host is let in.
+        """Check and record the start that ``host`` presents.
 
-        Raises ``ProtocolError`` (STALE_DISK) when it runs from another disk than it did before.
+        Returns whether the start is new. The caller must then persist it before it admits the host. Raises
+        ``ProtocolError`` (STALE_DISK) if the host is fenced, or runs from a wiped or outdated disk.
         """
         self.check_not_fenced(host)
         known = self._starts.get(host)
@@ -56,11 +59,11 @@ class KnownIncarnations:
         return True
 
     def fence(self, host: HostId) -> None:
-        """An operator gave ``host`` up: what it voted for and acknowledged does not count any more."""
+        """Permanently reject ``host``, so that its votes and acknowledgements never count again."""
         self._starts[host] = FENCED
 
     def check_not_fenced(self, host: HostId) -> None:
-        """Raises ``ProtocolError`` (STALE_DISK) for a host that was given up."""
+        """Raises ``ProtocolError`` (STALE_DISK) if ``host`` is fenced."""
         if self._starts.get(host) == FENCED:
             raise ProtocolError(
                 ErrorCode.STALE_DISK,
@@ -69,10 +72,10 @@ class KnownIncarnations:
             )
 
     def incarnation_of(self, host: HostId) -> int:
-        """The highest incarnation in which ``host`` was met; 0 when it never was."""
+        """Return the highest known incarnation of ``host``, or 0 if it has never been seen."""
         known = self._starts.get(host)
         return 0 if known is None else known.incarnation
 
     def in_order(self) -> list[tuple[HostId, Start]]:
-        """Everything that is to be kept, by host."""
+        """Return all known starts, sorted by host id, for the driver to persist."""
         return sorted(self._starts.items(), key=lambda item: item[0])

@@ -1,4 +1,4 @@
-"""What a data directory stores about its own identity and that of its peers."""
+"""The identity record, in which a data directory stores its own identity and that of its peers."""
 
 from __future__ import annotations
 
@@ -12,30 +12,40 @@ from shardraft.types import HostId, ReplicaId, ShardId
 
 @attrs.frozen(slots=True)
 class LostReplica:
-    """A shard of ``voters`` voters in which this host had a replica, numbered ``last_replica`` at most."""
+    """A replica that a rejoined host lost with its former disk, and has yet to replace."""
 
     shard: ShardId
     last_replica: ReplicaId
+    """The shard's highest replica id when the loss was recorded. The lost replica's id is at most this."""
     voters: int
+    """The number of voters that the shard had when the loss was recorded."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
 class IdentityRecord:
-    """While ``founding_id`` is empty the directory is *pending*: it has never had a link, and holds no data.
-
-    ``emptied_from`` is the founding id of a cluster that knew this host with another directory. ``lost`` lists the
-    replicas that a host has yet to replace after it rejoined. ``deferred`` has the shards that had no leader when it
-    rejoined, each with the highest replica number that the host must refuse, or None until a leader has confirmed it.
-    """
+    """The persistent identity of a data directory."""
 
     directory: Directory = attrs.field(factory=Directory)
     founding_id: bytes = b""
+    """Empty while the directory is *pending*. A pending directory has never had a link, and holds no data."""
     vote: Vote = attrs.field(factory=Vote)
+    """This host's Paxos state while the cluster is being founded."""
     founders: dict[HostId, int] = attrs.field(factory=dict)
+    """The id of each founder's first directory, as far as this host knows it."""
     peers: dict[HostId, Directory] = attrs.field(factory=dict)
+    """The directory with which each voter host was last admitted."""
     emptied_from: bytes | None = None
+    """The founding id of a cluster that remembers this host with another directory.
+
+    If set, the host never founds one.
+    """
     lost: tuple[LostReplica, ...] = ()
+    """The replicas that this host has yet to replace after it rejoined."""
     deferred: dict[ShardId, ReplicaId | None] = attrs.field(factory=dict)
+    """The shards that had no confirmed leader when this host rejoined, each with the highest replica id to reject.
+
+    The id is None until a leader has confirmed it. Until then the host rejects every replica of that shard.
+    """
 
     @property
     def is_rejoining(self) -> bool:
@@ -43,13 +53,13 @@ class IdentityRecord:
 
 
 def record_at_start(stored: IdentityRecord | None, recovered: Recovered, *, has_met_peers: bool) -> IdentityRecord:
-    """The record with which a process starts. It must be durable before the process connects to anybody."""
+    """Return the record with which a process starts. The caller must persist it before making any connection."""
     record = stored or IdentityRecord()
     if not record.directory.id:
-        # The nonce is random, and it is how programs without directory ids remember a first start.
+        # The boot nonce is random, and versions without directory ids identify a directory's first start by it.
         directory = Directory(recovered.identity.boot_nonce, record.directory.generation)
         record = attrs.evolve(record, directory=directory)
     has_entries = any(shard.log != LogSummary() or shard.state.last_applied for shard in recovered.shards)
     if not record.founding_id and (has_met_peers or (stored is None and has_entries)):
-        return attrs.evolve(record, founding_id=UPGRADED)  # An older program has used the directory.
+        return attrs.evolve(record, founding_id=UPGRADED)  # An older version has used the directory.
     return record

@@ -1,7 +1,8 @@
-"""Brings back a host whose volume was emptied, under its old host id and with new replica numbers.
+"""Returns a host whose disk was emptied to its cluster, with its old host id and new replica ids.
 
-The driver surveys the cluster until ``plan_rejoin`` succeeds, prepares a new directory with ``install``, and restarts
-the host on it. It then sends the requests of ``replacement_steps`` while the record ``is_rejoining``.
+The driver collects host reports until ``plan_rejoin`` succeeds, prepares a new directory with ``install``, and restarts
+the host on it. While ``IdentityRecord.is_rejoining`` is true, it then sends the requests from ``replacement_steps``.
+See docs/protocol.md, "Rejoining".
 """
 
 from __future__ import annotations
@@ -21,23 +22,29 @@ from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, ReplicaId, ShardId
 
 STARTS_SKIPPED: Final = 10_000
-"""A new directory skips this many starts, because hosts that are down may have met later ones of the old directory."""
+"""A rejoined directory skips this many incarnations, because hosts that are down may have seen later ones of the old
+disk.
+"""
 STEPS_MAX: Final = 8
-"""So many lost replicas are replaced at a time."""
+"""The most lost replicas that are replaced at the same time."""
 _STEP_TIMEOUT_MS: Final = 1_000
 
 
 @attrs.frozen(slots=True)
 class RejoinPlan:
-    """The contents of the new directory. No replica up to its shard's number in ``tombstones`` is ever made there."""
+    """The initial contents of a rejoining host's new directory."""
 
     record: IdentityRecord
     shard_map: ShardMap
     tombstones: dict[ShardId, ReplicaId]
+    """For each shard, the highest replica id that the host must never create, because it may have held that replica."""
 
 
 def plan_rejoin(guard: IdentityGuard, place: HostAddress, replies: Sequence[HostReport]) -> RejoinPlan:
-    """Raises ``Unavailable`` with what it waits for. ``replies`` come from the cluster of ``guard.rejoin_through``."""
+    """Plan the new directory from ``replies``, the reports of the cluster that ``guard.rejoin_through`` belongs to.
+
+    Raises ``Unavailable``, with the reason, if the host cannot safely rejoin yet.
+    """
     witnesses = [answer for peer, answer in guard.answers.items() if answer and peer in guard.rejoin_through]
     if any(answer.is_connected for answer in witnesses):
         raise Unavailable(f"another process is connected as host {place.host}: stop it, or correct --id")
@@ -81,7 +88,10 @@ def _by_shard(replies: Sequence[HostReport]) -> dict[ShardId, dict[HostId, Repli
 
 
 def _leader(reports: dict[HostId, ReplicaReport]) -> HostId:
-    """The leader of the highest term, unless it is between two steps of a membership change."""
+    """Return the host of the leader with the highest term.
+
+    Returns ``NO_HOST`` if there is no leader, or if its configuration is joint or uncommitted.
+    """
     leaders = [(report.term, host) for host, report in reports.items() if report.leads]
     if not leaders:
         return NO_HOST
@@ -91,7 +101,11 @@ def _leader(reports: dict[HostId, ReplicaReport]) -> HostId:
 
 
 def _confirmed_leader(shard: ShardId, reports: dict[HostId, ReplicaReport]) -> ReplicaReport:
-    """A majority must still be in the leader's term: a deposed leader may not know all replica numbers."""
+    """Return the report of the shard's leader, if a majority of the voters is in its term.
+
+    Without that check, the leader could be a deposed one that does not know the highest replica id. Raises
+    ``Unavailable`` if there is no such leader, if it runs an older version, or if the shard is being split.
+    """
     led = reports.get(_leader(reports))
     if led is not None and led.is_splitting:
         raise Unavailable(f"shard {shard} is being split")  # The new shard may be in no map yet.
@@ -108,7 +122,10 @@ def _confirmed_leader(shard: ShardId, reports: dict[HostId, ReplicaReport]) -> R
 
 
 def install(plan: RejoinPlan, store: Store) -> None:
-    """Fill an empty store. ``plan.record`` is stored afterwards: until then a crash leaves the directory pending."""
+    """Write the plan's tombstones and shard map to an empty store.
+
+    The caller persists ``plan.record`` afterwards, so that a crash before then leaves the directory pending.
+    """
     for shard in plan.shard_map.shards:
         last_replica = plan.tombstones[shard.shard]
         store.create_replica(last_replica, empty_state(plan.shard_map, shard.shard))
@@ -118,7 +135,10 @@ def install(plan: RejoinPlan, store: Store) -> None:
 
 
 def _confirm_deferred(guard: IdentityGuard, reports: dict[ShardId, dict[HostId, ReplicaReport]]) -> None:
-    """Finish ``plan_rejoin`` for the shards that have a leader now. ``reports`` must include this host's own."""
+    """Record the highest replica id, and any lost replica, of each deferred shard that now has a confirmed leader.
+
+    ``reports`` must include this host's own report.
+    """
     deferred, lost = dict(guard.record.deferred), list(guard.record.lost)
     for shard in [shard for shard, last_replica in deferred.items() if last_replica is None]:
         try:
@@ -133,7 +153,11 @@ def _confirm_deferred(guard: IdentityGuard, reports: dict[ShardId, dict[HostId, 
 
 
 def replacement_steps(guard: IdentityGuard, replies: Sequence[HostReport]) -> list[tuple[HostId, MoveRequest]]:
-    """The next requests to leaders: remove a lost replica, then add a new one. Records which shards are done."""
+    """Return the next requests that replace lost replicas, each with the host of the leader to send it to.
+
+    A lost replica is first removed, and then a new one is added. Shards whose replacement is complete are removed from
+    the identity record.
+    """
     reports, host = _by_shard(replies), guard.host
     if any(reply.host == host for reply in replies):
         _confirm_deferred(guard, reports)

@@ -1,4 +1,7 @@
-"""How a cluster that predates founding ids gets one: through the log of its lowest shard, where the first one wins."""
+"""Gives a founding id to a cluster that predates founding ids.
+
+The leader of the lowest shard proposes an id in its log, and the first committed proposal wins.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,10 @@ from shardraft.shards.founding import FOUNDING_ID_BYTES, UPGRADED
 
 
 def acquire_founding_id(host: Host, guard: IdentityGuard, random: Random, now_us: int) -> bool:
-    """Adopt the committed id, or propose one. Called periodically between turns; True if a turn is needed."""
+    """Adopt the committed founding id, or propose one if this host leads the lowest shard.
+
+    The driver calls this periodically between turns. Returns whether an entry was proposed, so that a turn is needed.
+    """
     shard_map = host.addresses.shard_map
     if guard.record.founding_id != UPGRADED or host.levels.in_use < FOUNDING_LEVEL or shard_map is None:
         return False
