@@ -1,1 +1,12 @@
-"""Splits: ``leader`` appends their entries, ``local`` carries them out on each replica (docs/protocol.md, "Splits")."""
+"""Splits shards, and measures their size and load for the planner (docs/protocol.md, "Splits").
+
+- ``leader``: a leader appends the entries that record, prepare and decide a split.
+- ``local``: every replica executes a committed split, and creates the child.
+- ``guards``: checks for an unfinished split, during which the parent's replicas must not change.
+- ``sizes``: estimates the size of each local shard, and decides which shards need a measurement.
+- ``measuring``: walks a shard's keys to find its size and its middle.
+- ``load``: counts a leader's operations, and finds a boundary that divides them evenly.
+- ``timers``: the planner's cooldown after a split, and its backoff after a cancelled one.
+
+Start with ``leader``, then ``local``. The replicated state of splits is in ``kv.splits``.
+"""

@@ -1,4 +1,4 @@
-"""When a split is still unfinished, so that the parent must keep the replicas that hold the child's keys."""
+"""Detects an unfinished split, during which the parent must keep the replicas that hold the child's keys."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ _SCANNED_BYTES_MAX: Final = 4 << 20
 
 
 def awaits_child(parent: Voter, voters: dict[ShardId, Voter]) -> bool:
-    """Whether ``parent`` has been split here, and the child is not known to have committed an entry.
+    """Returns whether ``parent`` has been split on this host, and the child is not known to have committed an entry.
 
-    Until then a majority may have the child's keys only inside their unsplit parents. If the child is absent or empty
-    here, this replica got past the split by a snapshot or as a new member, which another host had found safe.
+    Until the child commits, a majority may have its keys only inside their unsplit parents. The result is False if the
+    local child is absent, or empty and not being filled. The parent then passed the split through a snapshot or as a
+    new member, which another host allowed only after this same check.
     """
     splits = parent.machine.splits
     child = voters.get(splits.child)
@@ -25,7 +26,7 @@ def awaits_child(parent: Voter, voters: dict[ShardId, Voter]) -> bool:
 
 
 def is_splitting(leader: Voter, voters: dict[ShardId, Voter]) -> bool:
-    """As ``awaits_child``, but also true while the log has a split entry that is not applied."""
+    """Returns whether the leader's log has an unapplied split entry, or ``awaits_child`` is true."""
     index, log = leader.machine.last_applied + 1, leader.log
     while index <= log.last_index:
         entries = log.entries(index, log.last_index + 1, _SCANNED_BYTES_MAX)

@@ -1,4 +1,8 @@
-"""A leader's part in a split: it stores the intent in the register, or carries it out in the parent's log."""
+"""The leaders' side of a split (docs/protocol.md, "Splits").
+
+The leader of the register shard records the intent. The leader of the parent shard then appends ``FLUSH``, followed by
+``DIVIDE`` or ``CANCEL``.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +23,18 @@ from shardraft.shards.splits import REGISTER_SHARD, SPLITS_LEVEL, Split, decode_
 from shardraft.types import NEVER_US, Index, ShardId
 
 FLUSH_US_MAX: Final = 5_000_000
-"""A split waits this long for the flush before it, and for the child of the previous split to start."""
+"""The longest that a split waits for its flush, and for the child of the previous split to commit an entry.
+
+After this time the split proceeds without the flush, but is cancelled if that child is still not running.
+"""
 DRAIN_US_MAX: Final = 250_000
-"""A split holds new transactions back for this long while open ones finish. If some remain, it is cancelled."""
+"""A split blocks new transactions for at most this long while open ones finish. If any remain, it is cancelled."""
 _POLL_US: Final = 10_000
 _HELD: Final = "a backup or recovery is running: try again when it has finished"
 
 
 class _Attempt:
-    """One leader's attempt at one intent: flush, then drain transactions, then append the deciding entry."""
+    """One leader's attempt to execute a split: flush, drain transactions, then append ``DIVIDE`` or ``CANCEL``."""
 
     def __init__(self, voter: Voter, intent: bytes, split: Split, now_us: int) -> None:
         self.voter = voter
@@ -36,19 +43,22 @@ class _Attempt:
         self.split = split
         self.waiting: list[Pending] = []
         self.flush_index: Index = 0
+        """The index of this attempt's ``FLUSH`` entry. 0 until it is appended."""
         self.until_us = now_us + FLUSH_US_MAX
-        """When the current phase stops waiting."""
+        """The deadline of the current phase."""
         self.is_decided = False
+        """Whether ``DIVIDE`` or ``CANCEL`` has been appended. The outcome is known only once that entry is applied."""
         self.obstacle = "it has open transactions: see `shardraft health`"
-        """The reason to give if the split is cancelled."""
+        """The reason to report if the shard is not split."""
 
 
 class SplitLeader:
-    """Answers ``RecordSplitRequest`` and ``SplitRequest``. ``turn`` is needed from ``deadline_us`` on."""
+    """Handles ``RecordSplitRequest`` and ``SplitRequest``. The host must call ``turn`` at ``deadline_us``."""
 
     def __init__(self, context: HostContext) -> None:
         self.deadline_us = NEVER_US
         self.are_splits_held: Callable[[int], bool] = lambda now_us: False
+        """Returns whether a backup or a recovery is blocking splits at the given time. Set by the host."""
         self._voters = context.voters
         self._pending = context.pending
         self._places = context.addresses
@@ -104,7 +114,10 @@ class SplitLeader:
         return voter
 
     def _checked(self, intent: bytes) -> Split:
-        """The intent's own split. Every replica will derive a map from the entry, so it must be a valid one."""
+        """Validate ``intent`` and return its last split, the one to execute. Raises ``InvalidArgument``.
+
+        Every replica derives a shard map from the entry, so an invalid intent must never be appended.
+        """
         shard_map = self._places.shard_map
         assert shard_map is not None, "a leader has a map"
         try:
@@ -131,7 +144,7 @@ class SplitLeader:
                 try:
                     self._advance(attempt, now_us)
                 except Overloaded:
-                    continue  # The log is full or leadership is being transferred; the next look tries again.
+                    continue  # The log is full or a leadership transfer is in progress. The next poll retries.
         self.deadline_us = now_us + _POLL_US if self._recording or self._attempts else NEVER_US
 
     def _is_recorded(self, pending: Pending, voter: Voter, index: Index, intent: bytes) -> bool:
@@ -188,7 +201,10 @@ class SplitLeader:
             attempt.is_decided = True
 
     def _is_outdated(self, split: Split) -> bool:
-        """Whether the map has passed the split's epoch without it. Dividing then would leave keys without a shard."""
+        """Returns whether the map has reached the epoch of ``split`` without including it, as after a forced recovery.
+
+        Executing such a split would leave keys without a shard.
+        """
         shard_map = self._places.shard_map
         assert shard_map is not None, "a leader has a map"
         return shard_map.epoch >= split.epoch and split not in shard_map.splits

@@ -1,4 +1,4 @@
-"""A shard's load at its leader, and a boundary that divides that load evenly."""
+"""Measures a shard's load at its leader, and finds a boundary that divides that load evenly."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from shardraft.shards.splits import BOUNDARY_BYTES_MAX
 from shardraft.types import Term
 
 SAMPLES_MAX: Final = 64
-"""Keys kept per shard, one from each of the latest requests."""
+"""The number of keys sampled per shard, one from each of the latest requests."""
 HALF_SHARE_MIN: Final = 4
-"""A boundary divides the load if each side gets at least one operation in this many."""
+"""A boundary divides the load well enough if each side gets at least 1 / ``HALF_SHARE_MIN`` of the operations."""
 
 
 class Load:
-    """Counts operations in windows, at a constant cost per request.
+    """Counts a shard's operations in time windows, at a constant cost per request.
 
-    The samples of one window propose a boundary, and the requests of the next window test it. One hot key, and keys
-    that only ascend, fail that test, because all later requests fall on one side.
+    The keys sampled in one window yield a candidate boundary, and the requests of the next window test it. A single hot
+    key, or ascending keys, fail that test, because all later requests fall on one side.
     """
 
     def __init__(self) -> None:
         self.operations = 0
-        """All that this replica has taken as a leader."""
+        """The total number of operations that this replica has received as the leader."""
         self.per_second: int | None = None
-        """In the last complete window; None before that."""
+        """Operations per second in the last complete window. None until a window is complete."""
         self.boundary = b""
-        """Empty unless it divided the load of that window."""
+        """The candidate that divided the load of the last complete window evenly. Empty if there was none."""
         self._samples: list[bytes] = [b""] * SAMPLES_MAX
         self._requests = 0
         self._candidate = b""
@@ -40,13 +40,13 @@ class Load:
         self._operations_before = 0
 
     def note(self, keys: Sequence[bytes]) -> None:
-        """Count a request for keys of this shard."""
+        """Count a request for ``keys``, and sample one of them."""
         count = len(keys)
         if not count:
             return
         self.operations += count
         self._requests += 1
-        key = keys[self._requests % count]  # Not always the first: clients may sort their batches.
+        key = keys[self._requests % count]  # Vary the sampled position, because clients may sort their batches.
         self._samples[self._requests % SAMPLES_MAX] = key if len(key) <= BOUNDARY_BYTES_MAX else b""
         if key < self._candidate:
             self._below += count
@@ -56,9 +56,10 @@ class Load:
     def review(
         self, leadership: tuple[Term, bytes] | None, partitioning: Partitioning, window_us: int, now_us: int
     ) -> None:
-        """End the window if it is complete.
+        """If the current window is complete, update ``per_second`` and ``boundary`` and start the next window.
 
-        ``leadership`` is the term and the end of the range, or None at a follower. A change makes the load unknown.
+        ``leadership`` is the leader's term and the end of its key range, or None on a follower. If it has changed, the
+        previous results are discarded.
         """
         if leadership != self._leadership:
             self._leadership, self.per_second, self.boundary, self._candidate = leadership, None, b"", b""

@@ -1,7 +1,8 @@
-"""Carries out a committed split on this host, for voters and learners alike.
+"""Executes a committed split on this host, for both voters and learners.
 
-The parent stops before the entry and flushes. The child is created empty, and then *filled* the way a snapshot is
-installed: one transaction stores both states, with the child's keys where they are, and then its log is reset.
+The parent stops applying just before the ``DIVIDE`` entry, and flushes. The child is created empty, and is then
+*filled* like in a snapshot install: one storage transaction writes the states of both shards, and then the child's log
+is reset. No keys are moved on disk.
 """
 
 from __future__ import annotations
@@ -26,21 +27,29 @@ from shardraft.shards.splits import decode_splits
 from shardraft.types import NEVER_US, NO_REPLICA, ShardId
 
 FILL_WAIT_US_MAX: Final = 3_000_000
-"""An empty child waits this long for its parent on the same host to reach the split. Then it takes a snapshot."""
+"""How long an empty child waits for its local parent to reach the split, before it accepts a snapshot instead."""
 _CAMPAIGN_US: Final = 20_000
-"""A new child asks for votes this often: a host that has not created its replica yet drops the request."""
+"""The interval between a new child's pre-votes.
+
+It repeats them because a host without the replica drops the request.
+"""
 _FILL: Final = -2
-"""In place of the number of a snapshot's installation."""
+"""The install number of every fill. It distinguishes a fill from a snapshot install and from a forced recovery."""
 
 
 class LocalSplits:
-    """``noticed`` is where replicas put themselves when they meet a split entry that needs the host.
+    """Divides the local parent replicas at their split entries, and fills and starts the children.
 
-    While there are any, a turn calls ``before_flush`` and ``after_flush`` around starting its flush.
+    While ``noticed`` is not empty, each turn must call ``before_flush`` before it starts its flush, and ``after_flush``
+    afterwards.
     """
 
     def __init__(self, context: HostContext) -> None:
         self.noticed = context.maker.noticed_splits
+        """The replicas that have applied a ``FLUSH`` entry or stopped at a ``DIVIDE`` entry.
+
+        Replicas add themselves.
+        """
         self.deadline_us = NEVER_US
         """When ``campaign`` is due."""
         self._replicas = context.replicas
@@ -56,11 +65,12 @@ class LocalSplits:
     # The parent.
 
     def before_flush(self) -> None:
+        """Request the flushes that split entries need, and release the parents that no longer wait at a split."""
         for shard, parent in list(self.noticed.items()):
             entry, machine = parent.split_entry, parent.machine
             is_gone = self._replicas.get(shard) is not parent or (isinstance(parent, Voter) and parent.stopped)
             if entry is not None and (is_gone or entry.index != machine.last_applied + 1):
-                self._resume(parent)  # It has left, or a snapshot took it past the entry.
+                self._resume(parent)  # The replica has stopped or was removed, or a snapshot took it past the entry.
                 continue
             if machine.flushed_index < machine.last_applied and (entry is None or not machine.is_flushing):
                 self._flushing.want()
@@ -68,7 +78,11 @@ class LocalSplits:
                 del self.noticed[shard]
 
     def after_flush(self, now_us: int) -> None:
-        """Not earlier: a flush of the narrowed parent must reach the disk after the child has been filled."""
+        """Divide each waiting parent once its state is flushed, its split entry is durable and its child is ready.
+
+        Call this only after the turn's flush has started. A flush of the narrowed parent must not reach the disk before
+        the child is filled.
+        """
         for parent in list(self.noticed.values()):
             entry, machine = parent.split_entry, parent.machine
             if entry is None or parent.installing:
@@ -79,7 +93,10 @@ class LocalSplits:
                 self._divide(parent, entry, step, now_us)
 
     def _prepare_child(self, parent: Replica, entry: Entry, step: SplitStep) -> bool:
-        """Publish the map and create the child if it belongs here. False while the store is working on the child."""
+        """Publish the new shard map, and create the child replica if it belongs on this host.
+
+        Returns whether the split can proceed, which is false while the child is being created, removed or installed.
+        """
         shard, membership = step.split.child, decode_membership(step.membership)
         shard_map = self._shard_map()
         if step.split.epoch > shard_map.epoch:
@@ -133,7 +150,10 @@ class LocalSplits:
     # The child.
 
     def wait_until_us(self, child: Replica, now_us: int) -> int:
-        """Until when an empty child takes no snapshot; 0 unless an unsplit ancestor on this host could fill it."""
+        """Return the time until which an empty child declines snapshots, because it waits to be filled locally.
+
+        Returns 0 if this host has no unsplit ancestor that could fill the child.
+        """
         start = child.machine.key_range.start
         for shard in self._shard_map().ancestors_of(child.shard):
             ancestor = self._replicas.get(shard)
@@ -144,7 +164,11 @@ class LocalSplits:
         return 0
 
     def intercepts(self, child: Voter, message: ShardMessage, now_us: int) -> bool:
-        """Whether an empty child only notes who leads. If it rejected entries, the leader would make a snapshot."""
+        """Returns whether to drop ``message``, because the empty child is waiting to be filled locally.
+
+        If the child rejected an AppendEntries instead, the leader would send an unnecessary snapshot. The child still
+        learns the leader and its term from a dropped AppendEntries.
+        """
         if not isinstance(message, (AppendEntries, SnapshotChunk)):
             return False
         if not child.is_being_filled and now_us >= self.wait_until_us(child, now_us):
@@ -154,7 +178,7 @@ class LocalSplits:
         return True
 
     def takes_installed(self, event: SnapshotInstalled) -> bool:
-        """Start a child that has been filled. False if the event is about a snapshot."""
+        """Start a child whose fill has completed. Returns False if the event is about another kind of install."""
         if event.number != _FILL:
             return False
         child = self._replicas[event.shard]
@@ -182,13 +206,15 @@ class LocalSplits:
         if not isinstance(parent, Voter):
             return
         if parent.raft.caught_up_term and parent.raft.caught_up_index < index:
-            raft.caught_up_index, raft.caught_up_term = index, term  # A host that was ready stays so.
+            raft.caught_up_index, raft.caught_up_term = index, term  # A split must not make a ready host unready.
         if parent.raft.leading is not None:
             self._campaigning.append((child, now_us + raft.election_timeout_us))
             self.deadline_us = now_us
 
     def campaign(self, now_us: int) -> None:
-        """The parent's leader does not wait for an election timeout in the child."""
+        """Start pre-votes in the new children of shards that this host leads, without waiting for an election
+        timeout.
+        """
         campaigning, self._campaigning = self._campaigning, []
         for child, until_us in campaigning:
             if now_us < until_us and not child.stopped and child.raft.campaign_early(now_us):

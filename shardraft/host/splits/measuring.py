@@ -1,4 +1,6 @@
-"""Measures a shard by walking over its keys, a few in each turn: its size, and the boundary that halves it."""
+"""Measures a shard's size, and finds the boundary that halves it, by a *walk*: a scan that is spread over many
+turns.
+"""
 
 from __future__ import annotations
 
@@ -19,19 +21,22 @@ from shardraft.types import NEVER_US, Revision, ShardId, Term
 
 STEP_KEYS_MAX: Final = 2048
 STEP_BYTES_MAX: Final = 1 << 20
-"""What one turn reads for a walk."""
+"""The most keys and bytes that a walk reads in one turn."""
 _STEP_US: Final = 4_000
 _US_PER_KEY: Final = 8
-"""The pace: about a quarter of a core, yet faster than clients can append keys, so that every walk ends."""
+"""Paces a walk to about a quarter of a core. That is faster than clients can append keys, so every walk ends."""
 REST_PER_WALK: Final = 10
-"""After a walk that leads to no split, the next one that nobody asked for waits this many times as long as it took."""
+"""After a walk that finds no reason to split, automatic walks pause for this multiple of its duration."""
 HALF_SHARE_MIN: Final = 4
-"""Each half must get at least one part in this many of ``split_bytes``, or a huge tag would shed ever more shards."""
+"""Each half of a split must have at least ``split_bytes / HALF_SHARE_MIN`` bytes.
+
+Otherwise a shard with one huge tag would keep splitting off tiny shards.
+"""
 
 
 @attrs.frozen(slots=True)
 class Measurement:
-    """What a walk found. The first fields are from its start, and tell how much has changed since."""
+    """The result of a walk. The fields up to ``grown_bytes`` are recorded at its start, to detect later changes."""
 
     key_range: KeyRange
     term: Term
@@ -42,7 +47,7 @@ class Measurement:
     size_bytes: int = 0
     keys: int = 0
     middle: bytes = b""
-    """Empty unless the shard is large enough to be split, and this boundary divides it well enough."""
+    """The boundary at which to split. Empty if the shard is too small, or no boundary divides it evenly enough."""
 
 
 class _Walk:
@@ -58,13 +63,14 @@ class _Walk:
 
 
 class Measuring:
-    """Answers ``MeasureRequest``, and measures for the planner. ``turn`` is needed from ``deadline_us`` on."""
+    """Runs the walks for ``MeasureRequest`` and for the planner. The host must call ``turn`` at ``deadline_us``."""
 
     def __init__(self, context: HostContext) -> None:
         self.deadline_us = NEVER_US
         self.grown_bytes = 0
-        """The sum of all increases of this host's stored state, which ``ShardSizes`` keeps."""
+        """The sum of all increases in the size of this host's stored state. Updated by ``ShardSizes``."""
         self.rest_until_us = 0
+        """No automatic walk starts before this time. Requested walks are not affected."""
         self._split_bytes = context.config.planner.split_bytes
         self._results: dict[ShardId, Measurement] = {}
         self._voters = context.voters
@@ -74,7 +80,7 @@ class Measuring:
         self._stepped_us = 0
 
     def requested(self, connection: int, request: MeasureRequest, now_us: int) -> None:
-        """A walk outlives a request that times out, and a repeated request joins it."""
+        """Handle a ``MeasureRequest``. The walk continues if the request times out, and a repeated request joins it."""
         pending = self._pending.admit(connection, request, now_us)
         if pending is None:
             return
@@ -89,14 +95,16 @@ class Measuring:
         return shard in self._walks
 
     def may_start(self, now_us: int) -> bool:
-        """Whether a walk that nobody asked for may start."""
+        """Returns whether an automatic walk may start: no walk is running, and the pause after the last one has
+        ended.
+        """
         return not self._walks and now_us >= self.rest_until_us
 
     def start(self, voter: Voter, now_us: int) -> None:
         self._walk_of(voter, now_us)
 
     def result_of(self, voter: Voter) -> Measurement | None:
-        """The latest result, unless the shard has had another leader or range since."""
+        """Return the shard's latest measurement, or None if there is none for its current term and key range."""
         measured = self._results.get(voter.shard)
         if measured is None or measured.term != voter.raft.term or measured.key_range != voter.machine.key_range:
             return None
@@ -114,7 +122,7 @@ class Measuring:
         return shard_map
 
     def turn(self, now_us: int) -> None:
-        """Advance one walk. Several take turns, so they cost no more than one."""
+        """Advance one walk by a step. Concurrent walks alternate, so together they use no more CPU than one walk."""
         keys_max = min(STEP_KEYS_MAX, (now_us - self._stepped_us) // _US_PER_KEY)
         walk = self._walks.pop(next(iter(self._walks)))
         voter = walk.voter
@@ -122,7 +130,7 @@ class Measuring:
             for pending in walk.waiting:
                 self._pending.fail(pending, NotLeader(leader=voter.raft.leader_host, shard=voter.shard))
         elif voter.machine.key_range != walk.key_range:
-            self._walk_of(voter, now_us).waiting.extend(walk.waiting)  # It was split meanwhile: start again.
+            self._walk_of(voter, now_us).waiting.extend(walk.waiting)  # The shard was split, so restart the walk.
         elif _step(walk, keys_max):
             self._walks[voter.shard] = walk
         else:
@@ -153,7 +161,7 @@ class Measuring:
 
 
 def _step(walk: _Walk, keys_max: int) -> bool:
-    """Read the next keys; False if they were the last."""
+    """Read the next keys of ``walk``. Returns whether more keys remain."""
     page = walk.voter.machine.scan(walk.next_start, walk.key_range.end, keys_max, STEP_BYTES_MAX)
     for key, stored in page.rows:
         walk.finder.add(key, len(key) + HEADER_BYTES + len(stored.value))

@@ -1,4 +1,4 @@
-"""How large the shards of a host are, and when a walk is needed to know that better."""
+"""Estimates the sizes of a host's shards, and decides which shards need an exact measurement (``measuring``)."""
 
 from __future__ import annotations
 
@@ -15,37 +15,49 @@ from shardraft.types import Index, ShardId
 
 _SAMPLE_ROWS_MAX: Final = 2048
 _SAMPLE_BYTES_MAX: Final = 4 << 20
-"""What one report reads of all shards together to tell their sizes; those of larger shards are estimated."""
+"""The most rows and bytes that one report samples from all shards together. Larger shards are estimated."""
 _SWEPT_BYTES_PER_US: Final = 1
-"""The store deletes what has left faster than this; space that has not come back by then is taken by new data."""
+"""A lower bound on the rate at which the store deletes a removed replica's data.
+
+Space that has not been freed at this rate is assumed to be occupied by new data.
+"""
 REMEASURE_SHARE: Final = 8
-"""A shard is measured again only after one part in this many may have changed."""
+"""A shard is measured again only after more than 1 / ``REMEASURE_SHARE`` of its bytes or keys may have changed."""
 REFRESH_US: Final = 600_000_000
-"""If it cannot have reached ``split_bytes``, it is also not measured again sooner than this."""
+"""The minimum interval between measurements of a shard, unless it may be due for an automatic split."""
 
 
 @attrs.frozen(slots=True)
 class _Sample:
-    """The first flushed rows of a shard. ``row_bytes`` is their mean size, or 0 if the shard has no further rows."""
+    """A sample of the first flushed rows of a shard, taken at flushed index ``index`` while its range ended at
+    ``end``.
+    """
 
     index: Index = 0
     end: bytes = b""
     read_bytes: int = 0
     row_bytes: int = 0
+    """The mean size of the sampled rows, or 0 if the sample covers the whole shard."""
 
 
 class ShardSizes:
-    """Counting exactly would cost every put a read, for the size of what it overwrites.
+    """Estimates shard sizes. An exact count would cost every put a read, to get the size of the value that it
+    overwrites.
 
-    So small shards are read in full, and the others share the rest of what the state holds: by slots where keys are
-    hashed, else by how much was written to each. Where a leader has walked over its shard, that result counts instead.
+    Small shards are read in full. The rest of the host's state size is divided among the other shards: by their slots
+    with hash partitioning, and otherwise by how much was written to each. A leader's measurement of a shard takes
+    precedence over this estimate.
     """
 
     def __init__(self, context: HostContext) -> None:
         self.sizes: dict[ShardId, int] = {}
-        """The latest estimates."""
+        """The latest estimate for each shard, in bytes."""
         self.unswept_bytes = 0
-        """What replicas that have left still take. It counts as free, or a full host would give all of them away."""
+        """The bytes of removed replicas that the store has not deleted yet.
+
+        They are reported as free. Otherwise the planner would go on moving replicas off a full host until none was
+        left.
+        """
         self._store = context.store
         self._voters = context.voters
         self._measuring = context.measuring
@@ -54,7 +66,7 @@ class ShardSizes:
         self._state_bytes = 0
 
     def estimate(self, state_bytes: int, shard_map: ShardMap, now_us: int) -> dict[ShardId, int]:
-        """The bytes of each shard, those that are not flushed yet included."""
+        """Update and return the estimated size of each local shard in bytes, including unflushed writes."""
         self._measuring.grown_bytes += max(0, state_bytes - self._state_bytes)
         self._count_unswept(state_bytes, now_us)
         state_bytes -= self.unswept_bytes
@@ -69,7 +81,7 @@ class ShardSizes:
             if not sample.row_bytes:
                 continue
             if shard_map.partitioning is Partitioning.RANGE:
-                # Both halves of a split inherit the whole revision.
+                # Both halves of a split inherit the parent's revision, so halve the weight for each split.
                 weights[shard] = 1 + (sample.row_bytes * machine.revision >> halvings.get(shard, 0))
             else:
                 weights[shard] = slots_in(machine.key_range, shard_map.slots) if shard_map.splits else 1
@@ -78,18 +90,21 @@ class ShardSizes:
             sizes[shard] += max(0, state_bytes) * weight // total
         for shard, voter in self._voters.items():
             if (measured := self._measuring.result_of(voter)) is not None:
-                # A shard that was read in full is known better than by its host's growth.
+                # For a shard that was read in full, the sample is a tighter bound than the host's growth.
                 bound = self._bound_by_host(voter, measured) if shard in weights else sizes[shard]
                 sizes[shard] = min(bound, measured.size_bytes + max(0, voter.written_bytes - measured.written_bytes))
         self.sizes = sizes
         return sizes
 
     def _bound_by_host(self, voter: Voter, measured: Measurement) -> int:
-        """The shard has not grown by more than its host. This keeps overwrites from counting as growth."""
+        """Return an upper bound of the shard's size: it cannot have grown by more than its host since ``measured``.
+
+        This prevents overwrites from being counted as growth.
+        """
         return measured.size_bytes + self._measuring.grown_bytes - measured.grown_bytes + voter.machine.buffer_bytes
 
     def to_measure(self, shard_map: ShardMap, split_bytes: int, now_us: int) -> list[Voter]:
-        """The leaders that need a walk, the largest first. Call ``estimate`` before."""
+        """Return the local leaders whose shards need a measurement, largest first. Call ``estimate`` first."""
         due: list[tuple[int, ShardId]] = []
         for shard, voter in self._voters.items():
             if voter.raft.leading is None or not voter.serving:
@@ -110,10 +125,10 @@ class ShardSizes:
         if not self._samples[voter.shard].row_bytes:
             return shard_map.is_reshaping and size_bytes >= split_bytes
         if splits.parent or splits.child:
-            return True  # A boundary may lie anywhere, so the estimate says little.
+            return True  # A split may have divided the data unevenly, so the estimate is unreliable.
         size_bytes_max = max(size_bytes, self._state_bytes + voter.machine.buffer_bytes)
         if shard_map.partitioning is Partitioning.HASH:
-            # Hashed keys spread evenly unless they have tags; then the shard has had more than its share of writes.
+            # Hashed keys spread evenly unless they share tags. A shard with a large tag shows more written bytes.
             size_bytes_max = min(size_bytes_max, max(2 * size_bytes, voter.written_bytes))
         return shard_map.is_reshaping and size_bytes_max >= split_bytes
 
@@ -146,13 +161,16 @@ class ShardSizes:
 
 
 def _has_changed(voter: Voter, measured: Measurement) -> bool:
-    """Deletes write few bytes, so operations count too."""
+    """Returns whether the shard has changed enough to be measured again.
+
+    Operations are counted as well as bytes, because deletes write few bytes.
+    """
     written_bytes, operations = voter.written_bytes - measured.written_bytes, voter.machine.revision - measured.revision
     return REMEASURE_SHARE * written_bytes > measured.size_bytes or REMEASURE_SHARE * operations > measured.keys
 
 
 def _halvings(shard_map: ShardMap) -> dict[ShardId, int]:
-    """How many splits have led to the present range of each shard."""
+    """Return, for each shard, the number of splits that produced its current range."""
     halvings: dict[ShardId, int] = {}
     for split in shard_map.splits:
         halvings[split.parent] = halvings[split.child] = halvings.get(split.parent, 0) + 1

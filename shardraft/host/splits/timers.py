@@ -1,6 +1,6 @@
-"""How long the planner must leave a shard alone after a split, or after a cancelled one.
+"""The planner's timers for a shard: the cooldown after a split, and the backoff after a cancelled split.
 
-The hosts of the shard keep these timers and report them, so a new coordinator and ``shardraft plan`` know them too.
+The shard's hosts run these timers and report them, so a new coordinator and ``shardraft plan`` see them too.
 """
 
 from __future__ import annotations
@@ -11,24 +11,33 @@ from shardraft.host.context import HostContext
 from shardraft.types import ShardId
 
 _FIRST_RETRY_POLLS: Final = 4
-"""The wait after a first cancellation, in ``poll_ms``. It doubles with each further one, up to ``target_backoff_ms``."""
+"""The backoff after a first cancelled split, in units of ``poll_ms``.
+
+It doubles with each further cancellation, up to ``target_backoff_ms``.
+"""
 
 
 class SplitTimers:
-    """Compares each replica with what it was at the previous survey. Every split begins with a survey."""
+    """Detects completed and cancelled splits by comparing each replica with its state at the previous host report.
+
+    Every split begins by collecting host reports, so the state before the split has been recorded.
+    """
 
     def __init__(self, context: HostContext) -> None:
         self._counters = context.outbox.counters
         self._config = context.config.planner
         self._voters = context.voters
         self._seen: dict[ShardId, tuple[int, bytes]] = {}
-        """The epoch of each replica, and the end of its range."""
+        """Each replica's epoch and the end of its key range, at the previous report."""
         self._together_until_us: dict[ShardId, int] = {}
+        """Until when the planner keeps each half of a split on the same hosts as the other half."""
         self._retries: dict[ShardId, tuple[int, int]] = {}
-        """The length of the latest wait in milliseconds, and when it ends."""
+        """For each shard, the length of its latest backoff in milliseconds, and the time at which that backoff ends."""
 
     def review(self, now_us: int) -> bool:
-        """Returns whether a shard has been split here since the last call."""
+        """Start the timers for completed and cancelled splits. Returns whether a local shard was split since the last
+        call.
+        """
         before, self._seen = self._seen, {}
         has_split = False
         for shard, voter in self._voters.items():
