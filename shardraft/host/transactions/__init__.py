@@ -1,4 +1,20 @@
-"""What leaders do for transactions across shards (docs/protocol.md, "Transactions across shards").
+"""The leaders' side of transactions: two-phase commit across shards, and the queues for contended keys.
 
-Nothing here is replicated: a new leader continues from the applied state in ``kv.transactions``.
+Nothing in this package is replicated, and safety must never depend on its memory: a new leader continues from the
+applied state in ``kv.transactions``.
+
+- ``service``: runs the transactions of all local leaders in each turn.
+- ``leader``: connects the wait queue, the coordinator and the participant of one shard.
+- ``coordinator``: drives the two-phase commit of the transactions that a shard coordinates.
+- ``participant``: prepares and applies a shard's part of other shards' transactions.
+- ``wait_queue``: the FIFO queue of requests that wait for held keys.
+- ``held_keys``: finds the holds that block a read, and limits the wait for them.
+- ``proposals``: combines transaction steps into log entries.
+- ``messages``: the messages between coordinators and participants, and their encoding.
+- ``messenger``: routes those messages to the leader of another shard.
+- ``context``: the state that all local leaders share.
+- ``status``: stuck transactions and counters for the host's status.
+- ``reservations``: optional queues that reduce conflicts between optimistic transactions.
+
+Start with docs/protocol.md, "Transactions across shards", then read ``coordinator`` and ``participant``.
 """

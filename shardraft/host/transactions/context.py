@@ -1,4 +1,4 @@
-"""What the transaction code of all leaders on one host shares."""
+"""The state and services that the transaction code of all leaders on one host shares."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ from shardraft.types import ShardId
 
 
 class Context:
-    """The counters are of the writing transactions that this host has coordinated since it started."""
+    """Shared by every ``TransactionLeader`` of a host.
+
+    ``committed``, ``conflicted`` and ``aborted`` count the writing transactions that the host has coordinated since it
+    started.
+    """
 
     def __init__(self, context: HostContext) -> None:
         self.config = context.config
@@ -18,7 +22,9 @@ class Context:
         self.disk = context.disk_space
         self.messenger = Messenger(context)
         self.silent_since_us: dict[ShardId, int] = {}
-        """When a transaction last failed because a shard did not answer. Any message from the shard clears it."""
+        """For each unresponsive shard, when a transaction last failed because of it. Any message from the shard clears
+        this.
+        """
         self.committed = 0
         self.conflicted = 0
         self.aborted = 0

@@ -35,19 +35,22 @@ from shardraft.requests.error_texts import KEY_HELD, OUTCOME_LOST
 from shardraft.types import NEVER_US, ShardId
 
 RESEND_US: Final = 100_000
-"""An unanswered step is sent again after this time."""
+"""An unanswered ``Prepare`` or ``Apply`` is resent after this time."""
 SILENCE_ELECTIONS_MAX: Final = 2
 """An uncommitted transaction is aborted once a participant has been silent for this many election timeouts."""
 _US_PER_BYTE: Final = 2
-"""Both times grow with the size of the step, so that repeats do not congest a slow link."""
+"""Extends the resend and abort timeouts per byte of a step, so that resends do not congest a slow link."""
 _READ_TRANSFER_US: Final = 300_000
-"""The same allowance for the values of a snapshot read, whose size is unknown."""
+"""Extends the resend and abort timeouts of a snapshot read, because the size of its values is unknown."""
 _UNREACHABLE_RETRY_MS: Final = 250
 _SILENCE_MEMORY_US: Final = 2_000_000
 
 
 def refusal_error(status: Status, participant: ShardId, voter: Voter) -> ShardraftError:
-    """Why a transaction that ``voter`` coordinates was not applied. The client may send it again."""
+    """Return the error for a transaction that ``voter`` coordinates, and that ``participant`` refused with ``status``.
+
+    The transaction was not applied, so the client may retry it.
+    """
     if status is Status.WRONG_SHARD:
         return WrongShard(epoch=voter.machine.epoch, shard=voter.shard)
     if status is Status.KEY_HELD:
@@ -63,7 +66,7 @@ def refusal_error(status: Status, participant: ShardId, voter: Voter) -> Shardra
 
 
 class _Progress:
-    """How far this leader has brought one record."""
+    """This leader's in-memory progress on one open transaction record."""
 
     def __init__(self, number: int, record: TransactionRecord, started_us: int) -> None:
         self.number = number
@@ -72,12 +75,16 @@ class _Progress:
         self.is_read = record.begin.is_read
         self.started_us = started_us
         self.positions: dict[ShardId, list[int]] = {}
+        """For each shard, the positions of its operations in the batch."""
         for position, shard in enumerate(record.begin.shards):
             self.positions.setdefault(shard, []).append(position)
         by_key = sorted([(self.batch.keys[positions[0]], shard) for shard, positions in self.positions.items()])
         self.shards = [shard for _, shard in by_key]
-        """Ascending by key, so the coordinator is first. Preparing in this order rules out deadlocks."""
+        """The transaction's shards, ascending by key, so the coordinator is first. Preparing in this order prevents
+        deadlocks.
+        """
         self.prepared = 1
+        """The number of leading ``shards`` that are prepared. ``Begin`` prepares the coordinator's own part."""
         self.is_preparing = False
         self.votes: dict[ShardId, Vote] = {}
         self.read_bytes = 0
@@ -117,7 +124,7 @@ class _Progress:
 
 
 class Coordinator:
-    """Drives every open record of one shard, including those that an earlier leader began."""
+    """Drives every open transaction that one shard coordinates, including those that an earlier leader began."""
 
     def __init__(self, context: Context, voter: Voter, proposals: Proposals, now_us: int) -> None:
         self.open: dict[int, _Progress] = {}
@@ -132,7 +139,7 @@ class Coordinator:
         for number in self._machine.transactions.records:
             self.begun(number, now_us)
 
-    # Applied steps. Later entries may have been applied too, so the record may be gone.
+    # Handlers for applied steps. Later entries may have been applied too, so the record may no longer exist.
 
     def begun(self, number: int, now_us: int) -> None:
         record = self._machine.transactions.records.get(number)
@@ -173,14 +180,17 @@ class Coordinator:
     # Clients.
 
     def silent_participant_error(self, step: Begin, now_us: int) -> ShardraftError | None:
-        """Refuse a transaction that needs a silent shard, or its retries would keep healthy shards' keys held."""
+        """Return an error if the transaction needs a shard that has recently stopped responding, and otherwise None.
+
+        Without this early refusal, the transaction's retries would keep keys held in healthy shards.
+        """
         silent = self._context.silent_since_us
         if not silent or self._machine.sessions.result_of(step.batch) is not None:
             return None
         for shard, since_us in silent.items():
             if now_us - since_us < _SILENCE_MEMORY_US and shard != self._shard and shard in step.shards:
                 silent[shard] = now_us
-                self._context.messenger.send(self._shard, shard, OpenListRequest(), is_retry=True)  # As a probe.
+                self._context.messenger.send(self._shard, shard, OpenListRequest(), is_retry=True)  # Probe the shard.
                 return refusal_error(Status.WAITING, shard, self._voter)
         return None
 
@@ -254,13 +264,13 @@ class Coordinator:
         elif vote.conflict is not None:
             self._abort(progress, whole_conflict(vote.conflict, progress.positions[shard], len(progress.batch.keys)))
         elif vote.status is Status.FINISHED and not progress.is_read:
-            # A recovery revived this record, and the participant may have applied it before.
+            # A forced recovery brought this record back, and the participant may already have applied its part.
             self._abort(progress, LOST_RESULT)
         else:
             self._abort(progress, None, refusal_error(vote.status, shard, self._voter))
 
     def _collect_values(self, progress: _Progress, shard: ShardId, vote: Vote) -> bool:
-        """Returns False, and aborts the read, if its values do not fit in one reply."""
+        """Record a shard's values for a snapshot read. Returns False, and aborts the read, if they exceed one reply."""
         bytes_max = self._context.config.limits.page_bytes_max
         progress.votes[shard] = vote
         progress.read_bytes += sum([len(value) for value in vote.values])
@@ -271,7 +281,9 @@ class Coordinator:
         return False
 
     def _abort(self, progress: _Progress, result: BatchResult | None, error: ShardraftError | None = None) -> None:
-        """Clients are answered only when this is applied: an earlier leader's ``Commit`` may come first."""
+        """Propose ``Abort``. Clients are answered only once it is applied, because an earlier leader's ``Commit`` may
+        win.
+        """
         progress.is_preparing, progress.resend_us, progress.error = False, NEVER_US, error
         self._proposals.add(Abort(progress.number, result))
 
@@ -293,7 +305,7 @@ class Coordinator:
             return
         result = progress.combined_result()
         self._proposals.add(End(progress.number, result), is_urgent=False)
-        # A missing receipt is reported only when End is applied: a newer leader may have ended the record normally.
+        # A lost outcome is reported only once ``End`` is applied: a newer leader may have ended the record normally.
         if result.outcomes:
             self._context.committed += 1
             progress.result = result

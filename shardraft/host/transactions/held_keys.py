@@ -1,4 +1,4 @@
-"""How long a request waits for a held key, and which holds a read must wait for."""
+"""Finds the holds that block a read, and limits how long any request waits for a held key."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.types import Index, ShardId
 
 HOLD_WAIT_US_MAX: Final = 1_000_000
-"""Nothing waits for a hold that is older than this. Limiting the hold's age, and not the wait, lets a request keep its
-place in a queue that moves, and refuses it at once behind a transaction that is stuck."""
+"""No request waits for a hold that is older than this.
+
+The limit applies to the hold's age, not to the wait. So a request keeps its position in a queue that is moving, but is
+refused immediately behind a stuck transaction.
+"""
 HELD_RETRY_MS: Final = 100
 
 
@@ -23,19 +26,25 @@ def key_held_error(shard: ShardId, hold: Hold) -> Overloaded:
 
 
 def is_linearizable(request: ReadRequest | ScanRequest) -> bool:
-    """Other reads may return the old value of a held key, since the transaction is not acknowledged yet."""
+    """Returns whether ``request`` is linearizable, and so must wait for exclusive holds.
+
+    Other reads may return the old value of a held key, because the transaction has not been acknowledged yet.
+    """
     is_bounded_by_zero = request.consistency is Consistency.BOUNDED and not request.age_us_max
     return request.consistency is Consistency.LINEARIZABLE or is_bounded_by_zero
 
 
 def blocker_of_get(table: TransactionTable, request: ReadRequest, index: Index) -> Hold | None:
-    """An exclusive hold on one of the keys, taken at or before ``index``."""
+    """Return an exclusive hold on one of the requested keys that was taken at or before ``index``, or None."""
     hold = table.blocker(dict.fromkeys(request.keys, False))
     return hold if hold is not None and hold.index <= index else None
 
 
 def blocker_of_scan(table: TransactionTable, request: ScanRequest, end: bytes, index: Index) -> Hold | None:
-    """The same for a page that stops before ``end``. The held key need not exist yet."""
+    """Return an exclusive hold, taken at or before ``index``, in the scanned page that stops before ``end``, or None.
+
+    The held key need not exist yet.
+    """
     covered, within = KeyRange(request.start, end), request.within
     for hold in table.holds.values():
         if hold.index > index:

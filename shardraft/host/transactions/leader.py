@@ -33,7 +33,10 @@ from shardraft.types import ShardId
 
 
 class TransactionLeader:
-    """Exists only while the shard has transactions, or requests that wait for one."""
+    """The transaction state of one shard's leader.
+
+    It exists only while the shard has transactions or waiting requests.
+    """
 
     def __init__(self, context: Context, voter: Voter, now_us: int) -> None:
         self.voter = voter
@@ -54,7 +57,7 @@ class TransactionLeader:
         return self._queue.is_idle and self.proposals.is_idle and not self.voter.machine.transactions.is_active
 
     def step_down(self) -> None:
-        """Send the waiting clients to the next leader."""
+        """Fail all waiting clients with ``NotLeader``, so that they retry at the next leader."""
         voter = self.voter
         voter.proposed_steps.clear()
         clients = [waiter.pending for waiter in self._queue.waiters if waiter.pending is not None]
@@ -65,7 +68,7 @@ class TransactionLeader:
     def tick(self, now_us: int) -> None:
         machine = self.voter.machine
         for hold in machine.transactions.holds.values():
-            hold.age_us(now_us, machine.time_us)  # The first call starts its clock.
+            hold.age_us(now_us, machine.time_us)  # The first call starts measuring the hold's age.
         self.coordinator.tick(now_us)
         self._participant.tick(now_us)
         self.proposals.is_urgent = True
@@ -73,7 +76,9 @@ class TransactionLeader:
     # Requests and messages.
 
     def requested(self, client: Pending, batch: Batch | None, now_us: int) -> None:
-        """A transaction, a plain write that met a hold, or (without a batch) a snapshot read."""
+        """Handle a cross-shard transaction, a plain write that is blocked by a hold, or a snapshot read (no
+        ``batch``).
+        """
         if batch is None:
             assert isinstance(client.request, ReadRequest)
             keys = client.request.keys
@@ -148,7 +153,8 @@ class TransactionLeader:
         assert client is not None, "a Begin comes from a client"
         if outcome.status is Status.OK:
             if not self.coordinator.attach(outcome.number, client):
-                _wait_again(waiter)  # It joined a record that has just ended; the session has any result.
+                # The step joined a record that has just ended. The retry gets any result from the session.
+                _wait_again(waiter)
                 return
         elif outcome.result is not None:
             self._context.conflicted += int(outcome.status is Status.CONFLICT)
@@ -162,7 +168,7 @@ class TransactionLeader:
     # Proposing.
 
     def propose(self, now_us: int, is_paused: bool) -> bool:
-        """Append whatever can proceed. Returns whether the voter has new entries to send."""
+        """Propose the waiting steps and writes that can proceed. Returns whether the voter has new entries to send."""
         ready, refused = self._queue.select(now_us, is_paused, self.voter.is_draining)
         for waiter, hold in refused:
             self._queue.remove(waiter)

@@ -1,4 +1,4 @@
-"""What coordinators and participants send each other, inside a ``TransactionMessage``."""
+"""The items that coordinators and participants exchange inside a ``TransactionMessage``, and their encoding."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from shardraft.types import Revision
 
 @attrs.frozen(slots=True)
 class Vote:
-    """The reply to ``Prepare``. A snapshot read gets ``values`` and ``revisions`` (0: absent)."""
+    """The reply to ``Prepare``. For a snapshot read it has ``values`` and ``revisions``; revision 0 means an absent
+    key.
+    """
 
     number: int
     status: Status
@@ -33,7 +35,7 @@ class Receipt:
 
 
 class OpenListRequest:
-    """A participant asks whether its old holds and receipts are still needed."""
+    """A request for a coordinator's ``OpenList``, so that a participant can drop finished holds and receipts."""
 
 
 Item: TypeAlias = Prepare | Apply | OpenList | Vote | Receipt | OpenListRequest

@@ -1,4 +1,4 @@
-"""Delivers items to the leader of another shard. Delivery is best effort: senders repeat what is not answered."""
+"""Delivers transaction messages to the leader of another shard. Delivery is best effort, so senders must retry."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from shardraft.kv.transactions.steps import LOST_RESULT, Apply, OpenList
 from shardraft.types import NO_HOST, HostId, ShardId
 
 HOPS_MAX: Final = 2
-"""A message is forwarded at most this often: to a voter of the shard, and from there to its leader."""
+"""A message is forwarded at most this many times: to a voter of the shard, and from there to its leader."""
 MESSAGE_BYTES_MAX: Final = 1 << 20
 """Items share a message up to this size. A larger item is sent alone."""
 _ABOVE_ALL_INDEXES: Final = 1 << 54
@@ -22,13 +22,14 @@ class Messenger:
 
     def __init__(self, context: HostContext) -> None:
         self.inbox: list[tuple[ShardId, ShardId, Item]] = []
-        """Sender, receiver and item."""
+        """The items to deliver to local leaders, as (sending shard, receiving shard, item)."""
         self._host = context.host
         self._voters = context.voters
         self._places = context.addresses
         self._outbox = context.outbox
         self._outgoing: dict[tuple[ShardId, ShardId], list[bytes]] = {}
         self._last_heard: dict[ShardId, HostId] = {}
+        """The host from which each shard last sent a message, which is probably its leader."""
         self._guesses: dict[tuple[ShardId, ShardId], int] = {}
 
     def send(self, sender: ShardId, receiver: ShardId, item: Item, *, is_retry: bool = False) -> None:
@@ -44,7 +45,10 @@ class Messenger:
             self._outgoing.setdefault((sender, receiver), []).append(encode_item(item))
 
     def _answer_for_undone(self, sender: ShardId, receiver: ShardId, item: Item) -> None:
-        """Answer like a shard that was recovered without the transaction, or its keys would be held for ever."""
+        """Reply on behalf of a shard that a forced recovery has undone, as if that shard had lost the transaction.
+
+        Without a reply, the transaction's keys would be held forever.
+        """
         if isinstance(item, Apply):
             self.inbox.append((receiver, sender, Receipt(item.number, LOST_RESULT)))
         elif isinstance(item, OpenListRequest):
@@ -86,7 +90,11 @@ class Messenger:
             self._outbox.to_host(host, message)
 
     def _guess(self, message: TransactionMessage) -> HostId:
-        """Each connected host in turn. The map's voters come first, but the map may be out of date."""
+        """Return a connected host to try when the shard's leader is unknown, or ``NO_HOST`` if there is none.
+
+        Successive calls rotate through the hosts. The shard's members in the map come first, but the other hosts are
+        tried too, because the map may be outdated.
+        """
         shard_map, linked = self._places.shard_map, self._places.linked
         shard = None if shard_map is None else shard_map.shard_by_id(message.shard)
         if shard is None:

@@ -15,18 +15,24 @@ from shardraft.kv.transactions.steps import LOST_RESULT, Apply, OpenList, Prepar
 from shardraft.requests import Refused
 
 INQUIRY_US: Final = 250_000
-"""How often a participant asks the coordinators about holds and receipts that are at least this old."""
+"""The interval at which a participant requests open lists, for holds and receipts that are at least this old."""
 
 
 def read_part(machine: ShardStateMachine, number: int, part: Batch, bytes_max: int) -> Vote:
-    """The values of a snapshot read's held keys. Stops after the value that exceeds ``bytes_max``."""
+    """Return a vote with the values of a snapshot read's held keys.
+
+    Stops after the value that exceeds ``bytes_max``.
+    """
     found = machine.get_many(part.keys, bytes_max)
     values = [b"" if stored is None else stored.value for stored in found]
     return Vote(number, Status.OK, None, values, [0 if stored is None else stored.revision for stored in found])
 
 
 def lacks_disk_space(context: Context, voter: Voter, part: Batch) -> bool:
-    """The rule for plain writes, applied before a hold is taken. Later steps are never refused."""
+    """Returns whether ``part`` must be refused for low disk space, by the same rule as a plain write.
+
+    This is checked only before a hold is taken. Later steps are never refused.
+    """
     leading = voter.raft.leading
     if not context.disk.is_low or leading is None or leading.transfer.will_transfer:
         return False
@@ -45,7 +51,7 @@ class Participant:
         self._preparing: dict[TransactionId, None] = {}
         self._applying: dict[TransactionId, None] = {}
         self._seen: dict[TransactionId, None] = {}
-        """The holds and receipts at the time of the last inquiry."""
+        """The holds and receipts that existed at the previous check for old ones."""
         self._inquiry_us = 0
 
     def prepare(self, step: Prepare, now_us: int) -> None:
@@ -85,7 +91,7 @@ class Participant:
         self._context.messenger.send(self._voter.shard, step.coordinator, receipt)
 
     def open_list(self, step: OpenList) -> None:
-        """Propose the list only if it ends something, so that a stuck transaction does not fill the log."""
+        """Propose an open list only if it finishes a local transaction, so that a stuck one does not fill the log."""
         table = self._machine.transactions
         if _finishes_any(step, [*table.holds, *self._preparing]):
             self._proposals.add(step)

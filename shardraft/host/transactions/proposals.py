@@ -16,7 +16,7 @@ ENTRY_BYTES_MAX: Final = 1 << 20
 
 
 class Proposals:
-    """The steps that wait to be appended, and the waiters of those that are in flight."""
+    """Queues a leader's transaction steps until they are appended, and tracks their waiters until they are applied."""
 
     def __init__(self, voter: Voter) -> None:
         self.is_urgent = False
@@ -31,14 +31,16 @@ class Proposals:
         return not self._steps and not self._in_flight
 
     def add(self, step: Step, waiter: Waiter | None = None, *, is_urgent: bool = True) -> None:
-        """A step that only cleans up is not urgent: it waits for another step, or for the next tick."""
+        """Queue ``step``. A step that is not urgent, such as a cleanup, waits for an urgent step or for the
+        next tick.
+        """
         self._steps.append(step)
         self._encoded.append(encode_step(step))
         self._waiters.append(waiter)
         self.is_urgent |= is_urgent
 
     def propose(self, now_us: int) -> bool:
-        """Append as many steps as Raft accepts. Returns whether there were any."""
+        """Append as many queued steps as Raft accepts. Returns whether any were appended."""
         has_proposed = False
         while self._steps:
             count = self._next_count()
@@ -62,5 +64,7 @@ class Proposals:
         return len(self._encoded)
 
     def take_waiters(self, index: Index) -> list[Waiter | None]:
-        """One item per step of an applied entry; empty if an earlier leader appended it."""
+        """Return the waiter, or None, of each step in the applied entry ``index``. Empty if an earlier leader appended
+        it.
+        """
         return self._in_flight.pop(index, [])

@@ -21,14 +21,16 @@ from shardraft.shards.keyspace import SLOT_BYTES
 from shardraft.types import NEVER_US, ShardId
 
 QUEUED_KEYS_MAX: Final = 100_000
-"""Keys of all tickets on a host. Further requests are refused, and their transactions retry with a random delay."""
+"""The most keys in all reservation tickets of a host. Further requests are refused, and retry after a random delay."""
 
 _Rank: TypeAlias = tuple[int, int]
-"""When the transaction began, or ``_GRANTED``, and the ticket's serial number. The lowest rank goes first."""
+"""A ticket's queue order: its transaction's start time (or ``_GRANTED``), then its serial number. Lowest goes first."""
 _GRANTED: Final = -NEVER_US
 
 
 class _Ticket:
+    """One transaction's reservation of keys in one shard, either waiting or granted."""
+
     def __init__(self, serial: int, connection: int, request: ReserveRequest, now_us: int) -> None:
         self.serial = serial
         self.connection = connection
@@ -56,7 +58,7 @@ class _KeyQueue:
         return not (writes and self.readers and self.readers[0] < rank)
 
     def front(self, with_readers: bool) -> list[_Rank]:
-        """The first writer, and optionally the readers ahead of it."""
+        """Return the rank of the first writer and, if ``with_readers`` is set, those of the readers ahead of it."""
         if not with_readers:
             return self.writers[:1]
         end = bisect_left(self.readers, self.writers[0]) if self.writers else len(self.readers)
@@ -64,7 +66,10 @@ class _KeyQueue:
 
 
 class Reservations:
-    """Answers ``ReserveRequest``. A handover visits only the front of each queue, whatever its length."""
+    """Handles ``ReserveRequest``.
+
+    Releasing a ticket examines only the front of each key's queue, whatever its length.
+    """
 
     def __init__(self, context: HostContext) -> None:
         self._voters = context.voters
@@ -76,7 +81,7 @@ class Reservations:
         """The granted tickets that block writes, by serial number."""
         self._tickets: dict[int, _Ticket] = {}
         self._by_shard: dict[ShardId, dict[tuple[int, int], _Ticket]] = {}
-        """By connection and the client's ticket number."""
+        """Each shard's tickets, by connection and the client's ticket number."""
         self._deadlines: list[tuple[int, int]] = []
         self._serial = 0
         self._key_count = 0
@@ -90,11 +95,14 @@ class Reservations:
         return any(key in self.queues for key in keys)
 
     def write_refusal(self, connection: int, request: WriteRequest) -> ShardraftError | None:
-        """The error for a write to a key whose reservation blocks writes, unless it may be the holder's commit."""
+        """Return an error if the request writes a key whose reservation blocks writes, and otherwise None.
+
+        A request that may be the commit of the reservation's holder is allowed.
+        """
         try:
             batch = self._codec.decode_batch(request.payload)
         except ShardraftError:
-            return None  # The voter reports it.
+            return None  # The voter reports the malformed batch.
         may_be_commit = bool(batch.conditions) and (batch.atomic or bool(batch.groups))
         for kind, key in zip(batch.kinds, batch.keys, strict=False):
             if kind == KEEP or key not in self.queues:
@@ -133,7 +141,7 @@ class Reservations:
         self._end([ticket for ticket in self._tickets.values() if ticket.connection == connection], now_us)
 
     def turn(self, now_us: int) -> None:
-        """End the tickets whose time is over, and those of shards that this host no longer leads."""
+        """End the expired tickets, and the tickets of shards that this host no longer leads."""
         if not self._deadlines:
             return
         for shard in [shard for shard in self._by_shard if not self._leads(shard)]:
@@ -190,7 +198,7 @@ class Reservations:
         heappush(self._deadlines, (deadline_us, ticket.serial))
 
     def _end(self, tickets: list[_Ticket], now_us: int) -> None:
-        """Remove tickets, granted or waiting, and grant those that they held up."""
+        """Remove ``tickets``, granted or waiting, and grant the tickets that they blocked."""
         freed: dict[bytes, bool] = {}
         for ticket in tickets:
             self._remove(ticket)

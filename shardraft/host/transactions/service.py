@@ -15,12 +15,18 @@ from shardraft.host.voter import Voter
 from shardraft.types import NEVER_US, ShardId
 
 TICK_US: Final = 50_000
-"""The resolution of retries and timeouts, and the longest delay of cleanup. Without transactions there is no tick."""
+"""The resolution of transaction retries and timeouts, and the longest delay of a cleanup step.
+
+There is no tick while the host has no transactions.
+"""
 
 
 @attrs.frozen(slots=True)
 class OpenTransaction:
-    """``state`` is "preparing" or "committing" at the coordinator, and "prepared" at a participant."""
+    """An open transaction, as reported for monitoring.
+
+    ``state`` is "preparing" or "committing" at the coordinator, and "prepared" at a participant.
+    """
 
     coordinator: ShardId
     number: int
@@ -31,7 +37,10 @@ class OpenTransaction:
 
 
 class Transactions:
-    """The host calls ``collect`` for each voter that has transaction work, and ``turn`` at ``deadline_us``."""
+    """Runs the cross-shard transactions of all shards that this host leads.
+
+    The host calls ``collect`` for each voter that has transaction work, and ``turn`` at ``deadline_us``.
+    """
 
     def __init__(self, context: HostContext) -> None:
         self.deadline_us = NEVER_US
@@ -48,7 +57,7 @@ class Transactions:
         self.deadline_us = 0
 
     def collect(self, voter: Voter, now_us: int) -> None:
-        """Take the steps that ``voter`` has applied and the requests that it has deferred."""
+        """Process the steps that ``voter`` has applied and the requests that it has deferred."""
         applied, voter.applied_steps = voter.applied_steps, []
         deferred, voter.deferred = voter.deferred, []
         leader = self._leader(voter.shard, now_us)
@@ -70,7 +79,7 @@ class Transactions:
         self.deadline_us = 0
 
     def _leader(self, shard: ShardId, now_us: int) -> TransactionLeader | None:
-        """Created on demand; None unless this host leads the shard."""
+        """Return the shard's ``TransactionLeader``, creating it on demand, or None unless this host leads the shard."""
         leader, voter = self._leaders.get(shard), self._voters.get(shard)
         if leader is not None:
             if leader.voter is voter and leader.is_current:
@@ -122,7 +131,10 @@ class Transactions:
     # For backups and monitoring.
 
     def pause(self, shard: ShardId, until_us: int) -> None:
-        """Queue new writing transactions of ``shard`` until then; 0 resumes. Another host's leader is not paused."""
+        """Delay new writing transactions that ``shard`` coordinates until ``until_us``. 0 ends the pause.
+
+        The pause has no effect while another host leads the shard.
+        """
         self._paused_until_us[shard] = until_us
         if shard in self._leaders:
             self._mark_changed(self._leaders[shard])
@@ -140,7 +152,10 @@ class Transactions:
         return self._context.aborted
 
     def open_transactions(self, shard: ShardId, now_us: int) -> list[OpenTransaction]:
-        """The records and holds of a local voter. Only a leader knows which participant a record waits for."""
+        """Return the open records and holds of a local voter.
+
+        Only a leader knows which participant a record waits for.
+        """
         machine, leader = self._voters[shard].machine, self._leaders.get(shard)
         found: list[OpenTransaction] = []
         for number, record in machine.transactions.records.items():

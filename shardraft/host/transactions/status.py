@@ -1,4 +1,4 @@
-"""What a host's status reply says about transactions."""
+"""The transaction fields of a host's status reply."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from shardraft.requests.admin import StuckTransactions
 from shardraft.types import ShardId
 
 STUCK_US: Final = 5_000_000
-"""A transaction is reported once it is this old, so that an ordinary failover raises no alarm."""
+"""A transaction is reported as stuck only after this time, so that an ordinary failover raises no alarm."""
 
 
 def stuck_transactions(transactions: Transactions, shard: ShardId, now_us: int) -> tuple[StuckTransactions, ...]:
-    """The stuck transactions of a shard that this host leads, grouped by the shard that they wait for."""
+    """Return the stuck transactions of a shard that this host leads, grouped by the shard that they wait for."""
     ages_ms: dict[ShardId, list[int]] = {}
     for each in transactions.open_transactions(shard, now_us):
         if each.age_us > STUCK_US:

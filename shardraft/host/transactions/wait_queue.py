@@ -1,6 +1,6 @@
-"""A leader's queue of requests that need keys: first come, first served, so that none of them starves.
+"""A leader's queue of requests that wait for held keys. It is first come, first served, so no request starves.
 
-It provides only fairness. The state machine checks the holds again when it applies an entry.
+The queue provides only fairness, not safety: the state machine checks the holds again when it applies an entry.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ WAITING_KEYS_MAX: Final = 65_536
 WAITING_BYTES_MAX: Final = 64 << 20
 """Limits of one shard's queue. Beyond them a request is refused as ``Overloaded``."""
 SNAPSHOT_READS_MAX: Final = 16
-"""Snapshot reads that one shard coordinates at a time. Each may collect ``page_bytes_max`` of values."""
+"""The most snapshot reads that one shard coordinates at a time. Each may collect ``page_bytes_max`` of values."""
 _OVERDUE_US: Final = 2_000 * EXPIRY_DELAY_MS
 
 
 class Waiter:
-    """A ``Begin``, a ``Prepare``, or (without a step) a plain write. ``part`` has its operations in this shard."""
+    """A queued ``Begin``, ``Prepare`` or plain write (no ``step``). ``part`` has its operations in this shard."""
 
     def __init__(self, step: Begin | Prepare | None, part: Batch, pending: Pending | None, now_us: int) -> None:
         self.step = step
@@ -38,7 +38,9 @@ class Waiter:
         self.has_waited = False
         self.is_proposed = False
         self.takes_hold = True
-        """False if it was proposed only to get an outcome that is already predictable."""
+        """False if the waiter was proposed only to get a predictable outcome, such as a duplicate's result or a
+        conflict.
+        """
 
 
 class _Claims:
@@ -61,7 +63,10 @@ class _Claims:
         return any(key in claimed and (is_exclusive or claimed[key]) for key, is_exclusive in waiter.keys.items())
 
     def add_record(self, waiter: Waiter) -> bool:
-        """Returns whether it fits. It counts even if not, so that small transactions cannot overtake a large one."""
+        """Count the transaction record that ``waiter`` needs, if any. Returns whether the record is within the limits.
+
+        A record that does not fit is counted too, so that small transactions cannot overtake a large one.
+        """
         if not isinstance(waiter.step, Begin):
             return True
         if waiter.step.is_read:
@@ -74,7 +79,10 @@ class _Claims:
 
 
 class WaitQueue:
-    """A step stays here until it is applied, so it keeps its place if it finds a key held after all."""
+    """The waiters of one shard, in order of arrival.
+
+    A step stays in the queue until it is applied, so it keeps its position if it then finds a key held.
+    """
 
     def __init__(self, machine: ShardStateMachine) -> None:
         self.waiters: dict[Waiter, None] = {}
@@ -88,7 +96,7 @@ class WaitQueue:
         return not self.waiters and not self._overdue_until_us
 
     def add(self, waiter: Waiter) -> bool:
-        """Returns False if the queue is full."""
+        """Append ``waiter`` to the queue. Returns False if the queue is full."""
         if len(self.waiters) >= WAITERS_MAX or self._keys >= WAITING_KEYS_MAX or self._size_bytes >= WAITING_BYTES_MAX:
             return False
         self.waiters[waiter] = None
@@ -104,7 +112,11 @@ class WaitQueue:
     def select(
         self, now_us: int, is_paused: bool, is_draining: bool = False
     ) -> tuple[list[Waiter], list[tuple[Waiter, Hold | None]]]:
-        """The waiters to propose, and those to refuse, each with its stuck hold (None: too many transactions)."""
+        """Return the waiters to propose and the waiters to refuse.
+
+        Each refused waiter comes with the stuck hold that blocks it, or with None if the shard has too many open
+        transactions.
+        """
         machine = self._machine
         ready: list[Waiter] = []
         refused: list[tuple[Waiter, Hold | None]] = []
@@ -117,7 +129,7 @@ class WaitQueue:
         in_flight, waiting = self._claims_in_flight(), _Claims(machine, overdue)
         for waiter in candidates:
             hold = machine.transactions.blocker(waiter.keys)
-            # A plain write takes no hold, so it delays nobody by overtaking.
+            # A plain write takes no hold, so it may overtake earlier waiters without delaying them.
             is_behind = in_flight.overlaps(waiter) or (waiter.step is not None and waiting.overlaps(waiter))
             if self._is_duplicate(waiter):
                 waiter.takes_hold = False
@@ -154,7 +166,9 @@ class WaitQueue:
         return claims
 
     def _overdue_keys(self, now_us: int) -> KeyModes:
-        """Keys that get no new hold for now: overlapping holds would otherwise delay their expiry forever."""
+        """Return the expired keys that temporarily get no new hold. Overlapping holds could otherwise delay expiry
+        forever.
+        """
         reported = self._machine.transactions.overdue_keys
         if not reported and not self._overdue_until_us:
             return {}
@@ -164,7 +178,9 @@ class WaitQueue:
         return dict.fromkeys(self._overdue_until_us, True)
 
     def _is_duplicate(self, waiter: Waiter) -> bool:
-        """Whether the step has an outcome already. It must not wait for its own hold."""
+        """Returns whether the waiter's step is a duplicate of an applied one. A duplicate must not wait for its own
+        hold.
+        """
         step, table = waiter.step, self._machine.transactions
         if isinstance(step, Prepare):
             transaction = step.coordinator, step.number
@@ -174,6 +190,10 @@ class WaitQueue:
         return table.number_of(step.batch) > 0 or self._machine.sessions.result_of(step.batch) is not None
 
     def _will_conflict(self, waiter: Waiter) -> bool:
-        """On a hot key most waiters have stale conditions. They fail in one entry, instead of in a commit each."""
+        """Returns whether a waiter that has waited for a key is already known to fail its conditions.
+
+        On a hot key, most waiters have stale conditions. Predicting that lets them all fail in one entry, instead of
+        one commit each.
+        """
         is_cheap = len(waiter.part.keys) < PREFETCH_OPERATIONS_MIN
         return waiter.has_waited and is_cheap and find_conflict(self._machine, waiter.part) is not None
