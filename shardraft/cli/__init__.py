@@ -1,7 +1,23 @@
-"""The command ``shardraft``: ``dev``, ``host``, ``learner``, ``get``, ``put``, ``status``, ``sim`` and the rest.
+"""The ``shardraft`` command.
 
-What this room does: reads the command line, calls one thing below it, prints what came of it, and
-turns errors into one line and an exit code. What it never does: hold a rule of the system; whatever
-a command can do, a program can do without it. A command's module is imported only when it is
-invoked, so that ``--help`` answers at once.
+A command parses its arguments, calls a lower package, prints the result, and turns errors into one line and an exit
+code. It must not implement a rule of the system: an application can do everything that a command can. A command's
+module is imported only when the command is invoked, so that ``--help`` is fast.
+
+Start with ``main``, whose ``SECTIONS`` maps each command to its module. Most modules are named after their command. The
+others are:
+
+- ``main``: the entry point, the list of commands, and error handling.
+- ``data``: ``get``, ``put``, ``delete`` and ``scan``.
+- ``serve``: ``host`` and ``learner``.
+- ``import_export``: ``import`` and ``export``.
+- ``common``: shared parameter types and options, opening a router, and printing results.
+- ``operating``: progress reports and concurrency for the commands that change a cluster.
+- ``environment``: option defaults from environment variables.
+- ``explaining``: diagnosing why a command is still waiting.
+- ``failures``: a closed standard output, and exception groups.
+- ``terminal``: tables and progress bars.
+- ``escaping``: escaping control characters for terminals.
+- ``output_files``: replacing an output file atomically.
+- ``layout``: re-exports from ``shardraft.local.layout``, for compatibility.
 """

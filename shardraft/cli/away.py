@@ -27,7 +27,7 @@ _PART_OF_TIME: Final = r"([0-9]+(?:\.[0-9]+)?) ?(min|[smhd]) ?"
 
 
 def duration(text: str) -> float:
-    """The type of an option that takes a time with units; in seconds."""
+    """Parse a duration with units, such as ``1h30m``, and return it in seconds."""
     parts = re.findall(_PART_OF_TIME, text) if re.fullmatch(f"(?:{_PART_OF_TIME})+", text) else []
     seconds = sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts)
     if seconds < 1:

@@ -34,7 +34,10 @@ _STANDARD_STREAM: Final = Path("-")
 
 
 def _temporary_path() -> Path:
-    """A private file that is deleted when the command ends. Verification and retries need to seek, and pipes cannot."""
+    """Return the path for a private file that is deleted when the command ends.
+
+    A streamed backup passes through this file, because verification and retries need to seek, and a pipe cannot.
+    """
     folder = click.get_current_context().with_resource(tempfile.TemporaryDirectory(prefix="shardraft-"))
     return Path(folder, "backup")
 

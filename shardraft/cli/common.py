@@ -1,4 +1,4 @@
-"""What several commands share: parameter types, the options that name a cluster, text and bytes."""
+"""Code shared by several commands: parameter types, the options that select a cluster, and input and output."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ Result = TypeVar("Result")
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 positive_id = click.IntRange(1, 2**32 - 1)
-"""The type of a host id or shard id."""
+"""The click type of a host id or shard id."""
 
 
 def json_flag(text: str) -> Callable[[Decorated], Decorated]:
-    """Declares ``--json`` with this help text. The command receives it as ``as_json``."""
+    """Return a decorator that adds ``--json`` with this help text. The command receives the flag as ``as_json``."""
     return click.option("--json", "as_json", is_flag=True, help=text)
 
 
@@ -53,7 +53,7 @@ log_level_option = click.option(
 
 
 def endpoint(text: str | Endpoint) -> Endpoint:
-    """The type of an option that takes HOST:PORT."""
+    """Parse the value of an option that takes HOST:PORT."""
     try:
         return text if isinstance(text, Endpoint) else parse_endpoint(text)
     except ValueError as error:
@@ -61,7 +61,7 @@ def endpoint(text: str | Endpoint) -> Endpoint:
 
 
 def peer(text: str) -> tuple[HostId, Endpoint]:
-    """The type of an option that takes ID=HOST:PORT, a voter host and where it listens."""
+    """Parse ID=HOST:PORT into the id and address of a voter host."""
     number, separator, place = text.partition("=")
     if not separator or not number.isdecimal() or not 0 < int(number) < 2**32:
         raise click.BadParameter(f"{text} is not of the form ID=HOST:PORT, with an ID from 1 to {2**32 - 1}")
@@ -69,7 +69,7 @@ def peer(text: str) -> tuple[HostId, Endpoint]:
 
 
 def host_count(text: str) -> int:
-    """The type of ``--hosts``."""
+    """Parse and validate the value of ``--hosts``."""
     if not text.isdecimal():
         raise click.BadParameter(f"{text} is not a number")
     check_host_count(int(text))
@@ -77,26 +77,33 @@ def host_count(text: str) -> int:
 
 
 def insist_on_assertions(who: str) -> None:
-    """Assertions state what must be true for a promise to hold; without them a bug would go on and spoil data."""
+    """Raise ``click.UsageError`` if assertions are disabled, as with ``python -O``.
+
+    Assertions check the invariants that the guarantees depend on. Without them, a bug could go unnoticed and corrupt
+    data.
+    """
     if not __debug__:
         raise click.UsageError(f"{who} needs its assertions: start it without python -O and with PYTHONOPTIMIZE unset")
 
 
 def parse_endpoint(text: str) -> Endpoint:
-    """``HOST:PORT`` as a value; raises ``ValueError`` with what is wrong with it."""
+    """Parse ``HOST:PORT``. Raises ``ValueError`` with the reason if it is invalid."""
     return Endpoint.of(text)
 
 
 @attrs.frozen(slots=True)
 class Target:
-    """The cluster that a command talks to, and how long one call may take."""
+    """The cluster that a command connects to, and the timeout of each call."""
 
     endpoints: tuple[str, ...]
     timeout_seconds: float
 
 
 def _use_certificates(context: click.Context, _: click.Parameter, folder: str | None) -> None:
-    """The option stands in for the variable while the command runs, so that no connection of it can miss them."""
+    """Apply ``--certificates`` by setting its environment variable until the command ends.
+
+    Routers read that variable by default, so every connection of the command uses the certificates.
+    """
     if folder is not None:
         former = os.environ.get(CERTIFICATES_VARIABLE, "")
         os.environ[CERTIFICATES_VARIABLE] = folder
@@ -104,7 +111,10 @@ def _use_certificates(context: click.Context, _: click.Parameter, folder: str | 
 
 
 def target_options(command: Decorated) -> Decorated:
-    """Add ``--endpoint`` and ``--timeout``; the command receives them as ``target``, a ``Target``."""
+    """Add ``--endpoint``, ``--timeout`` and ``--certificates`` to a command.
+
+    The command receives ``endpoints`` and ``timeout_seconds``, which ``target_of`` turns into a ``Target``.
+    """
     for option in (
         click.option(
             "--certificates",
@@ -139,7 +149,7 @@ def target_options(command: Decorated) -> Decorated:
 
 
 def target_of(endpoints: tuple[str, ...], timeout_seconds: float) -> Target:
-    """The options of ``target_options`` as one value, the local cluster when no endpoint is given."""
+    """Build a ``Target`` from the values of ``target_options``. The default is the cluster of ``shardraft dev``."""
     parts = [part for given in endpoints for part in given.removeprefix("shardraft://").split(",") if part.strip()]
     if endpoints and not parts:
         raise click.UsageError("--endpoint names no host")
@@ -156,7 +166,7 @@ def target_of(endpoints: tuple[str, ...], timeout_seconds: float) -> Target:
 
 
 def with_router(target: Target, body: Callable[[Router], Awaitable[Result]]) -> Result:
-    """Open a router to ``target``, run ``body`` with it, and return what that returns."""
+    """Open a router to ``target``, run ``body`` with it, and return the result of ``body``."""
     import trio
 
     from shardraft.cli.explaining import explain_waiting
@@ -173,11 +183,12 @@ def with_router(target: Target, body: Callable[[Router], Awaitable[Result]]) -> 
     try:
         return trio.run(run)
     except BaseExceptionGroup as errors:
-        raise leaf_of(errors) from errors  # As itself: who called tells a closed pipe from a bad disk.
+        # Unwrap the group, so that callers can distinguish a closed pipe from a disk error by the exception's type.
+        raise leaf_of(errors) from errors
 
 
 def bytes_of(text: str, *, is_base64: bool) -> bytes:
-    """A key or value from the command line: the bytes that were typed, whatever the locale takes them for."""
+    """Return the bytes of a key or value from the command line: exactly as typed in any locale, or base64-decoded."""
     if not is_base64:
         return os.fsencode(text)
     try:
@@ -187,7 +198,7 @@ def bytes_of(text: str, *, is_base64: bool) -> bytes:
 
 
 def standard_output() -> BinaryIO:
-    """Standard output for bytes; what was printed before comes first. ``OSError`` when the caller closed it."""
+    """Flush pending text and return the binary standard output. Raises ``OSError`` if standard output is closed."""
     if sys.stdout is None:
         raise OSError(errno.EBADF, "standard output is closed")
     sys.stdout.flush()
@@ -195,7 +206,10 @@ def standard_output() -> BinaryIO:
 
 
 def print_done(line: str) -> None:
-    """Print what was done. It is done also where that cannot be printed, so this is no reason to fail."""
+    """Print the result of an operation that has succeeded.
+
+    A failure to print is not raised, because the exit code must still show that the operation succeeded.
+    """
     try:
         print(line, flush=True)
     except OSError as error:
@@ -208,7 +222,7 @@ def print_done(line: str) -> None:
 
 
 def json_of(value: object) -> str:
-    """``value`` as JSON on one line, with escapes for what standard output may not be able to show."""
+    """Return ``value`` as one line of JSON. Non-ASCII characters are escaped unless standard output is Unicode."""
     encoding = getattr(sys.stdout, "encoding", None) or ""
     return json.dumps(value, ensure_ascii=not encoding.lower().startswith("utf"))
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @attrs.frozen(slots=True)
 class _Replica:
-    """A shard on a host."""
+    """One host's replica of a shard."""
 
     shard: ShardId
     host: HostId
@@ -55,7 +55,10 @@ def compact_command(shard: ShardId | None, as_json: bool, endpoints: tuple[str, 
 
 
 async def _replicas(router: Router, shard: ShardId | None, report: Report) -> list[_Replica]:
-    """Every replica of a voter host; hosts that say nothing are reported."""
+    """Return the replicas of ``shard``, or of all shards, on the voter hosts.
+
+    Unreachable voter hosts are added to ``report`` as failures.
+    """
     replicas = []
     learners = {learner.endpoint for learner in await router.learners()}
     for answer in await router.status():

@@ -1,4 +1,4 @@
-"""``shardraft get``, ``put``, ``delete``, ``scan``: keys and values by hand."""
+"""``shardraft get``, ``put``, ``delete`` and ``scan``: read and write keys from the command line."""
 
 from __future__ import annotations
 

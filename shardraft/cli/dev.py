@@ -1,4 +1,4 @@
-"""``shardraft dev``: a real local cluster, one process per host and learner, supervised."""
+"""``shardraft dev``: run and supervise a local cluster, with one process per host and learner."""
 
 from __future__ import annotations
 
@@ -49,12 +49,12 @@ from shardraft_router.endpoints import Certificates, default_data_dir, find_cred
 HTTP_PORT = 7480
 READY_POLL_SECONDS = 0.1
 SLOW_START_SECONDS = 30.0
-"""After this long without a working cluster the terminal is told that it is still waiting."""
+"""If the cluster is not ready after this long, a message reports that ``dev`` is still waiting."""
 
 
 @attrs.frozen(slots=True)
 class DevOptions:
-    """What ``shardraft dev`` was asked for."""
+    """The command-line options of ``shardraft dev``."""
 
     data_dir: Path
     wish: LayoutOptions
@@ -151,7 +151,7 @@ def dev_command(
 
 
 def command_of(place: LocalNode, layout: Layout, options: DevOptions) -> ChildCommand:
-    """The command line that runs one process of the cluster."""
+    """Return the supervisor's command for one host or learner."""
     command = [*layout.command_of(place, options.data_dir), *options.tls_arguments(place.name)]
     command += ["--log-level", options.log_level, "--log-format", options.log_format]
     if options.config is not None:
@@ -170,7 +170,7 @@ async def _dev(options: DevOptions) -> int:
     dev = None
     try:
         with _http_listener(options) or nullcontext() as listener:
-            # A layout without any host's data is what a start left that was cut short.
+            # A layout file without any host's data was left by an interrupted start, and is discarded.
             if data_dir / "cluster.json" in found and (options.fresh or not any(data_dir.glob("host-*"))):
                 check_layout_options(options.wish)
                 remove(found)
@@ -209,7 +209,7 @@ def _http_listener(options: DevOptions) -> socket.socket | None:
 
 
 async def is_ready(layout: Layout, certificates: Certificates = False) -> bool:
-    """Ask every process of ``layout``; whether the whole cluster works."""
+    """Request the status of every process in ``layout``. Returns whether the whole cluster is ready."""
     from shardraft_router import open_router
 
     endpoints = [str(place.endpoint) for place in layout.hosts]
@@ -222,7 +222,10 @@ async def is_ready(layout: Layout, certificates: Certificates = False) -> bool:
 
 
 async def gateway_answers(http: Endpoint, certificates: Certificates) -> bool:
-    """Whether the gateway answers a request. An open port proves nothing, because this process holds the socket."""
+    """Returns whether the gateway answers a health check.
+
+    An open port proves nothing, because this process holds the listening socket.
+    """
     with trio.move_on_after(ASK_SECONDS_MAX), suppress(OSError, trio.BrokenResourceError):
         async with await trio.open_tcp_stream(http.host, http.port) as tcp:
             credentials = find_credentials(certificates)
@@ -256,7 +259,7 @@ class Dev:
         )
 
     async def run(self) -> int:
-        """Run until a signal comes, or the cluster proves unable to start; the exit code."""
+        """Run the cluster until a stop signal arrives or startup fails, and return the exit code."""
         say(
             f"starting {len(self.layout.hosts)} hosts, {self.layout.shards} shards and "
             f"{len(self.layout.learners)} learners; data in {self.options.data_dir}"
@@ -279,7 +282,7 @@ class Dev:
         return self.exit_code
 
     async def watch_signals(self, signals: AsyncIterator[int], scope: trio.CancelScope) -> None:
-        """The first signal stops the cluster, a second one does not wait for it."""
+        """Stop the cluster gracefully at the first signal, and kill the remaining processes at the second."""
         async for number in signals:
             if self.finished.is_set():
                 say("killing what is left")
@@ -305,7 +308,7 @@ class Dev:
         self.finished.set()
 
     async def watch_start(self) -> None:
-        """Wait until the cluster and its gateway work, then say so; give up when a host cannot start."""
+        """Wait until the cluster and its gateway are ready, and announce them. Fail if a process cannot start."""
         started = time.monotonic()
         patience = SLOW_START_SECONDS
         while not self.finished.is_set():
@@ -315,7 +318,8 @@ class Dev:
                 return
             if await is_ready(self.layout, self.admin) and await self.gateway_is_ready() and not self.finished.is_set():
                 self.ready = True
-                # Before this, processes that look for each other in vain are nothing to be alarmed about.
+                # Show warnings from here on. During startup, warnings about peers that are not yet listening are
+                # expected.
                 self.supervisor.alarming = LEVELS[2:]
                 self.announce(time.monotonic() - started)
                 self.write_ready_file()
@@ -326,7 +330,7 @@ class Dev:
             await trio.sleep(READY_POLL_SECONDS)
 
     def announce(self, seconds: float) -> None:
-        """Print where everything listens and what to do next."""
+        """Print the address of each process, and some commands to try."""
         for place in self.layout.nodes:
             role = f"tier {place.tier} below {place.parent}" if place.tier else "voter"
             pid = self.supervisor.children[place.name].pid
@@ -352,7 +356,7 @@ class Dev:
         say("Ctrl-C stops the cluster and keeps its data.")
 
     def write_ready_file(self) -> None:
-        """Write the ready file, and write it anew whenever a process was started again."""
+        """Write the ready file once the cluster is ready. Also called after each restart, to update the process ids."""
         if not self.ready or self.options.ready_file is None:
             return
         hosts = [
@@ -383,13 +387,13 @@ class Dev:
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:
-    """The signals that stop the cluster; a hangup is none of them under nohup, which has it ignored."""
+    """Return the signals that stop the cluster. SIGHUP is excluded if it is ignored, as under nohup."""
     stops = (signal.SIGINT, signal.SIGTERM)
     return stops if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (*stops, signal.SIGHUP)
 
 
 def say(line: str) -> None:
-    """Print one line for the person at the terminal; a closed terminal must not stop the cluster."""
+    """Print one line. Write errors are ignored, because a closed terminal must not stop the cluster."""
     try:
         print(line, flush=True)
     except OSError:

@@ -83,7 +83,7 @@ async def _await_empty(router: Router, host: HostId, within_seconds: float | Non
     held: set[ShardId] | None = None
     while True:
         state = state_of(await router.admin.survey())
-        # Until the last step of a change is committed, a later leader may still need the vote of the host that left.
+        # Until a membership change is fully committed, a later leader may still need the removed host's vote.
         unsure = {shard.shard for shard in state.shards if not shard.is_committed}
         held = {shard.shard for shard in shards_on(state, host)} | (unsure if held is None else unsure & held)
         if not held or host not in state.hosts:

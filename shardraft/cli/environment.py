@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 _ALTERNATIVES: Final = {"--peer": "--join", "--join": "--peer", "--empty": "--peer"}
-"""A flag's variable is also overridden by the flag that excludes it."""
+"""Mutually exclusive flags. The variable of each key is ignored if the flag that it maps to is on the command line."""
 
 
 class EnvironmentCommand(click.Command):
@@ -28,7 +28,7 @@ class EnvironmentCommand(click.Command):
         return {self.prefix + option.opts[0].lstrip("-").replace("-", "_").upper(): option for option in options}
 
     def unknown_variables(self) -> dict[str, str]:
-        """The variables with this command's prefix that match no option, each with advice.
+        """Return the variables with this command's prefix that match no option, each with a suggestion.
 
         They are not errors, because Kubernetes and Docker define variables named after services.
         """

@@ -15,12 +15,15 @@ _CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e
 
 
 def escape_controls(text: str) -> str:
-    """JSON stays valid: it never contains raw C0 characters, and the others get JSON's own escapes."""
+    """Replace the control characters in ``text`` with backslash escapes.
+
+    JSON stays valid: it never contains raw C0 characters, and all other controls are escaped in JSON's own syntax.
+    """
     return _CONTROL.sub(lambda found: repr(found[0])[1:-1] if found[0] < " " else f"\\u{ord(found[0]):04x}", text)
 
 
 class EscapingStream:
-    """Wraps a text or binary stream."""
+    """A wrapper around a text or binary stream that escapes control characters in everything written to it."""
 
     def __init__(self, unescaped: Any) -> None:
         self.unescaped = unescaped

@@ -1,4 +1,4 @@
-"""Says on standard error why a command has no answer yet: who cannot be reached, or that there is no majority."""
+"""Explains on standard error why a command is still waiting: hosts are unreachable, or a shard has no majority."""
 
 from __future__ import annotations
 
@@ -19,18 +19,24 @@ if TYPE_CHECKING:
     from shardraft_router import HostUnreachable, Router
 
 PATIENCE_SECONDS: Final = 0.1
-"""A command that takes longer is explained."""
+"""The cluster is diagnosed once a command has waited this long."""
 TIMEOUT_SECONDS_MIN: Final = 0.9
-"""One that may not take longer than this says itself why it failed."""
+"""A command with at most this timeout is not diagnosed, because its own error soon gives the reason."""
 POLL_SECONDS_MAX: Final = 0.5
 SECOND_POLL_SECONDS_MAX: Final = 4.0
-"""Hosts that are late may only be busy, or behind a distant proxy: they get this long before they are blamed."""
+"""The timeout of the second status request, which is sent if the first one timed out.
+
+A slow host may only be busy or behind a distant proxy, so it gets this long before it is reported as unreachable.
+"""
 
 Answers: TypeAlias = Sequence["StatusReply | HostUnreachable"]
 
 
 async def explain_waiting(router: Router, timeout_seconds: float) -> None:
-    """Look who answers, and say what is missing, if anything is; the command goes on trying meanwhile."""
+    """Request the status of all hosts, and print why the cluster is unavailable, if it is.
+
+    This runs concurrently with the command, which keeps retrying.
+    """
     if timeout_seconds <= TIMEOUT_SECONDS_MIN:
         return
     await trio.sleep(PATIENCE_SECONDS)
@@ -47,7 +53,10 @@ async def explain_waiting(router: Router, timeout_seconds: float) -> None:
 
 
 def what_is_missing(answers: Answers) -> str:
-    """Why such a cluster serves nobody, and what to do about it; empty when it works, or is about to."""
+    """Return the cause and remedy of an outage, given the hosts' answers to a status request.
+
+    Returns "" if every shard has a leader, or enough reachable voters to elect one.
+    """
     replies = [answer for answer in answers if isinstance(answer, StatusReply)]
     silent = [answer for answer in answers if not isinstance(answer, StatusReply)]
     unreachable = [Unreachable(NO_HOST, each.endpoint, line_of(each.error)) for each in silent]
@@ -55,12 +64,12 @@ def what_is_missing(answers: Answers) -> str:
 
 
 def why_unavailable(view: ClusterView) -> str:
-    """The same for a cluster view."""
+    """Return the cause and remedy of the outage that ``view`` shows, or "" if it shows none."""
     if view.address_problem:
         return view.address_problem
     places = ", ".join(map(str, view.unreachable))
     if not view.processes:
-        if any(cause in places for cause in ("certificate", "answered HTTP 4", "HTTPS to")):  # Something is running.
+        if any(cause in places for cause in ("certificate", "answered HTTP 4", "HTTPS to")):  # A server did respond.
             return f"no host can be reached ({places})"
         return f"no host can be reached ({places}): is the cluster running? shardraft dev starts a local one"
     running = {host.host for host in view.hosts}

@@ -1,4 +1,4 @@
-"""How a command ends when its output is closed, or when several of its tasks fail at once."""
+"""Error handling for a closed standard output, and for tasks that fail concurrently."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ _STDOUT: Final = 1
 
 
 def discard_output() -> None:
-    """Standard output cannot be written: what is still buffered for it must not fail once more, at exit."""
+    """Redirect standard output to the null device after a write error, so that the flush at exit does not fail too."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), _STDOUT)
 
 
 def leaf_of(errors: BaseExceptionGroup[BaseException]) -> BaseException:
-    """The one error to report of several that tasks raised together: an interrupt, else what is no expected error."""
+    """Return the error to report from a possibly nested exception group.
+
+    An interrupt has priority, then an unexpected error (a bug), then the expected error with the highest exit code.
+    """
     leaves: list[BaseException] = []
     waiting: list[BaseException] = [errors]
     while waiting:

@@ -1,4 +1,4 @@
-"""``shardraft gateway``: a cluster over HTTP, by itself or as the child of a host."""
+"""``shardraft gateway``: serve a cluster over HTTP, as a standalone process or as the child of a host."""
 
 from __future__ import annotations
 
@@ -74,7 +74,8 @@ def gateway_command(
         raise click.UsageError("--tls needs --certificates")
     if http_tunnel_allowed and not http_tunnel:
         raise click.UsageError("--http-tunnel-allow needs --http-tunnel")
-    signal.signal(signal.SIGHUP, lambda *_: None)  # Each new connection already uses the current certificate files.
+    # Ignore SIGHUP: no reload is needed, because each new connection uses the current certificate files.
+    signal.signal(signal.SIGHUP, lambda *_: None)
     if inherited is None:
         listener = _listen(http, insecure or (has_tls and tls != "allow"), "https" if has_tls else "http")
     else:

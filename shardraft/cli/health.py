@@ -1,4 +1,4 @@
-"""``shardraft health``: a verdict with reasons and remedies."""
+"""``shardraft health``: check a cluster, and print each problem with its remedy."""
 
 from __future__ import annotations
 

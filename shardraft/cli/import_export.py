@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from shardraft_router import Router
 
 Sink: TypeAlias = Callable[[bytes, bytes, float | None], bool]
-"""Takes a key, its value and the time that it has left; False when it had to leave them out."""
+"""Writes one exported key, with its value and remaining TTL. Returns False if the key had to be skipped."""
 
 _PREVIEW_BYTES: Final = 80
 _LOCK_KEY: Final = re.compile(re.escape(LOCKS) + rb".*[0-9a-f]{32}\Z", re.DOTALL)
@@ -55,7 +55,7 @@ exclude_option = click.option(
 
 
 def text_encoding(name: str) -> str:
-    """The type of ``--encoding``."""
+    """Validate the value of ``--encoding``."""
     try:
         "a".encode(name)
     except LookupError:
@@ -129,7 +129,7 @@ def import_command(
     if failed_path is not None:
         if source != "-" and failed_path.exists() and failed_path.samefile(source):
             raise click.UsageError("--failed would overwrite the file to import: name another file")
-        failed_path.write_bytes(b"")  # Where that cannot be written, nothing else is.
+        failed_path.write_bytes(b"")  # Fail before importing anything if this file is not writable.
     started, interrupted = time.monotonic(), False
     with _records(source, excluded, reading) as (found, bytes_total):
         records = prepared(found, bytes_of(prefix, is_base64=False), excluded, options["ttl"], reading.remarks)
@@ -161,7 +161,7 @@ def import_command(
 def _records(
     source: str, excluded: Sequence[str], reading: FileReading
 ) -> Iterator[tuple[Iterator[Record | BadRecord], int | None]]:
-    """The records of ``source`` and about how many bytes they have in all, if that is known."""
+    """Yield an iterator over the records of ``source``, and their approximate total size in bytes (None if unknown)."""
     if source != "-" and Path(source).is_dir():
         reading.taken_for, reading.encoding = "a directory", None
         paths = sorted(files_below(Path(source), excluded, reading.remarks))
@@ -186,7 +186,7 @@ def _write_failures(task: Import, path: Path) -> None:
     try:
         with path.open("wb") as file:
             escape_if_terminal(file).write(b"".join(task.failure_lines()))
-    except OSError as error:  # What became of the import is still to be told.
+    except OSError as error:  # Continue, because the result of the import must still be reported.
         print(f"error: the keys that failed are not in {path}: {line_of(error)}", file=sys.stderr)
 
 
@@ -291,7 +291,7 @@ def export_command(
 def _into_lines(file: str) -> Iterator[Sink]:
     with ExitStack() as stack:
         output = standard_output() if file == "-" else stack.enter_context(replace_on_success(Path(file)))
-        # Without a name or a time in it, equal exports are equal files.
+        # Omit the file name and timestamp from the gzip header, so that equal exports produce identical files.
         lines = stack.enter_context(gzip.GzipFile("", "wb", 6, output, mtime=0)) if file.endswith(".gz") else output
         yield lambda key, value, ttl_seconds: bool(lines.write(record_line(key, value, ttl_seconds)))
 
@@ -300,7 +300,7 @@ def _into_lines(file: str) -> Iterator[Sink]:
 def _into_directory(path: Path, prefix: bytes, remarks: ImportWarnings) -> Iterator[Sink]:
     if path.exists() and any(path.iterdir()):
         raise click.UsageError(f"{path} is not empty, and an export overwrites nothing: name a new directory")
-    # A prefix that ends inside a word is taken off only up to its last slash: "rep" must not make "ort" of "report".
+    # If the prefix ends inside a word, strip it only up to its last slash: "rep" must not turn "report" into "ort".
     skipped = prefix.rfind(b"/") + 1 if os.fsdecode(prefix)[-1:].isalnum() else len(prefix)
 
     def write(key: bytes, value: bytes, ttl_seconds: float | None) -> bool:
@@ -318,7 +318,10 @@ def _into_directory(path: Path, prefix: bytes, remarks: ImportWarnings) -> Itera
 
 @contextmanager
 def _appearing(path: Path) -> Iterator[Path]:
-    """Yields the directory to fill. A new one gets the name ``path`` only on success."""
+    """Yield the directory to export into.
+
+    If ``path`` does not exist, this is a temporary directory that is renamed to ``path`` only on success.
+    """
     if path.exists():
         yield path
         return

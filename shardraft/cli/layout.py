@@ -1,4 +1,4 @@
-"""Names of ``shardraft.local.layout``, kept here for programs that import them."""
+"""Re-exports from ``shardraft.local.layout``, for applications that import these names from here."""
 
 from shardraft.local.layout import LOOPBACK, free_ports
 

@@ -71,7 +71,8 @@ def lock_command(
     if shutil.which(command[0]) is None:
         raise click.UsageError(f"cannot run {shown(os.fsencode(command[0]))}: not found, or not executable")
     lock, holder_name = os.fsencode(name), os.fsencode(holder or f"{socket.gethostname()}:{os.getpid()}")
-    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)  # So that a stopped waiter leaves the queue.
+    # Turn SIGTERM into KeyboardInterrupt, so that a terminated waiter leaves the lock's queue.
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         with open_router(target_of(endpoints, timeout_seconds).endpoints, timeout_seconds=timeout_seconds) as router:
             if wait != 0 and os.isatty(2) and (queue := router.contenders(lock)):
@@ -84,7 +85,7 @@ def lock_command(
 
 def _supervise(command: Sequence[str], lease: Lease, name: str, grace_seconds: float) -> int:
     with run_group(command, {**os.environ, "SHARDRAFT_FENCING": str(lease.fencing)}) as group:
-        # The grace period begins before the lease ends, so the command is gone when the next holder starts.
+        # The grace period begins before the lease ends, so that the command has exited before the next holder starts.
         while lease.seconds_left > grace_seconds + 2 * _POLL_SECONDS:
             if (code := group.wait(_POLL_SECONDS)) is not None:
                 return code
@@ -94,7 +95,7 @@ def _supervise(command: Sequence[str], lease: Lease, name: str, grace_seconds: f
         except LeaseLost as error:
             reason = str(error)
         _terminate(group, min(grace_seconds, lease.seconds_left or grace_seconds))
-        raise LeaseLost(f"{reason}; the command was stopped")  # ``run_group`` kills what is left.
+        raise LeaseLost(f"{reason}; the command was stopped")  # ``run_group`` kills the remaining processes.
 
 
 def _terminate(group: ProcessGroup, grace_seconds: float) -> None:

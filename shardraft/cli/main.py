@@ -63,7 +63,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "sim": ("sim", "Simulate a cluster with faults and check its guarantees."),
     },
 }
-"""The commands as ``--help`` shows them: name -> (module of this package, what it does)."""
+"""The commands by section of ``--help``: name -> (module in this package, summary)."""
 
 SYNONYMS: Final = {
     "set": "put",
@@ -77,7 +77,7 @@ SYNONYMS: Final = {
     "keys": "scan",
     "start": "dev",
 }
-"""What other programs call these commands: suggested, not taken."""
+"""The names that other tools use for these commands. They are suggested in the error message, but not accepted."""
 
 COMMANDS: Final = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
@@ -129,10 +129,10 @@ def group() -> None:
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
-    """Run one command line and return its exit code; every expected error is one line on stderr."""
+    """Run one command line and return its exit code. An expected error is printed as one line on standard error."""
     try:
         result = group.main(arguments, prog_name="shardraft", standalone_mode=False)
-        if sys.stdout is not None:  # Python has none when the caller closed it (">&-").
+        if sys.stdout is not None:  # It is None if the shell closed it (">&-").
             sys.stdout.flush()
     except click.exceptions.NoArgsIsHelpError as error:
         print(error.format_message(), file=sys.stderr)
@@ -140,8 +140,8 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except click.ClickException as error:
         return _fail(_usage_line(error), EXIT_USAGE if isinstance(error, click.UsageError) else error.exit_code)
     except SystemExit:
-        # What click makes of a broken pipe, and of nothing else in this mode: whoever read our output has
-        # seen enough (a pipe into head). Python must not complain at exit either.
+        # Outside standalone mode, click exits only for a broken pipe. The reader wants no more output, as with a pipe
+        # into head, so this counts as success. Discard the buffered output, or Python would report the error at exit.
         discard_output()
         return 0
     except (KeyboardInterrupt, click.Abort):
@@ -154,10 +154,10 @@ def run(arguments: Sequence[str] | None = None) -> int:
 
 
 def main() -> NoReturn:
-    """What the console script ``shardraft`` calls."""
+    """The entry point of the ``shardraft`` console script."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
-            stream.reconfigure(errors="backslashreplace")  # What the terminal's encoding lacks is no reason to fail.
+            stream.reconfigure(errors="backslashreplace")  # Escape characters that the terminal's encoding lacks.
     sys.stdout, sys.stderr = escape_if_terminal(sys.stdout), escape_if_terminal(sys.stderr)
     sys.exit(run())
 
@@ -169,7 +169,10 @@ def _usage_line(error: click.ClickException) -> str:
 
 
 def _fail_with(error: BaseException) -> int:
-    """The line and code of an error that is expected; any other is a bug and leaves with its traceback."""
+    """Print an expected error and return its exit code.
+
+    Any other error is a bug, and is re-raised for its traceback.
+    """
     if isinstance(error, KeyboardInterrupt):
         return _fail("interrupted", EXIT_INTERRUPTED)
     if isinstance(error, ShardraftError):

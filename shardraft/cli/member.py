@@ -20,7 +20,7 @@ Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 
 class SectionGroup(click.Group):
-    """A group that lists its commands in the order in which they were made."""
+    """A group that lists its commands in definition order."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self.commands)
@@ -45,7 +45,7 @@ def member_command() -> None:
 
 
 def member_options(command: Decorated) -> Decorated:
-    """What the three have in common."""
+    """Add the options that ``add``, ``remove`` and ``replace`` share."""
     for option in (
         click.option(
             "--within",
@@ -118,7 +118,7 @@ def _change(
     timeout_seconds: float,
     **options: Any,
 ) -> int:
-    """``call`` is the method of ``Admin`` that takes ``options``."""
+    """Run the ``Admin`` method ``call`` with ``options``, print its progress, and return the exit code."""
     report = Report(as_json=as_json)
 
     def show(event: Progress) -> None:

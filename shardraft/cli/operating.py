@@ -1,4 +1,4 @@
-"""What the commands that change a running cluster share: progress, many shards at once, what failed, Ctrl-C."""
+"""Code shared by the commands that change a running cluster: reporting, bounded concurrency and Ctrl-C."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ if TYPE_CHECKING:
 Item = TypeVar("Item")
 
 AT_ONCE_MAX: Final = 8
-"""Shards that are worked on at the same time; the others wait for their turn."""
+"""The maximum number of shards or replicas that ``for_each`` processes concurrently."""
 
 
 @attrs.frozen(slots=True)
 class Done:
-    """One thing that was done: ``line`` tells it to a person, ``value`` to a program."""
+    """The result of one completed operation: ``line`` is its text output, and ``value`` its JSON output."""
 
     line: str
     value: dict[str, Any]
 
 
 class Report:
-    """Results on standard output, progress and failures on standard error; ``exit_code`` is that of the worst failure.
+    """Prints a command's results on standard output, and its progress and failures on standard error.
 
-    With ``as_json`` standard output gets one object when all is over: {"done": [...], "failed": [...]}.
+    With ``as_json``, the results are printed at the end as one object: ``{"done": [...], "failed": [...]}``.
     """
 
     def __init__(self, *, as_json: bool) -> None:
@@ -41,9 +41,10 @@ class Report:
         self._done: list[dict[str, Any]] = []
         self._failed: list[dict[str, Any]] = []
         self.exit_code = 0
+        """The highest exit code of any failure so far, or 0."""
 
     def say(self, line: str) -> None:
-        """Tell how it goes."""
+        """Print a progress message on standard error."""
         print(line, file=sys.stderr, flush=True)
 
     def done(self, done: Done) -> None:
@@ -52,20 +53,23 @@ class Report:
             print_done(done.line)
 
     def failed(self, what: str, value: dict[str, Any], error: ShardraftError) -> None:
-        """One of several things failed; the others go on."""
+        """Record and print the failure of one operation. The command continues with its other operations."""
         self.exit_code = max(self.exit_code, exit_code_of(error))
         self._failed.append({**value, "error": line_of(error), "outcome": error.applied})
         print(f"error: {what}: {line_of(error)}", file=sys.stderr, flush=True)
 
     def end(self) -> int:
-        """Print what is printed at the end, and return the exit code."""
+        """Print the JSON result if it was requested, and return the exit code."""
         if self._as_json:
             print_done(json_of({"done": self._done, "failed": self._failed}))
         return self.exit_code
 
 
 def operate(target: Target, body: Callable[[Router], Awaitable[int]], hint: str = "see shardraft status") -> int:
-    """Run ``body`` with a router to ``target`` and return its exit code; Ctrl-C says that the cluster goes on."""
+    """Run ``body`` with a router to ``target`` and return its exit code.
+
+    On Ctrl-C, print that the changes already started continue in the cluster, followed by ``hint``.
+    """
     try:
         return with_router(target, body)
     except KeyboardInterrupt:
@@ -82,7 +86,7 @@ def _interrupted(hint: str) -> int:
 
 
 async def for_each(items: Sequence[Item], work: Callable[[Item], Awaitable[None]]) -> None:
-    """Do ``work`` for every item, at most ``AT_ONCE_MAX`` of them at the same time."""
+    """Run ``work`` for every item, with at most ``CONCURRENCY_MAX`` running at a time."""
     import trio
 
     room = trio.CapacityLimiter(AT_ONCE_MAX)

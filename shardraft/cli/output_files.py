@@ -15,12 +15,12 @@ from shardraft.cli.escaping import escape_if_terminal
 
 @contextmanager
 def replace_on_success(path: Path) -> Iterator[BinaryIO]:
-    """Yields a file that replaces ``path`` if the block succeeds. Pipes and devices are written directly."""
+    """Yield a file that replaces ``path`` if the block succeeds. Pipes and devices are written directly."""
     try:
         old = path.stat()
     except FileNotFoundError:
         old = None
-    # These name a descriptor. The shell may have opened its file for appending.
+    # These paths refer to an open descriptor, whose file the shell may have opened for appending.
     is_descriptor = str(path).startswith(("/dev/std", "/dev/fd/", "/proc/self/fd/"))
     if old is not None and (is_descriptor or not stat.S_ISREG(old.st_mode)):
         with path.open("ab" if is_descriptor else "wb") as stream:

@@ -1,4 +1,4 @@
-"""``shardraft recover``: the last resort of a cluster that lost the majority of a shard for good."""
+"""``shardraft recover``: force-recover shards that have permanently lost their majority, as a last resort."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from shardraft_router.blocking import open_router
 
 
 def host_ids(text: str) -> tuple[HostId, ...]:
-    """The type of ``--lost``."""
+    """Parse the value of ``--lost``: host ids separated by commas."""
     parts = [part.strip() for part in text.split(",")]
     if not all(part.isdecimal() and 0 < int(part) < 2**32 for part in parts):
         raise click.BadParameter(f"{text} is not a list of host ids, such as 2,3")
@@ -89,7 +89,7 @@ def recover_command(
 
 @attrs.define(slots=True)
 class _Printer:
-    """Prints progress events, with a bar while a snapshot is being copied."""
+    """Prints progress events, with a progress bar during each snapshot transfer."""
 
     report: Report
     backup: Backup | None

@@ -124,7 +124,7 @@ def _check_options(
 
 
 def _fill(restore: Restore, directories: dict[HostId, Path], limits: Limits) -> None:
-    """All of them or none."""
+    """Restore the data directory of each host. If one fails, the restored data of all of them is discarded."""
     try:
         for host, directory in directories.items():
             size_bytes = restore.bytes_on(host)

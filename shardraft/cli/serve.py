@@ -1,4 +1,4 @@
-"""``shardraft host`` and ``shardraft learner``: one process of a cluster."""
+"""``shardraft host`` and ``shardraft learner``: run one process of a cluster."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 DOMAIN_LETTERS_MAX = 100
 STOP_SECONDS_MAX = 15.0
-"""A process whose supervisor is gone and that has not stopped after this long ends at once."""
+"""After its supervisor has exited, a process has this long to stop gracefully before it exits immediately."""
 
 allowed_hosts_option = click.option(
     "--http-allow-host",
@@ -60,7 +60,7 @@ _TLS_OPTIONS = (
 
 
 def tunnel_options(command: Decorated) -> Decorated:
-    """The options of a gateway's tunnel."""
+    """Add the options that configure a gateway's tunnel."""
     allow = click.option(
         "--http-tunnel-allow",
         "http_tunnel_allowed",
@@ -103,7 +103,7 @@ _via_option = click.option(
 
 
 def serve_options(command: Decorated) -> Decorated:
-    """The options that a host and a learner have in common."""
+    """Add the options that ``host`` and ``learner`` share."""
     for option in (
         click.option("--exit-with-parent", is_flag=True, hidden=True, help="Stop when standard input ends."),
         click.option(
@@ -288,7 +288,7 @@ def _endpoints(given: tuple[str, ...], option: str) -> tuple[Endpoint, ...]:
 
 
 def check_reachable(place: Endpoint) -> None:
-    """Others are told this place, and connect to it: it must name a host."""
+    """Raise ``click.UsageError`` for a wildcard such as 0.0.0.0, because other hosts must connect to this address."""
     if place.is_everywhere:
         raise click.UsageError(f"others cannot connect to {place}: give this host's reachable address with --advertise")
 
@@ -338,9 +338,9 @@ def config_of(path: Path) -> HostConfig:
 
 
 def _stop_when_input_ends() -> None:
-    """Stop gracefully when the supervisor is gone, however it went: its end of the pipe closes with it.
+    """Stop gracefully when standard input ends, which happens when the supervisor exits for any reason.
 
-    A parent-death signal would not do: it is bound to the thread that started this process.
+    A parent-death signal would not work, because it is tied to the thread that started this process.
     """
     while os.read(sys.stdin.fileno(), 4096):
         pass

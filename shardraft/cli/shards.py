@@ -41,7 +41,8 @@ def shards_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
 
     async def look(router: Router) -> list[dict[str, Any]]:
         state, loads = await measure_load(router)
-        shard_map = map_of(await router.admin.survey())  # Read last, so that it has every shard of the state.
+        # Fetch the map last, so that it includes every shard in ``state``.
+        shard_map = map_of(await router.admin.survey())
         starts = {shard.shard: _start_value(shard_map, shard) for shard in shard_map.shards}
         return [_shard_value(state, shard, loads[shard.shard]) | starts.get(shard.shard, {}) for shard in state.shards]
 
@@ -66,10 +67,10 @@ def shards_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
 
 
 async def measure_load(router: Router) -> tuple[ClusterState, dict[ShardId, int]]:
-    """The cluster, and the writes per second of each shard."""
+    """Return the cluster's state and each shard's writes per second, measured over ``_SAMPLE_SECONDS``."""
     import trio
 
-    await router.admin.addresses()  # Connecting is not part of the time.
+    await router.admin.addresses()  # Connect first, so that connecting is not part of the measured time.
     began = time.monotonic()
     before = {shard.shard: shard.revision for shard in (state_of(await router.admin.survey())).shards if shard.leader}
     await trio.sleep(_SAMPLE_SECONDS)

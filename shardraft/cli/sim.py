@@ -1,4 +1,4 @@
-"""``shardraft sim``: the simulated world, run from a seed."""
+"""``shardraft sim``: run deterministic simulations from seeds."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def sim_command(seed: int, seeds: int, trace: bool, shrink: bool, as_json: bool,
 
 
 def _shrink(options: SimulationOptions) -> Report | None:
-    """The report of a simulation that keeps every promise, or None after saying how little it takes to break one."""
+    """Return the report if the simulation passes. Otherwise print its smallest failing variant, and return None."""
     from shardraft.sim.run import shrink
 
     with counting("worlds tried") as tried:
@@ -154,7 +154,7 @@ def _shrink(options: SimulationOptions) -> Report | None:
 
 
 def _run(options: SimulationOptions, listener: Callable[[str], None] | None) -> Report | None:
-    """The report of one simulation, or None after saying which promise was broken."""
+    """Run one simulation and return its report. If it violates a guarantee, print the failure and return None."""
     from shardraft.sim.failure import SimulationFailure
     from shardraft.sim.run import simulate
 

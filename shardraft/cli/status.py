@@ -1,4 +1,4 @@
-"""``shardraft status``: what the cluster is doing."""
+"""``shardraft status``: show the state of the hosts, shards and learners."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def status_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
 
 
 def as_value(view: ClusterView) -> dict[str, Any]:
-    """The status as JSON."""
+    """Return the hosts, shards and learners of ``view`` in the format of ``status --json``."""
     return {
         "hosts": [
             {
@@ -153,12 +153,12 @@ def _print_tables(view: ClusterView) -> None:
             learners.append((str(learner.host), str(learner.tier), str(learner.parent), lag))
         print_table(console, ("learner", "tier", "parent", "entries behind"), learners)
     for each in view.unreachable:
-        # Not as markup: an IPv6 address in brackets would look like some.
+        # Bypass rich's markup, which would mistake an IPv6 address in brackets for a tag.
         console.print(Text.assemble(("unreachable", "red"), f" {each}"))
 
 
 def _tls_of(replies: Sequence[StatusReply]) -> list[dict[str, int]]:
-    """Of each host and learner that has certificates."""
+    """Return the certificate expiry and plain-text connection count of each host and learner that uses TLS."""
     counters = {reply.host: dict(reply.counters) for reply in replies}
     return [
         {
@@ -185,7 +185,7 @@ def _print_tls(hosts: Sequence[dict[str, int]]) -> None:
 
 
 def describe_disk_status(host: StatusReply) -> str:
-    """Why a host has little room, and what comes of it."""
+    """Describe why a host is low on disk space, and which writes it refuses as a result."""
     refused = f"; it refuses {host.room.refused.name.lower()} where no other host can lead" if host.room.refused else ""
     return f"host {host.host} is low on disk space: {host.room.reason}{refused}"
 

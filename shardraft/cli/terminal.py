@@ -1,4 +1,4 @@
-"""What commands draw: tables whose numbers are whole however narrow the terminal is, and progress bars."""
+"""Progress bars, and tables that never truncate a cell, even on a narrow terminal."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from rich.progress import Progress, ProgressColumn
 
 WIDTH_MAX: Final = 100_000
-"""Wider than any table: what a pipe takes, and at which the width that a table needs is measured."""
+"""A width that exceeds any table. It is used for output to pipes, and to measure a table's natural width."""
 
 
 class SafeConsole(Console):
-    """Sends its own colours and cursor movements to the terminal, and escapes control characters in text."""
+    """A rich console that escapes control characters in text, but still emits its own colours and cursor movements."""
 
     def __init__(self, *, stderr: bool = False, **options: Any) -> None:
         stream: Any = sys.stderr if stderr else sys.stdout
@@ -52,9 +52,10 @@ def _bar(*columns: ProgressColumn) -> Iterator[Progress]:
 
 
 def print_table(console: Console, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print rows below their columns. On a terminal that is too narrow, the table goes on below with the first column.
+    """Print a table.
 
-    What is no terminal, as a pipe, gets every row on one line.
+    If the terminal is too narrow, the remaining columns continue in further tables, each of which repeats the first
+    column. Output to a pipe or file has each row on one line.
     """
     width = console.width if console.is_terminal else WIDTH_MAX
     shown: list[int] = []
@@ -76,7 +77,7 @@ def _table(columns: Sequence[str], rows: Sequence[Sequence[str]], shown: Sequenc
 
 
 def _print_whole(console: Console, table: Table) -> None:
-    """Rich cuts numbers short in what is wider than the console."""
+    """Print ``table`` with the console temporarily widened to fit it, because rich would otherwise truncate numbers."""
     before = console.width
     console.width = max(before, _width(console, table))
     console.print(table)
@@ -89,9 +90,9 @@ def _width(console: Console, table: Table) -> int:
 
 @contextmanager
 def progress(what: str, bytes_total: int | None) -> Iterator[Callable[[int], None]]:
-    """A bar on standard error while the body runs; it is given the call that says how many bytes went by.
+    """Show a progress bar for bytes on standard error, and yield a function that advances it by a number of bytes.
 
-    Where standard error is no terminal nothing is drawn.
+    Nothing is drawn if standard error is not a terminal.
     """
     if not sys.stderr.isatty():
         yield lambda _bytes: None
@@ -106,9 +107,9 @@ def progress(what: str, bytes_total: int | None) -> Iterator[Callable[[int], Non
 
 @contextmanager
 def portion(what: str) -> Iterator[Callable[[float], None]]:
-    """A bar on standard error while the body runs; it is given the call that says which part is done, 0 to 1.
+    """Show a progress bar on standard error, and yield a function that sets the completed fraction, from 0 to 1.
 
-    Where standard error is no terminal nothing is drawn.
+    Nothing is drawn if standard error is not a terminal.
     """
     if not sys.stderr.isatty():
         yield lambda _done: None
@@ -123,9 +124,9 @@ def portion(what: str) -> Iterator[Callable[[float], None]]:
 
 @contextmanager
 def counting(what: str) -> Iterator[Callable[[int, str], None]]:
-    """A spinner on standard error while the body runs; it is given the call that says how many of ``what``, and more.
+    """Show a spinner on standard error, and yield a function that sets its count of ``what`` and a detail text.
 
-    Where standard error is no terminal nothing is drawn.
+    Nothing is drawn if standard error is not a terminal.
     """
     if not sys.stderr.isatty():
         yield lambda _count, _more: None

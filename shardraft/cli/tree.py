@@ -1,4 +1,4 @@
-"""``shardraft tree``: who feeds whom, with the lag and the proved age on each edge."""
+"""``shardraft tree``: draw the read tree, with the lag and age bound of each edge from parent to learner."""
 
 from __future__ import annotations
 
@@ -24,12 +24,15 @@ if TYPE_CHECKING:
 
 
 def tree_as_value(view: ClusterView) -> list[dict[str, Any]]:
-    """The edges as JSON."""
+    """Return the edges of the read tree as JSON values."""
     return [attrs.asdict(edge) for edge in view.edges]
 
 
 def draw(view: ClusterView) -> list[str]:
-    """A line for each voter host and each edge. A learner stands below each parent, its children below the first."""
+    """Return the tree as text, with one line for each voter host and each edge.
+
+    A learner with several parents appears below each of them, but its children appear only below the first.
+    """
     below: dict[HostId | None, list[Edge]] = {}
     for edge in view.edges:
         below.setdefault(edge.parent, []).append(edge)
@@ -63,7 +66,7 @@ def _cells(edge: Edge) -> tuple[str, ...]:
 
 
 def _ranges(numbers: Sequence[int]) -> str:
-    """As 1-4,7."""
+    """Format sorted numbers as ranges, such as "1-4,7"."""
     runs = [[number for _, number in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0])]
     return ",".join(str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs)
 
@@ -138,7 +141,7 @@ async def _watch(router: Router, interval: float, show: Callable[[ClusterView], 
 
 @contextmanager
 def _screen(*, as_json: bool) -> Iterator[Callable[[ClusterView], None]]:
-    """How looks are shown: in place on a terminal, else one after the other."""
+    """Yield a function that displays each refresh: redrawn in place on a terminal, appended for JSON and pipes."""
     if as_json:
         yield lambda view: print(json.dumps(_as_value(view)), flush=True)
     elif not sys.stdout.isatty():

@@ -1,4 +1,4 @@
-"""``shardraft watch``: changes as they happen."""
+"""``shardraft watch``: print changes to keys as they happen."""
 
 from __future__ import annotations
 
