@@ -1,6 +1,16 @@
 """Reads and writes the files of ``shardraft import`` and ``export`` (docs/files.md).
 
-``decoding`` produces text, and ``formats`` passes it to ``documents`` (JSON), ``tables`` (CSV) or ``env_files``.
-``directories`` reads and writes trees. Ambiguous input is refused or imported with a warning, and whatever is skipped
-is counted and named.
+Input must never be misread silently: ambiguous input is rejected or imported with a warning, and everything that is
+skipped is counted and reported. Start with ``formats.records_of_file``.
+
+- ``records``: the record types, warnings, size limits and the JSON line format.
+- ``decoding``: detects compression and character encoding, and produces text.
+- ``formats``: detects the format of the text, and selects its parser.
+- ``documents``: records in JSON and JSON lines.
+- ``json_values``: a streaming JSON scanner with limits on size and depth.
+- ``tables``: records in CSV and TSV.
+- ``env_files``: records in ``.env`` files.
+- ``encoded``: base64 values, including etcd dumps and Consul exports.
+- ``directories``: reads and writes directory trees.
+- ``importing``: writes records to a cluster, and tracks the outcome of each.
 """

@@ -1,4 +1,4 @@
-"""From the bytes of a file to its text: compression and encoding, told from the content and not from the name."""
+"""Decodes a file to text. Compression and encoding are detected from the content, not from the file name."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any, Final, TextIO
 from shardraft.bulk.records import RECORD_CHARACTERS_MAX, UNDECODABLE, ImportWarnings, UnreadableSource
 
 DAMAGE: Final = (EOFError, zlib.error, gzip.BadGzipFile)
-"""What reading a compressed file raises where it is broken or cut short."""
+"""The exceptions raised when reading a corrupt or truncated gzip file."""
 
 _MARKS: Final = (
     (codecs.BOM_UTF32_LE, "UTF-32"),
@@ -24,6 +24,7 @@ _MARKS: Final = (
     (codecs.BOM_UTF8, "UTF-8"),
 )
 _BY_ZEROS: Final = {(1, 3): "UTF-16LE", (0, 2): "UTF-16BE", (1, 2, 3): "UTF-32LE", (0, 1, 2): "UTF-32BE"}
+"""Encodings without a byte order mark, by the positions of the zeros among the first four bytes."""
 _NO_TEXT: Final = {
     b"PK\x03\x04": "a workbook or a zip archive: save the sheet as CSV, or unpack it",
     b"\xd0\xcf\x11\xe0": "an Excel workbook: save the sheet as CSV",
@@ -32,19 +33,20 @@ _NO_TEXT: Final = {
     b"\x28\xb5\x2f\xfd": "compressed with zstd: unpack it first",
 }
 
-# Whether text is Windows-1252 is judged by how it looks when it is read as that.
+# Text is accepted as Windows-1252 only if it looks plausible in that encoding. ``_ODD`` matches implausible text.
 _LETTER: Final = "A-Za-zÀ-ÖØ-öø-ÿœ"
 _ODD: Final = re.compile(
-    "[\ufffdŠšŽžŸƒ†‡\u02c6\u02dc\u201aðþýÐÞÝ]"  # Everyday letters of DOS, of the Mac, and of Turkish and Czech Windows.
+    # Common letters of other code pages (DOS, Mac, Turkish, Czech) decode to these.
+    "[\ufffdŠšŽžŸƒ†‡\u02c6\u02dc\u201aðþýÐÞÝ]"
     "|[a-z][À-ÖØ-Þ]"
-    f"|[{_LETTER}][^\\x00-\\x7f{_LETTER}\xa0\u2019\u2013\u2014][{_LETTER}]"  # A sign within a word.
+    f"|[{_LETTER}][^\\x00-\\x7f{_LETTER}\xa0\u2019\u2013\u2014][{_LETTER}]"  # A symbol inside a word.
     f"|[À-ÿ]{{4}}|(?<![{_LETTER}])(?![àèé]\\b)[À-ÖØ-öø-ÿ]+(?![{_LETTER}])"  # Words of another script.
     r"|[A-Za-z][aeiou]\u2013[aeo][lrsz]?\b|[a-z]\u2014n\b"  # Mac ñ and ó read as dashes: España, León.
     r"|[A-Za-z]{2}[bcdfgmnrtv]\u2019([ao]s?\b|[cgnz][aeiou])"  # Mac í reads as an apostrophe: García, Martínez.
     r"|aáe|[Gg]roá(e|\b)|[HhWw]eiá"  # DOS ß reads as á: Straße, groß, weiß.
 )
 _ONLY_WESTERN: Final = re.compile(r"£ ?\d|[a-z]à\b|[a-z] à [A-Za-z]|ão\b|ções\b|ñ[aeiou]|[^\Waeiouy]è[cglmrsv]+e")
-"""Spellings that would be no language at all in the code page of Central Europe."""
+"""Western European spellings that would be nonsense in Windows-1250 (Central European), and so rule it out."""
 _NON_ASCII_WORD: Final = re.compile(rb"[A-Za-z]{0,20}+[\x80-\xff][A-Za-z\x80-\xff]{0,20}")
 _CANDIDATES: Final = ("cp1252", "mac_roman", "cp850", "cp1250", "cp1257", "cp1251")
 _GUESSED: Final = "warning: guessed the encoding Windows-1252; pass --encoding if these samples look wrong"
@@ -53,7 +55,7 @@ codecs.register_error("shardraft.mark", lambda error: (UNDECODABLE, getattr(erro
 
 
 class _Rewound(io.RawIOBase):
-    """A stream with what was already read of it put back in front, which works for a pipe too."""
+    """A stream that returns the already consumed bytes ``start``, then ``rest``. Unlike a seek, this works on pipes."""
 
     def __init__(self, start: bytes, rest: io.BufferedIOBase) -> None:
         self._start = io.BytesIO(start)
@@ -71,7 +73,10 @@ class _Rewound(io.RawIOBase):
 def open_text(
     file: io.BufferedIOBase, encoding: str | None, remarks: ImportWarnings | None = None
 ) -> tuple[TextIO, str]:
-    """The text of ``file``, with ``UNDECODABLE`` for bytes that are none, and what it was taken for."""
+    """Return ``file`` as a text stream, and a description of its encoding and compression.
+
+    Bytes that are invalid in the encoding are replaced with ``UNDECODABLE``.
+    """
     place = file.tell() if file.seekable() else None
     data, start, packing = _unpacked(file)
     if start in _NO_TEXT:
@@ -97,7 +102,10 @@ def _unpacked(file: io.BufferedIOBase) -> tuple[io.BufferedReader[_Rewound], byt
 
 
 def _is_western(lines: Iterable[bytes], remarks: ImportWarnings) -> bool:
-    """Whether the text is plausible as Windows-1252. That is never certain, so ``remarks`` gets samples to check."""
+    """Returns whether the text is plausible as Windows-1252.
+
+    This is only a guess, so sample words are added to ``warnings`` for the user to check.
+    """
     is_ambiguous = is_settled = False
     samples: list[bytes] = []
     sampled = bytes(range(128))
@@ -106,7 +114,7 @@ def _is_western(lines: Iterable[bytes], remarks: ImportWarnings) -> bool:
             continue
         if line.decode("utf-8", "ignore").encode() == line:
             return False
-        # One word for each distinct byte, so that a single wrong letter shows among many correct ones.
+        # Sample one word per distinct non-ASCII byte, so that one wrong letter is visible among many correct ones.
         while new := line.translate(None, sampled):
             at = line.index(new[0])
             words = _NON_ASCII_WORD.findall(line, max(0, at - 20), at + 20)

@@ -1,4 +1,4 @@
-"""A directory tree as records, each file under its path, and back."""
+"""Converts between a directory tree and records. The key of each file is its relative path."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from shardraft.bulk.records import ImportWarnings, Record
 from shardraft.errors import InvalidArgument, TooLarge
 
 FILE_BYTES_MAX: Final = 16 << 20
-"""A larger file of a directory is not even read: no value can be as large as a frame."""
+"""A larger file is rejected without being read, because its value could not fit into a frame."""
 EXCLUDED: Final = "left out: by --exclude"
 _BAD_NAME: Final = (errno.EEXIST, errno.EISDIR, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL, errno.EILSEQ)
 
 
 def is_excluded(path: str, patterns: Sequence[str]) -> bool:
-    """Whether a pattern matches ``path``, a directory that it lies in, or one of the names in it."""
+    """Returns whether a pattern matches ``path``, one of its parent directories, or one of its components."""
     names = path.split("/")
     parts = [*names, *("/".join(names[:end]) for end in range(2, len(names) + 1))]
     plain = (pattern.removeprefix("./").removeprefix("**/").rstrip("/") for pattern in patterns)
@@ -27,8 +27,10 @@ def is_excluded(path: str, patterns: Sequence[str]) -> bool:
 
 
 def files_below(directory: Path, excluded: Sequence[str], remarks: ImportWarnings) -> Iterator[Path]:
-    """Every regular file below ``directory``. ``OSError`` when a directory in it cannot be listed: an import that
-    leaves out what it could not see would look complete."""
+    """Yield every regular file below ``directory`` that is not excluded.
+
+    Raises ``OSError`` if a subdirectory cannot be listed, because an import that skipped it would appear complete.
+    """
     waiting = [""]
     while waiting:
         place = waiting.pop()
@@ -50,7 +52,7 @@ def files_below(directory: Path, excluded: Sequence[str], remarks: ImportWarning
 
 
 def records_of_directory(directory: Path, paths: Iterable[Path]) -> Iterator[Record]:
-    """Each file of ``paths``, read when its turn comes; its key is its path within ``directory``."""
+    """Yield a record for each of ``paths``, reading the files lazily. The key is the path relative to ``directory``."""
     for path in paths:
         key = os.fsencode(path.relative_to(directory).as_posix())
         try:
@@ -64,7 +66,10 @@ def records_of_directory(directory: Path, paths: Iterable[Path]) -> Iterator[Rec
 
 
 def write_file(directory: Path, name: bytes, value: bytes) -> bool:
-    """Write a new file below ``directory``; False where ``name`` is no path inside it, or its place is taken."""
+    """Create the file ``name`` below ``directory``.
+
+    Returns False if ``name`` is not a valid relative path, or conflicts with an existing file or directory.
+    """
     if b"\0" in name or {b"", b".", b".."} & set(name.split(b"/")):
         return False
     path = directory / os.fsdecode(name)

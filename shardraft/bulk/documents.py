@@ -1,4 +1,4 @@
-"""Records in JSON: one a line, in an array, pretty-printed one after another, or as the members of one object."""
+"""Reads records from JSON: JSON lines, an array, concatenated objects, or the members of a single object."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ ETCD_HEADER: Final = re.compile(r'\s*\{\s*(?:"count":[ "\d]+,\s*)?"header"\s*:\s
 _ETCD_KEYS: Final = re.compile(r'\s*,\s*"kvs"\s*:\s*(?=\[)')
 _ETCD_END: Final = re.compile(r'(?:\s*,\s*"(?:more|count)"\s*:\s*["\w]+)*\s*\}')
 
-# Members that describe a record or a list of records. Any other member might be data, so it is not dropped unasked.
+# Metadata members of a record or a list of records. Any other member might be data, so it is dropped only if the user's
+# options allow that.
 _RECORD_METADATA: Final = MARKER_FIELDS | {"revision", "applied_index", "age_seconds", "served_by", "tier"}
 _PAGING: Final = re.compile(r"(total_?)?count|total|(next_?)?(cursor|page)|next(_?token)?|previous|(has_?)?more|offset")
 _ENVELOPE: Final = re.compile(r"meta(data)?|header|links|version|status|ok|success|limit|(exported|generated)(_?at)?")
@@ -23,7 +24,7 @@ _LIST_NAMES: Final = frozenset({"data", "entries", "items", "kvs", "records", "r
 
 
 def records_of_lines(lines: Iterable[str | None], reading: FileReading) -> Iterator[Record | BadRecord]:
-    """None stands for a line that is too long."""
+    """Yield the records of a JSON lines file. None in ``lines`` stands for a line that is too long."""
     reading.taken_for = "JSON lines"
     for number, line in enumerate(lines, start=1):
         if line is None:
@@ -35,7 +36,10 @@ def records_of_lines(lines: Iterable[str | None], reading: FileReading) -> Itera
 
 
 def records_of_document(start: str, rest: TextIO, reading: FileReading) -> Iterator[Record | BadRecord]:
-    """An array is read element by element, so it may be of any size."""
+    """Yield the records of the JSON text that begins with ``start`` and continues in ``rest``.
+
+    An array is read element by element, so it may be of any size.
+    """
     reading.taken_for = "JSON"
     scanner = JsonScanner(start, rest)
     is_first = True
@@ -57,7 +61,10 @@ def records_of_document(start: str, rest: TextIO, reading: FileReading) -> Itera
 
 
 def _records_of_etcd(scanner: JsonScanner, reading: FileReading) -> Iterator[Record | BadRecord]:
-    """Streams what follows the header, since etcdctl writes a dump of any size as one object."""
+    """Yield the records after the header of an etcd dump.
+
+    They are streamed, because etcdctl writes a dump of any size as one object.
+    """
     reading.origin = ETCD
     if scanner.take(_ETCD_KEYS):
         yield from (_record(value, line, reading) for line, value in scanner.elements())
@@ -77,7 +84,7 @@ def _is_record(value: object, reading: FileReading) -> bool:
 
 
 def _records_of_object(members: Any, line: int, reading: FileReading) -> Iterator[Record | BadRecord]:
-    """A file's only object is a record, a wrapper around lists of records, or a map from keys to values."""
+    """Yield the records of a top-level object: a single record, a wrapper of record lists, or a key-value map."""
     if reading.format != "object":
         others = [name for name, _ in members if plain_name(name) not in reading.roles]
         others = [name for name in others if plain_name(name) not in _RECORD_METADATA]

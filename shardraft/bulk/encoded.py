@@ -11,7 +11,10 @@ from shardraft.bulk.records import FileReading, Record, record_of
 ETCD: Final = "an etcd dump"
 CONSUL: Final = "a Consul export"
 LEASED_NAMED_MAX: Final = 10_000
-"""Far more than for other remarks, because each of these keys needs a decision from the operator."""
+"""How many leased keys a warning lists.
+
+It far exceeds ``NAMED_MAX``, because the operator must decide about each key.
+"""
 
 _ETCD_FIELDS: Final = frozenset({"create_revision", "mod_revision", "version", "lease"})
 _CONSUL_FIELDS: Final = frozenset({"flags", "lockindex", "createindex", "modifyindex", "session"})
@@ -21,9 +24,9 @@ MARKER_FIELDS: Final = frozenset({*_ETCD_FIELDS, *_CONSUL_FIELDS, *_BASE64_FLAGS
 
 
 def decoded_record(fields: dict[str, str], extras: dict[str, object], reading: FileReading) -> Record:
-    """Build a record, decoding its value if ``--values`` or one of its other fields says that it is base64.
+    """Build a record, decoding its value if ``--values`` or another field of the record marks it as base64.
 
-    ``extras`` holds those other fields by their plain names. The ones used here are removed from it.
+    ``extras`` holds the other fields by their plain names. A marker field that is used is removed from it.
     """
     is_base64 = reading.values == "base64" if reading.values else bool(extras) and _take_base64_flag(extras)
     if is_base64 and "value" in fields and "value_base64" not in fields:
@@ -46,11 +49,14 @@ def _take_base64_flag(extras: dict[str, object]) -> bool:
 
 
 def foreign_record(fields: Mapping[str, str], extras: dict[str, object], reading: FileReading) -> Record | None:
-    """Decode a JSON record of etcd or Consul and remove its metadata from ``extras``. Returns None for any other."""
+    """Decode a JSON record of etcd or Consul, and remove its metadata from ``extras``.
+
+    Returns None for other records.
+    """
     if reading.values == "plain" or "key" not in fields or "value_base64" in fields or reading.has_custom_fields:
         return None
     encoded = dict(fields)
-    value = encoded["value_base64"] = encoded.pop("value", "")  # Both omit an empty value or write null for it.
+    value = encoded["value_base64"] = encoded.pop("value", "")  # etcd and Consul omit an empty value, or write null.
     if extras.keys() >= {"create_revision", "mod_revision"}:
         origin, metadata, lease = ETCD, _ETCD_FIELDS, "lease"
         encoded["key_base64"] = encoded.pop("key")

@@ -16,7 +16,7 @@ _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "
 
 
 def records_of_env(lines: Iterable[str | None], reading: FileReading) -> Iterator[Record | BadRecord]:
-    """None in ``lines`` stands for a line that is too long."""
+    """Yield the records of a ``.env`` file. None in ``lines`` stands for a line that is too long."""
     reading.taken_for = "a .env file"
     numbered = enumerate(lines, start=1)
     for number, line in numbered:

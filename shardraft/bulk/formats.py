@@ -1,4 +1,4 @@
-"""Which format a file has, told from its first lines."""
+"""Detects the format of a file from its first lines."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSou
 from shardraft.bulk.tables import header_of, records_of_table
 
 TITLE_LINES_MAX: Final = 100
-"""A file that has shown neither a header nor JSON after so many lines of text is refused."""
+"""Format detection gives up if neither a table header nor JSON appears within this many non-blank lines."""
 LEADING_LINES_MAX: Final = 1000
-"""Lines kept in memory while the format is detected, including blank lines."""
+"""The maximum number of lines, including blank lines, that are buffered while the format is detected."""
 _ENV_NAME: Final = re.compile(r"\.env(\.(?!(csv|tsv|json|jsonl|ndjson)$)\w+)*$")
 _LINE_ENDS: Final = ("\n", "\r")
 _ARRAY: Final = re.compile(r'\s*\[\s*([\[\]{"]|$)')
@@ -26,7 +26,7 @@ _OBJECT: Final = re.compile(r"""[\s\ufeff]*\{\s*(["'}]|$)""")
 
 
 def records_of_file(file: io.BufferedIOBase, reading: FileReading, name: str = "") -> Iterator[Record | BadRecord]:
-    """Read as they are asked for. Raises ``UnreadableSource``, at the start or later."""
+    """Detect the format of ``file`` and yield its records lazily. Any iteration may raise ``UnreadableSource``."""
     try:
         text, reading.encoding = open_text(file, reading.encoding, reading.remarks)
         with text:
@@ -87,7 +87,10 @@ def _leave_out(titles: dict[int, str], reading: FileReading) -> None:
 
 
 def _has_one_a_line(seen: list[str], text: TextIO, is_named_json: bool) -> bool:
-    """Whether the object that begins in the last line ``seen`` is a JSON line, sound or not; reads on to tell."""
+    """Returns whether the object that begins in the last line of ``seen`` starts a JSON lines file.
+
+    The line itself need not be valid JSON. This reads ahead to the next non-blank line, appending to ``seen``.
+    """
     if not seen[-1].endswith(_LINE_ENDS):
         seen[-1] += text.readline(records.RECORD_CHARACTERS_MAX)
     first = seen[-1].strip()
@@ -100,7 +103,10 @@ def _has_one_a_line(seen: list[str], text: TextIO, is_named_json: bool) -> bool:
 
 
 def _lines(seen: list[str], text: TextIO) -> Iterator[str | None]:
-    """All lines, of which the last one ``seen`` may be only the beginning; None for one that is too long."""
+    """Yield the lines in ``seen``, then the rest of ``text``. A line that is too long is yielded as None.
+
+    The last element of ``seen`` may be an incomplete line, which continues in ``text``.
+    """
     limit = records.RECORD_CHARACTERS_MAX
     yield from seen[:-1]
     line = "".join(seen[-1:])

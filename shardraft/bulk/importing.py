@@ -1,4 +1,4 @@
-"""The work of ``shardraft import``: records in, chunks out, several chunks in flight, and what became of each key."""
+"""Writes the records of ``shardraft import`` to a cluster in concurrent chunks, and tracks the outcome of each key."""
 
 from __future__ import annotations
 
@@ -19,63 +19,71 @@ if TYPE_CHECKING:
     from shardraft_router import Router
 
 Chunk: TypeAlias = dict[bytes, tuple[bytes, float | None]]
-"""The value and the time to live of each key."""
+"""Records that are written together: key -> (value, TTL in seconds or None)."""
 Culprit: TypeAlias = bytes | tuple[int, int]
-"""A key, or the line and the number of what is no record."""
+"""Identifies a failure: the key, or the line number and record number of input that could not be parsed."""
 
 NOT_WRITTEN: Final = "not written"
 UNKNOWN: Final = "unknown"
 
 CHUNK_RECORDS_MAX: Final = 128
 CHUNK_BYTES_MAX: Final = 256 << 10
-"""Keys and values of one ``put_many``; a larger record goes alone."""
+"""A chunk is closed once its keys and values reach this size, so its last record may take it over the limit."""
 CHUNKS_IN_FLIGHT_MAX: Final = 16
-"""At this many the source is not read any further, so memory is bounded whatever its size."""
+"""Reading pauses while this many chunks are in flight, which bounds memory for a source of any size."""
 BYTES_IN_FLIGHT_MAX: Final = CHUNKS_IN_FLIGHT_MAX * CHUNK_BYTES_MAX
-"""The same for keys and values, unless one chunk alone has more: what waits behind too much misses its deadline."""
+"""The limit on the bytes of keys and values in flight, because writes behind a long queue miss their deadline.
+
+A larger chunk is sent when no other chunk is in flight.
+"""
 KEYS_REMEMBERED_MAX: Final = 500_000
-"""A key that occurs twice is reported if it is among so many first ones."""
+"""A duplicate key is reported only if it is among the first this many distinct keys."""
 FAILURES_MAX: Final = 100_000
-"""After so many records that failed the import stops: something is wrong with the whole source."""
+"""The import stops after this many failed records, because the whole source is probably wrong."""
 
 
 class Import:
-    """One import: ``written`` keys with ``bytes_written``, and of each other key in ``failures`` (outcome, reason)."""
+    """One run of an import, and its results."""
 
     def __init__(self, records: Iterator[Record | BadRecord]) -> None:
         self.written = 0
+        """The number of records that were written."""
         self.bytes_written = 0
         self.taken = 0
+        """The number of records read from the source, including invalid ones."""
         self.failures: dict[Culprit, tuple[str, str]] = {}
+        """The outcome (``NOT_WRITTEN`` or ``UNKNOWN``) and the reason of each failed record."""
         self.exit_code = 0
         self.stopped: Exception | None = None
+        """The error that ended the import early, or None. No more records are read once it is set."""
         self._records = records
         self.advance: Callable[[int], None] = lambda _bytes: None
         self._turn = trio.Lock()
         self._in_flight: set[bytes] = set()
+        """The keys being written. Two chunks in flight never share a key, so the last value in the source wins."""
         self._bytes_in_flight = 0
         self._landed = trio.lowlevel.ParkingLot()
 
     def count(self, outcome: str) -> int:
-        """How many keys ended with ``outcome``: ``NOT_WRITTEN`` or ``UNKNOWN``."""
+        """Return the number of failures with ``outcome``, which is ``NOT_WRITTEN`` or ``UNKNOWN``."""
         return sum(each == outcome for each, _ in self.failures.values())
 
     def failure_lines(self) -> Iterator[bytes]:
-        """One JSON line for each key that failed."""
+        """Yield one JSON line for each failure."""
         for what, (outcome, reason) in self.failures.items():
             named = fields_of(what) if isinstance(what, bytes) else {"line": what[0]}
             line = {**named, "outcome": outcome, "reason": reason}
             yield json.dumps(line, ensure_ascii=False).encode(errors="replace") + b"\n"
 
     async def run(self, router: Router) -> None:
-        """Take all records and write them; returns when every one taken is accounted for."""
+        """Read and write all records. Returns once every record that was read has an outcome."""
         async with trio.open_nursery() as nursery:
             for _ in range(CHUNKS_IN_FLIGHT_MAX):
                 nursery.start_soon(self._work, router)
 
     async def _work(self, router: Router) -> None:
         while True:
-            # The lock keeps chunks in the order of the source: of two chunks with one key the later lands later.
+            # The lock starts chunks in source order, so that the last value of a duplicate key is written last.
             async with self._turn:
                 chunk = self._take_chunk()
                 size = sum(len(key) + len(value) for key, (value, _) in chunk.items())
@@ -94,7 +102,7 @@ class Import:
         return not self._in_flight or self._bytes_in_flight + size <= BYTES_IN_FLIGHT_MAX
 
     def rehearse(self, show: Callable[[bytes, bytes, float | None], None]) -> None:
-        """Account for all records as a cluster with the default limits would, and write none."""
+        """Validate all records against the default limits and pass the valid ones to ``show``, without writing any."""
         limits = RouterLimits()
         while chunk := self._take_chunk():
             for key, (value, ttl_seconds) in chunk.items():
@@ -116,7 +124,7 @@ class Import:
                 record = next(self._records)
             except StopIteration:
                 break
-            except (UnreadableSource, OSError) as error:  # What was read before is written, and counted.
+            except (UnreadableSource, OSError) as error:  # The records read so far are still written and counted.
                 self.stopped = error
                 break
             self.taken += 1
@@ -130,7 +138,7 @@ class Import:
         return chunk
 
     async def _write_chunk(self, router: Router, chunk: Chunk) -> None:
-        """One call for each time to live; the router sends them together."""
+        """Write a chunk with one concurrent ``put_many`` per distinct TTL. The router batches the calls."""
         by_ttl: dict[float | None, dict[bytes, bytes]] = {}
         for key, (value, ttl_seconds) in chunk.items():
             by_ttl.setdefault(ttl_seconds, {})[key] = value
@@ -147,7 +155,7 @@ class Import:
             failed |= {key: (UNKNOWN, each) for key, each in error.unknown.items()}
         except ShardraftError as error:
             if len(chunk) > 1 and _is_about_one_record(error):
-                # The call was refused as a whole because of one of its keys: find out which.
+                # One invalid record caused the whole call to be rejected. Retry the records one by one to find it.
                 for key, value in chunk.items():
                     await self._write(router, {key: value}, ttl_seconds)
                 return
@@ -174,7 +182,10 @@ class Import:
 
 
 def _is_about_one_record(error: ShardraftError) -> bool:
-    """Whether other records may still be written: too large, no such key; but not: nobody answers."""
+    """Returns whether ``error`` is specific to a record (it is too large, say), so that the import can continue.
+
+    An error such as an unreachable cluster would affect the other records too.
+    """
     return isinstance(error, ValueError | Conflict)
 
 
@@ -185,7 +196,7 @@ def prepared(
     ttl_seconds: float | None,
     remarks: ImportWarnings,
 ) -> Iterator[Record | BadRecord]:
-    """The records as the command line wants them stored."""
+    """Apply ``--exclude``, ``--prefix`` and ``--ttl`` to the records, and add a warning for each duplicate key."""
     seen: set[int] = set()
     for record in records:
         if isinstance(record, BadRecord):

@@ -20,19 +20,19 @@ _NOT_SPACE: Final = re.compile(r"[^\s\ufeff\x1a]")
 
 
 class _Number(str):
-    """A number as it was written: 1.10 and twenty digits stay what they are."""
+    """A JSON number kept as its source text, so that 1.10 and 20-digit integers are stored unchanged."""
 
     __slots__ = ()
 
 
-# An object becomes a tuple of pairs, so that a name that occurs twice is seen.
+# Objects are decoded as tuples of pairs, so that duplicate member names can be detected.
 _DECODER: Final = json.JSONDecoder(
     object_pairs_hook=tuple, parse_int=_Number, parse_float=_Number, parse_constant=_Number
 )
 
 
 class JsonScanner:
-    """Finds where values end by their brackets alone, so that a mistake inside one spoils no other."""
+    """Splits a stream into JSON values by matching brackets, so that a syntax error affects only one value."""
 
     def __init__(self, start: str, rest: TextIO) -> None:
         self._text = start
@@ -55,7 +55,7 @@ class JsonScanner:
         self._at += count
 
     def peek(self) -> str:
-        """The next sign after white space; "" at the end."""
+        """Skip whitespace and return the next character without consuming it, or "" at the end of the input."""
         while (found := _NOT_SPACE.search(self._text, self._at)) is None:
             if not self._read_on():
                 return ""
@@ -109,7 +109,7 @@ class JsonScanner:
 
 
 def parse_json(text: str, line: int) -> Any:
-    """Returns the value, with objects as tuples of pairs, or a ``BadRecord``."""
+    """Parse one JSON value, with objects as tuples of pairs. Returns a ``BadRecord`` if it is invalid or too large."""
     if problem := _exceeded_limit(text):
         return BadRecord(line, problem)
     try:
@@ -119,7 +119,10 @@ def parse_json(text: str, line: int) -> Any:
 
 
 def _exceeded_limit(text: str) -> str | None:
-    """Checked before parsing, because parsed JSON can take 50 times the memory of its text."""
+    """Return an error message if ``text`` has too many elements or nests too deeply, otherwise None.
+
+    This is checked before parsing, because parsed JSON can take 50 times the memory of its text.
+    """
     if len(text) <= records.RECORD_PARTS_MAX and text.count("[") + text.count("{") <= JSON_DEPTH_MAX:
         return None
     structure = _STRING.sub("", text)

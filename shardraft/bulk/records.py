@@ -1,7 +1,7 @@
-"""Records, the form in which keys and values leave a cluster and come back byte for byte.
+"""Records: the lossless format in which keys and values are exported and imported.
 
-As a JSON line: ``{"key": TEXT, "value": TEXT}``, with ``key_base64`` or ``value_base64`` in place of what is not UTF-8,
-and ``ttl_seconds`` for a key that expires. The columns of a table have the same names.
+A record as a JSON line is ``{"key": TEXT, "value": TEXT}``. Data that is not UTF-8 is in ``key_base64`` or
+``value_base64`` instead, and a key that expires has ``ttl_seconds``. The columns of a table have the same names.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from shardraft.errors import ShardraftError
 from shardraft.reporting import shown
 
 RECORD_CHARACTERS_MAX: Final = 32 << 20
-"""A longer line or JSON value is no record: it would not fit a batch, however it is written."""
+"""A longer line or JSON value is rejected: its data would not fit into a batch, however it is encoded."""
 RECORD_PARTS_MAX: Final = 2_000_000
-"""Elements of one JSON value, or cells and lines of one row. Each becomes an object in memory."""
+"""The limit on the elements of one JSON value, or the cells and lines of one row. Each becomes an object in memory."""
 _KEY_BYTES_REPORTED_MAX: Final = 1024
 """A longer key is reported by its line number, so that the list of failures stays small."""
 NAMED_MAX: Final = 20
-"""Of each kind of remark or failure so many are named on the terminal; all are counted."""
+"""The maximum number of items listed for each kind of warning, and for failures. The counts include all items."""
 UNDECODABLE: Final = chr(0xDCFF)  # mypy 2.2 cannot cache a surrogate literal.
-"""Stands in the text of a file for bytes that its encoding does not have."""
+"""The placeholder in decoded text for bytes that are invalid in the file's encoding."""
 
 
 class Record(NamedTuple):
-    """A key, and its value or why there is none."""
+    """A key with its value, or with the error that prevented reading the value."""
 
     key: bytes
     value: bytes | ShardraftError
@@ -40,14 +40,14 @@ class Record(NamedTuple):
 
 
 class BadRecord(NamedTuple):
-    """Something in a file that is no record; what follows it is still read."""
+    """A part of a file that is not a valid record. Reading continues after it."""
 
     line: int
     reason: str
 
 
 class UnreadableSource(Exception):
-    """From here on it is not certain what the file says, so nothing more of it is read."""
+    """The rest of the file cannot be parsed reliably, so reading stops."""
 
 
 def too_long(line: int) -> UnreadableSource:
@@ -55,7 +55,7 @@ def too_long(line: int) -> UnreadableSource:
 
 
 class ImportWarnings:
-    """What a person should know of an import or export although nothing failed: counted by kind, and named."""
+    """The warnings of an import or export. Each kind has a count and a limited list of the affected items."""
 
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()
@@ -78,7 +78,7 @@ class ImportWarnings:
 
 
 def fields_of(key: bytes, value: bytes | None = None) -> dict[str, str]:
-    """The fields of a record; without a value there is no field for it."""
+    """Return the JSON fields of a record. The value's field is omitted if ``value`` is None."""
     fields = _field("key", key)
     return fields if value is None else fields | _field("value", value)
 
@@ -91,18 +91,18 @@ def _field(name: str, data: bytes) -> dict[str, str]:
 
 
 def record_line(key: bytes, value: bytes | None = None, ttl_seconds: float | None = None) -> bytes:
-    """One line, ended; equal records give equal bytes."""
+    """Return a record as a newline-terminated JSON line. Equal records produce identical bytes."""
     expiry = {} if ttl_seconds is None else {"ttl_seconds": ttl_seconds}
     return json.dumps({**fields_of(key, value), **expiry}, ensure_ascii=False).encode() + b"\n"
 
 
 def plain_name(name: str) -> str:
-    """The name of a field or column, whatever its case and spacing."""
+    """Normalize a field or column name: lower case, trimmed, and with underscores for spaces and hyphens."""
     return name.lstrip("\ufeff").strip().lower().replace(" ", "_").replace("-", "_")
 
 
 def field_roles(key: str = "key", value: str = "value", ttl: str = "ttl_seconds") -> dict[str, str]:
-    """What the fields of a file stand for, by their plain names."""
+    """Map the plain name of each field in a file to its role, such as "key", "value_base64" or "ttl_seconds"."""
     key, value = plain_name(key), plain_name(value)
     encoded = {f"{key}_base64": "key_base64", f"{value}_base64": "value_base64"}
     return {**encoded, plain_name(ttl): "ttl_seconds", key: "key", value: "value"}
@@ -110,19 +110,22 @@ def field_roles(key: str = "key", value: str = "value", ttl: str = "ttl_seconds"
 
 @attrs.define
 class FileReading:
-    """How one file is to be read, and what was found out on the way."""
+    """The options for reading one file, and the properties detected while reading it."""
 
     roles: Mapping[str, str] = attrs.field(factory=field_roles)
+    """The role of each field or column, by its plain name; see ``field_roles``."""
     encoding: str | None = None
+    """``--encoding``. Once the file is open, a description of the encoding and compression that were used."""
     quoting: str | None = None
     taken_for: str = ""
+    """A description of the detected format, for the summary."""
     remarks: ImportWarnings = attrs.field(factory=ImportWarnings)
     format: str | None = None
     """``--format``: "records", "object" or "env"."""
     values: str | None = None
     """``--values``: "plain" or "base64"."""
     origin: str = ""
-    """Set once the file is recognized as coming from etcd or Consul."""
+    """"an etcd dump" or "a Consul export" once the file is recognized as one, otherwise ""."""
     has_plain_values: bool = False
     """Whether a record had the field names of etcd or Consul, but was not base64."""
 
@@ -132,7 +135,7 @@ class FileReading:
 
 
 def record_of(fields: Mapping[str, str]) -> Record:
-    """The record with these fields; raises ``ValueError`` with what is wrong with it."""
+    """Build a record from fields named by their roles. Raises ``ValueError`` with the reason if they are invalid."""
     key, value = _data(fields, "key"), _data(fields, "value")
     if len(key) > _KEY_BYTES_REPORTED_MAX:
         raise ValueError(f"a key of {len(key)} bytes exceeds the limit of {KEY_BYTES_STORED_MAX}")

@@ -1,4 +1,4 @@
-"""Records in CSV and TSV. The header says which columns count, and shows the delimiter and the quotes."""
+"""Reads records from CSV and TSV. The header determines the roles of the columns, the delimiter and the quoting."""
 
 from __future__ import annotations
 
@@ -25,18 +25,19 @@ _NEEDLESSLY_QUOTED: Final = re.compile(r'(?:^|\t)"[^"\t\r\n,;]+"(?:[\t\r\n]|$)')
 
 @attrs.frozen
 class TableHeader:
-    """``quoting`` is None where neither the header nor the command line shows it."""
+    """The columns and dialect of a table, as detected from its header line."""
 
     names: list[str]
     roles: list[str | None]
     delimiter: str
     quoting: str | None
+    """A key of ``QUOTINGS``, or None if neither the header nor ``--quoting`` determines it."""
     is_spaced: bool
-    """A space follows each delimiter, and is no part of the cell."""
+    """Whether each delimiter is followed by a space that is not part of the cell."""
 
 
 def header_of(line: str, reading: FileReading) -> TableHeader | None:
-    """``line`` as a header, if it names a column of keys and one of values."""
+    """Parse ``line`` as a table header. Returns None unless it has both a key column and a value column."""
     quoting = reading.quoting or {"'": "single", '"': "double"}.get(line[:1])
     for delimiter in DELIMITERS:
         try:
@@ -52,7 +53,7 @@ def header_of(line: str, reading: FileReading) -> TableHeader | None:
 def records_of_table(
     header: TableHeader, header_line: int, lines: Iterable[str | None], reading: FileReading
 ) -> Iterator[Record | BadRecord]:
-    """``lines`` are those below the header."""
+    """Yield the records in ``lines``, which are the lines below the header. None stands for a line that is too long."""
     reading.taken_for = DELIMITERS[header.delimiter] + (" and a space before each cell" if header.is_spaced else "")
     for role in filter(None, header.roles):
         if header.roles.count(role) > 1:
@@ -109,7 +110,8 @@ def _is_data(cells: list[str], header: TableHeader, number: int, reading: FileRe
 def _check_quotes(cells: list[str], written: list[str], header: TableHeader) -> None:
     if header.quoting is not None:
         return
-    # Spreadsheets quote the cells of TSV where they must; most other programs never do.
+    # Spreadsheets quote TSV cells only where necessary, and most other programs never do. So unnecessary quotes may be
+    # part of the text.
     if header.delimiter == "\t" and _NEEDLESSLY_QUOTED.search(written[0]):
         raise ValueError("its quotes may belong to the text or not: say --quoting none or --quoting double")
     for role, cell in zip(header.roles, cells, strict=False):
