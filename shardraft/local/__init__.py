@@ -1,1 +1,10 @@
-"""Clusters of child processes on this machine, for ``shardraft dev`` and ``shardraft.testing``."""
+"""Clusters of child processes on this machine, for ``shardraft dev`` and ``shardraft.testing``.
+
+A child must never keep running after the process that started it has exited. Start with ``layout``.
+
+- ``layout``: the hosts, learners and ports of a cluster, persisted in ``cluster.json``.
+- ``sizes``: validation of the numbers of hosts and learners.
+- ``certificates``: a CA and certificates for a cluster with TLS.
+- ``fork_server``: starts processes quickly, by forking a process that has already imported the server.
+- ``supervisor``: restarts the processes of ``shardraft dev`` and collects their logs.
+"""

@@ -1,8 +1,8 @@
-"""Starts the processes of a local cluster as forks of one that has imported everything.
+"""Starts the processes of a local cluster by forking a server process that has already imported the host's modules.
 
-Imports are nearly all that the start of a host costs. The caller cannot fork itself, since it has threads or an event
-loop, and the fork server of ``multiprocessing`` is the program's own and runs its main module again. So a small server
-takes command lines and descriptors over a socket, and ends when that is closed.
+Imports take nearly all of a host's startup time. The caller cannot fork itself, because it has threads or an event
+loop. The fork server of ``multiprocessing`` is unsuitable, because it belongs to the application and re-runs its main
+module. So a small server receives command lines and file descriptors over a socket, and exits when that socket closes.
 """
 
 from __future__ import annotations
@@ -29,25 +29,23 @@ from shardraft.platform.polling import READABLE, new_poll
 from shardraft.platform.processes import child_environment
 
 SHARDRAFT: Final = (sys.executable, "-m", "shardraft")
-"""A command line that begins so runs in the fork itself; any other is executed."""
+"""A command with this prefix runs directly in the forked process. Any other command is started with exec."""
 _PRELOADED: Final = ("shardraft.cli.main", "shardraft.cli.serve", "shardraft.server.app")
 _NOT_INHERITED: Final = ("PYTHONOPTIMIZE", "NOTIFY_SOCKET", "SHARDRAFT_HOST_", "SHARDRAFT_LEARNER_")
-"""Local hosts need their assertions, and must not pick up the settings of a real deployment."""
+"""Environment variables to remove: local hosts need assertions, and must not use a real deployment's settings."""
 _NUMBER: Final = struct.Struct("i")
 _DESCRIPTORS_MAX: Final = 8
 _TITLE_BYTES: Final = 1024
-"""Room in the server's command line for that of a fork; ``ps`` shows a longer one cut short."""
+"""Padding in the server's command line, which each fork overwrites with its own. ``ps`` truncates a longer one."""
 
 
 class Fork:
-    """A running process. Its standard input ends with ``close``, or with the process that started it.
-
-    ``status`` becomes readable when it has ended.
-    """
+    """A process started by the fork server. Its standard input ends on ``close``, or when the calling process exits."""
 
     def __init__(self, pid: int, stdin: int, status: int) -> None:
         self.pid = pid
         self.status = status
+        """A pipe that becomes readable when the process has exited."""
         self._stdin = stdin
         self._returncode: int | None = None
 
@@ -56,13 +54,14 @@ class Fork:
         return self.wait(0)
 
     def wait(self, seconds: float | None = None) -> int | None:
-        """The exit code, negative for a signal; None if it still runs after ``seconds``."""
+        """Wait up to ``seconds`` for the exit code, which is negative for a signal. Returns None on timeout."""
         if self._returncode is None:
             poller = new_poll()
             poller.register(self.status, READABLE)
             if poller.poll(None if seconds is None else seconds * 1000):
                 told = os.read(self.status, _NUMBER.size)
-                self._returncode = _NUMBER.unpack(told)[0] if told else 1  # Only the server could have told.
+                # End of file means that the server died, so the real exit code is unknown.
+                self._returncode = _NUMBER.unpack(told)[0] if told else 1
         return self._returncode
 
     def send_signal(self, number: int) -> None:
@@ -71,7 +70,7 @@ class Fork:
                 os.kill(self.pid, number)
 
     def close(self) -> None:
-        """Kill it if it still runs, and wait for its end."""
+        """Kill the process if it is still running, wait for it to exit, and close its pipes."""
         self.send_signal(signal.SIGKILL)
         self.wait()
         os.close(self._stdin)
@@ -79,14 +78,14 @@ class Fork:
 
 
 class ForkServer:
-    """The way to the server, which is started when it is first needed, and again if it is gone. For any thread."""
+    """The client of the fork server, which it starts on first use and restarts if it has exited. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None
 
     def start(self, command: Sequence[str], output: int, *inherited: int) -> Fork:
-        """Run ``command`` in a process group of its own, with both its outputs going to ``output``."""
+        """Run ``command`` in its own process group, with stdout and stderr redirected to ``output``."""
         (their_stdin, stdin), (status, their_status) = os.pipe(), os.pipe()
         try:
             try:
@@ -109,7 +108,7 @@ class ForkServer:
         return Fork(_NUMBER.unpack(pid)[0], stdin, status)
 
     def close(self) -> None:
-        """End the server; what it has started goes on."""
+        """Stop the server. The processes that it started keep running."""
         if self._running is not None:
             (process, requests), self._running = self._running, None
             requests.close()
@@ -117,7 +116,7 @@ class ForkServer:
             process.wait()
 
     def _socket(self) -> socket.socket:
-        # In a fork of this process the server is no child, and so counts as gone.
+        # In a fork of this process the server is not a child, so ``poll`` reports it as exited.
         if self._running is None or self._running[0].poll() is not None:
             self.close()
             ours, theirs = socket.socketpair()
@@ -138,7 +137,10 @@ atexit.register(FORK_SERVER.close)
 
 
 def _serve() -> list[str]:
-    """Fork for each request, and tell the pid and later the exit code. Returns in each fork, with its command line."""
+    """Fork for each request, and write the child's pid, and later its exit code, to the request's status pipe.
+
+    Returns only in a forked child, with the command line to run.
+    """
     requests = socket.socket(fileno=os.dup(0))
     statuses: dict[int, int] = {}
     woken, wake = os.pipe()
@@ -163,7 +165,8 @@ def _serve() -> list[str]:
             os.setpgid(0, 0)
             for number, descriptor in enumerate((stdin, output, output)):
                 os.dup2(descriptor, number)
-            # It keeps its own status open: so that does not end before it does, even if the server is killed.
+            # The child keeps its own status pipe open, so that the pipe does not reach end of file before the child
+            # exits, even if the server is killed.
             for descriptor in (requests.detach(), woken, wake, stdin, output, *statuses.values()):
                 os.close(descriptor)
             return command
@@ -174,7 +177,10 @@ def _serve() -> list[str]:
 
 
 def _receive(requests: socket.socket) -> tuple[list[str], list[int]]:
-    """Read one request, or exit if the caller is gone. It is prefixed with its length: macOS has no SOCK_SEQPACKET."""
+    """Read one request, and return its command line and descriptors. Exit if the client has closed the socket.
+
+    Requests have a length prefix, because macOS has no SOCK_SEQPACKET.
+    """
     header, descriptors, _, _ = socket.recv_fds(requests, _NUMBER.size, _DESCRIPTORS_MAX)
     if not header:
         sys.exit()
@@ -192,7 +198,7 @@ def _preload() -> None:
     gc.disable()
     for name in _PRELOADED:
         import_module(name)
-    gc.freeze()  # A collection in a fork would copy every page that it looks at.
+    gc.freeze()  # Otherwise a garbage collection in a fork would trigger copy-on-write for every page it visits.
     gc.enable()
 
 
@@ -205,7 +211,7 @@ def _become(command: list[str]) -> NoReturn:
     if not _is_ours(command):
         os.execvp(command[0], command)
     _set_title(command)
-    # The server's streams remember what kind of file they were opened on.
+    # Reopen the streams, because the inherited objects have cached the file type of the server's descriptors.
     sys.stdout, sys.stderr = (os.fdopen(number, "w", buffering=1, closefd=False) for number in (1, 2))
     sys.argv[1:] = command[len(SHARDRAFT) :]
     runpy.run_module("shardraft", run_name="__main__")
@@ -213,7 +219,7 @@ def _become(command: list[str]) -> NoReturn:
 
 
 def _set_title(command: Sequence[str]) -> None:
-    """Let ``ps`` show which host this is, where the kernel allows that: it reads the arguments from our memory."""
+    """Make ``ps`` show ``command``, by overwriting the arguments in this process's memory if the kernel allows it."""
     with suppress(OSError, ValueError), open("/proc/self/mem", "r+b", buffering=0) as memory:
         start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
         if start < end:

@@ -1,4 +1,4 @@
-"""What a local cluster consists of, kept in its data directory: who listens where, and who follows whom."""
+"""The layout of a local cluster: its hosts and learners, their addresses and parents. Stored in ``cluster.json``."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from shardraft.types import NO_HOST, Endpoint, HostId
 FORMAT_VERSION: Final = 1
 LOOPBACK: Final = "127.0.0.1"
 ASK_SECONDS_MAX: Final = 2.0
-"""For one look at whether all processes work."""
+"""The timeout of one status request while waiting for a cluster to become ready."""
 FREE_PORTS: Final = range(20_000, 32_000)
-"""Below the range from which the kernel takes ports for outgoing connections, which could be in the way later."""
+"""Below the kernel's ephemeral range, where an outgoing connection could occupy a port before the next start."""
 
 
 @attrs.frozen(slots=True)
 class LocalNode:
-    """One process of the cluster. ``tier`` 0 is a voter host, whose ``parent`` is 0."""
+    """One process of the cluster. A voter host has ``tier`` 0 and ``parent`` 0."""
 
     host: HostId
     tier: int
@@ -48,7 +48,7 @@ class LocalNode:
 
 @attrs.frozen(slots=True)
 class Layout:
-    """A whole local cluster: voter hosts first, then learners tier by tier."""
+    """The configuration of a local cluster. ``learners`` is ordered by tier."""
 
     shards: int
     cluster_token: str
@@ -61,13 +61,13 @@ class Layout:
         return self.hosts + self.learners
 
     def parents_of(self, learner: LocalNode) -> tuple[Endpoint, ...]:
-        """Where ``learner`` may attach: its parent, then the others of its parent's tier."""
+        """Return the parent addresses for ``learner``: its own parent first, then the other nodes of that tier."""
         above = [place for place in self.nodes if place.tier == learner.tier - 1]
         above.sort(key=lambda place: place.host != learner.parent)
         return tuple(place.endpoint for place in above)
 
     def command_of(self, place: LocalNode, data_dir: Path) -> tuple[str, ...]:
-        """The command line that runs one process of the cluster in ``data_dir``."""
+        """Return the command line that runs one host or learner, with its data below ``data_dir``."""
         command = [*SHARDRAFT, "learner" if place.tier else "host", "--exit-with-parent", "--id", str(place.host)]
         command += ["--listen", str(place.endpoint), "--data-dir", str(data_dir / place.name)]
         if place.tier:
@@ -80,7 +80,7 @@ class Layout:
 
 @attrs.frozen(slots=True)
 class LayoutOptions:
-    """What the command line asks for; None leaves it as it was, or as it is by default."""
+    """The requested layout. None selects the stored value for an existing cluster, and the default for a new one."""
 
     hosts: int | None = None
     shards: int | None = None
@@ -95,10 +95,10 @@ DEFAULT_LEARNERS: Final = (2, 2)
 
 
 def settle(data_dir: Path, wish: LayoutOptions) -> Layout:
-    """The layout of the cluster in ``data_dir``: the one it was made with, else a fresh one as wished, and kept.
+    """Load the layout of the cluster in ``data_dir``, or create one from ``requested``, and persist any change.
 
-    Hosts, shards and ports are fixed when a cluster is made, and ``click.UsageError`` says so;
-    learners may come and go. It also says which port is taken, and then nothing is kept.
+    The learners may change between starts, but hosts, shards, partitioning and ports are fixed at creation. Raises
+    ``click.UsageError``, and persists nothing, if one of those differs or a port is in use.
     """
     path = data_dir / "cluster.json"
     kept = _load(path) if path.exists() else None
@@ -115,14 +115,17 @@ def check_layout_options(wish: LayoutOptions) -> None:
 
 
 def parts_of(data_dir: Path) -> set[Path]:
-    """What a cluster keeps in ``data_dir``. Anything else there is somebody else's."""
+    """Return the files and directories in ``data_dir`` that belong to the cluster. Others must not be deleted."""
     name = r"(host|learner)-\d+"
     logs = {path for path in data_dir.glob("logs/*") if re.fullmatch(rf"{name}\.log(\.1)?", path.name)}
     return logs | {path for path in data_dir.glob("*") if re.fullmatch(rf"{name}|cluster\.json", path.name)}
 
 
 def remove(parts: set[Path]) -> None:
-    """Delete parts of a cluster; its layout last, so that what an interruption leaves is still known for a cluster."""
+    """Delete these files and directories of a cluster.
+
+    The layout file is deleted last, so that the remains of an interrupted deletion are still recognized as a cluster.
+    """
     for path in sorted(parts, key=lambda path: path.name == "cluster.json"):
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
@@ -169,7 +172,10 @@ def _adapt(kept: Layout, wish: LayoutOptions, data_dir: Path) -> Layout:
 def _learners(
     counts: Sequence[int], hosts: tuple[LocalNode, ...], known: dict[HostId, Endpoint], ports: Iterator[int]
 ) -> tuple[LocalNode, ...]:
-    """``counts[0]`` learners below the hosts, ``counts[1]`` below those; learner 203 is the third of tier 2."""
+    """Lay out ``counts[0]`` learners in tier 1, ``counts[1]`` in tier 2, and so on.
+
+    Learners in ``known`` keep their addresses. Ids encode the tier: 203 is the third learner of tier 2.
+    """
     above = hosts
     learners: list[LocalNode] = []
     for tier, count in enumerate(counts, start=1):
@@ -184,7 +190,11 @@ def _learners(
 
 
 def all_work(layout: Layout, replies: Sequence[StatusReply]) -> bool:
-    """Whether every shard has a leader and every process has applied what was committed when it was asked."""
+    """Returns whether the status ``replies`` show that the cluster is ready.
+
+    Every process must have replied and caught up with its leaders, every shard must have a leader, and the feature
+    level must have risen as far as it can.
+    """
     view = view_of(replies)
     following = {learner.host for learner in view.learners if learner.lag_entries == 0}
     level = min((min(host.level.known, host.level.hold) for host in view.hosts), default=0)
@@ -199,7 +209,10 @@ def all_work(layout: Layout, replies: Sequence[StatusReply]) -> bool:
 
 
 def free_ports(taken: Sequence[int]) -> Iterator[int]:
-    """Ports on which nothing listens, in random order so that two clusters made at once do not meet."""
+    """Yield free loopback ports that are not in ``taken``.
+
+    The order is random, so that two clusters created at the same time are unlikely to choose the same ports.
+    """
     for port in random.SystemRandom().sample(FREE_PORTS, len(FREE_PORTS)):
         if port not in taken and port_is_free(port):
             yield port
@@ -207,7 +220,7 @@ def free_ports(taken: Sequence[int]) -> Iterator[int]:
 
 
 def port_is_free(port: int) -> bool:
-    """Whether a listener could be opened on ``port`` of loopback; ports in TIME_WAIT are free."""
+    """Returns whether a listener can be opened on this loopback port. A port in TIME_WAIT counts as free."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -219,7 +232,7 @@ def port_is_free(port: int) -> bool:
 
 
 def write_atomically(path: Path, text: str) -> None:
-    """Write ``path`` so that a reader sees the old content or all of the text, never a part, not even after a crash."""
+    """Replace ``path`` atomically: a reader sees the old content or all of ``text``, even after a crash."""
     path.parent.mkdir(parents=True, exist_ok=True)
     partial = path.with_name(f".{path.name}.{os.getpid()}")
     with partial.open("w") as file:
@@ -242,7 +255,7 @@ def _save(path: Path, layout: Layout) -> None:
         ],
     }
     write_atomically(path, json.dumps(value, indent=2) + "\n")
-    sync_directory(path.parent)  # Hosts are made by its token: it is there for as long as their data.
+    sync_directory(path.parent)  # The hosts' data is unusable without the cluster token, so make it durable first.
 
 
 def _load(path: Path) -> Layout:

@@ -1,22 +1,22 @@
-"""How many hosts, shards and learners a new cluster may have."""
+"""Validation of the numbers of hosts and learners in a new cluster."""
 
 from __future__ import annotations
 
 import click
 
 VOTERS = (1, 3, 5)
-"""How many voters a group may have."""
+"""The allowed numbers of voters in a new Raft group."""
 LEARNERS_PER_TIER_MAX = 99
 
 
 def check_host_count(count: int) -> None:
-    """Every host holds every shard, so there are as many hosts as a group may have voters."""
+    """Raise ``click.BadParameter`` unless ``count`` is in ``VOTERS``. Each founding host is a voter of every shard."""
     if count not in VOTERS:
         raise click.BadParameter(f"a group has 1, 3 or 5 voters, so a cluster has 1, 3 or 5 hosts, not {count}")
 
 
 def tiers(text: str) -> tuple[int, ...]:
-    """The type of ``--learners``: how many in tier 1, in tier 2 and so on; 0 for none."""
+    """Parse the value of ``--learners`` into the number of learners in each tier. "0" means no learners."""
     parts = [part.strip() for part in text.split(",")]
     if not all(part.isdecimal() and int(part) <= LEARNERS_PER_TIER_MAX for part in parts):
         raise click.BadParameter(

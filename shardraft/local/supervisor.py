@@ -1,9 +1,9 @@
-"""Starts child processes, keeps them running, collects what they log, and never leaves one behind.
+"""Starts child processes, restarts them when they exit, and collects their logs. No child is left running.
 
-A child has a process group of its own, so Ctrl-C in the terminal reaches only this process, which then stops them.
-It is started with a pipe as its standard input and ``--exit-with-parent``: whatever happens to
-this process, the pipe closes with it and the child stops. A child also holds the data directory's
-lock, so the next supervisor waits until the last of them is gone.
+Each child has its own process group, so Ctrl-C in the terminal reaches only the supervisor, which then stops the
+children. A child runs with ``--exit-with-parent`` and a pipe as its standard input: however the supervisor exits, the
+pipe closes and the child stops. Children also inherit the data directory's lock, so the next supervisor waits until all
+of them have exited.
 """
 
 from __future__ import annotations
@@ -30,39 +30,38 @@ STOP_SECONDS_MAX: Final = 10.0
 """A child that has not stopped this long after SIGTERM is killed."""
 BACK_OFF_SECONDS: Final = 0.1
 BACK_OFF_SECONDS_MAX: Final = 5.0
-"""How long to wait before starting a dead child again: doubled with each quick death, up to this."""
+"""The maximum delay before a restart. The delay doubles after each early exit."""
 STEADY_SECONDS: Final = 10.0
-"""A child that ran for this long is started again without much waiting."""
+"""An exit before this much running time is an early exit. A longer run resets the restart delay."""
 AFTER_SECONDS_MAX: Final = 5.0
-"""A child that is to start after others is started after this long in any case."""
+"""The maximum time that a child's start waits for one of its ``ChildCommand.after`` endpoints."""
 LOG_BYTES_MAX: Final = 16 << 20
-"""A child's log file above this becomes ``*.log.1`` when the child is started."""
+"""A larger log file is rotated to ``*.log.1`` when its child starts."""
 LINE_BYTES_MAX: Final = 64 << 10
-"""A longer line of a child's log is cut into pieces of this size."""
+"""The limit on buffering an unterminated log line. A longer line is processed in pieces."""
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")
 
 
 @attrs.frozen(slots=True)
 class ChildCommand:
-    """One process to run: the name it has in messages, its command line, and the file its log goes to.
-
-    ``after``: it is first started when one of these endpoints is listened on, or after a short while.
-    """
+    """One process to run: its name in messages, its command line and its log file."""
 
     name: str
     command: tuple[str, ...]
     log_path: Path
     after: tuple[Endpoint, ...] = ()
+    """The first start waits until one of these endpoints is listening, for at most ``AFTER_SECONDS_MAX``."""
 
 
 class Child:
-    """One supervised process; ``pid`` is 0 while it does not run."""
+    """One supervised process. ``pid`` is 0 while it is not running."""
 
     def __init__(self, command: ChildCommand) -> None:
         self.command = command
         self.pid = 0
         self.last_line = ""
         self.quick_deaths = 0
+        """The number of consecutive runs that ended within ``STEADY_SECONDS``."""
         self.process: Fork | None = None
         self.ended = trio.Event()
 
@@ -71,7 +70,7 @@ class Child:
         return self.command.name
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Send a signal to the process, if it runs."""
+        """Send a signal to the process if it is running."""
         if self.process is not None:
             self.process.send_signal(number)
 
@@ -81,10 +80,7 @@ class Child:
 
 
 class Supervisor:
-    """Owns all children. ``say`` prints one line; ``changed`` is called when a child got another pid.
-
-    Lines of children at a level in ``alarming`` are said too; all of them are in their log files.
-    """
+    """Runs and restarts all children. ``print_line`` shows a message, and ``changed`` is called when a child starts."""
 
     def __init__(
         self,
@@ -102,22 +98,30 @@ class Supervisor:
         self._changed = changed
         self._stopping = False
         self.alarming: tuple[str, ...] = LEVELS[3:]
+        """The log levels whose lines are also passed to ``print_line``.
+
+        Every line is written to the child's log file.
+        """
 
     async def run(self) -> None:
-        """Run all children until ``stop``, or until cancelled, which kills them."""
+        """Run all children until ``stop`` is called. Cancelling this call kills them."""
         async with trio.open_nursery() as nursery:
             for child in self.children.values():
                 nursery.start_soon(self._keep_running, child)
 
     def deaths_before_use(self) -> Child | None:
-        """A child that died at once, again and again (or once, when nothing is restarted), if there is one."""
+        """Return a child that cannot start, or None.
+
+        That is a child with five early exits in a row, or with one if restarts are disabled.
+        """
         allowed = 4 if self._restart else 0
         return next((child for child in self.children.values() if child.quick_deaths > allowed), None)
 
     async def stop(self) -> bool:
-        """Ask all children to stop, wait, and kill those that do not; whether all stopped by themselves."""
+        """Send SIGTERM to all children, and kill any that have not exited in time. Returns whether none was killed."""
         self._stopping = True
-        self.alarming = LEVELS[3:]  # Each misses the others as they go.
+        # Hide warnings: children are expected to lose their connections as their peers stop.
+        self.alarming = LEVELS[3:]
         for child in self.children.values():
             child.send_signal(signal.SIGTERM)
         with trio.move_on_after(STOP_SECONDS_MAX):
@@ -192,7 +196,7 @@ class Supervisor:
 
 
 def level_of(line: str) -> str:
-    """The level of a log line in either format, or of an error printed before logging began; "" if it has none."""
+    """Return the level of a text or JSON log line, or of an error printed before logging began. "" if it has none."""
     if line.startswith("{"):
         try:
             value = json.loads(line)
@@ -204,7 +208,7 @@ def level_of(line: str) -> str:
 
 
 def ending_of(code: int) -> str:
-    """How a process ended, in words."""
+    """Describe an exit code in words. A negative code is a signal."""
     if code >= 0:
         return f"ended with exit code {code}"
     try:
@@ -214,7 +218,7 @@ def ending_of(code: int) -> str:
 
 
 def open_log(path: Path) -> IO[bytes]:
-    """The log file to append to, unbuffered; a long one is set aside first."""
+    """Open a log file for unbuffered appending, after rotating it if it exceeds ``LOG_BYTES_MAX``."""
     path.parent.mkdir(parents=True, exist_ok=True)
     if path.exists() and path.stat().st_size > LOG_BYTES_MAX:
         path.replace(path.with_name(f"{path.name}.1"))
@@ -222,7 +226,7 @@ def open_log(path: Path) -> IO[bytes]:
 
 
 async def someone_listens(endpoints: Sequence[Endpoint]) -> None:
-    """Wait until one of these local endpoints is listened on, but not for ever."""
+    """Wait until one of these local endpoints is listening, for at most ``AFTER_SECONDS_MAX``."""
     ports = {endpoint.port for endpoint in endpoints}
     with trio.move_on_after(AFTER_SECONDS_MAX):
         while not any(map(is_listening, ports)):
@@ -232,8 +236,8 @@ async def someone_listens(endpoints: Sequence[Endpoint]) -> None:
 async def take_lock(path: Path) -> int:
     """Lock a data directory and return the lock's descriptor, which children inherit.
 
-    The lock is free once the supervisor and all of its children are gone. When only children are
-    left they are about to stop, so that is waited for; ``BlockingIOError`` says that it is in use.
+    The lock is released once a supervisor and all its children have exited. If only children still hold it, they are
+    about to stop, so this waits for them. Raises ``BlockingIOError`` if the directory remains in use.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
