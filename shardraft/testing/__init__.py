@@ -1,4 +1,4 @@
-"""A real cluster for the tests of programs (docs/testing.md).
+"""Real clusters for the tests of applications (docs/testing.md).
 
 ::
 
@@ -6,10 +6,12 @@
         await router.put(b"key", b"value")
         await cluster.kill_leader(b"key")
 
-Under a plain ``with`` the cluster has the same names without ``await``. What this room never does: stand in for a
-part of the product, or leave a process behind.
+Under a plain ``with``, the cluster has the same methods without ``await``. This package never mocks a part of the
+product, and never leaves a process running. pytest imports it in every run, so its names are loaded lazily.
 
-pytest imports it in every run, so names are loaded when they are first used.
+- ``clusters``: ``cluster`` and the cluster classes. Start here.
+- ``fixtures``: the pytest plugin, with the ``shardraft_cluster`` fixture.
+- ``wider_fixtures``: blocks class-, module- and session-scoped fixtures from using the developer's own cluster.
 """
 
 import sys

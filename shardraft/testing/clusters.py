@@ -1,4 +1,4 @@
-"""Real hosts in a temporary folder, and what a test may do to them."""
+"""Temporary clusters of real processes, whose hosts a test can inspect, kill and restart."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ from shardraft.types import NO_HOST, HostId, ShardId
 from shardraft_router.blocking import open_router
 
 WAIT_SECONDS_MAX: Final = 60.0
-"""A cluster that does not get ready, or elects no leader, within this raises ``Unavailable`` with its logs."""
+"""How long to wait for readiness or for a leader before raising ``Unavailable`` with the end of the logs."""
 _STARTS_MAX: Final = 3
-"""Another program may take a port between its choice and its use; then other ports are tried."""
+"""The number of attempts to start a cluster. Another program may bind a chosen port first, so each uses new ports."""
 _LOGGED_LINES: Final = 10
 
 Tables = Mapping[str, Mapping[str, int]]
@@ -48,7 +48,7 @@ def cluster(
     config: Tables | None = None,
     tls: bool = False,
 ) -> _Starting:
-    """Start a temporary, empty cluster. Use ``async with`` (trio, asyncio) or ``with``; leaving deletes its data.
+    """Start a temporary, empty cluster. Use ``async with`` (trio, asyncio) or ``with``; the data is deleted on exit.
 
     ``learners`` is the number of learners, or the number in each tier. ``config`` has the tables of a configuration
     file, such as ``{"limits": {"value_bytes_max": 2 << 20}}``. With ``tls``, routers need the cluster's
@@ -67,11 +67,14 @@ def cluster(
 
 
 class _Processes:
-    """What both kinds of cluster tell without waiting. Hosts are 1, 2, 3; learner 201 is the first of tier 2."""
+    """The non-blocking members that ``BlockingCluster`` and ``AsyncCluster`` share.
+
+    Host ids start at 1. Learner ids encode the tier: 201 is the first learner of tier 2.
+    """
 
     def __init__(self, data_dir: Path, layout: Layout, forks: dict[HostId, Fork]) -> None:
         self.data_dir = data_dir
-        """Holds the data and the log of each process: ``host-1``, ``host-1.log``."""
+        """The directory with the data and the log of each process, such as ``host-1`` and ``host-1.log``."""
         self._layout = layout
         self._forks = forks
 
@@ -87,7 +90,7 @@ class _Processes:
 
     @property
     def certificates(self) -> Path | Literal[False]:
-        """The directory of an administrator's certificate, or False without TLS. Its parent has the CA."""
+        """The directory of an administrator's certificate, or False without TLS. The CA is in its parent directory."""
         folder = self.data_dir / "certificates" / "admin"
         return folder if folder.exists() else False
 
@@ -97,11 +100,11 @@ class _Processes:
         return {host: fork.pid for host, fork in self._forks.items() if fork.returncode is None}
 
     def endpoint_of(self, host: HostId) -> str:
-        """The address of one host or learner."""
+        """Return the address of a host or learner."""
         return str(self._place(host).endpoint)
 
     def log_of(self, host: HostId) -> str:
-        """All that a host or learner has logged so far."""
+        """Return everything that a host or learner has logged so far."""
         return self._log_path(host).read_text(errors="replace")
 
     def _log_path(self, host: HostId) -> Path:
@@ -115,10 +118,14 @@ class _Processes:
 
 
 class BlockingCluster(_Processes):
-    """A running cluster, as ``with cluster()`` gives it."""
+    """A running cluster, as returned by ``with cluster()``."""
 
     def leader(self, key: bytes | None = None) -> HostId:
-        """The host that leads the shard of ``key``, or without a key the most shards. Waits for an election."""
+        """Return the host that leads the shard of ``key``, or, without a key, the host that leads the most shards.
+
+        Waits for an election if necessary. Raises ``Unavailable`` if there is no leader and no majority of hosts is
+        running.
+        """
         shard = None if key is None else self._shard_of(key)
         looks = self._looks("no leader was elected")
         while True:
@@ -141,7 +148,7 @@ class BlockingCluster(_Processes):
             fork.close()
 
     def restart(self, host: HostId) -> None:
-        """Restart a host or learner from its data, killing it first if it runs, and wait until it answers."""
+        """Restart a host or learner with its data, killing it first if it is running, and wait until it responds."""
         self.kill(host)
         self._launch(host)
         looks = self._looks(f"host {host} does not answer")
@@ -150,7 +157,7 @@ class BlockingCluster(_Processes):
 
     def _start(self) -> None:
         layout = self._layout
-        # Tier by tier: a learner that finds no parent would wait before it tries again.
+        # Start tier by tier, because a learner that finds no parent backs off before it retries.
         for tier in sorted({place.tier for place in layout.nodes}):
             for place in layout.nodes:
                 if place.tier == tier:
@@ -169,11 +176,14 @@ class BlockingCluster(_Processes):
             self._forks[host] = FORK_SERVER.start([*command, "--config", config], log.fileno())
 
     def _looks(self, failure: str) -> Iterator[list[StatusReply]]:
-        """What all processes say of themselves, again and again, until it has taken too long or one has failed."""
+        """Poll the status of all processes, and yield the replies of each poll.
+
+        Raises ``Unavailable`` if a process fails, or with the message ``failure`` after ``WAIT_SECONDS_MAX``.
+        """
         began = time.monotonic()
         while (waited := time.monotonic() - began) < WAIT_SECONDS_MAX:
             for host, fork in self._forks.items():
-                if fork.returncode not in (None, 0, -signal.SIGKILL, -signal.SIGTERM):  # Tests may send these.
+                if fork.returncode not in (None, 0, -signal.SIGKILL, -signal.SIGTERM):  # Tests may send these signals.
                     raise self._failed(f"{self._place(host).name} ended with exit code {fork.returncode}", [host])
             yield self._status()
             time.sleep(0.02 + waited / 20)
@@ -195,7 +205,7 @@ class BlockingCluster(_Processes):
 
 
 class AsyncCluster(_Processes):
-    """A running cluster, as ``async with cluster()`` gives it; see ``BlockingCluster``."""
+    """A running cluster, as returned by ``async with cluster()``. See ``BlockingCluster`` for the methods."""
 
     def __init__(self, blocking: BlockingCluster) -> None:
         super().__init__(blocking.data_dir, blocking._layout, blocking._forks)
@@ -215,7 +225,7 @@ class AsyncCluster(_Processes):
 
 
 class _Starting:
-    """The context of both kinds."""
+    """The context manager that ``cluster`` returns. It supports both ``with`` and ``async with``."""
 
     def __init__(self, wish: LayoutOptions, config: Tables, tls: bool) -> None:
         self._tls = tls
@@ -225,7 +235,7 @@ class _Starting:
         self._data_dir: Path | None = None
         self._pid = os.getpid()
         self._lock = threading.RLock()
-        """asyncio cancels a task while its thread still starts hosts: the end waits for that."""
+        """Makes cleanup wait for startup: asyncio can cancel a task while its worker thread is still starting hosts."""
 
     def __enter__(self) -> BlockingCluster:
         with self._lock:
@@ -257,7 +267,7 @@ class _Starting:
 
     def __exit__(self, *_: object) -> None:
         if os.getpid() != self._pid:
-            return  # A fork of the test leaves the body; the cluster is its parent's.
+            return  # This is a forked child of the test. The cluster belongs to the parent process.
         with self._lock:
             for fork in self._forks.values():
                 fork.send_signal(signal.SIGKILL)
@@ -285,5 +295,5 @@ def _toml_of(tables: Tables) -> str:
         if isinstance(values, Mapping):
             lines += [f"{table}.{name} = {json.dumps(value)}\n" for name, value in values.items()]
         else:
-            lines.append(f"{table} = {json.dumps(values)}\n")  # Reading it says which table it belongs in.
+            lines.append(f"{table} = {json.dumps(values)}\n")  # Invalid, but ``read_config`` will name the right table.
     return "".join(lines)

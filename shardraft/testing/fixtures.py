@@ -1,4 +1,4 @@
-"""The pytest plugin, which is there wherever shardraft is installed."""
+"""The pytest plugin. pytest loads it automatically wherever shardraft is installed."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         if definition.scope != "function"
     }
     if wider:
-        from shardraft.testing.wider_fixtures import WiderFixtureGuard  # It imports the whole client.
+        # Imported late, because it imports the whole client library.
+        from shardraft.testing.wider_fixtures import WiderFixtureGuard
 
         session.config.pluginmanager.register(WiderFixtureGuard(wider))
 
@@ -44,7 +45,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def shardraft_cluster(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[testing.BlockingCluster]:
-    """An empty cluster for this test alone, which ``open_router()`` and commands find by themselves.
+    """An empty cluster for this test alone, which ``open_router()`` and the ``shardraft`` commands use by default.
 
     Routers that were opened without endpoints, such as module globals, use it too until the test ends.
     ``@pytest.mark.shardraft(hosts=1)`` takes the arguments of ``shardraft.testing.cluster``.
@@ -71,7 +72,7 @@ def _shardraft_cluster_first(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 def _fixtures_of(item: pytest.Item) -> Mapping[str, Sequence[Any]]:
-    """The definitions of a test's fixtures by name, for which pytest has no public interface."""
+    """Return the definitions of a test's fixtures by name. pytest has no public interface for this."""
     info = getattr(item, "_fixtureinfo", None)
     return {} if info is None else info.name2fixturedefs
 
@@ -95,7 +96,8 @@ def _environment_of(cluster: testing.BlockingCluster) -> dict[str, str]:
 
 @contextmanager
 def _routers_using(cluster: testing.BlockingCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    from shardraft_router.environment import switch_routers  # Every pytest run loads this plugin, so it imports little.
+    # Imported late, because every pytest run loads this plugin.
+    from shardraft_router.environment import switch_routers
 
     environment = _environment_of(cluster)
     previous = {name: os.environ.get(name, "") for name in environment}
@@ -103,6 +105,6 @@ def _routers_using(cluster: testing.BlockingCluster, monkeypatch: pytest.MonkeyP
         monkeypatch.setenv(name, value)
     saved = switch_routers({})
     yield
-    for name, value in previous.items():  # ``monkeypatch`` restores them only after this fixture.
+    for name, value in previous.items():  # ``monkeypatch`` would restore the variables only after this fixture ends.
         monkeypatch.setenv(name, value)
     switch_routers(saved)

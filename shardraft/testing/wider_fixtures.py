@@ -1,6 +1,7 @@
-"""Keeps class-, module- and session-scoped fixtures away from the developer's own cluster.
+"""Blocks class-, module- and session-scoped fixtures from using the developer's own cluster.
 
-They run before the cluster of ``shardraft_cluster`` starts and after it stops, when routers point to the real one.
+Such fixtures are set up before the test cluster of ``shardraft_cluster`` starts, and torn down after it stops. At those
+times, a router without explicit endpoints would connect to the real cluster.
 """
 
 from __future__ import annotations
