@@ -1,7 +1,7 @@
-"""One user's side of the locking protocol in ``directory``.
+"""The application's side of the locking protocol that ``directory`` describes.
 
-No method waits for a lock or for the host. The caller repeats them instead, which works the same in threads, gevent and
-event loops, and can be cancelled.
+No method waits for a lock or for the host. The caller polls instead, which works the same in threads, gevent and event
+loops, and can be cancelled.
 """
 
 from __future__ import annotations
@@ -27,13 +27,16 @@ from shardraft.storage.directory import DataDirectory, sync_directory
 from shardraft.types import Endpoint, is_endpoint
 
 CHECK_SECONDS: Final = 1.0
-"""How often a user checks that the host or its supervisor is still there."""
+"""How often an application checks that the host or its supervisor is still running."""
 
 _HIDDEN_VARIABLES: Final = ("PYTHONOPTIMIZE", "PYTHONINSPECT", "NOTIFY_SOCKET", "SHARDRAFT_HOST_", "SHARDRAFT_LEARNER_")
-"""A host needs its assertions, must not report to systemd as the application, and takes only the given options."""
+"""Environment variables that the host does not inherit.
+
+The host needs assertions, must not notify systemd on the application's behalf, and must use only the given options.
+"""
 
 _NO_FORK: Final = threading.RLock()
-"""A fork by another thread would inherit the locks that are open at that moment, and never release them."""
+"""Blocks ``fork`` while lock files are open. A child forked by another thread would inherit the locks forever."""
 os.register_at_fork(before=_NO_FORK.acquire, after_in_parent=_NO_FORK.release, after_in_child=_NO_FORK.release)
 
 
@@ -42,18 +45,22 @@ class HostFailed(Unavailable):
 
 
 class Attachment:
-    """One use of a directory, from ``try_attach`` to ``detach``. A forked child inherits it and counts as a user."""
+    """One handle's use of an embedded host's directory, from ``try_attach`` to ``detach``.
+
+    A forked child inherits the attachment, and counts as a user of the host.
+    """
 
     def __init__(self, directory: Directory, options: Options) -> None:
         self._directory = directory
         self._options = options
         self._users: int | None = None
+        """The descriptor that holds ``users.lock`` shared, or None while not attached."""
         self._is_detached = False
         self._has_joined = False
         self.endpoint = ""
 
     def try_attach(self) -> bool:
-        """Become a user and start the host if needed. Returns whether the host is serving."""
+        """Register as a user of the directory, and start the host if needed. Returns whether the host is serving."""
         directory = self._directory
         with self._step():
             if self._is_detached:  # The caller was cancelled before its worker thread got here.
@@ -85,7 +92,10 @@ class Attachment:
                     self._ensure_supervisor()
 
     def check_in_background(self) -> None:
-        """Repeat ``check`` until ``detach``. Only a user can restart a host that was killed with its supervisor."""
+        """Call ``check`` periodically in a thread until ``detach``.
+
+        If the host and its supervisor are both killed, only a user of the directory can restart them.
+        """
 
         def run() -> None:
             while not self._is_detached:
@@ -101,10 +111,10 @@ class Attachment:
         with _NO_FORK:
             users, self._users, self._is_detached = self._users, None, True
             if users is not None:
-                os.close(users)  # Unlocking would also take the lock from forks, which share it.
+                os.close(users)  # Do not unlock explicitly: that would also release the lock of forked children.
 
     def is_released(self) -> bool:
-        """After ``detach``: whether the host has stopped, or keeps running for other users."""
+        """Returns whether the host has stopped, or keeps running for other users. Call this after ``detach``."""
         directory = self._directory
         if self._has_joined:
             with _NO_FORK, suppress(OSError), locked(directory.start_lock) as start:
@@ -117,7 +127,8 @@ class Attachment:
             with _NO_FORK:
                 yield
         except OSError as error:
-            if isinstance(error, ShardraftError) or error.errno is None:  # Ours, or a signal handler's TimeoutError.
+            # Pass on shardraft's own errors, and a TimeoutError raised by a signal handler.
+            if isinstance(error, ShardraftError) or error.errno is None:
                 raise
             raise HostFailed(
                 f"cannot use {self._directory.path}: {error}; it must be a writable directory on a local disk"
@@ -128,7 +139,10 @@ class Attachment:
         return not can_lock(path) and can_lock(path, shared=True)
 
     def _join(self) -> bool:
-        """Returns False while a host that has lost its last user is still stopping."""
+        """Validate the options and acquire ``users.lock`` shared. Returns whether that succeeded.
+
+        It fails while a host that has lost its last user is still stopping.
+        """
         directory, is_in_use = self._directory, self._has_users()
         is_alive = not can_lock(directory.alive_lock)
         if is_alive and not is_in_use:
@@ -145,7 +159,7 @@ class Attachment:
             stored.write(directory)
         self.endpoint = stored.endpoint
         if not is_alive:
-            directory.write_status(Status("stopped"))  # A new user tries again after a failure.
+            directory.write_status(Status("stopped"))  # Clear an earlier failure, so that a new user retries the start.
         return True
 
     def _ensure_supervisor(self) -> Status:
@@ -165,10 +179,10 @@ class Attachment:
 
 
 def describe_failure(status: Status, options: Options) -> str:
-    """The host's reason, with a remedy that fits an embedded host."""
+    """Return the host's failure reason, with the option names and the remedy adapted to an embedded host."""
     reason = with_argument_names(status.reason)
     if options["kind"] == "local":  # There are no peers from which a replacement could copy the data.
-        from shardraft.storage.inspection import REPLACE_HOST  # Applications need not load LMDB otherwise.
+        from shardraft.storage.inspection import REPLACE_HOST  # Imported late, because it loads LMDB.
 
         return reason.replace(REPLACE_HOST, "check the disk, and restore a backup into a new directory")
     return reason
@@ -201,7 +215,7 @@ def _choose_endpoint(options: Options, previous: str) -> str:
 
 
 def _start_supervisor(directory: Directory, alive: int, arguments: list[str]) -> None:
-    """Returns as soon as the supervisor has detached."""
+    """Start the supervisor process, and return as soon as it has detached."""
     launched = subprocess.run(
         [_interpreter(), "-m", SUPERVISOR_MODULE, str(directory.path), str(alive), *arguments],
         env={name: value for name, value in child_environment().items() if not name.startswith(_HIDDEN_VARIABLES)},
@@ -218,7 +232,10 @@ def _start_supervisor(directory: Directory, alive: int, arguments: list[str]) ->
 
 
 def _interpreter() -> str:
-    """In servers that embed Python, such as uWSGI, ``sys.executable`` is the server itself."""
+    """Return the path of a Python interpreter. Raises ``HostFailed`` if there is none.
+
+    In servers that embed Python, such as uWSGI, ``sys.executable`` is the server itself.
+    """
     if not getattr(sys, "frozen", False):
         installed = Path(sys.exec_prefix, "bin", f"python3.{sys.version_info.minor}")
         for path in (Path(sys.executable or ""), installed):

@@ -1,10 +1,10 @@
-"""The files through which the users of an embedded host and its supervisor coordinate.
+"""The files through which the processes that use an embedded host coordinate with its supervisor.
 
-There are three ``flock`` locks, which the kernel releases however their holder ends:
+There are three ``flock`` locks, which the kernel releases however their holder exits:
 
 - ``users.lock``: each user holds it shared. The supervisor waits to hold it exclusively, and then stops the host.
 - ``alive.lock``: held by the supervisor and its host.
-- ``start.lock``: held briefly by whoever inspects the other two, so that a probe is never mistaken for a holder.
+- ``start.lock``: held briefly by any process that probes the other two, so that a probe is never mistaken for a holder.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ STOP_SECONDS_MAX: Final = 15.0
 
 
 class Status(NamedTuple):
-    """What the supervisor last reported. ``invalid`` means that the host rejected its options."""
+    """The state that the supervisor last reported. ``invalid`` means that the host rejected its options."""
 
     state: Literal["starting", "running", "stopped", "failed", "invalid"]
     pid: int | None = None
@@ -54,7 +54,7 @@ class Directory:
             return Status("stopped")
 
     def write_status(self, status: Status) -> None:
-        """Atomic but not synced: the status means nothing after a reboot."""
+        """Replace the status file atomically. It is not synced, because the status is meaningless after a reboot."""
         temporary = self.status.with_suffix(".tmp")
         temporary.write_text(json.dumps(status._asdict()))
         temporary.replace(self.status)
@@ -63,7 +63,7 @@ class Directory:
 def open_lock(path: Path) -> int:
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
-        # In a daemon that closed its standard streams, a low number would be overwritten when they are redirected.
+        # Avoid descriptors 0 to 2: a daemon that closed its standard streams overwrites them when it redirects them.
         return fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, 3)
     finally:
         os.close(descriptor)
@@ -79,7 +79,7 @@ def try_lock(descriptor: int, *, shared: bool = False) -> bool:
 
 @contextmanager
 def locked(path: Path, *, shared: bool = False) -> Iterator[int | None]:
-    """Hold a lock during the block and yield its descriptor, or yield None if it is taken."""
+    """Hold a lock during the block and yield its descriptor, or yield None if the lock is not available."""
     descriptor = open_lock(path)
     try:
         yield descriptor if try_lock(descriptor, shared=shared) else None

@@ -48,7 +48,9 @@ def open_host(
     config: StrPath | None = None,
     start_timeout_seconds: float = 60.0,
 ) -> EmbeddedHost:
-    """A host in a separate process, shared by all that open ``path``. Use ``with``, ``async with`` or ``start()``.
+    """Return a handle on a host that runs in a separate process, and is shared by all processes that open ``path``.
+
+    Start it with ``with``, ``async with`` or ``start()``.
 
     Pass exactly one of ``peers`` (the founding voters as ``{id: "HOST:PORT"}``, including this one), ``join`` (hosts of
     a running cluster, to add a voter) and ``parents`` (hosts or learners to follow, for a learner). The other arguments
@@ -88,7 +90,7 @@ def _address(argument: str, text: str) -> str:
 
 
 def absolute(path: StrPath | None) -> str | None:
-    """Symbolic links stay unresolved, because certificates are often renewed by replacing one."""
+    """Make ``path`` absolute without resolving symlinks, because certificates are often renewed by replacing a link."""
     return None if path is None else str(Path(path).expanduser().absolute())
 
 
@@ -144,14 +146,17 @@ class EmbeddedHost:
         return attachment
 
     def close(self) -> None:
-        """Stop using the host. The last user waits until it has stopped. Closing twice does nothing."""
+        """Stop using the host. If this is the last handle, wait until the host has stopped.
+
+        Closing twice does nothing.
+        """
         attachment, self._attachment = self._attachment, None
         if attachment is not None:
             attachment.detach()
             _poll(attachment.is_released, _CLOSE_SECONDS)
 
     async def aclose(self) -> None:
-        """``close`` for trio and asyncio."""
+        """The asynchronous form of ``close``, for trio and asyncio."""
         attachment, self._attachment = self._attachment, None
         if attachment is not None:
             attachment.detach()
@@ -202,7 +207,7 @@ class EmbeddedHost:
         )
 
     def _explain(self, error: BaseException | None) -> None:
-        """A router can only report that the host is unreachable, so add the cause to its error."""
+        """Add the host's failure reason to a router's error, which can only report that the host is unreachable."""
         if isinstance(error, Unavailable | DeadlineExceeded) and not isinstance(error, HostFailed):
             status = self._directory.read_status()
             if status.state in ("failed", "invalid"):

@@ -1,4 +1,7 @@
-"""The supervisor's child, which runs ``shardraft host`` or ``shardraft learner``. It has the supervisor's arguments."""
+"""The supervisor's child, which runs ``shardraft host`` or ``learner``.
+
+It takes the same arguments as the supervisor.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from shardraft.embedding.supervisor import log_line
 from shardraft.storage.directory import rename_file, sync_directory
 
 _CERTIFICATE_DAYS: Final = 36_500
-"""The keys lie next to the data that they protect, so expiry would only cause an outage."""
+"""The private keys are stored next to the data that they protect, so expiry would only cause an outage."""
 
 
 def _create_certificates(folder: Path) -> None:
@@ -54,7 +57,7 @@ def main() -> None:
         _create_certificates(directory.certificates)
     code = _run_command(["learner" if kind == "learner" else "host", *arguments, "--exit-with-parent"])
     if code == 0 and select.select([0], [], [], 0)[0]:
-        # Standard input has ended, so the supervisor was killed. There may still be users: replace it.
+        # Standard input has ended, so the supervisor was killed. There may still be users, so exec a new supervisor.
         os.execv(sys.executable, [sys.executable, "-m", SUPERVISOR_MODULE, *sys.argv[1:]])
     sys.exit(code)
 

@@ -32,10 +32,10 @@ def open_local(
     """Open a durable store in the directory ``path``, which any number of processes on this machine may share.
 
     The result is a blocking router. It starts the host when ``with`` is entered or at its first call, so it can be a
-    module's global. With ``async with`` you get an asynchronous router instead, under trio or asyncio.
+    module-level global. With ``async with`` you get an asynchronous router instead, under trio or asyncio.
 
-    ``shards`` is the number that the store is created with, and must stay the same although splits add more. ``config``
-    is a host configuration file. ``timeout_seconds`` and ``in_flight_max`` are those of ``open_router``.
+    ``shards`` is the initial number of shards. Pass the same number every time, even after splits have added shards.
+    ``config`` is a host configuration file. ``timeout_seconds`` and ``in_flight_max`` are as in ``open_router``.
 
     Starting raises ``InvalidArgument`` for options that are invalid or differ from the directory's, and ``HostFailed``
     with the host's reason if it cannot start.
@@ -73,7 +73,9 @@ class _OpenedWithHost(_Opened):
             raise RuntimeError("this store was opened with `async with`: use the router that it returned")
         if self._at_exit is None:
             self._host.close()  # An earlier attempt may have been interrupted by an exception or a fork.
-            self._host._attach()  # Calls do the checking, so that a server that forks has no extra thread.
+            # Router calls check the host, instead of the thread of ``start``, so that a forking server has no extra
+            # thread.
+            self._host._attach()
             credentials = Credentials(Directory(self._host.path).certificates / "admin")
             self.settings = attrs.evolve(self.settings, endpoints=(self._host.endpoint,), credentials=credentials)
             # Unlike an atexit handler, this is sure to run after the router's own finalizer, which needs the host.
@@ -96,7 +98,7 @@ class _OpenedWithHost(_Opened):
 
 
 class LocalStore(BlockingRouter):
-    """The result of ``open_local``: a blocking router, and an asynchronous context manager for an asynchronous one."""
+    """The result of ``open_local``: a blocking router. ``async with`` on it returns an asynchronous router."""
 
     _opened: _OpenedWithHost
 

@@ -29,7 +29,10 @@ class StoredOptions:
     current: Options = attrs.field(factory=dict)
     """The options of the latest start, successful or not."""
     permanent: Options = attrs.field(factory=dict)
-    """The options that cannot change. Stored only once the host has accepted them, so that a mistake can be fixed."""
+    """The options that cannot change.
+
+    They are stored only after a successful start, so that wrong values can be fixed.
+    """
 
     @classmethod
     def read(cls, directory: Directory) -> StoredOptions:
@@ -81,11 +84,11 @@ def _difference(stored: Options, wanted: Options, names: list[str]) -> str:
 
 
 def command_line(directory: Directory, options: Options, endpoint: str) -> list[str]:
-    """The kind of host, followed by its flags."""
+    """Return the arguments for the host process: the kind of host, followed by its flags."""
     options = options | {"path": directory.data}
     kind = options.pop("kind")
     if kind == "local":
-        # The private CA and the founding id keep stores apart, so the token need not be random and cannot be lost.
+        # The private CA and the founding id keep stores apart, so the token can be a constant, which cannot be lost.
         options |= {"id": 1, "listen": endpoint, "peers": [f"1={endpoint}"], "cluster": "shardraft-local"}
         options["certificates"] = directory.certificates / "host"
     words = [kind]

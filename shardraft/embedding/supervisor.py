@@ -23,17 +23,17 @@ from typing import IO, Final
 from shardraft.embedding.directory import STOP_SECONDS_MAX, Directory, Status, open_lock
 
 LOG_BYTES_MAX: Final = 16 << 20
-"""At this size the log replaces ``host.log.1``."""
+"""At this size, ``host.log`` is rotated to ``host.log.1``."""
 RESTART_SECONDS_MIN: Final = 0.05
 RESTART_SECONDS_MAX: Final = 5.0
-"""The delay before a restart doubles between these bounds, and is reset once a host has run for the longer one."""
+"""The restart delay doubles from ``RESTART_SECONDS_MIN`` up to this, and is reset once a host has run for this long."""
 
 _EXIT_USAGE: Final = 2
 _EVENT: Final = re.compile(r"\S+Z (\w+) +(\S+) ?(.*)")
 
 
 def log_line(level: str, text: str) -> str:
-    """A line in the host's log format."""
+    """Format a line in the host's log format."""
     now = time.time()
     return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(now))}.{int(now % 1 * 1000):03}Z {level:7} {text}"
 
@@ -72,7 +72,8 @@ class Supervisor:
             began = time.monotonic()
             code = self._run_host()
             ending = f"killed by signal {-code}" if code < 0 else f"exit code {code}"
-            # A host that gives a reason has a problem that a restart would hide or repeat, such as a failed disk.
+            # A host that reports a failure reason, such as a failed disk, has a problem that a restart would hide or
+            # repeat.
             if self._failure or (code > 0 and not self._has_served):
                 reason = self._failure or f"{ending}: {self._last_line}"
                 return Status("invalid" if code == _EXIT_USAGE else "failed", reason=reason)
@@ -131,12 +132,14 @@ class Supervisor:
             self._process.kill()
 
     def _is_deleted(self) -> bool:
-        """If so, the path may already belong to a new store, which must be left alone."""
+        """Returns whether the directory was deleted. Its path may then belong to a new store, which must not be
+        touched.
+        """
         return os.fstat(self._alive).st_nlink == 0
 
     def _publish(self, status: Status) -> None:
         self._status = status
-        with suppress(OSError):  # A host with a full disk still serves reads and deletes.
+        with suppress(OSError):  # Keep supervising on a full disk: the host still serves reads and deletes.
             if not self._is_deleted():
                 self._directory.write_status(status)
 
@@ -149,7 +152,8 @@ def main() -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        # A service manager signals all processes at once, but the application needs its host until it has finished.
+        # Ignore these: a service manager signals all processes at once, but the application needs its host until it has
+        # finished.
         signal.signal(number, lambda *_: None)
     command = [sys.executable, "-m", "shardraft.embedding.host_process", *sys.argv[1:]]
     supervisor = Supervisor(Directory(Path(sys.argv[1])), int(sys.argv[2]), command)
