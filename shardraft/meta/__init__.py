@@ -1,1 +1,5 @@
-"""The former name of ``shardraft.placement``, kept for programs that import it."""
+"""The former name of ``shardraft.placement``, kept for applications that import it. It contains only re-exports.
+
+- ``planner``: names from ``shardraft.placement.planner``.
+- ``state``: names from ``shardraft.placement.state``.
+"""

@@ -1,4 +1,4 @@
-"""Names of ``shardraft.placement.planner``, kept here for programs that import them."""
+"""Re-exports from ``shardraft.placement.planner``, for applications that import these names from here."""
 
 from shardraft.placement.planner import Action, Step, admitted_drains, describe, hosts_needed, plan
 

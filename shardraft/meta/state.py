@@ -1,4 +1,4 @@
-"""Names of ``shardraft.placement.state``, kept here for programs that import them."""
+"""Re-exports from ``shardraft.placement.state``, for applications that import these names from here."""
 
 from shardraft.placement.state import ClusterState, HostState, ShardState, state_of
 
