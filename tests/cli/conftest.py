@@ -1,4 +1,4 @@
-"""One real local cluster for all tests of commands; a test that kills or restarts things makes its own."""
+"""A real local cluster shared by the command tests. A test that kills or restarts processes starts its own."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands that use a cluster, each run as a process against a real one."""
+"""The commands that use a cluster, each run as a subprocess against a real cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def out(ran: subprocess.CompletedProcess[bytes]) -> str:
 
 
 def refused(ran: subprocess.CompletedProcess[bytes], code: int) -> str:
-    """The one line that a failed command prints."""
+    """Check that a command failed with exit code ``code`` and a single error line, and return that line."""
     assert (ran.returncode, ran.stdout) == (code, b"")
     line = ran.stderr.decode()
     assert line.startswith("error: ")
@@ -39,7 +39,7 @@ def revision_of(ran: subprocess.CompletedProcess[bytes]) -> int:
     return int(number)
 
 
-def test_what_is_put_is_got_and_what_is_deleted_is_gone(cluster: DevCluster) -> None:
+def test_get_returns_a_put_value_until_it_is_deleted(cluster: DevCluster) -> None:
     revision_of(cluster.shardraft("put", "life/a", "hello, wörld"))
     assert out(cluster.shardraft("get", "life/a")) == "hello, wörld\n"
     assert out(cluster.shardraft("delete", "life/a")).startswith("deleted at revision ")
@@ -57,7 +57,7 @@ def test_compare_and_set_by_revision_and_by_absence(cluster: DevCluster) -> None
     assert out(cluster.shardraft("get", "cas/a")) == "2\n"
 
 
-def test_any_bytes_go_in_and_out_through_files_and_pipes(cluster: DevCluster, tmp_path: Path) -> None:
+def test_binary_values_round_trip_through_files_and_pipes(cluster: DevCluster, tmp_path: Path) -> None:
     source, copy = tmp_path / "source", tmp_path / "copy"
     source.write_bytes(BINARY)
     out(cluster.shardraft("put", "bin/file", "--file", str(source)))
@@ -67,7 +67,7 @@ def test_any_bytes_go_in_and_out_through_files_and_pipes(cluster: DevCluster, tm
     assert cluster.shardraft("get", "bin/pipe", "--file", "-").stdout == BINARY
 
 
-def test_keys_are_the_bytes_that_were_typed_in_a_locale_without_them(cluster: DevCluster, tmp_path: Path) -> None:
+def test_non_ascii_arguments_keep_their_bytes_in_an_ascii_locale(cluster: DevCluster, tmp_path: Path) -> None:
     ascii_only = cluster.environment | {"LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}
 
     def run(*arguments: str | bytes) -> str:
@@ -83,7 +83,7 @@ def test_keys_are_the_bytes_that_were_typed_in_a_locale_without_them(cluster: De
     assert out(cluster.shardraft("scan", "ascii/")) == "ascii/ä/\\xffö\tfile\nascii/ö\twörld\nascii/\\xff\tfile\n"
 
 
-def test_a_write_that_is_done_is_no_failure_where_that_cannot_be_printed(cluster: DevCluster) -> None:
+def test_a_successful_write_exits_with_0_even_if_printing_fails(cluster: DevCluster) -> None:
     for arguments in (["put", "full/a", "1"], ["put", "full/a", "1", "--json"], ["delete", "full/a"]):
         with open("/dev/full", "wb") as full:
             command = [*SHARDRAFT, *arguments]
@@ -94,7 +94,7 @@ def test_a_write_that_is_done_is_no_failure_where_that_cannot_be_printed(cluster
         )
 
 
-def test_a_value_that_is_not_text_is_not_thrown_at_the_terminal(cluster: DevCluster) -> None:
+def test_get_refuses_to_print_a_binary_value_as_text(cluster: DevCluster) -> None:
     out(cluster.shardraft("put", "bin/raw", "--file", "-", stdin=b"\xff\xfe"))
     assert "use --file PATH, --file - or --base64" in refused(cluster.shardraft("get", "bin/raw"), 1)
 
@@ -106,7 +106,7 @@ def test_keys_and_values_in_base64(cluster: DevCluster) -> None:
     assert (record["key_base64"], record["value_base64"]) == ("/wA=", "/v8=")
 
 
-def test_a_stale_read_comes_from_the_highest_tier_and_says_so(cluster: DevCluster) -> None:
+def test_a_stale_read_is_served_by_the_highest_tier_and_reports_it(cluster: DevCluster) -> None:
     revision = revision_of(cluster.shardraft("put", "stale/a", "1"))
 
     def arrived() -> bool:
@@ -137,7 +137,7 @@ def test_a_scan_lists_in_order_within_bounds(cluster: DevCluster) -> None:
     assert sorted(unordered.split()) == ["scan/a", "scan/b", "scan/c", "scan/d"]
 
 
-def test_a_scan_escapes_what_would_break_its_lines(cluster: DevCluster) -> None:
+def test_a_scan_escapes_unprintable_characters(cluster: DevCluster) -> None:
     out(cluster.shardraft("put", "lines/a", "--file", "-", stdin=b"1\n2\t\x1b\xff"))
     assert out(cluster.shardraft("scan", "lines/")) == "lines/a\t1\\n2\\t\\x1b\\xff\n"
     (line,) = out(cluster.shardraft("scan", "lines/", "--json")).splitlines()
@@ -164,7 +164,7 @@ def test_export_then_import_then_export_gives_the_same_bytes(cluster: DevCluster
     assert cluster.shardraft("export", "--prefix", "tree/").stdout == first.read_bytes()
 
 
-def test_an_import_from_a_pipe_tells_written_from_not_written(cluster: DevCluster, tmp_path: Path) -> None:
+def test_an_import_from_a_pipe_reports_written_and_failed_records(cluster: DevCluster, tmp_path: Path) -> None:
     large = json.dumps({"key": "part/large", "value": "x" * (1 << 20 | 1)}).encode()
     lines = b"\n".join([b'{"key": "part/a", "value": "1"}', large, b'{"key_base64": "cGFydC9i", "value": "2"}'])
     failed = tmp_path / "failed"
@@ -178,7 +178,7 @@ def test_an_import_from_a_pipe_tells_written_from_not_written(cluster: DevCluste
     assert out(cluster.shardraft("scan", "part/")) == "part/a\t1\npart/b\t2\n"
 
 
-def test_an_import_names_a_line_that_is_no_record(cluster: DevCluster) -> None:
+def test_an_import_reports_the_line_number_of_an_invalid_record(cluster: DevCluster) -> None:
     ran = cluster.shardraft("import", "-", stdin=b'{"key": "bad/a", "value": "1"}\nnonsense\n')
     assert ran.returncode == 2
     assert "not written: line 2: not JSON" in ran.stderr.decode()
@@ -205,7 +205,7 @@ def test_a_value_that_is_too_large_is_a_usage_error(cluster: DevCluster) -> None
 
 
 @pytest.mark.parametrize("arguments", [("get", "k"), ("put", "k", "v"), ("scan",), ("export",)])
-def test_where_nobody_listens_the_exit_code_is_3(arguments: tuple[str, ...]) -> None:
+def test_an_unreachable_cluster_gives_exit_code_3(arguments: tuple[str, ...]) -> None:
     ran = subprocess.run(
         [*SHARDRAFT, *arguments, "--endpoint", "127.0.0.1:1", "--timeout", "0.5"],
         capture_output=True,
@@ -215,7 +215,7 @@ def test_where_nobody_listens_the_exit_code_is_3(arguments: tuple[str, ...]) -> 
     refused(ran, 3)
 
 
-def test_the_status_of_nobody_says_who_is_silent() -> None:
+def test_the_status_lists_unreachable_endpoints() -> None:
     ran = subprocess.run(
         [*SHARDRAFT, "status", "--json", "--endpoint", "127.0.0.1:1", "--timeout", "0.5"],
         capture_output=True,
@@ -226,7 +226,7 @@ def test_the_status_of_nobody_says_who_is_silent() -> None:
     assert json.loads(ran.stdout)["unreachable"][0]["endpoint"] == "127.0.0.1:1"
 
 
-def test_a_reader_that_has_seen_enough_ends_a_scan_quietly(cluster: DevCluster, tmp_path: Path) -> None:
+def test_a_scan_exits_quietly_when_its_output_pipe_is_closed(cluster: DevCluster, tmp_path: Path) -> None:
     for number in range(300):
         (tmp_path / str(number)).write_bytes(b"x" * 2000)
     out(cluster.shardraft("import", str(tmp_path), "--prefix", "pipe/"))
@@ -238,7 +238,7 @@ def test_a_reader_that_has_seen_enough_ends_a_scan_quietly(cluster: DevCluster, 
     assert ran.stdout.count(b"\n") == 1
 
 
-def test_an_interrupted_import_says_in_one_line_what_became_of_its_records(cluster: DevCluster) -> None:
+def test_an_interrupted_import_prints_its_record_counts_in_one_line(cluster: DevCluster) -> None:
     command = [*SHARDRAFT, "import", "-"]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=cluster.environment

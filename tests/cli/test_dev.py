@@ -1,4 +1,4 @@
-"""``shardraft dev`` as its user meets it: a cluster that starts, is watched over, and stops without a trace."""
+"""``shardraft dev`` as a subprocess: starting, supervising and cleanly stopping a cluster."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_fresh_makes_another_cluster_and_deletes_only_the_old_one(tmp_path: Path
         assert (cluster.data_dir / "logs" / "notes.txt").exists()
 
 
-def test_a_host_insists_on_its_assertions_and_dev_gives_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_host_requires_assertions_and_dev_enables_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONOPTIMIZE", "1")
     with dev_cluster(tmp_path, *ALONE) as cluster:
         (place,) = cluster.endpoints
@@ -76,9 +76,7 @@ def test_a_host_insists_on_its_assertions_and_dev_gives_them(tmp_path: Path, mon
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_stopped_cluster_leaves_no_process_and_goes_on_where_it_stopped(
-    tmp_path: Path, number: signal.Signals
-) -> None:
+def test_a_stopped_cluster_leaves_no_process_and_restarts_with_its_data(tmp_path: Path, number: signal.Signals) -> None:
     with dev_cluster(tmp_path, *ALONE) as cluster:
         endpoints, pids = cluster.endpoints, cluster.pids
         assert cluster.shardraft("put", "k", "v").returncode == 0
@@ -123,20 +121,20 @@ def test_no_process_survives_a_killed_supervisor_and_the_next_one_waits_for_them
 
 
 def failing(directory: Path, *arguments: str) -> tuple[int, str]:
-    """The exit code and last line of a ``dev`` that does not start."""
+    """Run a ``dev`` command that fails to start, and return its exit code and last error line."""
     command = [*SHARDRAFT, "dev", "--data-dir", str(directory / "data"), *arguments]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     return ran.returncode, ran.stderr.strip().splitlines()[-1]
 
 
-def test_two_cannot_run_on_one_directory(tmp_path: Path) -> None:
+def test_a_second_dev_on_the_same_directory_is_refused(tmp_path: Path) -> None:
     with dev_cluster(tmp_path, *ALONE) as cluster:
         code, line = failing(tmp_path)
         assert code == 1
         assert f"is in use by another shardraft dev (pid {cluster.process.pid})" in line
 
 
-def test_a_port_that_is_taken_is_said_before_anything_starts(tmp_path: Path) -> None:
+def test_a_port_in_use_is_reported_before_anything_starts(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         code, line = failing(tmp_path, *ALONE, "--port", str(port))
@@ -145,7 +143,7 @@ def test_a_port_that_is_taken_is_said_before_anything_starts(tmp_path: Path) -> 
     assert list(tmp_path.iterdir()) == [], "the next start may choose another port"
 
 
-def test_a_hangup_stops_the_cluster_only_where_it_is_not_ignored() -> None:
+def test_sighup_stops_the_cluster_unless_it_is_ignored() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # As nohup does.
     try:
         assert signal.SIGHUP not in stop_signals()
@@ -155,7 +153,7 @@ def test_a_hangup_stops_the_cluster_only_where_it_is_not_ignored() -> None:
         signal.signal(signal.SIGHUP, before)
 
 
-def test_a_host_that_cannot_start_ends_it_all_with_the_hosts_own_words(tmp_path: Path) -> None:
+def test_dev_exits_with_the_error_of_a_host_that_cannot_start(tmp_path: Path) -> None:
     foreign = tmp_path / "data" / "host-1"
     foreign.mkdir(parents=True)
     (foreign / "holiday.jpg").touch()
@@ -166,7 +164,7 @@ def test_a_host_that_cannot_start_ends_it_all_with_the_hosts_own_words(tmp_path:
     assert list(foreign.parent.iterdir()) == [foreign], "it leaves what it found, and nothing else"
 
 
-def test_the_clusters_own_commands_find_it_in_the_default_directory(tmp_path: Path) -> None:
+def test_commands_find_the_dev_cluster_in_the_default_directory(tmp_path: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if name != "SHARDRAFT_ENDPOINT"}
     environment["XDG_DATA_HOME"] = str(tmp_path)
     ready = tmp_path / "ready.json"
@@ -184,7 +182,7 @@ def test_the_clusters_own_commands_find_it_in_the_default_directory(tmp_path: Pa
         assert dev.wait(30) == 0
 
 
-def test_the_command_line_of_a_process_is_what_a_person_would_type(tmp_path: Path) -> None:
+def test_a_forked_process_shows_its_own_command_line(tmp_path: Path) -> None:
     with dev_cluster(tmp_path, "--hosts", "1", "--shards", "2", "--learners", "1") as cluster:
         host, learner = (Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")[1:] for pid in cluster.pids)
     endpoint = host[host.index("--listen") + 1]

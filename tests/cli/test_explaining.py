@@ -1,4 +1,4 @@
-"""A command that has no answer yet says who is missing, while it goes on trying."""
+"""A command that is still waiting reports the unreachable hosts while it keeps retrying."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from tests.router.server import serving
 REFUSED = [HostUnreachable(place, Unavailable(f"{place}: Connection refused")) for place in ("a:1", "b:1")]
 
 
-def test_where_nobody_answers_it_is_said_how_to_start_a_cluster() -> None:
+def test_an_unreachable_cluster_is_reported_with_a_hint_to_start_one() -> None:
     said = what_is_missing(REFUSED)
     assert said.startswith("no host can be reached (a:1: Connection refused, b:1: Connection refused): ")
     assert said.endswith("shardraft dev starts a local one")
 
 
-def test_too_few_hosts_are_no_majority() -> None:
+def test_a_missing_majority_is_reported() -> None:
     alone = process(3, shard(1, "candidate"), shard(2, "follower"))
     said = what_is_missing([alone, *REFUSED])
     assert said.startswith("there is no majority for shard 1: of hosts 1 2 3 only 3 can be reached (a:1: Connection ")
     assert said.endswith("; start the others")
 
 
-def test_a_cluster_that_works_or_is_about_to_elect_lacks_nothing() -> None:
+def test_no_outage_is_reported_for_a_healthy_or_electing_cluster() -> None:
     assert what_is_missing(HEALTHY) == ""
     electing = [process(host, shard(1, "follower"), shard(2, "candidate")) for host in (1, 2)]
     assert what_is_missing([*electing, REFUSED[0]]) == ""
@@ -46,7 +46,7 @@ async def test_a_slow_first_connection_is_not_reported_as_a_stopped_cluster(auto
     assert capsys.readouterr().err == ""
 
 
-def test_a_command_says_so_long_before_its_deadline() -> None:
+def test_a_command_reports_an_outage_long_before_its_deadline() -> None:
     command = [*SHARDRAFT, "get", "k", "--endpoint", "127.0.0.1:1", "--timeout", "60"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as ran:
         assert ran.stderr is not None
@@ -59,7 +59,7 @@ def test_a_command_says_so_long_before_its_deadline() -> None:
 
 
 @pytest.mark.trio
-async def test_one_silent_host_leaves_time_to_ask_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unresponsive_host_leaves_time_to_query_the_other_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
     deadlines = []
 
     async def ask(driver: object, _: object, question: object, deadline_us: int) -> list[object]:

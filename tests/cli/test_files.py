@@ -1,4 +1,4 @@
-"""Files as people have them: none is misread in silence, and no ordinary one is refused."""
+"""Importing and exporting real-world files: none is silently misread, and no ordinary file is rejected."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def read(data: bytes, reading: FileReading | None = None) -> list[Any]:
 
 
 @pytest.mark.parametrize(("kind", "text"), SAMPLES, ids=[kind for kind, _ in SAMPLES])
-def test_each_format_is_read_however_it_was_saved(kind: str, text: str) -> None:
+def test_each_format_is_read_in_any_encoding_line_ending_and_compression(kind: str, text: str) -> None:
     for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"):
         for saved in (text, text.replace("\n", "\r\n"), text.replace("\n", "\r"), f"\n{text}"[:-1]):
             for data in (saved.encode(encoding), gzip.compress(saved.encode(encoding))):
@@ -80,7 +80,7 @@ def test_western_text_from_windows_is_recognized(text: str) -> None:
         ("Köln", "mac_roman"),
     ],
 )
-def test_an_uncertain_encoding_is_asked_for(text: str, encoding: str) -> None:
+def test_an_uncertain_encoding_requires_the_encoding_option(text: str, encoding: str) -> None:
     data = f"key,value\nk,{text}".encode(encoding)
     (bad,) = read(data)
     assert (bad.line, "--encoding" in bad.reason) == (2, True)
@@ -102,7 +102,7 @@ def test_an_uncertain_encoding_is_asked_for(text: str, encoding: str) -> None:
         (b'[\n{"key": "a",\n"value": b},\n{"key": "k", "value": "v"}]', 3, "not JSON"),
     ],
 )
-def test_a_bad_record_is_named_by_its_line_and_the_next_is_read(data: bytes, line: int, said: str) -> None:
+def test_a_bad_record_is_reported_by_line_and_reading_continues(data: bytes, line: int, said: str) -> None:
     *_, bad, good = read(data)
     assert (bad.line, said in bad.reason, good) == (line, True, Record(b"k", b"v"))
 
@@ -124,7 +124,7 @@ def test_a_file_that_cannot_be_read_is_refused_with_the_cause(data: bytes, said:
         read(data)
 
 
-def test_a_record_has_a_limit_and_an_array_has_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_size_limit_applies_to_each_record_and_not_to_an_array(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(records, "RECORD_CHARACTERS_MAX", 100)
     long = {"key": "k", "value": "x" * 200_000}
     assert read((dumped(long) + dumped(OBJECTS[0])).encode()) == [
@@ -142,7 +142,7 @@ def test_numbers_keep_their_digits_and_unknown_fields_are_named() -> None:
     assert "left out: unknown fields (1): note" in reading.remarks.lines()
 
 
-def test_a_dry_run_names_all_that_is_left_out(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_dry_run_lists_everything_that_is_skipped(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name in (".git", "empty", "src"):
         (tmp_path / name).mkdir()
     for name in (".git/HEAD", "src/a.py", "src/a.pyc"):
@@ -160,7 +160,7 @@ def test_a_dry_run_names_all_that_is_left_out(tmp_path: Path, capsys: pytest.Cap
     ]
 
 
-def test_times_to_live_go_in_and_out(cluster: DevCluster, tmp_path: Path) -> None:
+def test_ttls_are_imported_and_exported(cluster: DevCluster, tmp_path: Path) -> None:
     source, exported, target = tmp_path / "in.csv", tmp_path / "out.gz", ["--endpoint", cluster.endpoints[0]]
     source.write_text("key,value,ttl_seconds\nshort,1,1000\nplain,2,\n")
     assert run(["import", str(source), "--prefix", "ttl-file/", *target]) == 0

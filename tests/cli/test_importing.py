@@ -1,4 +1,4 @@
-"""What an import says of every key when some could not be written, and in which order equal keys land."""
+"""The outcome that an import reports for each key when some writes fail, and the order of duplicate keys."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.trio
 
 
 class Keys:
-    """Stands in for a router, because no cluster fails on demand: ``refuse`` says what becomes of a key."""
+    """A fake router, because a real cluster cannot fail on demand. ``refuse`` returns the error for a key, or None."""
 
     def __init__(self, refuse: Callable[[bytes], ShardraftError | None] = lambda _key: None) -> None:
         self.values: dict[bytes, bytes] = {}
@@ -98,7 +98,7 @@ async def test_no_more_bytes_are_in_flight_than_the_limit() -> None:
     assert router.most_in_flight == 4
 
 
-async def test_of_equal_keys_the_later_one_stands() -> None:
+async def test_the_last_value_of_a_duplicate_key_wins() -> None:
     router = Keys()
     records = [(b"key-%d" % (number % 7), b"%d" % number) for number in range(5000)]
     task = await import_into(router, iter(records))
@@ -114,7 +114,7 @@ async def test_a_record_that_is_too_large_does_not_stop_the_others() -> None:
     assert (task.exit_code, task.stopped) == (2, None)
 
 
-async def test_a_cluster_that_is_gone_stops_the_import() -> None:
+async def test_an_unavailable_cluster_stops_the_import() -> None:
     router = Keys(lambda _key: Unavailable("nobody answers"))
     task = await import_into(router, numbered(100_000))
     assert task.written == 0
@@ -123,7 +123,7 @@ async def test_a_cluster_that_is_gone_stops_the_import() -> None:
     assert task.exit_code == 3
 
 
-async def test_written_not_written_and_unknown_are_told_apart() -> None:
+async def test_written_not_written_and_unknown_keys_are_distinguished() -> None:
     fates: dict[bytes, ShardraftError] = {
         b"key-1": DeadlineExceeded("late"),
         b"key-2": DeadlineExceeded("late", applied="unknown"),
@@ -150,13 +150,13 @@ async def test_a_bad_record_does_not_stop_the_others() -> None:
     assert list(map(json.loads, task.failure_lines())) == [{"line": 4, "outcome": NOT_WRITTEN, "reason": "not JSON"}]
 
 
-async def test_failures_do_not_fill_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_import_stops_after_too_many_failures(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importing, "FAILURES_MAX", 5)
     task = await import_into(Keys(), iter([BadRecord(1, "not JSON")] * 50))
     assert (task.taken, str(task.stopped)) == (5, "5 records have failed")
 
 
-async def test_only_so_many_keys_are_remembered_to_report_repeats(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_duplicate_detection_tracks_a_limited_number_of_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importing, "KEYS_REMEMBERED_MAX", 1)
     remarks = ImportWarnings()
     assert len(list(importing.prepared([Record(b"a", b""), Record(b"b", b"")] * 2, b"", (), None, remarks))) == 4
@@ -171,7 +171,7 @@ async def test_a_file_is_stored_under_its_path_in_the_directory(tmp_path: Path) 
     assert list(records_of_directory(tmp_path, paths)) == [Record(b"b", b""), Record(b"deep/a.bin", b"\xff\x00")]
 
 
-async def test_a_file_that_is_gone_or_far_too_large_is_one_failed_record(
+async def test_a_missing_or_oversized_file_is_one_failed_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(directories, "FILE_BYTES_MAX", 3)
@@ -195,7 +195,7 @@ async def test_a_directory_that_cannot_be_listed_is_an_error_and_not_left_out(
     (tmp_path / "open" / "file").write_bytes(b"1")
     (tmp_path / "link").symlink_to("open/file")
     assert list(files_below(tmp_path, (), ImportWarnings())) == [tmp_path / "open" / "file"]
-    # Permissions do not stop root, as which tests may run.
+    # Mock the error, because tests may run as root, which ignores permissions.
     scandir = os.scandir
 
     def refusing(path: str) -> object:

@@ -16,7 +16,7 @@ from shardraft.server.config_file import CONFIG_BYTES_MAX, read_config
 
 
 def load(data, name="", **options):
-    """Returns the imported pairs, and all errors and remarks as one string."""
+    """Return the imported pairs, and all errors and warnings as one string."""
     reading, pairs, errors = FileReading(**options), {}, []
     try:
         for each in records_of_file(io.BytesIO(data.encode() if isinstance(data, str) else data), reading, name):

@@ -1,4 +1,4 @@
-"""The command line as a person meets it before any cluster runs."""
+"""Help, usage errors and exit codes of the command line. These tests need no cluster."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ def test_help_imports_no_command_and_nothing_heavy() -> None:
 
 
 @pytest.mark.parametrize("name", main.COMMANDS)
-def test_every_command_explains_itself(name: str, capsys: Captured) -> None:
+def test_every_command_has_help(name: str, capsys: Captured) -> None:
     assert main.run([name, "--help"]) == 0
     assert f"Usage: shardraft {name}" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("name", main.COMMANDS)
-def test_every_command_is_listed_with_what_it_does(name: str, capsys: Captured) -> None:
+def test_every_command_is_listed_with_a_summary(name: str, capsys: Captured) -> None:
     main.run(["--help"])
     line = next(line for line in capsys.readouterr().out.splitlines() if line.strip().startswith(f"{name} "))
     assert line.endswith(".")
@@ -79,7 +79,7 @@ def test_the_version_is_the_package_version(capsys: Captured) -> None:
         (["--nope"], "No such option"),
     ],
 )
-def test_a_wrong_command_line_is_one_line_and_exit_code_2(arguments: list[str], said: str, capsys: Captured) -> None:
+def test_a_usage_error_is_one_line_and_exit_code_2(arguments: list[str], said: str, capsys: Captured) -> None:
     assert main.run(arguments) == 2
     captured = capsys.readouterr()
     assert captured.out == ""
@@ -88,7 +88,7 @@ def test_a_wrong_command_line_is_one_line_and_exit_code_2(arguments: list[str], 
     assert said in captured.err
 
 
-def test_without_a_cluster_to_be_found_the_line_says_how_to_name_one(
+def test_without_an_endpoint_the_error_explains_how_to_select_a_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
@@ -100,7 +100,7 @@ def test_without_a_cluster_to_be_found_the_line_says_how_to_name_one(
 @pytest.mark.parametrize(
     ("arguments", "said"), [(["get", "k"], "which cluster? Give --endpoint"), (["dev"], "name another with --data-dir")]
 )
-def test_a_user_without_a_home_directory_is_told_what_to_name_instead(
+def test_without_a_home_directory_the_error_names_the_option_to_use(
     arguments: list[str], said: str, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     def fail() -> Path:
@@ -129,16 +129,16 @@ def test_a_user_without_a_home_directory_is_told_what_to_name_instead(
         (PartialWrite({b"c": 1}, {b"a": Conflict()}, {b"b": DeadlineExceeded("late")}), 4),
     ],
 )
-def test_exit_codes_tell_refused_usage_unavailable_and_unknown_apart(error: ShardraftError, code: int) -> None:
+def test_exit_codes_distinguish_refused_usage_unavailable_and_unknown(error: ShardraftError, code: int) -> None:
     assert exit_code_of(error) == code
 
 
-def test_an_unknown_outcome_is_said() -> None:
+def test_an_error_line_mentions_an_unknown_outcome() -> None:
     assert "may have been applied" in line_of(Unavailable("connection lost", applied="unknown"))
     assert line_of(Unavailable("connection\nlost")) == "connection lost"
 
 
-def test_of_several_errors_the_one_that_matters_most_is_reported() -> None:
+def test_the_most_severe_error_of_a_group_is_reported() -> None:
     known, unknown, interrupt = Conflict(), Unavailable("gone", applied="unknown"), KeyboardInterrupt()
     assert leaf_of(ExceptionGroup("", [known, ExceptionGroup("", [unknown])])) is unknown
     assert leaf_of(BaseExceptionGroup("", [unknown, interrupt])) is interrupt
@@ -166,19 +166,19 @@ def test_an_expected_error_is_one_line(
     assert capsys.readouterr().err == said
 
 
-def test_a_closed_standard_output_is_no_crash() -> None:
+def test_a_closed_standard_output_does_not_cause_a_crash() -> None:
     command = f"{sys.executable} -m shardraft --version >&-"
     ran = subprocess.run(["bash", "-c", command], capture_output=True, check=False)
     assert (ran.returncode, ran.stderr) == (0, b"")
 
 
-def test_bytes_for_a_closed_standard_output_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_binary_output_raises_if_standard_output_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdout", None)
     with pytest.raises(OSError, match="standard output is closed"):
         standard_output()
 
 
-def test_a_bug_leaves_with_its_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unexpected_error_propagates_with_its_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_arguments: object, **_options: object) -> None:
         raise KeyError("bug")
 

@@ -1,4 +1,4 @@
-"""Hosts that join and leave a running cluster, each a process, by the commands of an operator."""
+"""``shardraft member``: adding, removing and replacing the host processes of a running cluster."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 
 class Newcomer:
-    """One ``shardraft host --join``."""
+    """A host process started with ``shardraft host --join``."""
 
     def __init__(self, host: int, directory: Path, cluster: DevCluster) -> None:
         self.host = host
@@ -74,14 +74,14 @@ def member(cluster: DevCluster, *arguments: str) -> dict[str, Any]:
     return value
 
 
-def test_hosts_join_lead_leave_and_take_the_place_of_a_dead_one(cluster: DevCluster, newcomers: list[Newcomer]) -> None:
+def test_hosts_are_added_made_leader_removed_and_replaced(cluster: DevCluster, newcomers: list[Newcomer]) -> None:
     fourth = newcomers[0]
     out(cluster.shardraft("put", "life/a", "before"))
     added = member(cluster, "add", "--host", "4", "--at", fourth.place)
     assert [each["voters"] for each in added["done"]] == [[1, 2, 3, 4], [1, 2, 3, 4]]
     assert member(cluster, "add", "--host", "4", "--at", fourth.place) == {"done": [], "failed": []}, "it is so already"
 
-    # The host that leads everything leaves.
+    # Remove the host that leads all shards.
     out(cluster.shardraft("transfer", "--all", "--to", "1"))
     removed = cluster.shardraft("member", "remove", "--host", "1")
     assert sorted(line.partition(" (")[0] for line in out(removed).splitlines()) == [
@@ -92,12 +92,12 @@ def test_hosts_join_lead_leave_and_take_the_place_of_a_dead_one(cluster: DevClus
     out(cluster.shardraft("transfer", "--all", "--to", "4"))
     assert out(cluster.shardraft("get", "life/a")) == "before\n"
 
-    # The newcomer starts again from what it kept: its shards, and where the others are.
+    # The new host restarts from its persisted shards and peer addresses.
     fourth.stop()
     fourth.start()
     eventually(lambda: cluster.shardraft("put", "life/b", "after").returncode == 0, within_seconds=30)
 
-    # A dead host is replaced, by way of a configuration in which it is staging.
+    # Replace a dead host. Its replacement is staging before it becomes a voter.
     third = cluster.places["hosts"][2]["pid"]
     subprocess.run(["kill", "-STOP", str(third)], check=True)
     try:
@@ -111,13 +111,13 @@ def test_hosts_join_lead_leave_and_take_the_place_of_a_dead_one(cluster: DevClus
 
 
 async def add_unseen(cluster: DevCluster, host: int) -> dict[int, str]:
-    """Add a host to shard 1 that never ran, as a program may; where the others listen."""
+    """Add a host that never ran to shard 1 through the admin API, and return the addresses that the cluster knows."""
     async with open_router(cluster.endpoints) as router:
         await router.admin.change_members(1, add=host)
         return await router.admin.addresses()
 
 
-def test_what_cannot_be_changed_is_refused_and_said(cluster: DevCluster) -> None:
+def test_an_invalid_membership_change_is_refused_with_a_reason(cluster: DevCluster) -> None:
     def last_line(code: int, *arguments: str) -> str:
         ran = cluster.shardraft("member", *arguments)
         assert (ran.returncode, ran.stdout) == (code, b"")

@@ -1,4 +1,4 @@
-"""The commands that change a running cluster, each run as a process against a real one."""
+"""The commands that change a running cluster, each run as a subprocess against a real cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def other_than(host: int | None) -> int:
     return 1 if host != 1 else 2
 
 
-def test_a_shard_is_transferred_and_the_command_says_so(cluster: DevCluster) -> None:
+def test_transfer_moves_the_leadership_of_a_shard_and_reports_it(cluster: DevCluster) -> None:
     target = other_than(leaders(cluster)[1])
     ran = cluster.shardraft("transfer", "--shard", "1", "--to", str(target))
     assert out(ran).startswith(f"shard 1: host {target} leads, term ")
@@ -40,23 +40,23 @@ def test_all_shards_are_transferred_at_once(cluster: DevCluster) -> None:
     assert set(leaders(cluster).values()) == {2}
 
 
-def test_a_transfer_to_a_stranger_is_refused_with_the_hosts_there_are(cluster: DevCluster) -> None:
+def test_a_transfer_to_an_unknown_host_is_refused(cluster: DevCluster) -> None:
     ran = cluster.shardraft("transfer", "--shard", "1", "--to", "9")
     assert (ran.returncode, ran.stdout) == (2, b"")
     assert "error: shard 1: host 9 holds no replica of shard 1; hosts " in ran.stderr.decode()
     assert "host 9 has no voter of any shard" in refused(cluster.shardraft("transfer", "--all", "--to", "9"), 2)
 
 
-def test_a_transfer_names_one_shard_or_all_of_them(cluster: DevCluster) -> None:
+def test_transfer_requires_either_shard_or_all(cluster: DevCluster) -> None:
     refused(cluster.shardraft("transfer", "--to", "1"), 2)
     refused(cluster.shardraft("transfer", "--to", "1", "--all", "--shard", "1"), 2)
 
 
-def test_a_snapshot_flushes_every_replica_and_cuts_its_log(cluster: DevCluster) -> None:
+def test_the_snapshot_command_flushes_every_replica_and_compacts_its_log(cluster: DevCluster) -> None:
     out(cluster.shardraft("put", "snapshot/a", "x" * 10_000))
 
     def logs_are_short() -> bool:
-        # A follower that lacks the last entry at that moment keeps a leader's log a little longer.
+        # The leader retains its log a little longer if a follower still lacks the last entry, so retry.
         told = json.loads(out(cluster.shardraft("snapshot", "--json")))
         assert {(each["shard"], each["host"]) for each in told["done"]} == {
             (shard, host) for shard in range(1, 5) for host in range(1, 4)
@@ -71,14 +71,14 @@ def test_a_snapshot_flushes_every_replica_and_cuts_its_log(cluster: DevCluster) 
     assert out(cluster.shardraft("get", "snapshot/a")) == "x" * 10_000 + "\n"
 
 
-def test_the_status_tells_the_voters(cluster: DevCluster) -> None:
+def test_the_status_lists_the_voters(cluster: DevCluster) -> None:
     status: dict[str, Any] = json.loads(cluster.shardraft("status", "--json").stdout)
     assert all(shard["voters"] == [1, 2, 3] for shard in status["shards"])
     assert all(shard["staging"] == shard["voters_outgoing"] == [] for shard in status["shards"])
     assert "change" not in out(cluster.shardraft("status"))
 
 
-def test_the_level_is_held_only_where_it_has_not_risen(cluster: DevCluster) -> None:
+def test_the_feature_level_cannot_be_held_below_the_level_in_use(cluster: DevCluster) -> None:
     eventually(lambda: "feature level 2 is in use" in out(cluster.shardraft("status")))
     assert "is already at feature level 2, which cannot be lowered" in refused(
         cluster.shardraft("level", "--hold", "0"), 1
@@ -89,7 +89,7 @@ def test_the_level_is_held_only_where_it_has_not_risen(cluster: DevCluster) -> N
     refused(cluster.shardraft("level", "--release", "--hold", "1"), 2)
 
 
-def test_ctrl_c_says_that_what_was_begun_goes_on() -> None:
+def test_ctrl_c_reports_that_started_changes_continue() -> None:
     command = [*SHARDRAFT, "transfer", "--shard", "1", "--to", "2", "--endpoint", "127.0.0.1:1", "--timeout", "60"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stderr is not None

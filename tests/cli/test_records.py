@@ -1,4 +1,4 @@
-"""JSON lines carry any key and value there and back, and refuse what is none."""
+"""Any key and value round-trips through JSON lines, and invalid lines are rejected."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def read(data: bytes) -> list[Record | BadRecord]:
 
 
 @given(st.binary(), st.binary())
-def test_any_record_comes_back_byte_for_byte(key: bytes, value: bytes) -> None:
+def test_any_record_round_trips_byte_for_byte(key: bytes, value: bytes) -> None:
     assert read(record_line(key, value) + record_line(key, value, 1.5)) == [(key, value, None), (key, value, 1.5)]
 
 
@@ -33,7 +33,7 @@ def test_a_record_is_one_line(key: bytes, value: bytes) -> None:
     assert record_line(key, value).count(b"\n") == 1
 
 
-def test_what_is_not_utf8_is_base64() -> None:
+def test_data_that_is_not_utf8_is_encoded_as_base64() -> None:
     assert record_line(b"\xff", b"v") == b'{"key_base64": "/w==", "value": "v"}\n'
 
 
@@ -55,7 +55,7 @@ def test_what_is_not_utf8_is_base64() -> None:
         (b'{"key": "\\ud800", "value": ""}', "key is not text"),
     ],
 )
-def test_what_is_no_record_is_refused_with_a_reason(line: bytes, said: str) -> None:
+def test_an_invalid_record_is_rejected_with_a_reason(line: bytes, said: str) -> None:
     before, bad, after = read(record_line(b"k", b"v") + line + b"\n" + record_line(b"k", b"v"))
     assert before == after == Record(b"k", b"v")
     assert isinstance(bad, BadRecord)
@@ -63,5 +63,5 @@ def test_what_is_no_record_is_refused_with_a_reason(line: bytes, said: str) -> N
 
 
 @given(st.binary())
-def test_what_is_shown_to_a_person_is_one_printable_line(data: bytes) -> None:
+def test_displayed_bytes_are_one_printable_line(data: bytes) -> None:
     assert shown(data).isprintable()

@@ -1,4 +1,4 @@
-"""``shardraft host`` and ``learner`` turn a command line into options, and refuse what cannot be a cluster."""
+"""``shardraft host`` and ``learner`` turn a command line into server options, and reject invalid combinations."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PEERS = ["--peer", "1=10.0.0.1:7400", "--peer", "3=10.0.0.3:7400", "--peer", "2=
 
 @pytest.fixture
 def started(monkeypatch: pytest.MonkeyPatch) -> list[ServerOptions]:
-    """What processes would have been started with; each of them ends with exit code 0 at once."""
+    """Replace the server with a stub that records its options in the returned list and exits with code 0."""
     seen: list[ServerOptions] = []
     app = ModuleType("shardraft.server.app")
     app.run = lambda options: seen.append(options) or 0  # type: ignore[attr-defined]
@@ -38,7 +38,7 @@ def test_a_host_is_started_with_its_peers_in_order(started: list[ServerOptions])
     assert (options.data_dir, options.insecure, options.parents) == (Path("/data"), True, ())
 
 
-def test_what_is_not_said_has_a_default(started: list[ServerOptions]) -> None:
+def test_omitted_options_have_defaults(started: list[ServerOptions]) -> None:
     main.run(["host", "--id", "1", "--listen", "127.0.0.1:1", "--data-dir", "/data", "--peer", "1=127.0.0.1:1"])
     (options,) = started
     assert (options.log_level, options.log_format) == ("info", "text")
@@ -63,9 +63,7 @@ def test_a_learner_is_started_with_its_parents_in_the_order_given(started: list[
         (["host", *PEERS], "10.0.0.1:7400"),
     ],
 )
-def test_nobody_is_told_to_connect_to_every_address(
-    arguments: list[str], told: str, started: list[ServerOptions]
-) -> None:
+def test_a_wildcard_address_is_never_advertised(arguments: list[str], told: str, started: list[ServerOptions]) -> None:
     assert main.run([*arguments, "--id", "1", "--listen", "0.0.0.0:7400", "--data-dir", "/data"]) == 0
     assert started[0].told == told
 
@@ -84,7 +82,7 @@ def test_nobody_is_told_to_connect_to_every_address(
         (["--id", "1", *PEERS, "--empty"], "name one of its hosts with --join"),
     ],
 )
-def test_what_cannot_be_a_cluster_is_refused(
+def test_invalid_host_options_are_refused(
     arguments: list[str], said: str, started: list[ServerOptions], capsys: Captured
 ) -> None:
     assert main.run(["host", "--listen", "10.0.0.9:7400", "--data-dir", "/data", *arguments]) == 2
@@ -106,7 +104,7 @@ def host_variables(monkeypatch):
 
 
 @pytest.mark.parametrize(("text", "insecure"), [("true", True), ("1", True), ("false", False), ("0", False)])
-def test_variables_stand_in_for_flags(started, host_variables, monkeypatch, text, insecure):
+def test_environment_variables_can_replace_flags(started, host_variables, monkeypatch, text, insecure):
     monkeypatch.setenv("SHARDRAFT_HOST_INSECURE", text)
     monkeypatch.setenv("SHARDRAFT_CERTIFICATES", "/the/clients")
     assert main.run(["host"]) == 0

@@ -1,4 +1,4 @@
-"""``shardraft sim``: a seed is a history, and a broken promise is said with the way to see it again."""
+"""``shardraft sim``: a seed determines the run, and a violation is printed with the command that reproduces it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def trace_hash(hash_seed: str) -> str:
     return found
 
 
-def test_one_seed_is_one_trace_whatever_the_hash_seed_of_python() -> None:
+def test_the_trace_does_not_depend_on_pythonhashseed() -> None:
     assert trace_hash("1") == trace_hash("2")
 
 
@@ -56,9 +56,7 @@ def test_a_trace_has_a_line_for_every_event(capsys: Captured) -> None:
     assert len(capsys.readouterr().out.splitlines()) > 100
 
 
-def test_a_broken_promise_is_exit_code_1_and_the_command_that_shows_it(
-    monkeypatch: pytest.MonkeyPatch, capsys: Captured
-) -> None:
+def test_a_violation_gives_exit_code_1_and_a_replay_command(monkeypatch: pytest.MonkeyPatch, capsys: Captured) -> None:
     def broken(options: Any, *_arguments: object) -> None:
         raise SimulationFailure("two leaders in term 3", time_us=1_500_000, replay=options.replay)
 
@@ -69,7 +67,7 @@ def test_a_broken_promise_is_exit_code_1_and_the_command_that_shows_it(
     assert "replay with: shardraft sim --seed 9 --hosts 3 --seconds 20 --shards 4 --learners 0" in said
 
 
-def test_a_broken_promise_can_be_shrunk(monkeypatch: pytest.MonkeyPatch, capsys: Captured) -> None:
+def test_a_violation_can_be_shrunk(monkeypatch: pytest.MonkeyPatch, capsys: Captured) -> None:
     failure = SimulationFailure("two leaders in term 3", time_us=1_500_000, replay="shardraft sim --only-faults 3")
 
     def shrunk(options: Any, *_arguments: object) -> Shrunk:
@@ -82,7 +80,7 @@ def test_a_broken_promise_can_be_shrunk(monkeypatch: pytest.MonkeyPatch, capsys:
     assert "replay with: shardraft sim --only-faults 3" in said
 
 
-def test_only_some_faults_may_strike(capsys: Captured) -> None:
+def test_only_faults_limits_the_injected_faults(capsys: Captured) -> None:
     assert main.run(["sim", "--seed", "3", "--seconds", "2", "--only-faults", "none", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["faults"] == 0
     assert main.run(["sim", "--seed", "3", "--seconds", "2", "--only-faults", "2,1", "--json"]) == 0
@@ -90,21 +88,19 @@ def test_only_some_faults_may_strike(capsys: Captured) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "3,x", "0", "-1", "3,,4"])
-def test_faults_are_named_by_their_numbers(text: str, capsys: Captured) -> None:
+def test_only_faults_rejects_anything_but_fault_numbers(text: str, capsys: Captured) -> None:
     assert main.run(["sim", "--only-faults", text]) == 2
     assert "is neither" in capsys.readouterr().err
 
 
-def test_a_world_may_have_faults_of_some_kinds_only(capsys: Captured) -> None:
+def test_kinds_limits_the_kinds_of_faults(capsys: Captured) -> None:
     assert main.run(["sim", "--seed", "3", "--seconds", "10", "--kinds", "crash leader, flap", "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
     assert report["faults"] > 0
     assert set(report["faults_by_kind"]) - set(HAPPENINGS) == {"crash leader", "flap"}
 
 
-def test_the_command_that_shows_a_world_again_names_its_kinds_and_its_spares(
-    monkeypatch: pytest.MonkeyPatch, capsys: Captured
-) -> None:
+def test_the_replay_command_includes_kinds_and_spares(monkeypatch: pytest.MonkeyPatch, capsys: Captured) -> None:
     def broken(options: Any, *_arguments: object) -> None:
         raise SimulationFailure("two leaders in term 3", time_us=1_500_000, replay=options.replay)
 
@@ -115,7 +111,7 @@ def test_the_command_that_shows_a_world_again_names_its_kinds_and_its_spares(
 
 
 @pytest.mark.parametrize("text", ["", "crash leader,", "crash leaders", "add member"])
-def test_a_kind_that_the_world_does_not_have_is_refused_with_those_it_has(text: str, capsys: Captured) -> None:
+def test_an_unavailable_fault_kind_is_refused_with_the_available_kinds(text: str, capsys: Captured) -> None:
     assert main.run(["sim", "--kinds", text]) == 2
     said = capsys.readouterr().err
     assert 'this world has no faults of the kind "' in said

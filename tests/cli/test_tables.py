@@ -1,4 +1,4 @@
-"""Tables whose numbers are whole on a narrow terminal and in a pipe."""
+"""Tables never truncate numbers, on a narrow terminal or in a pipe."""
 
 from __future__ import annotations
 
@@ -35,5 +35,5 @@ def test_a_pipe_gets_each_row_on_one_line() -> None:
 
 
 @pytest.mark.parametrize("is_terminal", [True, False])
-def test_no_line_is_longer_than_what_is_in_it(is_terminal: bool) -> None:
+def test_lines_are_not_padded_beyond_their_content(is_terminal: bool) -> None:
     assert all(len(line) < 130 for line in printed(is_terminal=is_terminal))

@@ -1,4 +1,4 @@
-"""How ``shardraft tree`` draws what hosts and learners say."""
+"""How ``shardraft tree`` draws the status replies of hosts and learners."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def fed(number: int, parent: int, age_us: int | None, following: str = "streamin
     return attrs.evolve(shard(number, "learner", applied=applied), parent=parent, age_us=age_us, following=following)
 
 
-def test_a_learner_stands_below_each_parent_and_its_children_below_the_first() -> None:
+def test_a_learner_is_drawn_below_each_parent_and_its_children_below_the_first() -> None:
     upper = process(101, fed(1, 1, 900), fed(2, 1, 1_500, applied=7), fed(3, 2, 2_500_000), tier=1, parent=1)
     lower = process(201, fed(1, 101, 10), fed(2, 0, 20_000, "unknown"), fed(3, 101, None, "copying"), tier=2)
     assert draw(view_of([*HOSTS, upper, lower])) == [
@@ -30,7 +30,7 @@ def test_a_learner_stands_below_each_parent_and_its_children_below_the_first() -
     ]
 
 
-def test_a_silent_learner_is_drawn_as_its_parent_sees_it_and_an_older_one_without_an_age() -> None:
+def test_an_unreachable_learner_and_an_older_version_are_drawn_without_an_age() -> None:
     host = attrs.evolve(HOSTS[1], children=(ChildStatus(101, "a:1", 1, 1_200, True),))
     assert draw(view_of([host, process(201, shard(3, "learner"), tier=2, parent=101)]))[1:] == [
         "└─ 101     a:1  shards ?  lag 1,200  age ?  unreachable",
