@@ -1,4 +1,4 @@
-"""The layout of a local cluster: made once, kept, and refused when it is asked to be another."""
+"""The layout of a local cluster is created once and persisted, and conflicting options are refused."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from shardraft.local.layout import LOOPBACK, LayoutOptions, port_is_free, settle, write_atomically
 
 
-def test_by_default_there_are_three_hosts_eight_shards_and_two_learners_in_each_of_two_tiers(tmp_path: Path) -> None:
+def test_the_default_layout_has_three_hosts_eight_shards_and_two_tiers_of_two_learners(tmp_path: Path) -> None:
     layout = settle(tmp_path, LayoutOptions())
     assert [place.host for place in layout.hosts] == [1, 2, 3]
     assert layout.shards == 8
@@ -30,8 +30,10 @@ def test_the_next_start_finds_the_same_ports(tmp_path: Path) -> None:
     assert settle(tmp_path, LayoutOptions()) == settle(tmp_path, LayoutOptions(hosts=3, shards=8, learners=(2, 2)))
 
 
-def test_a_layout_that_is_not_on_the_disk_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without its token the data of a cluster cannot be used."""
+def test_a_layout_that_cannot_be_synced_is_an_error_and_leaves_no_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The layout must be durable, because a cluster's data is unusable without its token."""
 
     def fail(descriptor: int) -> None:
         raise OSError(5, "Input/output error")
@@ -43,7 +45,7 @@ def test_a_layout_that_is_not_on_the_disk_is_none(tmp_path: Path, monkeypatch: p
     assert not (tmp_path / "cluster.json").exists()
 
 
-def test_a_port_that_is_taken_is_not_remembered(tmp_path: Path) -> None:
+def test_a_layout_with_a_port_in_use_is_not_persisted(tmp_path: Path) -> None:
     listener = socket.create_server((LOOPBACK, 0))
     with listener, pytest.raises(click.UsageError, match="another program listens there"):
         settle(tmp_path, LayoutOptions(port=listener.getsockname()[1]))
@@ -56,7 +58,7 @@ def test_no_two_processes_share_a_port(tmp_path: Path) -> None:
     assert len(set(ports)) == len(ports) == 34
 
 
-def test_given_a_port_the_others_follow_it(tmp_path: Path) -> None:
+def test_ports_are_consecutive_from_the_given_port(tmp_path: Path) -> None:
     layout = settle(tmp_path, LayoutOptions(port=21000, learners=(1,)))
     assert [place.endpoint.port for place in layout.nodes] == [21000, 21001, 21002, 21003]
 
@@ -68,7 +70,7 @@ def test_a_learner_may_fall_back_on_the_others_of_its_parents_tier(tmp_path: Pat
     assert [parent.port for parent in layout.parents_of(layout.learners[1])] == [21001, 21000, 21002]
 
 
-def test_two_clusters_have_two_tokens(tmp_path: Path) -> None:
+def test_each_cluster_has_its_own_token(tmp_path: Path) -> None:
     assert (
         settle(tmp_path / "a", LayoutOptions()).cluster_token != settle(tmp_path / "b", LayoutOptions()).cluster_token
     )
@@ -81,7 +83,7 @@ def test_hosts_shards_and_ports_are_fixed_when_a_cluster_is_made(tmp_path: Path,
         settle(tmp_path, wish)
 
 
-def test_learners_may_come_and_go_and_keep_their_ports(tmp_path: Path) -> None:
+def test_learners_can_be_added_and_removed_and_keep_their_ports(tmp_path: Path) -> None:
     made = settle(tmp_path, LayoutOptions(learners=(1, 1)))
     more = settle(tmp_path, LayoutOptions(learners=(2, 2)))
     assert [place.host for place in more.learners] == [101, 102, 201, 202]

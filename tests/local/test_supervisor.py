@@ -1,4 +1,4 @@
-"""The supervisor keeps real processes running, hears what they say, and leaves none behind."""
+"""The supervisor restarts real processes, collects their logs, and leaves none running."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ DYING = "raise SystemExit('error: the disk belongs to another')"
 
 
 class Stage:
-    """A supervisor of Python snippets, and what it said."""
+    """A supervisor whose children run Python snippets, with a record of the messages that it printed."""
 
     def __init__(self, directory: Path, lock: int, *codes: str, restart: bool = True) -> None:
         self.said: list[str] = []
@@ -63,7 +63,7 @@ def free_port() -> int:
         return port
 
 
-async def test_children_stop_by_themselves_when_asked(tmp_path: Path, lock: int) -> None:
+async def test_stop_terminates_children_gracefully(tmp_path: Path, lock: int) -> None:
     stage = Stage(tmp_path, lock, STEADY, STEADY)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stage.supervisor.run)
@@ -120,7 +120,7 @@ async def test_a_dead_child_stays_dead_when_nothing_is_restarted(tmp_path: Path,
     assert stage.changes == 1
 
 
-async def test_a_child_that_dies_at_once_is_known_with_its_last_words(tmp_path: Path, lock: int) -> None:
+async def test_a_child_that_cannot_start_is_reported_with_its_last_log_line(tmp_path: Path, lock: int) -> None:
     stage = Stage(tmp_path, lock, STEADY, DYING, restart=False)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stage.supervisor.run)
@@ -145,7 +145,7 @@ async def test_cancelling_kills_every_child(tmp_path: Path, lock: int) -> None:
     assert not any(runs(child.pid) for child in stage.children)
 
 
-async def test_what_a_child_says_is_in_its_log_and_warnings_are_repeated(tmp_path: Path, lock: int) -> None:
+async def test_child_output_is_logged_and_warnings_are_echoed(tmp_path: Path, lock: int) -> None:
     code = "print('2026-01-01 10:00:00,123 info    began'); print('2026-01-01 10:00:00,124 warning disk-slow ms=900')"
     stage = Stage(tmp_path, lock, code, restart=False)
     stage.supervisor.alarming = ("warning",)
@@ -162,7 +162,7 @@ async def test_what_a_child_says_is_in_its_log_and_warnings_are_repeated(tmp_pat
     assert stage.said[1].endswith("ended with exit code 0; not restarting it")
 
 
-async def test_a_child_waits_for_those_it_comes_after(tmp_path: Path, lock: int) -> None:
+async def test_a_child_starts_after_its_dependency_is_listening(tmp_path: Path, lock: int) -> None:
     port = free_port()
     listening = f"import signal, socket; s = socket.create_server(('127.0.0.1', {port})); print('up', flush=True)"
     commands = [
@@ -213,11 +213,11 @@ async def test_children_end_when_their_supervisor_is_killed(tmp_path: Path) -> N
         process.kill()
         process.communicate()
     eventually(lambda: not runs(pid))
-    # The lock is free only now that the child is gone too.
+    # The lock is released only once the child has exited too.
     os.close(await take_lock(tmp_path / "lock"))
 
 
-async def test_a_data_directory_in_use_is_refused_and_says_by_whom(tmp_path: Path) -> None:
+async def test_a_data_directory_in_use_is_refused_with_the_holders_pid(tmp_path: Path) -> None:
     held = await take_lock(tmp_path / "lock")
     with pytest.raises(BlockingIOError, match=f"in use by another shardraft dev .pid {os.getpid()}."):
         await take_lock(tmp_path / "lock")
@@ -239,17 +239,17 @@ async def test_a_data_directory_in_use_is_refused_and_says_by_whom(tmp_path: Pat
         ("", ""),
     ],
 )
-async def test_the_level_of_a_line_is_known_in_either_format(line: str, level: str) -> None:
+async def test_the_level_is_parsed_from_text_and_json_log_lines(line: str, level: str) -> None:
     assert level_of(line) == level
 
 
-async def test_how_a_process_ended_is_said_in_words() -> None:
+async def test_exit_codes_and_signals_are_described_in_words() -> None:
     assert ending_of(0) == "ended with exit code 0"
     assert ending_of(-9) == "was killed by SIGKILL"
     assert ending_of(-250) == "was killed by signal 250"
 
 
-async def test_a_long_log_is_set_aside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_large_log_is_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(room, "LOG_BYTES_MAX", 10)
     path = tmp_path / "host.log"
     path.write_bytes(b"x" * 11)
