@@ -17,7 +17,7 @@ def wait_for_new_host(path, old_pid):
 
 def kill_host_and_supervisor(path):
     before = status(path)
-    os.kill(before.pid, signal.SIGSTOP)  # Otherwise one of the two could replace the other first.
+    os.kill(before.pid, signal.SIGSTOP)  # Stop both first, or one could restart the other.
     os.kill(before.supervisor_pid, signal.SIGSTOP)
     os.kill(before.pid, signal.SIGKILL)
     os.kill(before.supervisor_pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""Embedded hosts in whole applications: ``make test-frameworks``."""
+"""Embedded hosts in complete applications. Run by ``make test-frameworks``."""
 
 import asyncio
 import json
@@ -97,7 +97,7 @@ def test_four_gunicorn_workers_through_a_reload_and_a_killed_host(options):
         assert int(store.get(b"visits")) == len(visits)
 
 
-def test_three_copies_of_the_example_survive_the_loss_of_any_one():
+def test_three_instances_of_the_example_survive_the_loss_of_any_one():
     places = addresses(6)
     peers, sites, copies, votes = places[:3], dict(enumerate(places[3:], start=1)), {}, 0
 
@@ -110,7 +110,7 @@ def test_three_copies_of_the_example_survive_the_loss_of_any_one():
 
     with ExitStack() as stack:
         for number in sites:
-            start(number)  # One after the other, so opening cannot be waiting for a majority.
+            start(number)  # Starting them in sequence shows that opening does not wait for a majority.
         assert [request(site) for site in sites.values()] == [{}] * 3
         for with_host in (False, True):
             for victim in sites:
@@ -210,7 +210,7 @@ def test_an_emptied_voter_is_refused_unless_it_may_rejoin():
         with host(3):
             router.put(b"key", b"value")
             second.enter_context(host(2))
-            # Rejoining needs the current feature level, which rises only once all founders have met.
+            # Rejoining needs the current feature level, which rises only once all founding hosts have connected.
             eventually(lambda: all(router.status_of(peer).level.in_use >= 2 for peer in peers.values()))
         shutil.rmtree("3")
         with pytest.raises(HostFailed, match="rejoin_if_empty"), host(3) as emptied:

@@ -36,7 +36,7 @@ def address():
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_event_loops_share_the_host_and_errors_leave_unwrapped(store, backend):
+def test_event_loops_share_the_host_and_errors_propagate_unwrapped(store, backend):
     async def main():
         async with open_local(store.host.path) as router:
             await router.put(b"loop", backend.encode())
@@ -61,7 +61,7 @@ def test_a_local_store_is_private(store):
     assert (store.host.path / "certificates").stat().st_mode & 0o077 == 0
 
 
-def test_other_options_are_refused(store, address):
+def test_conflicting_options_are_refused(store, address):
     path = store.host.path
     with pytest.raises(InvalidArgument, match="created with shards=1, not shards=2"):
         open_local(path, shards=2).get(b"key")
@@ -74,7 +74,7 @@ def test_other_options_are_refused(store, address):
     assert store.put(b"still", b"open")
 
 
-def test_another_version_is_logged(store, monkeypatch, caplog):
+def test_a_version_mismatch_is_logged(store, monkeypatch, caplog):
     open_local(store.host.path).start().close()
     assert "upgrade" not in caplog.text
     monkeypatch.setattr(attachment, "__version__", "9.9")
@@ -122,7 +122,7 @@ def test_a_disk_failure_is_reported_and_not_restarted(tmp_path):
     assert (tmp_path / "host.log").read_text().count(" starting ") == 1
 
 
-def test_a_refused_start_has_the_reason(tmp_path, address):
+def test_a_failed_start_reports_the_reason(tmp_path, address):
     with pytest.raises(InvalidArgument, match="peers must name this host too"):
         open_host(tmp_path, id=2, listen=address, peers={1: address}).start()
     with socket.create_server(("127.0.0.1", int(address.split(":")[1]))):
