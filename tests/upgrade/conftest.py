@@ -1,4 +1,4 @@
-"""What the tests of upgrades share."""
+"""Fixtures that provide the source tree of each earlier version."""
 
 from pathlib import Path
 

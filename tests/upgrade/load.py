@@ -1,7 +1,8 @@
-"""A client that writes and reads back what it wrote until its standard input ends. It runs with any version's router.
+"""A client that writes keys and reads them back until its standard input ends. It runs with any version's router.
 
-At the end it reads everything once more and prints one JSON object: how much it wrote, the longest time without
-a successful write, and what was not as it had been acknowledged. Each line before that is its count of writes.
+While running, it periodically prints its number of writes. At the end it reads every key again and prints one JSON
+object: the number of writes, the longest time without a successful write, and the values that differ from what was
+acknowledged.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from shardraft_router import open_router
 WRITERS = 3
 READERS = 200
 PAUSE_SECONDS = 0.01
-"""So that a machine with few cores can start hosts meanwhile."""
+"""A pause between writes, which leaves CPU time for starting hosts on a machine with few cores."""
 WRITES_PER_LINE = 10
 
 
 class Load:
-    """``name`` keeps the keys of several clients apart."""
+    """The workload of one client. ``name`` prefixes its keys, to separate them from those of other clients."""
 
     def __init__(self, name: str, endpoints: list[str]) -> None:
         self._name = name
@@ -53,7 +54,10 @@ class Load:
         self._is_over = True
 
     async def _write(self, router: object, number: int) -> None:
-        """Each key once, and a counter that nobody else writes: it fails if a write was lost or done twice."""
+        """Write a new key and update this writer's counter, in a loop.
+
+        Every write is conditional, so it fails if a write was lost or applied twice.
+        """
         step = revision = 0
         counter = f"{self._name}/{number}/counter".encode()
         while not self._is_over:

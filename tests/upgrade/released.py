@@ -1,4 +1,4 @@
-"""Earlier versions of the program, from this clone's own history."""
+"""Earlier versions of shardraft, extracted from this clone's Git history."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ _ROOT = Path(__file__).parents[2]
 
 
 def unpack(directory: Path, commit: str = OLDEST) -> str:
-    """Put the released source tree into ``directory``; why that cannot be done here, or nothing."""
+    """Extract the source tree of ``commit`` into ``directory``.
+
+    Returns "" on success, or the reason for the failure.
+    """
     try:
         command = ["git", "-C", str(_ROOT), "archive", commit, "shardraft", "router", "schema"]
         archive = subprocess.run(command, capture_output=True, check=False)

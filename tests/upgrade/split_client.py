@@ -1,6 +1,7 @@
-"""A client of an earlier version that works while shards are split, until its standard input ends.
+"""A client of an earlier version that runs while shards are split, until its standard input ends.
 
-It prints a line for each round of writes. Any error, and any result that is not as it was acknowledged, ends it.
+It prints a line for each round of writes. It fails on any error, and on any result that differs from what was
+acknowledged.
 """
 
 import sys
@@ -14,7 +15,7 @@ KEYS = [b"{%d}key" % number for number in range(24)]
 
 
 class Client:
-    """What every version can do. Each write is conditional on the previous one, so a repeated write fails."""
+    """The operations that every version supports. Puts are conditional, so a put that is applied twice fails."""
 
     def __init__(self):
         self.revisions = {key: [] for key in KEYS}
@@ -36,7 +37,7 @@ class Client:
     async def work(self, router):
         step, is_last = 0, False
         while not is_last:
-            step, is_last = step + 1, self.is_over  # One whole round follows the last split.
+            step, is_last = step + 1, self.is_over  # One complete round follows the last split.
             async with trio.open_nursery() as nursery:
                 for key in KEYS:
                     nursery.start_soon(self.write, router, key, b"%d" % step)
@@ -44,7 +45,7 @@ class Client:
             print(step, flush=True)
 
     async def run(self, router, idle):
-        await idle.get(KEYS[0])  # From here on it has the map from before all splits.
+        await idle.get(KEYS[0])  # This gives ``idle`` the shard map from before all splits.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.work, router)
             await trio.to_thread.run_sync(sys.stdin.read)
@@ -56,7 +57,7 @@ class Client:
 
 
 class ReleasedClient(Client):
-    """Version 0.1.0 also has watches, locks and causal tokens."""
+    """A client that also uses the watches, locks and causal tokens of version 0.1.0 and later."""
 
     async def check_with_old_map(self, router, idle):
         policy = idle.causal(router.causal().token)

@@ -1,4 +1,4 @@
-"""Addresses that the last release kept, good and bad, meet today's program and an operator who slips."""
+"""The current version handles valid and invalid addresses stored by an earlier version, and an operator's mistakes."""
 
 import subprocess
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.parametrize("commit", [OLDEST], ids=
 
 @pytest.fixture
 def cluster(tmp_path, released):
-    """Three hosts of the last release that hold one key."""
+    """Three hosts of the earlier version that store one key."""
     cluster = ProcessCluster(tmp_path, shards=1)
     for process in cluster.processes.values():
         process.program = released
@@ -36,7 +36,7 @@ def run(cluster, *words):
 
 
 def addresses(cluster):
-    """Every address that any host tells clients."""
+    """Return every address in any host's shard map."""
     maps = [ask(endpoint, MapRequest(1)).shard_map for endpoint in cluster.endpoints.values()]
     return {place.endpoint for shard_map in maps for place in shard_map.hosts}
 
@@ -49,7 +49,7 @@ def assert_serves(cluster, capsys):
     eventually(lambda: addresses(cluster) == set(cluster.voter_endpoints))
 
 
-def test_a_whole_cluster_moves_while_it_is_upgraded_and_a_wrong_port_moves_nobody(cluster, capsys):
+def test_a_cluster_changes_addresses_during_an_upgrade_and_rejects_a_wrong_port(cluster, capsys):
     for process in cluster.processes.values():
         assert process.stop() == 0
     cluster.abolish()
@@ -65,7 +65,7 @@ def test_a_whole_cluster_moves_while_it_is_upgraded_and_a_wrong_port_moves_nobod
     assert_serves(cluster, capsys)
 
 
-def test_a_url_that_the_last_release_took_for_an_address_is_removed_while_the_cluster_runs(cluster, released, capsys):
+def test_a_url_that_an_old_version_stored_as_an_address_can_be_removed_online(cluster, released, capsys):
     words = [
         "member",
         "add",

@@ -1,4 +1,4 @@
-"""Learners of the last release and of today feed each other."""
+"""Learners of an earlier version and of the current version replicate from each other."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.process.cluster import ProcessCluster
 pytestmark = pytest.mark.slow
 
 
-def test_copies_and_entries_pass_through_both_programs(tmp_path: Path, released: Path) -> None:
+def test_snapshots_and_entries_pass_through_both_versions(tmp_path: Path, released: Path) -> None:
     limits = "[limits]\nlog_bytes_max = 4000\nflush_age_ms_max = 50\n"
     learners = {101: (1,), 102: (101, 1), 103: (102,)}
     cluster = ProcessCluster(tmp_path, hosts=1, shards=1, learners=learners, limits=limits)

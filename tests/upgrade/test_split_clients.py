@@ -1,4 +1,4 @@
-"""Routers of earlier versions keep working while today's hosts split their shards."""
+"""Routers of earlier versions keep working while hosts of the current version split their shards."""
 
 import os
 import subprocess

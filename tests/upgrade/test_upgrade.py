@@ -1,4 +1,4 @@
-"""A cluster of the last release becomes one of today's program, host by host and under load, and loses nothing."""
+"""A rolling upgrade under load, from each earlier version to the current one, loses no data."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.upgrade.released import LEVELS
 pytestmark = pytest.mark.slow
 
 ROUNDS = int(os.environ.get("UPGRADE_ROUNDS", "1"))
-"""How often every host goes to today's program and back; ``make upgrade`` asks for more."""
+"""How many times the hosts are upgraded and one is rolled back. ``make upgrade`` sets a higher number."""
 WRITES_BETWEEN = 30
 SECONDS_MAX = 60.0
 LEARNER = 101
@@ -37,11 +37,11 @@ copy_chunk_bytes = 16384
 copy_keep_ms = 500
 log_hold_ms_max = 2000
 """
-"""Whoever was away for a moment needs a full copy."""
+"""Limits under which a host that was down briefly needs a snapshot transfer."""
 
 
 class Client:
-    """One process of ``load``, with the router of ``program``."""
+    """A process that runs ``load.py`` with the router in the source tree ``program`` (None for the current version)."""
 
     def __init__(self, name: str, program: Path | None, endpoints: list[str]) -> None:
         script = Path(__file__).with_name("load.py")
@@ -66,13 +66,13 @@ class Client:
                     self._writes = int(line)
 
     def wait_for_more(self) -> None:
-        """Returns once it has written on for a while."""
+        """Wait until the client has completed ``WRITES_BETWEEN`` more writes."""
         wanted = self._writes + WRITES_BETWEEN
         eventually(lambda: self._writes >= wanted or self._process.poll() is not None, within_seconds=SECONDS_MAX)
         assert self._process.poll() is None, "the client ended"
 
     def result(self) -> dict[str, object]:
-        """Let it come to its end; what it says then."""
+        """Stop the client and return its final report."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         assert self._process.wait(SECONDS_MAX) == 0
@@ -87,7 +87,7 @@ class Client:
 
 
 class Upgrade:
-    """Three hosts and a learner of the last release, clients of both programs, and what is done to them."""
+    """Three hosts and a learner that start on an earlier version, with one client of each version."""
 
     def __init__(self, directory: Path, released: Path) -> None:
         self.cluster = ProcessCluster(directory, shards=2, learners={LEARNER: (1, 2)}, limits=SHORT_LOGS)
@@ -104,19 +104,20 @@ class Upgrade:
         self.write_on()
 
     def write_on(self) -> None:
-        """Returns once all clients have written on, and nobody lags."""
+        """Wait until all clients have made progress and no replica lags."""
         for client in self.clients:
             client.wait_for_more()
         cluster = self.cluster
         cluster.wait_until_ready(BEHIND_UNDER_LOAD_MAX)
-        # A host that lacks only a few entries may still be waiting for a copy, and then is no part of a majority.
+        # A host that lacks only a few entries may still be waiting for a snapshot, and cannot join a majority until
+        # then.
         for shard in (1, 2):
             index = max(cluster.shard_status(host, shard).applied_index for host in cluster.hosts)
             for host in cluster.hosts:
                 eventually(lambda: cluster.shard_status(host, shard).applied_index > index)  # noqa: B023
 
     def change_program(self, host: HostId, program: Path | None, *arguments: str, kill: bool = False) -> None:
-        """Start a process anew, with the released program or today's."""
+        """Restart a host or learner from the source tree ``program`` (None for the current version)."""
         process = self.cluster.processes[host]
         if kill:
             process.kill()
@@ -127,12 +128,12 @@ class Upgrade:
         self.write_on()
 
     def level(self, host: HostId) -> int:
-        """The feature level that is in use there."""
+        """Return the feature level in use on ``host``, or 0 if it does not respond."""
         status = self.cluster.status(host)
         return 0 if status is None else status.level.in_use
 
     def finish(self) -> None:
-        """Everything that was acknowledged is there."""
+        """Stop the clients, and check that every acknowledged write can be read."""
         clients, self.clients = self.clients, []
         for client in clients:
             result = client.result()
@@ -199,7 +200,7 @@ def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade
 
 
 def take_back(upgrade: Upgrade, host: HostId) -> None:
-    """A host returns to the released program, and gets a full copy from one that runs today's."""
+    """Roll ``host`` back to the earlier version, and check that it installs a snapshot from an upgraded host."""
     cluster = upgrade.cluster
     process = cluster.processes[host]
     last_index = cluster.shard_status(host, 1).last_index
