@@ -1,1 +1,21 @@
-"""Runs the router's core on an event loop."""
+"""Runs the router's pure core with real connections, timers and callers.
+
+The public objects (``Router``, ``Scan``, ``Lease`` and so on) wait only through a ``Driver``, never directly through
+anyio, so that ``shardraft_router.blocking`` can run the same coroutines without an event loop.
+
+- ``driver``: the base class of both drivers, which passes events to the core and handles its output.
+- ``async_driver``: the driver for trio and asyncio, with its tasks and connections.
+- ``dispatcher``: the compiled fast path of a call: deadline, call slot, waiting and waking.
+- ``waiting``: the ``Waiting`` contract for suspending and waking a caller, and ``Signal``.
+- ``event_loops``: the differences between trio and asyncio, and ``Waiting`` for asyncio.
+- ``waiting_trio``: ``Waiting`` for trio.
+- ``wait_slots``: reusable objects in which trio tasks wait.
+- ``lease_scopes``: cancels the body of a lock when its lease is lost.
+- ``block_ownership``: detects whether trio can safely cancel an ``async with`` block.
+- ``dialing``: chooses the address, tunnel and TLS session for an endpoint.
+- ``procedures``: runs the procedures of ``shardraft.admin``.
+- ``cluster_view``: collects the maps, statuses and reports of all hosts.
+- ``members``: the cluster's addresses, for a gateway's tunnel.
+
+Start with ``driver``, then read ``dispatcher`` and ``async_driver``.
+"""

@@ -1,7 +1,8 @@
-"""The driver for trio and asyncio: a router's tasks and connections in one event loop.
+"""The driver for trio and asyncio, which runs a router's tasks and connections in one event loop.
 
-One task flushes (woken by the first operation of a pass, so that everything submitted until it runs
-shares a batch), one keeps time, and one per endpoint keeps a connection. None belongs to a caller.
+One task flushes the core. The first call of an event loop pass wakes that task, so all calls that are submitted before
+it runs share a batch. A second task runs the core's timers, and each endpoint has a task that maintains its connection.
+These tasks belong to the driver, so cancelling a caller does not affect them.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ from shardraft_router.runtime.event_loops import Channel, waiting_here
 from shardraft_router.runtime.waiting import Awaited, Child, Signal, nobody_waits
 
 _PASSES_TO_READ: Final = 3
-"""After so many passes of an event loop each task has what had arrived."""
+"""The number of event loop passes after which every connection's task has read the data that had arrived."""
 
 
 class AsyncDriver(Driver):
-    """The driver of the event loop that runs."""
+    """A driver that is bound to the event loop in which it was created."""
 
     def __init__(self, settings: Settings) -> None:
         self._loop = waiting_here()
@@ -54,7 +55,7 @@ class AsyncDriver(Driver):
         self._loop.spawn(self._run)
 
     async def close(self) -> None:
-        """End all tasks and connections; calls under way fail."""
+        """Stop all tasks and close all connections. Calls in flight fail."""
         try:
             await self._leave_cluster()
         finally:
@@ -73,7 +74,10 @@ class AsyncDriver(Driver):
         self._scope.cancel()
 
     def loop_is_ending(self) -> None:
-        """The loop cancels all tasks of a router that nobody closed. Send what ``close`` would, without waiting."""
+        """Send the cleanup requests that ``close`` would send, without waiting for their replies.
+
+        Called when the event loop cancels all tasks of a router that was never closed.
+        """
         if not (self.is_closing or self.dispatcher.closed or self._has_failed):
             self._start_leaving()
             self.pump()
@@ -158,14 +162,15 @@ class AsyncDriver(Driver):
                     for work in self._unstarted:
                         self.spawn(work)
                     self.pump()
-        except Exception as fault:  # Raised to every caller instead of ending the whole program.
+        except Exception as fault:  # The fault is raised to every caller instead of ending the whole program.
             self.dispatcher.fault = fault
         finally:
             # If asyncio.run() ends before a task's first step, anyio drops its coroutine, and Python would warn.
             for coroutine in self._never_run():
                 coroutine.close()
             self._finished.set()
-            # Also after a Ctrl-C, or when asyncio cancels all tasks at its end: nobody is left to end any wait.
+            # This also runs after Ctrl-C, and when asyncio cancels all tasks at shutdown. No task is left that could
+            # wake the waiting callers, so their calls must fail here.
             self._end()
 
     async def _keep_flushing(self) -> None:
@@ -173,12 +178,12 @@ class AsyncDriver(Driver):
         while True:
             await self._flush_wanted.wait()
             if dispatcher.answers_first:
-                # Replies have woken tasks: what these ask for next joins this flush.
+                # Replies have woken some callers. Let them run first, so that their next calls join this flush.
                 dispatcher.answers_first = False
                 await anyio.lowlevel.checkpoint()
             dispatcher.flush_scheduled = False
             self.pump()
-            # What leaves was handed to the sockets, or to tasks that were woken before these are.
+            # The flushed requests are in the sockets, or with writer tasks that will run before these callers.
             dispatcher.wake_held()
 
     async def _keep_time(self) -> None:
@@ -193,7 +198,8 @@ class AsyncDriver(Driver):
                 with anyio.move_on_after(max(0.0, (self._tick_us - now) / 1e6)):
                     await self._time_changed.wait()
             if now_us() > self._tick_us + self._look_us:
-                # The program kept the event loop busy: read what has arrived before anybody is called silent.
+                # The program blocked the event loop. Read the replies that have arrived before the timers run, so that
+                # no host is wrongly considered unresponsive.
                 for _ in range(_PASSES_TO_READ):
                     await anyio.lowlevel.checkpoint()
             now = now_us()
@@ -204,7 +210,10 @@ class AsyncDriver(Driver):
 
 
 class Outbox:
-    """Frames that go at once, or wait for the writer. The core bounds them: so many batches and reads are in flight."""
+    """Sends frames immediately if the socket accepts them, and otherwise queues them for the writer task.
+
+    The queue needs no limit of its own, because the core limits the batches and reads in flight.
+    """
 
     __slots__ = ("busy", "channel", "filled", "frames")
 
@@ -213,7 +222,7 @@ class Outbox:
         self.frames: list[bytes] = []
         self.filled = filled
         self.busy = False
-        """Something waits for the writer, so what comes after it does too."""
+        """Whether the writer task has unsent data. Later frames must then be queued too, to preserve the order."""
 
     def put(self, frames: bytes) -> None:
         rest = frames if self.busy else self.channel.send_at_once(frames)
@@ -223,7 +232,7 @@ class Outbox:
             self.filled.set()
 
     def unsent_bytes(self) -> int:
-        """How much of it has not reached the other machine."""
+        """The number of bytes that have not reached the peer, including those in the kernel's send buffer."""
         return sum(map(len, self.frames)) + self.channel.unsent_bytes()
 
     async def keep_sending(self) -> None:
@@ -236,7 +245,7 @@ class Outbox:
 
 
 class AsyncConnection:
-    """Keeps one endpoint connected: one task reads, one writes. The owner never waits for either."""
+    """Keeps one endpoint connected, with one reader task and one writer task. The driver never waits for either."""
 
     def __init__(self, endpoint: str, owner: AsyncDriver) -> None:
         self.endpoint = endpoint
@@ -268,7 +277,7 @@ class AsyncConnection:
         self._life.cancel()
 
     async def keep(self) -> None:
-        """Stay connected until closed."""
+        """Connect, and reconnect with backoff after each failure, until ``close`` is called."""
         failures = 0
         with self._life:
             while True:
@@ -279,7 +288,10 @@ class AsyncConnection:
                 await anyio.sleep(self._owner.retry_seconds(failures))
 
     async def _connect_and_serve(self) -> bool:
-        """Whether a connection came to be before it ended."""
+        """Make one attempt to connect, and serve the connection until it ends.
+
+        Returns whether the attempt succeeded.
+        """
         try:
             with anyio.fail_after(CONNECT_SECONDS_MAX):
                 stream, host, tier = await self._connect()
@@ -294,7 +306,7 @@ class AsyncConnection:
         return False
 
     async def _connect(self) -> tuple[ByteStream, int, int]:
-        """A connection, and the host and tier at its other end."""
+        """Connect and exchange hellos. Returns the stream, and the peer's host id and tier."""
         destination = self._owner.destinations.of(self.endpoint)
         stream = await self._reach(destination.address)
         try:
@@ -306,9 +318,9 @@ class AsyncConnection:
         return stream, host, tier
 
     async def _reach(self, address: Endpoint) -> ByteStream:
-        """Raises ``OSError`` for every address that cannot be used, whatever resolvers make of it.
+        """Open a TCP connection. Raises ``OSError`` for any unusable address, whichever error the resolver raised.
 
-        Others said it, and it must not harm the connections to other hosts.
+        Addresses are received from other hosts, and an invalid address must not affect the other connections.
         """
         try:
             return await self._try_to_reach(address)
@@ -321,11 +333,11 @@ class AsyncConnection:
         try:
             return await anyio.connect_tcp(place.host, place.port)
         except* KeyboardInterrupt:
-            self._owner.interrupt()  # The attempts are tasks of anyio's own, which are not guarded.
+            self._owner.interrupt()  # anyio connects in tasks of its own, which have no Ctrl-C protection.
         raise OSError("interrupted")
 
     async def _say_hello(self, stream: ByteStream) -> tuple[int, int]:
-        """The host and tier at the other end."""
+        """Send the hello and wait for the reply. Returns the peer's host id and tier."""
         layers = self._layers
         await stream.send(self._owner.hello() if layers is None else layers.seal(self._owner.hello()))
         decoder = FrameDecoder(HELLO_BYTES_MAX)
@@ -354,7 +366,7 @@ class AsyncConnection:
                     if self._outbox is outbox:  # Otherwise the owner ended this connection.
                         self._owner.loop_is_ending()
                     raise
-                # Told before anything is awaited, so that nothing more is sent into a closed connection.
+                # Notify the driver before the next await, so that it sends nothing more on the closed connection.
                 self._end(outbox)
                 tasks.cancel_scope.cancel()
         finally:
@@ -368,7 +380,7 @@ class AsyncConnection:
             self._owner.disconnected(self, self._reason)
 
     async def _read(self, channel: Channel) -> None:
-        """Hand over replies until the connection fails or the host sends what no host sends."""
+        """Pass replies to the driver until the connection fails or the host violates the protocol."""
         decoder = FrameDecoder(CLIENT_FRAME_BYTES_MAX)
         websocket = self._layers.websocket if isinstance(self._layers, TunnelSession) else None
         try:

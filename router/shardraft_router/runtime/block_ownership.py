@@ -23,7 +23,10 @@ _AFTER_YIELD: Final = 1
 
 
 def block_stays_in_task() -> bool:
-    """Call this, directly or through plain functions, from ``__aenter__``."""
+    """Returns whether the block that is being entered stays in its task, so that a cancel scope may surround it.
+
+    Call this from ``__aenter__``, directly or through plain functions.
+    """
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code.co_name not in _ENTERING:
         frame = frame.f_back
@@ -43,7 +46,7 @@ def block_stays_in_task() -> bool:
 
 @lru_cache(maxsize=256)
 def _may_yield_in_block(code: CodeType, offset: int) -> bool:
-    """Whether the block that ``code`` is entering at ``offset`` contains a ``yield``, or has no visible end."""
+    """Returns whether the block that ``code`` enters at ``offset`` contains a ``yield``, or has no visible end."""
     bytecode = dis.Bytecode(code)
     instructions = list(bytecode)
     awaits = [each for each in instructions if each.opname == "GET_AWAITABLE" and each.offset <= offset]

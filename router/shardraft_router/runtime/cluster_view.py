@@ -34,7 +34,10 @@ async def ask_hosts(driver: Driver, endpoints: Iterable[str], question: Question
 
 
 async def discover(driver: Driver, deadline_us: int) -> list[ShardMap]:
-    """Ask every voter host for its map and its learners. Each reply may name more hosts to ask."""
+    """Request the shard map and the learners from every voter host, and return the maps that were received.
+
+    A reply may name further voter hosts, which are then queried too.
+    """
     asked: list[str] = []
     calls: list[HostCall] = []
     while new := [endpoint for endpoint in driver.core.voters if endpoint not in asked]:
@@ -46,8 +49,8 @@ async def discover(driver: Driver, deadline_us: int) -> list[ShardMap]:
 async def ask_statuses(
     driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool = True
 ) -> tuple[list[ShardMap], list[HostCall]]:
-    """The hosts' current maps, and a finished status request for each voter host and then each learner."""
-    maps = await discover(driver, (now_us() + deadline_us) // 2)  # A hung host must leave time to ask the others.
+    """Request the status of each voter host and then each learner. Returns the hosts' maps and the finished calls."""
+    maps = await discover(driver, (now_us() + deadline_us) // 2)  # A hung host must leave time for the status requests.
     endpoints = dict.fromkeys([*driver.core.voters, *(each.endpoint for each in driver.core.learners if learners)])
     question = partial(StatusRequest, timeout_ms=PROVE_AGES_MS if prove_ages else 0)
     had_map = driver.core.shard_map is not None
@@ -59,7 +62,7 @@ async def ask_statuses(
 
 
 async def collect_view(driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool) -> ClusterView:
-    """Waits briefly for the new shard of a split to start, which would otherwise look like an outage."""
+    """Build the cluster view. Waits briefly for the new shard of a split, which would otherwise look like an outage."""
     began_us = now_us()
     until_us = min(began_us + NEW_SHARD_WAIT_US_MAX, (began_us + deadline_us) // 2)
     while True:
@@ -70,7 +73,7 @@ async def collect_view(driver: Driver, deadline_us: int, *, prove_ages: bool, le
 
 
 async def collect_state(driver: Driver, view: ClusterView, deadline_us: int) -> ClusterState | None:
-    """The planner's state, from the hosts that are reachable in ``view``. None if no host gives its report."""
+    """Return the planner's state, merged from the reports of the reachable hosts in ``view``; None if none replies."""
     reachable = {reply.host for reply in view.hosts}
     endpoints = [each.endpoint for each in (view.shard_map.hosts if view.shard_map else ()) if each.host in reachable]
     calls = await ask_hosts(driver, endpoints, HostReportRequest, deadline_us)
@@ -99,5 +102,5 @@ async def _look(driver: Driver, deadline_us: int, *, prove_ages: bool, learners:
 
 
 def address_problem(errors: Iterable[Exception]) -> str:
-    """The cause that the router attaches to failed host calls when no advertised address works; empty if none."""
+    """Return the cause that the router attaches to failed calls when no advertised address works, or "" if none."""
     return next((str(error.__cause__) for error in errors if isinstance(error.__cause__, Unavailable)), "")

@@ -43,21 +43,27 @@ Session: TypeAlias = TlsSession | TunnelSession
 
 @attrs.frozen(slots=True)
 class Destination:
-    """One attempt to connect. ``address`` is where TCP goes; ``member`` is None to reach any host behind ``url``."""
+    """The target of one attempt to connect."""
 
     address: Endpoint
+    """The address of the TCP connection: the member's own, or that of the proxy if ``url`` is set."""
     member: Endpoint | None
+    """The host to reach; None for any host behind ``url``."""
     url: TunnelUrl | None
     credentials: Credentials | None
 
     def begin_session(self) -> Session | None:
-        """None for a direct connection without TLS. Raises ``OSError``."""
+        """Create the TLS or tunnel session; None for a direct connection without TLS. Raises ``OSError``."""
         tls = None if self.credentials is None else TlsSession(self.credentials)
         return tls if self.url is None else TunnelSession(self.url.websocket_to(self.member, self.credentials), tls)
 
 
 class Destinations:
-    """If the endpoints include a URL, all connections use it, except to addresses that were given beside it."""
+    """Chooses the ``Destination`` for each endpoint.
+
+    If the router's endpoints include a URL, all connections go through that tunnel, except those to plain addresses
+    that are also among the endpoints.
+    """
 
     def __init__(self, endpoints: Sequence[str], credentials: Credentials | None) -> None:
         self.seeds = tuple(each for each in endpoints if HOST_PLACEHOLDER not in each)
@@ -67,7 +73,10 @@ class Destinations:
         self._template = next((url for text, url in self._urls.items() if HOST_PLACEHOLDER in text), None)
 
     def of(self, endpoint: str) -> Destination:
-        """Raises ``OSError`` for an invalid address, which must not affect the connections to other hosts."""
+        """Return the destination for ``endpoint``.
+
+        Raises ``OSError`` for an invalid address, so that it does not affect the connections to other hosts.
+        """
         if (url := self._urls.get(endpoint)) is not None:
             return Destination(url.proxy_for(None), None, url, self._credentials)
         try:
@@ -81,10 +90,13 @@ class Destinations:
         return None if endpoint in self.seeds else self._template or self._current
 
     def describe(self, endpoint: str, reason: str) -> str:
-        """A failure of the proxy must not look like a failure of the host behind it."""
+        """Add the tunnel's URL to ``reason``, so that a proxy failure does not look like a failure of the host."""
         url = self._url_for(endpoint)
         return reason if url is None or url.authority in reason else f"{reason} (via {url})"
 
     def connected(self, endpoint: str) -> None:
-        """Use the URL that answered last. The core tries all of them again when it has lost every host."""
+        """Record a successful connection. If ``endpoint`` is a URL, later connections go through that URL.
+
+        The core tries all URLs again when it has lost the connections to all hosts.
+        """
         self._current = self._urls.get(endpoint, self._current)

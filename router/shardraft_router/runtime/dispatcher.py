@@ -1,8 +1,8 @@
-"""What every call goes through on its way in and on its way out, as far as nothing waits in it.
+"""The steps at the start and end of every call that do not themselves wait.
 
-This module is compiled, which nothing that waits may be (docs/architecture.md, "The compiled core"). So an operation of
-a program runs few frames of Python: the method of ``Router``, and what the event loop needs to park a task and to let
-it go on.
+This module is compiled, so it must have no async functions (docs/architecture.md, "The compiled core"). A call
+therefore runs only a few interpreted frames: the ``Router`` method, and the event loop's code that suspends and resumes
+the task.
 """
 
 from __future__ import annotations
@@ -22,24 +22,27 @@ from shardraft_router.core.limits import Given
 from shardraft_router.runtime.waiting import Waiting
 
 _NANOSECONDS: Final = now_ns
-"""Each call reads the clock, and compiled code finds a name of its own faster than another module's."""
+"""A local alias: every call reads the clock, and compiled code looks up its own names faster than imported names."""
 
 
 def now_us() -> int:
-    """Microseconds of a clock that also runs while the machine is suspended."""
+    """Return the time in microseconds, from a clock that keeps running while the machine is suspended."""
     nanoseconds: int = _NANOSECONDS()
     return nanoseconds // 1000
 
 
 class Process:
-    """This process. A fork shares its parent's connections and must not use them."""
+    """Process-wide counters of calls and forks."""
 
     __slots__ = ("calls", "forks")
 
     def __init__(self) -> None:
         self.calls = 0
         self.forks = 0
-        """How often a forebear of this process was forked since it loaded this module."""
+        """The number of forks between the process that imported this module and this process.
+
+        A child inherits its parent's connections and must not use them, so each call checks that this is unchanged.
+        """
 
     def count_fork(self) -> None:
         self.forks += 1
@@ -50,16 +53,15 @@ after_fork_in_child(_PROCESS.count_fork)
 
 
 def calls_started() -> int:
-    """A number that grows whenever any router of this process starts a call."""
+    """Return the number of calls that all routers of this process have started."""
     return _PROCESS.calls
 
 
 class Dispatcher:
-    """Counts the calls that tasks wait for, and wakes these. ``begin`` and ``wait`` are what every call goes through.
+    """Limits the calls in flight, suspends their callers, and wakes the callers when the calls complete.
 
-    Above ``in_flight_max`` further calls wait for one of the ``call_slots``. ``flush`` asks for what was submitted to be
-    sent soon; ``flush_scheduled`` says that it was asked and has not happened yet, and ``answers_first`` that tasks
-    were woken whose next calls are to join it.
+    Every call goes through ``begin`` and ``wait``. While ``in_flight_max`` calls are in flight, further calls wait for
+    one of the ``call_slots``. The ``flush`` callback makes the driver send the submitted calls soon.
     """
 
     def __init__(
@@ -74,14 +76,16 @@ class Dispatcher:
         self.core = core
         self.call_slots = CallSlots(in_flight_max)
         self.flush_scheduled = False
+        """Whether a flush has been requested and has not run yet."""
         self.answers_first = False
+        """Whether callers were just woken, and should run before the flush so that their next calls join it."""
         self.closed = False
         self.fault: BaseException | None = None
-        """What broke the router down."""
+        """The unexpected exception that stopped the router, if any."""
         self.check_leases: Callable[[], None] | None = None
-        """Raises in the body of a lock that is lost; None until a lock is taken."""
+        """Raises ``LeaseLost`` if the caller is in the body of a lost lock. None until a lock's body is entered."""
         self.held: list[Call] = []
-        """Answered, and woken after the next flush."""
+        """Completed calls whose callers are woken only after the next flush; see ``wake_done``."""
         self._halves_min: int = core.limits.paced_operations_min
         self._timeout_us = self.check_timeout(timeout_seconds)
         self._forks = _PROCESS.forks
@@ -91,15 +95,19 @@ class Dispatcher:
         self._wake = waiting.wake
         self._abandon: Callable[[Call], None] = self.abandon
 
-    # --- on the way in
+    # --- starting a call
 
     def begin(self, timeout_seconds: Given) -> int:
-        """The deadline of a call that starts, 0 when it has to wait for a place first. Raises as ``deadline_us``."""
+        """Return the deadline of a new call, or 0 if it must first wait for a call slot. Raises as ``deadline_us``."""
         deadline_us = self.deadline_us(timeout_seconds)
         return deadline_us if self.call_slots.free > 0 else 0
 
     def deadline_us(self, timeout_seconds: Given) -> int:
-        """The deadline of a call that starts now; RuntimeError where the router cannot be used."""
+        """Return the deadline of a call that starts now.
+
+        Raises ``RuntimeError`` if the router is closed, or belongs to another process, thread or event loop. Raises
+        ``LeaseLost`` in the body of a lost lock.
+        """
         if self._forks != _PROCESS.forks:
             raise RuntimeError("this Router belongs to the parent process; open one of its own after a fork")
         self._check_caller()
@@ -112,7 +120,7 @@ class Dispatcher:
         return now_us() + timeout_us
 
     def check_timeout(self, timeout_seconds: Given) -> int:
-        """A timeout in microseconds; InvalidArgument unless it is above 0 and at most ``timeout_ms_max``."""
+        """Convert a timeout to microseconds. Raises ``InvalidArgument`` unless it is in (0, ``timeout_ms_max``]."""
         longest = self.core.limits.timeout_ms_max / 1000
         if not 0 < timeout_seconds <= longest:
             raise InvalidArgument(f"timeout_seconds must be above 0 and at most {longest:g}, not {timeout_seconds!r}")
@@ -132,23 +140,24 @@ class Dispatcher:
         return self._wait(call, self._abandon)
 
     def flush_soon(self) -> None:
-        """Send what was submitted, together with all that is submitted before the loop comes round."""
+        """Schedule a flush, which sends all calls that have been submitted by the time it runs."""
         self.flush_scheduled = True
         self._flush()
 
-    # --- on the way out
+    # --- completing a call
 
     def abandon(self, call: Call) -> None:
-        """The task that waited for ``call`` was cancelled before anything woke it."""
+        """Cancel ``call`` and free its slot, because its caller was cancelled before being woken."""
         self.core.cancel(call)
         self._leave(1)
 
     def wake_done(self, output: Output) -> None:
-        """Wake who waits. When many reads were answered at once and none is under way, only a half of them.
+        """Wake the callers of the completed calls.
 
-        The other half follows when the next reads of the first have left. Woken all at once, tasks would be made to run
-        while no host has anything to do, and hosts would answer while no task does (docs/architecture.md, "Waves").
-        Linearizable reads of single keys come apart by themselves, since no host has all of them.
+        If many reads completed at once and none is in flight, only half of their callers are woken now, and the rest
+        after the next flush. The hosts then serve the first half's next reads while the second half runs. Otherwise the
+        hosts and the callers would be idle in alternation (docs/architecture.md, "Waves"). Linearizable reads of single
+        keys need no such staggering, because they are spread over several leaders.
         """
         done = output.completed
         half = len(done) // 2
@@ -160,7 +169,7 @@ class Dispatcher:
         self.wake(done)
 
     def _are_many_reads(self, count: int, first: Call, output: Output) -> bool:
-        """Whether so many calls, all of them like the first, would have the hosts wait for their tasks."""
+        """Returns whether ``count`` calls like ``first`` are enough reads to stagger, with no such read in flight."""
         if isinstance(first, ReadGroup):
             return output.reads_in_flight == 0 and count * len(first.keys) >= self._halves_min
         is_stale = isinstance(first, ReadCall) and first.consistency is not Consistency.LINEARIZABLE
@@ -172,7 +181,10 @@ class Dispatcher:
             self.wake(held)
 
     def wake(self, done: list[Call]) -> None:
-        """Wake who waits. A call that is awaited in its turn, such as a page read ahead, has no waiter yet."""
+        """Wake the callers of ``done`` and free their slots.
+
+        A call that is not awaited yet, such as the prefetch of a page, has no waiter and no slot.
+        """
         woken = 0
         for call in done:
             if call.waiter is not None:
@@ -180,11 +192,11 @@ class Dispatcher:
                 woken += 1
         self._leave(woken)
 
-    # --- places
+    # --- call slots
 
     @property
     def in_flight(self) -> int:
-        """How many calls are under way."""
+        """The number of calls in flight."""
         return self.call_slots.size - self.call_slots.free
 
     def _leave(self, calls: int) -> None:
@@ -193,11 +205,11 @@ class Dispatcher:
             self.grant_slots()
 
     def grant_slots(self) -> None:
-        """Let the first in line go on, as far as there is room."""
+        """Give the free call slots to the waiters at the front of the queue, and wake those waiters."""
         for turn in self.call_slots.grant():
             self._wake(turn)
 
     def end_turns(self) -> None:
-        """Let all go on: the router is closed."""
+        """Wake every caller that waits for a call slot, because the router is closed."""
         for turn in self.call_slots.line:
             self._wake(turn)

@@ -1,7 +1,8 @@
-"""Drives the pure core: hands it what happens, sends what it asks for, and wakes whoever is done.
+"""Drives the pure core: passes events to it, sends its requests, and wakes the callers of completed calls.
 
-This is what both faces share. ``Router`` and all that it hands out wait only through a ``Driver``, so the same
-coroutines run in the tasks of an event loop (``async_driver``) and in the threads of a blocking program (``blocking``).
+The async and blocking clients share this code. ``Router`` and the objects that it returns wait only through a
+``Driver``, so the same coroutines run in the tasks of an event loop (``async_driver``) and in the threads of a blocking
+program (``blocking``).
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from shardraft_router.runtime.dispatcher import Dispatcher, now_us
 from shardraft_router.runtime.waiting import Awaited, Child, Signal, Waiting
 
 RECEIVE_BYTES: Final = 256 << 10
-"""What one receive takes at most."""
+"""The maximum number of bytes that one read from a socket returns."""
 CONNECT_SECONDS_MAX: Final = 2.0
-"""An attempt to connect and say hello that takes longer has failed."""
+"""The timeout for connecting and exchanging hellos."""
 RETRY_SECONDS_MIN: Final = 0.02
 RETRY_SECONDS_MAX: Final = 1.0
-"""The wait before the next attempt to connect doubles from the one to the other, each time jittered."""
+"""The cap of the reconnect backoff, which starts at ``RETRY_SECONDS_MIN``, doubles, and is jittered."""
 _LOOKS: Final = 8
-"""How often one looks at what has left, within the time in which a silent host is found."""
+"""How many times the send queues are polled within ``silence_ms_max``, the timeout for an unresponsive host."""
 _CLEANUP_POLL_SECONDS: Final = 0.005
 
 LOGGER: Final = logging.getLogger("shardraft_router")
@@ -44,7 +45,7 @@ LOGGER.addHandler(logging.NullHandler())
 
 @attrs.frozen(slots=True)
 class Settings:
-    """What a router was opened with."""
+    """The arguments with which a router was opened."""
 
     endpoints: tuple[str, ...]
     timeout_seconds: float
@@ -64,7 +65,7 @@ class Settings:
 
 
 class Connection(Protocol):
-    """Keeps one endpoint connected, and tells its driver what happens. None of this waits."""
+    """Keeps one endpoint connected, and reports connection events and replies to its driver. No method blocks."""
 
     endpoint: str
 
@@ -72,17 +73,20 @@ class Connection(Protocol):
         """Send requests; only between ``connected`` and ``disconnected``."""
 
     def look_at_queue(self, now_us: int) -> tuple[int, int] | None:
-        """Which requests left late, if any did, as ``SendQueue.look`` tells it."""
+        """Return (since, until) if the requests sent from ``since`` on were not transmitted before ``until``.
+
+        Returns None if there is no such delay to report. See ``SendQueue``.
+        """
 
     def drop(self) -> None:
-        """Close the connection, which the core counts as disconnected already, and connect anew."""
+        """Close the connection, which the core already considers disconnected, and reconnect."""
 
     def close(self) -> None:
-        """It is not wanted any more; nothing is reported from here on."""
+        """Close the connection permanently. No further events are reported to the driver."""
 
 
 class Scope(Protocol):
-    """What is used of a cancel scope."""
+    """The subset of ``anyio.CancelScope`` that the router uses."""
 
     def __enter__(self) -> Scope: ...
 
@@ -95,18 +99,18 @@ class LeaseScope:
     """Interrupts the body of a lock when its lease is lost. This base is for threads, which cannot be interrupted."""
 
     def cancel(self) -> None:
-        """The lease is lost."""
+        """Interrupt the body, because the lease is lost."""
 
     def note_raised(self, error: BaseException) -> None:
-        """The caller is about to get this ``LeaseLost``."""
+        """Record that ``error``, a ``LeaseLost``, is about to be raised to the caller."""
 
     def leave(self, kind: Any, error: BaseException | None, trace: Any) -> bool:
-        """The body has ended. Returns whether ``error`` is this scope's own cancellation."""
+        """Leave the scope at the end of the body. Returns whether ``error`` is this scope's own cancellation."""
         return False
 
 
 class Driver(ABC):
-    """The shell around one ``RouterCore``. ``flush`` asks the face to ``pump`` soon."""
+    """Performs the I/O for one ``RouterCore``. The ``flush`` callback must make the subclass call ``pump`` soon."""
 
     def __init__(self, settings: Settings, waiting: Waiting, flush: Callable[[], object]) -> None:
         self._random = Random()
@@ -129,13 +133,14 @@ class Driver(ABC):
         self._endpoints = settings.endpoints
         self._stale_reads_in_flight = 0
         self._tick_us = NEVER_US
+        """The time at which the driver next wakes up to run the core's timers."""
         self._look_us = self.limits.silence_ms_max * 1000 // _LOOKS
         self._connections: dict[str, Connection] = {}
         self._unreachable_since_us: dict[str, int] = {}
         self.renewals: set[KeyRenewal] = set()
         self.is_closing = False
         self.logs_outages = True
-        """Off for probes that wait for a host to start."""
+        """Whether unreachable endpoints are logged. False for probes that wait for a host to start."""
 
     def __str__(self) -> str:
         return ",".join(self._endpoints) + (", closed" if self.dispatcher.closed else "")
@@ -147,19 +152,20 @@ class Driver(ABC):
     # --- calls
 
     def begin(self, timeout_seconds: float | None) -> int:
-        """The deadline of a call that starts and takes no turn; RuntimeError where the router cannot be used."""
+        """Return the deadline of a new call, without waiting for a call slot. Raises as ``Dispatcher.deadline_us``."""
         return self.dispatcher.deadline_us(timeout_seconds)
 
     def wait(self, call: Call) -> Awaitable[None]:
-        """Wait until ``call``, just submitted to the core, is done. Unavailable where the router was closed since."""
+        """Wait until ``call``, just submitted to the core, is done. Raises ``Unavailable`` if the router is closed."""
         if self.dispatcher.closed:
             raise self._ended("no")
         return self.dispatcher.wait(call)
 
     async def wait_for_hosts(self, calls: Sequence[HostCall], applied: Applied = "no") -> None:
-        """Wait until all questions are answered or failed. Unavailable when the router is closed first.
+        """Wait until all ``calls`` have a reply or have failed. Raises ``Unavailable`` if the router is closed first.
 
-        ``applied`` is what is known of earlier attempts to get the same done.
+        ``applied`` says whether earlier attempts at the same operation may have taken effect, and is reported in that
+        error.
         """
         try:
             for call in calls:
@@ -173,7 +179,10 @@ class Driver(ABC):
             raise self._ended("unknown" if is_unknown else applied)
 
     async def take_turn(self, timeout_seconds: float | None) -> int:
-        """Wait for a place; the deadline of the call, which must begin at once. Raises DeadlineExceeded."""
+        """Wait for a free call slot, and return the call's deadline. Raises ``DeadlineExceeded`` on a timeout.
+
+        The caller must submit its call before its next await, or another caller could take the slot.
+        """
         dispatcher = self.dispatcher
         deadline_us = dispatcher.deadline_us(timeout_seconds)
         turn = dispatcher.call_slots.join()
@@ -190,11 +199,11 @@ class Driver(ABC):
             raise DeadlineExceeded(
                 f"timed out waiting for a call slot (in_flight_max={dispatcher.in_flight})", applied="no"
             )
-        dispatcher.flush_soon()  # Then it is seen whether the call took the place: it may be refused at once.
+        dispatcher.flush_soon()  # If the call is rejected without using the slot, the flush passes the slot on.
         return deadline_us
 
     async def await_map(self, deadline_us: int) -> None:
-        """Wait until a host has told the shard map, and with it how large a value may be."""
+        """Wait until the shard map, which includes the limit on value sizes, has been received from a host."""
         if self.core.shard_map is None:
             call = self.core.await_map(deadline_us)
             await self.wait(call)
@@ -213,7 +222,7 @@ class Driver(ABC):
                 await self.sleep(_CLEANUP_POLL_SECONDS)
 
     def can_call(self) -> bool:
-        """Whether the caller runs in this driver's event loop, if it has one."""
+        """Returns whether the caller runs in this driver's event loop. Always True for the blocking driver."""
         try:
             self._waiting.check_caller()
         except RuntimeError:
@@ -223,7 +232,7 @@ class Driver(ABC):
     def signal(self) -> Signal:
         return Signal(self._waiting)
 
-    # --- what each face does in its own way
+    # --- differences between the async and blocking drivers
 
     def log(self, level: int, message: str, *arguments: object) -> None:
         """Log to the client's logger."""
@@ -239,11 +248,11 @@ class Driver(ABC):
 
     @abstractmethod
     async def wait_until(self, signal: Signal, deadline_us: int) -> bool:
-        """Wait for ``signal``; False when the deadline came first."""
+        """Wait for ``signal``. Returns False if the deadline passes first."""
 
     @abstractmethod
     def cancel_scope(self, *, shield: bool = False) -> Scope:
-        """As anyio's. Nothing cancels a thread, so there it does nothing."""
+        """Return a scope like ``anyio.CancelScope``. In the blocking driver it does nothing."""
 
     @abstractmethod
     async def run_blocking(self, function: Callable[[], object]) -> object:
@@ -258,21 +267,21 @@ class Driver(ABC):
 
     @abstractmethod
     async def _wait_in_line(self, turn: Awaited, deadline_us: int) -> bool:
-        """Whether ``turn`` was woken before the deadline."""
+        """Wait until ``waiter`` is woken. Returns False if the deadline passes first."""
 
     @abstractmethod
     def _connect(self, endpoint: str) -> Connection:
-        """Begin to keep ``endpoint`` connected."""
+        """Create a connection that keeps ``endpoint`` connected."""
 
     @abstractmethod
     def _tick_sooner(self) -> None:
-        """The core has a deadline before ``_tick_us``."""
+        """Reschedule the driver's timer, because the core has a deadline before ``_tick_us``."""
 
-    # --- life
+    # --- shutdown
 
     @property
     def fault(self) -> BaseException | None:
-        """What broke the router down: a bug, since every operating error is handled."""
+        """The exception that stopped the router, if any. It indicates a bug: all operating errors are handled."""
         return self.dispatcher.fault
 
     def _start_leaving(self) -> None:
@@ -291,7 +300,7 @@ class Driver(ABC):
             await self._close_sessions()
 
     async def _close_sessions(self) -> None:
-        """Shards have room for only so many sessions, and short-lived programs would use it up."""
+        """Close the router's sessions. A shard holds a limited number, which short-lived programs would exhaust."""
         if self.dispatcher.closed:
             return
         with self.cancel_scope(shield=True):
@@ -300,7 +309,7 @@ class Driver(ABC):
                     await self.dispatcher.wait(call)
 
     def _end(self) -> None:
-        """Fail all calls under way, and refuse further ones."""
+        """Fail all calls in flight, and reject further calls."""
         if self.fault is not None and not self.dispatcher.closed:
             self.log(logging.ERROR, "the router failed, ending its locks, watches and registrations: %r", self.fault)
         self.dispatcher.closed = True
@@ -319,10 +328,10 @@ class Driver(ABC):
         ended.__cause__ = self.fault
         return ended
 
-    # --- the loop of the core
+    # --- driving the core
 
     def pump(self) -> None:
-        """Carry out whatever the core asks for. Called after every input; never waits."""
+        """Flush the core and handle its output. Called after every input; never waits."""
         self._pump(now_us())
 
     def _pump(self, now: int) -> None:
@@ -336,7 +345,7 @@ class Driver(ABC):
             self._connections[endpoint].send(frames, now)
         self.dispatcher.wake_done(output)
         for endpoint in output.drops:
-            if endpoint in self._connections:  # It may have been let go since.
+            if endpoint in self._connections:  # The connection may have been closed since.
                 self._connections[endpoint].drop()
                 self._log_outage(endpoint, "it gave no usable answer in time")
         if output.wanted is not None:
@@ -347,7 +356,7 @@ class Driver(ABC):
             self._tick_sooner()
 
     def _look_at_queues(self, now: int) -> None:
-        """No host can answer what it has not got: tell the core which requests took their time to leave."""
+        """Report requests that were delayed in a send queue to the core, which postpones their timeouts."""
         for endpoint, connection in self._connections.items():
             late = connection.look_at_queue(now)
             if late is not None:
@@ -363,24 +372,27 @@ class Driver(ABC):
             if endpoint not in self._connections:
                 self._connections[endpoint] = self._connect(endpoint)
 
-    # --- what connections tell
+    # --- connection events
 
     @property
     def cluster_id(self) -> bytes:
-        """The cluster that is looked for; empty while it is not known."""
+        """The id of the cluster that this router belongs to; empty until the shard map is known."""
         shard_map = self.core.shard_map
         return b"" if shard_map is None else shard_map.cluster_id
 
     def is_unreachable(self, endpoint: str) -> bool:
-        """Whether an outage of this endpoint has been logged and has not ended."""
+        """Returns whether an outage of ``endpoint`` has been logged and has not ended."""
         return endpoint in self._unreachable_since_us
 
     def hello(self) -> bytes:
-        """What a connection says first."""
+        """Return the encoded hello, which is the first frame on each connection."""
         return encode_hello(Hello(role=Role.CLIENT, cluster_id=self.cluster_id, founding_id=self.core.founding_id))
 
     def greeted_by(self, endpoint: str, frame: bytes, session: Session | None) -> tuple[int, int]:
-        """The host and tier that answered a hello so. Raises ``ProtocolError`` for a refusal."""
+        """Check the reply to a hello, and return the peer's host id and tier.
+
+        Raises ``ProtocolError`` for a refusal.
+        """
         reply = decode_hello_reply(frame)
         if reply.error is not None:
             raise ProtocolError(reply.error.code, reply.error.text)
@@ -391,14 +403,14 @@ class Driver(ABC):
         return reply.host, reply.tier
 
     def retry_seconds(self, failures: int) -> float:
-        """The wait before the next attempt to connect."""
+        """Return the backoff before the next attempt to connect, after ``failures`` consecutive failures."""
         longest: float = min(RETRY_SECONDS_MIN * 2 ** min(failures - 1, 16), RETRY_SECONDS_MAX)
         return longest * (0.5 + self._random.random() / 2)
 
     def connected(self, connection: Connection, host: int, tier: int) -> None:
-        """It has said hello."""
+        """Handle a connection that has completed its hello exchange."""
         if self._connections.get(connection.endpoint) is not connection:
-            return  # It was let go between the answer's arrival and its task's turn.
+            return  # The connection was closed after the hello reply arrived, but before its task ran.
         now = now_us()
         if (since_us := self._unreachable_since_us.pop(connection.endpoint, None)) is not None:
             self.log(logging.INFO, "reconnected to %s after %.1f s", connection.endpoint, (now - since_us) / 1e6)
@@ -407,11 +419,11 @@ class Driver(ABC):
         self._pump(now)
 
     def received(self, connection: Connection, replies: Sequence[ClientReply]) -> None:
-        """Replies arrived. Raises ``ProtocolError`` for one that answers nothing that was asked."""
+        """Pass replies to the core. Raises ``ProtocolError`` for a reply that does not match its request."""
         now = now_us()
         dispatcher = self.dispatcher
         if dispatcher.flush_scheduled and self._stale_reads_in_flight >= self.limits.paced_operations_min:
-            self.pump()  # Reads that wait to leave need not wait for those that these answers bring.
+            self.pump()  # Send the queued reads now, without waiting for the reads that these replies trigger.
         for reply in replies:
             self.core.received(connection.endpoint, reply, now)
         self._carry_out(self.core.take(), now)
@@ -420,30 +432,30 @@ class Driver(ABC):
             dispatcher.flush_soon()
 
     def heard(self, connection: Connection) -> None:
-        """A part of a reply arrived."""
+        """Record that part of a reply arrived, which shows that the host is alive."""
         self.core.heard(connection.endpoint, now_us())
 
     def disconnected(self, connection: Connection, reason: str) -> None:
-        """It is gone, or could not be made."""
+        """Handle a lost connection, or a failed attempt to connect."""
         reason = self.destinations.describe(connection.endpoint, reason)
         self._log_outage(connection.endpoint, reason)
         self.core.host_disconnected(connection.endpoint, now_us(), reason)
         self.pump()
 
     def _log_outage(self, endpoint: str, reason: str) -> None:
-        """Once per outage, not for each attempt to reconnect."""
+        """Log a warning once per outage, not for each attempt to reconnect."""
         if self.logs_outages and endpoint not in self._unreachable_since_us and not self.is_closing:
             self._unreachable_since_us[endpoint] = now_us()
             self.log(logging.WARNING, "%s is unreachable, retrying: %s", endpoint, reason)
 
 
 def why_failed(error: Exception) -> str:
-    """Why a connection failed, in a few words."""
+    """Return a short description of the root cause of a connection error."""
     cause: BaseException = error
     while (deeper := cause.exceptions[0] if isinstance(cause, BaseExceptionGroup) else cause.__cause__) is not None:
         cause = deeper
     if isinstance(cause, OSError) and cause.errno is not None and cause.errno > 0:
-        return os.strerror(cause.errno)  # Each library has a longer text of its own for the same.
+        return os.strerror(cause.errno)  # Each library words the same errno differently, and at greater length.
     if isinstance(cause, OSError) and cause.strerror:
         return cause.strerror
     return str(cause) or type(cause).__name__

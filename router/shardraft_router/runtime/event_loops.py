@@ -1,9 +1,9 @@
-"""What differs between trio and asyncio; everything else of the asynchronous face is anyio.
+"""The differences between trio and asyncio. The rest of the async client uses anyio.
 
-After the hello, all bytes of a connection go through its ``Channel``.
-A stream of anyio sends from a task, which is woken for it and again afterwards, and reads once in vain before it waits.
-Under trio the socket itself is used: what it takes at once is sent by whoever has something to send, and it is read
-when it is ready. Under asyncio its transport does so already.
+After the hello, all bytes of a connection go through its ``Channel``, which is cheaper than an anyio stream. A stream
+needs a task for sending, which is woken before and after each send, and it tries a read that usually fails before it
+waits. Under trio the channel uses the socket directly: the caller sends whatever the socket accepts immediately, and
+the socket is read only when it is readable. Under asyncio, the transport already works that way.
 """
 
 from __future__ import annotations
@@ -24,33 +24,37 @@ from shardraft_router.runtime.lease_scopes import AsyncioLeaseScope
 from shardraft_router.runtime.waiting import Awaited, Child, Waiting, elsewhere
 
 _PIECE_BYTES: Final = 64 << 10
-"""What is handed to a stream at once, which does not tell how much of it has gone."""
+"""The most bytes that are passed to a stream in one send. A stream does not report the progress of a send."""
 
 
 class Channel(Protocol):
-    """One connection; one task receives, and one sends what did not go at once. Both raise as anyio's streams do."""
+    """The byte stream of one connection.
+
+    One task calls ``receive``, and another calls ``send`` with the data that ``send_at_once`` left over. Both methods
+    raise the same errors as anyio's streams.
+    """
 
     async def receive(self) -> bytes: ...
 
     def send_at_once(self, data: bytes) -> bytes:
-        """Send without waiting; what is left."""
+        """Send as much of ``data`` as possible without waiting, and return the unsent rest."""
         ...
 
     async def send(self, data: bytes) -> None: ...
 
     def unsent_bytes(self) -> int:
-        """How much of all that was to be sent has not reached the other machine."""
+        """Return the number of bytes that were passed to this channel and have not reached the peer."""
         ...
 
 
 class StreamChannel:
-    """A stream of asyncio's. It buffers nothing between two sends, so what goes at once may go past it."""
+    """A channel on an asyncio stream. The stream buffers nothing between sends, so ``send_at_once`` may bypass it."""
 
     def __init__(self, stream: ByteStream) -> None:
         self._stream = stream
         self._socket: socket.socket = stream.extra(SocketAttribute.raw_socket)
         self._waiting = 0
-        # Other loops may go on naming a descriptor that they have closed, and that another file has by now.
+        # Other event loops may still report a descriptor that they have closed, and that another file has reused.
         self._may_write = SOCKETS_ARE_FILES and isinstance(asyncio.get_running_loop(), asyncio.SelectorEventLoop)
 
     async def receive(self) -> bytes:
@@ -60,7 +64,7 @@ class StreamChannel:
         try:
             return data[os.write(self._socket.fileno(), data) :] if self._may_write else data
         except OSError:
-            return data  # It takes nothing, or is broken: the sending task finds out which.
+            return data  # The socket is full or broken. The writer task will find out which.
 
     async def send(self, data: bytes) -> None:
         self._waiting = len(data)
@@ -74,14 +78,14 @@ class StreamChannel:
 
 
 class SocketChannel:
-    """The socket of ``stream``, which does not block."""
+    """A channel that uses the non-blocking socket of ``stream`` directly."""
 
     def __init__(self, stream: ByteStream, wait_readable: Any, wait_writable: Any) -> None:
         self._socket: socket.socket = stream.extra(SocketAttribute.raw_socket)
         self._wait_readable = wait_readable
         self._wait_writable = wait_writable
         self._waiting = 0
-        # Bytes of that size, made for each receive and cut to what came, would be mapped and unmapped each time.
+        # Reused, because allocating a buffer of this size for each receive would map and unmap memory each time.
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
 
     async def receive(self) -> bytes:
@@ -101,7 +105,7 @@ class SocketChannel:
         try:
             sent = self._socket.send(data)
         except OSError:
-            return data  # It takes nothing, or is broken: the sending task finds out which.
+            return data  # The socket is full or broken. The writer task will find out which.
         return data[sent:] if sent < len(data) else b""
 
     async def send(self, data: bytes) -> None:
@@ -121,22 +125,25 @@ class SocketChannel:
 
 
 class EventLoop(Waiting, Protocol):
-    """A Ctrl-C that meets a spawned task, or one of its ``guarded`` children, is raised in the main task instead."""
+    """The operations that ``AsyncDriver`` needs from trio or asyncio.
+
+    A Ctrl-C that interrupts a spawned task, or one of its ``guarded`` children, is raised in the main task instead.
+    """
 
     def spawn(self, main: Callable[[], Awaitable[None]]) -> None:
         """Run ``main``, which raises nothing but cancellation and Ctrl-C, in a task that belongs to no task group."""
         ...
 
     def guarded(self, child: Child) -> Child:
-        """``child`` as a task to start from ``main``: as a rule no Ctrl-C is raised in it."""
+        """Wrap ``child``, a task function that ``main`` starts, so that Ctrl-C is normally not raised in it."""
         ...
 
     def interrupt(self) -> None:
-        """Pass a Ctrl-C on that met a task which is not guarded."""
+        """Forward a Ctrl-C that was raised in an unguarded task to the main task."""
         ...
 
     def channel(self, stream: ByteStream) -> Channel:
-        """The cheapest way to send and receive on a connection."""
+        """Return the fastest ``Channel`` that this event loop supports for ``stream``."""
         ...
 
     def lease_scope(self) -> LeaseScope: ...
@@ -166,7 +173,7 @@ class AsyncioWaiting:
         try:
             await future
         except asyncio.CancelledError:
-            if call.waiter is not None:  # Else it was woken, and cancelled before it could run.
+            if call.waiter is not None:  # Otherwise the task was woken, and cancelled before it could run.
                 call.waiter = None
                 abandon(call)
             raise
@@ -186,10 +193,10 @@ class AsyncioWaiting:
         self._task = self._loop.create_task(run(), name="shardraft_router")
 
     def guarded(self, child: Child) -> Child:
-        return child  # Under asyncio.run no Ctrl-C is raised in any task: it cancels the main one.
+        return child  # asyncio.run handles Ctrl-C by cancelling the main task, and raises it in no task.
 
     def interrupt(self) -> None:
-        raise KeyboardInterrupt  # The loop passes it on to whoever runs it.
+        raise KeyboardInterrupt  # The event loop propagates this to the code that runs the loop.
 
     def channel(self, stream: ByteStream) -> Channel:
         return StreamChannel(stream)
@@ -202,7 +209,10 @@ class AsyncioWaiting:
 
 
 def _is_trio_running() -> bool:
-    """Works with any version of trio, since an asyncio program may have imported an old one."""
+    """Returns whether the caller runs in a trio task.
+
+    This must work with any version of trio, because an asyncio program may have imported an old version.
+    """
     trio = sys.modules.get("trio")
     if trio is None:
         return False
@@ -214,11 +224,14 @@ def _is_trio_running() -> bool:
 
 
 class _NoEventLoopError(RuntimeError, AttributeError):
-    """A global router's properties raise this. ``unittest.mock`` and ``inspect`` tolerate only ``AttributeError``."""
+    """Raised when a global router is used outside an event loop.
+
+    It is also an ``AttributeError``, because ``unittest.mock`` and ``inspect`` tolerate no other error from a property.
+    """
 
 
 def current_loop() -> object:
-    """An object that identifies the running event loop."""
+    """Return an object that identifies the running event loop."""
     if _is_trio_running():
         return sys.modules["trio"].lowlevel.current_trio_token()
     try:
@@ -230,7 +243,7 @@ def current_loop() -> object:
 
 
 def waiting_here() -> EventLoop:
-    """The form for the event loop that is running; RuntimeError when none is."""
+    """Return the ``EventLoop`` implementation for the running loop. Raises ``RuntimeError`` if none is running."""
     if _is_trio_running():
         from shardraft_router.runtime.waiting_trio import TrioWaiting
 

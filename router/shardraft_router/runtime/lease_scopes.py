@@ -26,7 +26,7 @@ class AsyncioLeaseScope(LeaseScope):
         self._raised: weakref.ref[BaseException] | None = None
 
     def cancel(self) -> None:
-        # Not at once: the task may be running, and leave the body before its next await.
+        # The cancellation is deferred, because the task may be running and may leave the body before its next await.
         with suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(self._cancel_unless_unwinding)
 
@@ -61,7 +61,10 @@ class AsyncioLeaseScope(LeaseScope):
 
 
 class TrioLeaseScope(LeaseScope):
-    """A cancel scope. Trio has no other way to cancel, and requires that the entering task also leaves it."""
+    """Cancels the body through a cancel scope, which is trio's only way.
+
+    The task that entered it must also leave it.
+    """
 
     def __init__(self) -> None:
         self._scope = anyio.CancelScope()

@@ -11,12 +11,15 @@ from shardraft_router.runtime.cluster_view import ask_statuses, discover
 
 
 def member_addresses(router: Router) -> list[str]:
-    """The advertised addresses: reachable members first, and voters before learners. Empty until a host answers."""
+    """Return the advertised addresses: reachable members first, and voters before learners.
+
+    The list is empty until the shard map has been received.
+    """
     driver = router._driver
     if (shard_map := driver.core.shard_map) is None:
         return []
     addresses = [each.endpoint for each in shard_map.hosts]
-    SystemRandom().shuffle(addresses)  # A hung host still accepts connections, so a retry must get another.
+    SystemRandom().shuffle(addresses)  # A hung host still accepts connections, so a retry must try another host.
     addresses += [each.endpoint for each in driver.core.learners]
     return sorted(filter(is_endpoint, addresses), key=driver.is_unreachable)
 

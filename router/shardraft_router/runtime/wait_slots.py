@@ -1,9 +1,9 @@
-"""Reusable slots in which trio's tasks wait, so that a wait allocates nothing but a generator.
+"""Reusable slots in which trio tasks wait, so that a wait allocates only a generator.
 
-To park a task, trio takes a trap that holds the function which ends the wait on cancellation. Its documented way makes
-both anew for each wait, and an outcome for each wake. A slot keeps them, which saves about 1.4 us of the 5 to 8 that a
-call costs. trio does not promise that a trap may be used twice; ``tests/router/test_waiting.py`` checks it. This module
-is compiled, and knows trio only by the functions that it is given.
+To suspend, a trio task yields a trap object that holds an abort function, which ends the wait on cancellation. Trio's
+documented API creates both for each wait, and an outcome for each wake. A slot reuses them, which saves about 1.4 us of
+the 5 to 8 us that a call costs. Trio does not guarantee that a trap can be reused, so ``tests/router/test_waiting.py``
+checks that. This module is compiled; trio's functions are passed in, not imported.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import Any, Final
 from shardraft_router.runtime.waiting import Awaited, elsewhere
 
 _IDENT: Final = get_ident
-"""Compiled code finds a name of its own faster than one that it imports."""
+"""A local alias, because compiled code looks up its own names faster than imported names."""
 
 Abandon = Callable[[Any], object]
 
 
 class WaitSlot:
-    """A place for one task at a time. ``trap`` is what the task yields."""
+    """The state of one waiting task, reused for later waits. The task yields ``trap`` to suspend itself."""
 
     __slots__ = ("_slots", "abandon", "call", "task", "trap")
 
@@ -33,7 +33,7 @@ class WaitSlot:
         self.trap: Any = slots.trap_of(self.abort)
 
     def abort(self, _: object) -> Any:
-        """Trio cancels the task that waits here, and wakes it itself."""
+        """Abandon the call and free the slot. Trio calls this to cancel the waiting task, and then reschedules it."""
         call, abandon = self.call, self.abandon
         call.waiter = None
         self._slots.leave(self)
@@ -42,10 +42,10 @@ class WaitSlot:
 
 
 class WaitSlots:
-    """All places of one trio run, and its thread.
+    """The pool of wait slots for one router in one trio run.
 
-    ``yielding`` is the generator function that yields a trap, ``trap_of`` makes the trap that goes with an abort
-    function, and ``woken`` is what ``reschedule`` hands to a task.
+    ``yielding`` is the generator function that yields a trap. ``trap_of`` creates the trap for an abort function.
+    ``woken`` is the outcome that ``reschedule`` passes to a task, and ``aborted`` is the result of an abort function.
     """
 
     def __init__(
@@ -85,11 +85,11 @@ class WaitSlots:
         if slot is not None:
             call.waiter = None
             task = slot.task
-            # From here on trio cannot cancel this wait any more, so another may have the place before the task runs.
+            # Trio cannot cancel this wait once the task is rescheduled, so the slot can be reused before the task runs.
             self._reschedule(task, self._woken)
             self.leave(slot)
 
     def leave(self, slot: WaitSlot) -> None:
-        """The place is free."""
+        """Clear ``slot`` and return it to the pool."""
         slot.task = slot.call = slot.abandon = None
         self._free.append(slot)

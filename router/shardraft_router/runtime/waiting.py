@@ -1,14 +1,13 @@
 """How a task or a thread waits for a call, and how it is woken: one contract for trio, asyncio and threads.
 
-anyio offers nothing as cheap as what trio and asyncio each have: parking a task and rescheduling it
-directly, with no event, task, or timeout scope per operation.
+Trio and asyncio can each suspend and reschedule a task directly, without an event, task or timeout scope per operation.
+anyio offers nothing as cheap, so each has its own implementation.
 
-- ``wait(call, abandon)`` returns once ``wake(call)`` was called after it began to wait.
-- When the waiting task is cancelled first, ``abandon(call)`` is called at once or before the task runs again,
-  ``call.waiter`` is None from then on, and the cancellation goes on in the task. So each wait is either woken or
-  abandoned, never both.
-- ``wake`` of a call that nobody waits for does nothing; it may be called from any task of the same loop.
-- ``check_caller`` raises RuntimeError from another thread or another event loop.
+- ``wait(call, abandon)`` returns once ``wake(call)`` is called after the wait began.
+- If the waiting task is cancelled first, ``abandon(call)`` is called before the task continues, ``call.waiter`` is None
+  from then on, and the cancellation propagates in the task. So each wait is either woken or abandoned, never both.
+- ``wake`` does nothing if the call has no waiter. Any task of the same event loop may call it.
+- ``check_caller`` raises RuntimeError in another thread or another event loop.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ from typing import Any, Protocol
 
 
 class Awaited(Protocol):
-    """What can be waited for: the ``waiter`` belongs to this module."""
+    """An object that a caller can wait for. Only the ``Waiting`` implementation sets its ``waiter``."""
 
     waiter: Any
 
 
 Child = Callable[..., Coroutine[Any, Any, None]]
-"""The function of a task that a spawned one starts."""
+"""The async function of one of the driver's background tasks."""
 
 
 class Waiting(Protocol):
-    """One event loop, or all threads that share a blocking router."""
+    """Suspends and wakes the tasks of one event loop, or the threads that share a blocking router."""
 
     def check_caller(self) -> None:
         """Raise RuntimeError unless the caller runs in this loop."""
@@ -39,12 +38,12 @@ class Waiting(Protocol):
         ...
 
     def wake(self, call: Awaited) -> None:
-        """Let the task that waits for ``call`` go on, if one does."""
+        """Wake the task that waits for ``call``, if there is one."""
         ...
 
 
 class Signal:
-    """A thing to wait for that may have happened before; for one waiting task."""
+    """An auto-reset event for a single waiting task. A ``set`` before the ``wait`` is not lost."""
 
     def __init__(self, waiting: Waiting) -> None:
         self.waiter: Any = None
@@ -61,14 +60,14 @@ class Signal:
             self._waiting.wake(self)
 
     async def wait(self) -> None:
-        """Wait until it is set, and take that back."""
+        """Wait until the signal is set, and then clear it."""
         if not self._raised:
             await self._waiting.wait(self, nobody_waits)
         self._raised = False
 
 
 def nobody_waits(_: object) -> None:
-    """What was waited for stays as it is when the wait is cancelled."""
+    """An ``abandon`` callback for waits that need no cleanup when they are cancelled."""
 
 
 def elsewhere(what: str) -> RuntimeError:

@@ -1,4 +1,4 @@
-"""Waiting under trio: the task parks and is rescheduled."""
+"""``Waiting`` and ``EventLoop`` for trio, which suspend and reschedule tasks through ``trio.lowlevel``."""
 
 from __future__ import annotations
 
@@ -29,11 +29,14 @@ from shardraft_router.runtime.wait_slots import WaitSlots
 from shardraft_router.runtime.waiting import Child
 
 _REUSABLE_TRAPS: Final = ("0.32.", "0.33.", "0.34.", "0.35.")
-"""Reusing traps relies on the internals of these versions of trio. Any other gets the slower, documented calls."""
+"""Reusing traps relies on the internals of these trio versions. Other versions use the slower, documented calls."""
 
 
 class _Woken(Outcome[None]):
-    """What a woken task is given. An ``outcome.Value`` serves once, and making one costs a third of the wake."""
+    """A reusable outcome for a woken task.
+
+    An ``outcome.Value`` is single-use, and costs a third of a wake to create.
+    """
 
     def unwrap(self) -> None:
         return None
@@ -50,14 +53,14 @@ _WOKEN: Final = _Woken()
 
 @types.coroutine
 def _yielding(trap: Any) -> Generator[Any, Any, None]:
-    """Park the running task. Whoever is cancelled is given another outcome, which raises."""
+    """Suspend the running task. A cancelled task resumes with another outcome than ``_WOKEN``, which raises."""
     outcome = yield trap
     if outcome is not _WOKEN:
         outcome.unwrap()
 
 
 def _trap_of(abort: Callable[[Any], Abort]) -> Any:
-    """What ``wait_task_rescheduled`` yields; trio takes out ``abort`` and keeps nothing else, so it serves again."""
+    """Return the trap that ``wait_task_rescheduled`` yields. Trio only reads ``abort`` from it, so it can be reused."""
     waiting = wait_task_rescheduled(abort)
     trap = waiting.send(None)
     waiting.close()
@@ -79,8 +82,8 @@ def _new_slots() -> WaitSlots:
 class TrioWaiting:
     """The ``Waiting`` contract on ``trio.lowlevel``.
 
-    A thread runs one trio loop at a time, and a router does not outlive the one it was opened in, so callers are told
-    apart by their thread.
+    A thread runs one trio loop at a time, and a router does not outlive the loop in which it was opened. So
+    ``check_caller`` only has to compare threads.
     """
 
     def __init__(self) -> None:
@@ -101,13 +104,13 @@ class TrioWaiting:
             try:
                 await main()
             except* KeyboardInterrupt:
-                self.interrupt()  # A system task that fails takes the whole program with it.
+                self.interrupt()  # An exception that escapes a system task would crash the whole trio run.
 
         # A nursery around the caller's body would wrap its errors in groups; a system task does not.
         spawn_system_task(run, name="shardraft_router")
 
     def guarded(self, child: Child) -> Child:
-        # Only system tasks are protected by themselves, and the tasks that these start are none.
+        # Trio protects system tasks from Ctrl-C automatically, but not the tasks that they start.
         @enable_ki_protection
         async def run(*arguments: Any) -> None:
             await child(*arguments)
