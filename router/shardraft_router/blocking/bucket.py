@@ -1,7 +1,7 @@
 """Buckets without ``await``.
 
-The asynchronous classes run here on top of the blocking router, not inside its driver like the other twins. So a codec,
-which is the program's code, never holds up other threads, and a bucket survives a fork as its router does.
+Unlike the other blocking wrappers, these run the async ``Bucket`` on top of the blocking router, not inside its driver.
+So a codec, which is the program's code, never blocks other threads, and a bucket survives a fork as its router does.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ Arguments = ParamSpec("Arguments")
 
 
 def check_plain_function(function: Callable[..., object]) -> None:
-    """Calling any other kind of function would not run its body, so the transaction would silently do nothing."""
+    """Raise ``TypeError`` for an async or generator function.
+
+    Calling such a function does not run its body, so the transaction would silently do nothing.
+    """
     if iscoroutinefunction(function) or isgeneratorfunction(function) or isasyncgenfunction(function):
         raise TypeError("a blocking transaction takes a plain function: write def, without async or yield")
 
@@ -55,7 +58,7 @@ def _run(coroutine: Coroutine[Any, Any, Result]) -> Result:
 def _blocking(
     method: Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[Any, Arguments], Result]:
-    """The twin of an asynchronous method."""
+    """Return a blocking wrapper for an async method of ``Bucket``."""
 
     @wraps(method)
     def twin(self: Bucket[Any], /, *arguments: Any, **named: Any) -> Result:
@@ -67,7 +70,7 @@ def _blocking(
 def _streaming(
     kind: Callable[[Any, Any], Result], method: Callable[Concatenate[Any, Arguments], Any]
 ) -> Callable[Concatenate[Any, Arguments], Result]:
-    """The twin of a method that returns a scan or a watch."""
+    """Wrap a ``Bucket`` method that returns a scan or a watch, so that it returns the blocking class ``kind``."""
 
     @wraps(method)
     def twin(self: Bucket[Any], /, *arguments: Any, **named: Any) -> Result:
@@ -123,7 +126,7 @@ class BucketScan(Iterator[tuple[str, Value]]):
         return self._raw.age_seconds
 
     def items(self) -> Iterator[BucketItem[Value]]:
-        """The same keys with their revisions and remaining TTLs."""
+        """Iterate over ``BucketItem`` objects, which also have the revision and remaining TTL."""
         return map(self._encoding.item, self._raw.items())
 
     def close(self) -> None:
@@ -161,7 +164,7 @@ class BucketWatch(Iterator[BucketChange[Value]]):
 
     @property
     def token(self) -> str:
-        """Resumes after the last change that was yielded or taken."""
+        """A token that resumes the watch after the last change that was yielded or taken."""
         return self._raw.token
 
     def close(self) -> None:
@@ -202,7 +205,7 @@ class Bucket(Generic[Value]):
     delete_prefix = _blocking(original.Bucket.delete_prefix)
 
     def raw_key(self, key: str) -> bytes:
-        """The router's key for ``key``."""
+        """Return the full key that the router uses for ``key``: the bucket's prefix, followed by ``key``."""
         return self._encoding.raw_key(key)
 
     def transact(

@@ -1,4 +1,4 @@
-"""One endpoint on a socket that never blocks; whichever thread drives moves it on.
+"""The connection to one endpoint, on a non-blocking socket. The thread that is driving the core performs its I/O.
 
 All bytes go through ``_write`` and ``_read``.
 """
@@ -37,7 +37,11 @@ class _Progress(Enum):
 
 
 class _NameLookup:
-    """The addresses of an endpoint. A name server may take any time, so a thread asks it, and then calls ``done``."""
+    """Resolves the address of a destination, and stores the result or the error in ``found``.
+
+    Numeric addresses and localhost are resolved immediately. A DNS query can take arbitrarily long, so other names are
+    resolved in a separate thread, which then calls ``done``.
+    """
 
     def __init__(self, destination: Destination, driver: BlockingDriver, done: Callable[[], None]) -> None:
         self.found: list[Any] | OSError | None = None
@@ -70,7 +74,7 @@ class PolledConnection:
         self.endpoint = endpoint
         self.socket: socket.socket | None = None
         self.due_us = 0
-        """When the next attempt begins, or this one has failed."""
+        """The time of the next attempt to connect, or the deadline of the current one; ``NEVER_US`` once connected."""
         self._driver = driver
         self._wake = wake
         self._progress = _Progress.DOWN
@@ -90,7 +94,7 @@ class PolledConnection:
 
     @property
     def only_reads(self) -> bool:
-        """Whether it is connected and has nothing left to send."""
+        """Whether the connection is established and has nothing left to send."""
         return self._progress is _Progress.UP and not self._unsent
 
     def send(self, frames: bytes, now_us: int) -> None:
@@ -102,7 +106,7 @@ class PolledConnection:
         try:
             self._write()
         except OSError:
-            pass  # The core is in the middle of its output; the next poll finds the socket broken.
+            pass  # The driver is in the middle of handling the core's output. The next poll detects a broken socket.
 
     def look_at_queue(self, now_us: int) -> tuple[int, int] | None:
         if self.socket is None or self._progress is not _Progress.UP:
@@ -118,16 +122,17 @@ class PolledConnection:
         if self.socket is not None:
             self.socket.close()
         self.socket, self._progress, self.due_us = None, _Progress.DOWN, NEVER_US
-        self._unsent = bytearray()  # In a fork the old one may be lent for ever, to a thread that was sending.
+        # Replaced, not cleared: after a fork, a thread that was sending may have the old buffer locked forever.
+        self._unsent = bytearray()
 
     def resume(self, now: int) -> None:
-        """Nobody drove for a while: an attempt that ran out of time meanwhile has not failed, and begins anew."""
+        """Restart an attempt to connect that timed out while no thread was driving. It does not count as a failure."""
         if self._progress is not _Progress.UP and now >= self.due_us:
             self.close()
             self.due_us = now
 
     def hurry(self) -> None:
-        """Begin the next attempt without waiting."""
+        """Skip the backoff before the next attempt to connect."""
         if self._progress is _Progress.DOWN:
             self.due_us = 0
 
@@ -175,7 +180,8 @@ class PolledConnection:
         return bytes(self._buffer[:size])
 
     def _open(self, layers: Session, data: bytes) -> bytes:
-        self._addresses = []  # This one answers; that the next does not would hide why a certificate was refused.
+        # This address responded, so do not try the others: their errors would hide why a certificate was rejected.
+        self._addresses = []
         try:
             return layers.open(data)
         finally:

@@ -1,12 +1,12 @@
-"""Drives the core from the threads that wait for it (leader and followers).
+"""Drives the core from the threads that wait for it, in the leader/followers threading pattern.
 
-A call runs its coroutine in its own thread, under a mutex that it gives up only where it waits: so code between two
-awaits is as atomic as in an event loop, and nothing ever yields. The first thread that waits polls the sockets for all.
-The others sleep until their call is done, or until that thread leaves and wakes one of them to take over. A single
-thread is never switched.
+A call runs its coroutine in the calling thread, under a mutex that it releases only while it waits. So the code between
+two awaits is as atomic as in an event loop, and the coroutine never yields. The first thread that waits polls the
+sockets for all threads ("drives"). The others sleep until their call is done, or until the polling thread leaves and
+wakes one of them to take over. A single-threaded program therefore needs no thread switch.
 
 Under gevent nothing may switch greenlets while the mutex is held, or a timeout would be raised inside the core. So
-logging and starting threads are put off until the mutex is released.
+logging and starting threads are deferred until the mutex is released.
 """
 
 from __future__ import annotations
@@ -36,16 +36,19 @@ _Polled = dict[int, tuple[PolledConnection, object]]
 """Connections by descriptor, each with the socket that it had when the poll began."""
 
 _IDLE_US: Final = 5_000
-"""When nobody drove for this long, what happened meanwhile is read before anything is sent."""
+"""If no thread has driven the core for this long, the sockets are read before anything is sent."""
 _WAIT_US_MAX: Final = 1_000_000
-"""Timeouts stand still while a machine is suspended and the router's clock does not, so it is read this often."""
+"""The longest single wait. OS timeouts pause while the machine is suspended, but the router's clock keeps running."""
 _THREADS_INSIDE: Final[set[int]] = set()
 """The threads that are in the middle of a call of any router. Only a finalizer can call a router from there."""
 after_fork_in_child(_THREADS_INSIDE.clear)
 
 
 class _Sleeper:
-    """A thread that waits. Anybody may wake it, a signal handler too, and also before it sleeps."""
+    """Lets one thread sleep until it is woken.
+
+    ``wake`` is safe in a signal handler, and is not lost before ``sleep``.
+    """
 
     __slots__ = ("_lock",)
 
@@ -73,7 +76,7 @@ class _NoScope:
 
 
 class _ThreadWaiting:
-    """The ``Waiting`` contract: an exception that strikes a thread while it waits is its cancellation."""
+    """The ``Waiting`` contract for threads. An exception that interrupts a waiting thread cancels its call."""
 
     def __init__(self, driver: BlockingDriver) -> None:
         self._driver = driver
@@ -91,7 +94,7 @@ class _ThreadWaiting:
 
 
 class BlockingDriver(Driver):
-    """The driver of one process. Everything is done through ``run`` or ``call``."""
+    """The driver of a blocking router in one process. All access to the core goes through ``run`` or ``call``."""
 
     _connections: dict[str, PolledConnection]  # type: ignore[assignment]  # Only ``_connect`` makes them.
 
@@ -100,29 +103,33 @@ class BlockingDriver(Driver):
         self.pid = os.getpid()
         self._mutex = threading.Lock()
         self._holder = 0
-        self._bell: Waker | None = Waker()  # Closed with its last user, which may be a late name lookup.
+        """The id of the thread that holds ``_mutex``, or 0."""
+        # Closed when its last reference is dropped, which a slow name lookup may hold.
+        self._bell: Waker | None = Waker()
         self._polling: _Sleeper | None = None
+        """The thread that is polling the sockets, if any. At most one thread polls at a time."""
         self._sleeping: dict[_Sleeper, None] = {}
+        """The threads that sleep while another thread polls, in arrival order."""
         self._poll: tuple[Poll, _Polled] | None = None
         self._poll_sockets: list[object] = []
-        """The sockets for which ``_poll`` can be used again, as long as all connections only read."""
+        """The sockets for which ``_poll`` was built. It is reused while they are unchanged and have nothing to send."""
         self._callbacks: deque[Callable[[], object]] = deque()
         self._after_unlock: deque[Callable[[], object]] = deque()
         self._needed_us: dict[Signal, int] = {}
-        """From when each lock, watch and registration needs the background thread, until its signal is set."""
+        """The time from which each lock, watch or registration needs the background thread, keyed by its end signal."""
         self._background: _Sleeper | None = None
         self._background_due_us = NEVER_US
         self._driven_us = self._looked_us = now_us()
 
-    # --- stepping in and out
+    # --- entering and leaving the driver
 
     def run(self, function: Callable[..., Coroutine[Any, Any, Result]], /, *arguments: Any, **named: Any) -> Result:
-        """Run an asynchronous function of the router to its end."""
+        """Run one of the router's async functions to completion, under the mutex."""
         result: Result = self.call(_finish, function, arguments, named)
         return result
 
     def call(self, function: Callable[..., Result], /, *arguments: Any, **named: Any) -> Result:
-        """Run a plain function of the router."""
+        """Run one of the router's plain functions under the mutex."""
         if self._holder == threading.get_ident() and self.pid == os.getpid():
             raise RuntimeError(
                 "the router was used during one of its own calls: do not use it in a machine's command or query, "
@@ -135,13 +142,14 @@ class BlockingDriver(Driver):
             self._leave()
 
     def finish(self, soon: Callable[[], object], function: Child, /, *arguments: Any) -> None:
-        """Run a cleanup ``function`` where that is possible, and then ``soon``, which schedules whatever is left.
+        """Run the async cleanup ``function`` if possible, and then ``soon``, which schedules any remaining cleanup.
 
-        The garbage collector ends ``with`` blocks in the middle of other calls, and a timeout can prevent ``function``.
+        ``function`` cannot run if the garbage collector ends a ``with`` block in the middle of another call, and a
+        timeout exception can interrupt it.
         """
         if self.pid != os.getpid():
             return
-        if sys.is_finalizing():  # All other threads are stopped for good, wherever they were.
+        if sys.is_finalizing():  # All other threads have been stopped permanently, at arbitrary points.
             if self._mutex.locked():
                 return
             self._polling, self._poll, self._sleeping = None, None, {}
@@ -152,7 +160,7 @@ class BlockingDriver(Driver):
             soon()
 
     def outside(self, function: Callable[..., Result], /, *arguments: Any) -> Result:
-        """Run code of the program in the middle of a call: other threads go on, and signal handlers run."""
+        """Run the program's ``function`` during a call, without the mutex, so that threads and signal handlers run."""
         try:
             self._leave()
             return function(*arguments)
@@ -161,7 +169,7 @@ class BlockingDriver(Driver):
                 self._enter()
             finally:
                 if self._holder != threading.get_ident():
-                    self._enter()  # A second signal struck on the way back, and the call has yet to clean up.
+                    self._enter()  # A second signal interrupted the re-entry, and the call needs the mutex to clean up.
 
     def _enter(self) -> None:
         if self.pid != os.getpid():
@@ -197,7 +205,7 @@ class BlockingDriver(Driver):
         while True:
             try:
                 action = self._after_unlock.popleft()
-            except IndexError:  # Other threads take from it too.
+            except IndexError:  # Other threads also pop from this queue.
                 return
             try:
                 action()
@@ -216,7 +224,10 @@ class BlockingDriver(Driver):
     # --- waiting
 
     def block(self, awaited: Awaited, deadline_us: int, abandon: Callable[[Any], object] | None = None) -> bool:
-        """Wait until ``awaited`` is woken, and drive meanwhile if nobody does; False when the deadline came first."""
+        """Wait until ``awaited`` is woken, and drive the core meanwhile if no other thread does.
+
+        Returns False if the deadline passes first.
+        """
         me = awaited.waiter = _Sleeper()
         try:
             while awaited.waiter is me:
@@ -294,7 +305,7 @@ class BlockingDriver(Driver):
             if is_main:
                 SIGNALS.wake = None
 
-    # --- the work of whoever drives
+    # --- the work of the driving thread
 
     def _work(self, step: Callable[..., None], *arguments: Any) -> None:
         if self.dispatcher.closed:
@@ -302,7 +313,7 @@ class BlockingDriver(Driver):
         try:
             step(*arguments)
         except BaseException as fault:
-            # A bug, or an exception that another thread threw into this one: the core may be half changed.
+            # This is a bug, or an exception injected by another thread. The core's state may be inconsistent.
             self.dispatcher.fault = fault
             self._end()
             raise
@@ -348,7 +359,9 @@ class BlockingDriver(Driver):
             self._looked_us = now
             self._look_at_queues(now)
         if now >= self.core.next_deadline_us:
-            self._read_arrived()  # Other threads may have kept this one waiting: nobody is silent for that.
+            # Other threads may have delayed this thread. Read the replies first, so that no host is wrongly considered
+            # unresponsive.
+            self._read_arrived()
             now = now_us()
             self.core.tick(now)
             self._pump(now)
@@ -362,9 +375,9 @@ class BlockingDriver(Driver):
         for connection in self._connections.values():
             connection.resume(now)
         self._read_arrived()
-        self._read_arrived()  # The end of a connection may lie behind a last reply.
+        self._read_arrived()  # Read twice, because the end of the stream may follow a last reply.
 
-    # --- what a driver offers
+    # --- the ``Driver`` interface
 
     def pump(self) -> None:
         self._pump(now_us())
@@ -372,7 +385,8 @@ class BlockingDriver(Driver):
             self._tick_sooner()
 
     async def wait_for_hosts(self, calls: Sequence[HostCall], applied: Applied = "no") -> None:
-        # Attempts to connect go on only while somebody waits, so a question must not fail for what an old one found.
+        # The driver reconnects only while a thread waits, so a recorded failure may be old. Reconnect now, so that the
+        # request does not fail because of it.
         for call in calls:
             if call.endpoint in self._connections:
                 self._connections[call.endpoint].hurry()
@@ -403,7 +417,7 @@ class BlockingDriver(Driver):
                 background.wake()
 
     def start_thread(self, name: str, target: Callable[[], object], *, otherwise: Callable[[], object]) -> None:
-        """Start a thread once the mutex is released. Calls ``otherwise`` where that is impossible, as in ``atexit``."""
+        """Start a thread once the mutex is released. Calls ``otherwise`` if no thread can start, as in ``atexit``."""
 
         def start() -> None:
             if not sys.is_finalizing():
@@ -427,7 +441,7 @@ class BlockingDriver(Driver):
                 self._end()
 
     def run_until(self, ended: Signal, needed_us: int) -> None:
-        # The thread stays away from the sockets until it is needed, so short locks cause no thread switches.
+        # The background thread does not poll until it is needed, so a briefly held lock causes no thread switch.
         needed_us = self._needed_us[ended] = min(needed_us, now_us() + _WAIT_US_MAX)
         if self._background is None:
             self._background, self._background_due_us = _Sleeper(), needed_us
@@ -468,7 +482,7 @@ class BlockingDriver(Driver):
         if self._polling is not None and self._bell is not None:
             self._bell.wake()
 
-    # --- the end
+    # --- shutdown
 
     @property
     def is_in_use(self) -> bool:
@@ -476,7 +490,7 @@ class BlockingDriver(Driver):
         return is_needed or bool(self._holder or self._polling or self._sleeping)
 
     async def close(self) -> None:
-        """Close all connections; calls under way fail."""
+        """Close all connections. Calls in flight fail."""
         try:
             await self._leave_cluster()
         finally:
@@ -495,7 +509,10 @@ class BlockingDriver(Driver):
             self._close_connections()
 
     def disown(self) -> None:
-        """In the child of a fork: close what was inherited. The mutex may be held by a thread that is gone."""
+        """Close the sockets that were inherited through a fork, without sending anything.
+
+        This does not take the mutex, which may be held by a thread that does not exist in the child.
+        """
         self.dispatcher.closed = True
         if self._bell is not None:
             self._bell.close()

@@ -1,9 +1,10 @@
-"""Keeps signal handlers out of the middle of a router's work.
+"""Defers signal handlers while the main thread is inside a router.
 
-Python runs them in the main thread between any two instructions. One that raises there (Ctrl-C, a soft time limit)
-would leave the core half changed for all threads, and one that uses the router would wait for its own thread. Blocking
-signals does not help, since another thread then receives them. So while the main thread is inside a router, handlers
-are replaced by one that takes a note and ends the wait; the real ones run as soon as the thread has stepped out.
+Python runs a handler in the main thread between any two instructions. A handler that raises there (Ctrl-C, a soft time
+limit) would leave the core inconsistent for all threads, and a handler that uses the router would deadlock. Blocking
+the signals does not help, because another thread then receives them. So while the main thread is inside a router, each
+handler is replaced by a stand-in that records the signal and interrupts the wait. The real handlers run as soon as the
+thread has left the router.
 """
 
 from __future__ import annotations
@@ -18,12 +19,15 @@ from shardraft.platform.signals import STANDARD_SIGNALS, get_handler, replace_ha
 
 
 class HeldSignals:
-    """The handlers of this process; only its main thread may hold them."""
+    """Defers the signal handlers of this process from ``hold`` until ``release``.
+
+    Only the main thread can hold them.
+    """
 
     def __init__(self) -> None:
         self.pending: dict[int, FrameType | None] = {}
         self.wake: Callable[[], None] | None = None
-        """Ends the wait of the main thread."""
+        """Interrupts the main thread's current wait; None while it is not waiting."""
         self._holder = 0
         self._handlers: dict[int, Any] = {}
         self._is_standard: dict[int, bool] = {}
@@ -34,7 +38,7 @@ class HeldSignals:
         return self._holder == threading.get_ident()
 
     def hold(self) -> None:
-        """From here on no handler runs in this thread."""
+        """Replace the signal handlers with the stand-in until ``release``. Does nothing outside the main thread."""
         if threading.get_ident() != threading.main_thread().ident:
             return
         self._holder = threading.get_ident()
@@ -49,7 +53,7 @@ class HeldSignals:
                     return
 
     def release(self) -> None:
-        """Put the handlers back, and run those whose signal came. Raises what they raise."""
+        """Restore the handlers, and run those whose signal arrived meanwhile. Their exceptions propagate."""
         if self.are_mine:
             try:
                 self._restore()
@@ -82,7 +86,7 @@ class HeldSignals:
                 self._deliver()
 
     def _note(self, number: int, frame: FrameType | None) -> None:
-        if not self._holder:  # Another handler raised while this one was being put back.
+        if not self._holder:  # Another handler raised during ``_restore``, which left this stand-in installed.
             self._handlers[number](number, frame)
             return
         self.pending[number] = frame

@@ -1,4 +1,4 @@
-"""The classes of ``shardraft_router`` without ``await``. Signatures, docstrings and all logic are the originals'."""
+"""Blocking wrappers ("twins") of the async classes, which supply their signatures, docstrings and logic."""
 
 from __future__ import annotations
 
@@ -56,10 +56,10 @@ def open_router(
     zone: str | None = None,
     certificates: Certificates = None,
 ) -> BlockingRouter:
-    """A router for all threads of this process and of its forks; arguments as ``shardraft_router.open_router``.
+    """Open a router for all threads of this process and its forks. Arguments as in ``shardraft_router.open_router``.
 
-    Nothing is connected before the first call, so it may be a module's global. ``with`` or ``close`` closes it, and so
-    does the end of the program.
+    It does not connect before the first call, so it may be a module global. It is closed by ``with``, by ``close``, or
+    when the program exits.
     """
     credentials, found = find_credentials(certificates), environment.initial_endpoints(endpoints)
     opened = _Opened(Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials))
@@ -69,9 +69,9 @@ def open_router(
 
 
 class _Opened:
-    """A router across forks and faults: after either it begins anew, with other connections and another session.
+    """Owns a blocking router's driver, and replaces it after a fork or a fault, with new connections and a new session.
 
-    With the old session, shards would take the writes of one process for repetitions of the other's, and drop them.
+    If parent and child shared a session, shards would mistake one's writes for retries of the other's, and drop them.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -87,7 +87,7 @@ class _Opened:
         current = self._current
         if current is not None and self._pid == os.getpid() and not (self.is_closed or current[0].dispatcher.closed):
             return current
-        self.notice_fork()  # A server that forks in C may not tell Python.
+        self.notice_fork()  # A server that forks in C may not run Python's fork hooks.
         with self._lock:
             if self.is_closed:
                 raise RuntimeError("the Router is closed")
@@ -129,7 +129,8 @@ class _Opened:
 def _close_if_unused(driver: BlockingDriver) -> None:
     if driver.pid == os.getpid() and not driver.dispatcher.closed and not driver.is_in_use:
         if SIGNALS.are_mine:
-            driver.disown()  # It is collected in the middle of another router's call, where nothing may wait.
+            # The router was garbage-collected during another router's call, where waiting is not allowed.
+            driver.disown()
         else:
             driver.run(driver.close)
 
@@ -144,7 +145,7 @@ after_fork_in_child(_after_fork)
 
 
 class _Twin(Generic[Inner]):
-    """Stands for an asynchronous object, which ``find`` gives together with its driver."""
+    """The base class of blocking wrappers. ``find`` returns the driver and the wrapped async object."""
 
     def __init__(self, opened: _Opened, find: Callable[[], tuple[BlockingDriver, Inner]]) -> None:
         self._opened = opened
@@ -160,7 +161,7 @@ class _Twin(Generic[Inner]):
 def _blocking(
     method: Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[Any, Arguments], Result]:
-    """The twin of an asynchronous method."""
+    """Return a blocking wrapper for an async method."""
 
     @wraps(method)
     def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> Result:
@@ -173,7 +174,10 @@ def _blocking(
 
 
 def _drawn(argument: Any) -> Any:
-    """A generator or a query is the program's code, and may use the router: it must not run inside a call."""
+    """Evaluate a lazy iterable or mapping before the call enters the driver, and rebind a causal policy.
+
+    A generator or a database query runs the program's code, which may use the router, so it must not run inside a call.
+    """
     if isinstance(argument, _ForkingCausal):
         argument.follow()
     if isinstance(argument, _PLAIN) or not isinstance(argument, Iterable) or isinstance(argument, Sequence):
@@ -184,7 +188,7 @@ def _drawn(argument: Any) -> Any:
 
 
 def _guarded(method: Callable[Concatenate[Any, Arguments], Result]) -> Callable[Concatenate[Any, Arguments], Result]:
-    """The twin of a plain method that touches what threads share."""
+    """Return a wrapper that runs a plain method under the driver's mutex, because it uses state that threads share."""
 
     @wraps(method)
     def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> Result:
@@ -198,7 +202,7 @@ def _making(
     kind: Callable[[_Opened, Callable[[], tuple[BlockingDriver, Inner]]], Result],
     method: Callable[Concatenate[Any, Arguments], Inner],
 ) -> Callable[Concatenate[Any, Arguments], Result]:
-    """The twin of a plain method that returns something asynchronous."""
+    """Wrap a plain method that returns an async object, so that it returns the blocking wrapper ``kind``."""
 
     @wraps(method)
     def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> Result:
@@ -210,7 +214,7 @@ def _making(
 
 
 class _Stream(_Twin[Any], Generic[Result]):
-    """The twin of an asynchronous iterator that is its own context."""
+    """The blocking wrapper of an async iterator that is also a context manager."""
 
     def __iter__(self) -> Self:
         return self
@@ -224,7 +228,7 @@ class _Stream(_Twin[Any], Generic[Result]):
         return item
 
     def close(self) -> None:
-        """End it; what was read ahead is dropped. It may be called more than once."""
+        """End the iteration and drop prefetched items. It may be called more than once."""
         driver, inner = self._find()
         driver.finish(lambda: None, inner.aclose)
 
@@ -239,18 +243,18 @@ class BlockingScan(_Stream[tuple[bytes, bytes]]):
     """Keys and values, page by page: ``for key, value in router.scan(...)``. See ``shardraft_router.Scan``."""
 
     def __next__(self) -> tuple[bytes, bytes]:
-        for row in self._find()[1]._rows:  # What was read needs no driver.
+        for row in self._find()[1]._rows:  # Rows that are already fetched need no driver.
             return row[0], row[1]
         return super().__next__()
 
     @property
     def age_seconds(self) -> float | None:
-        """How old all that was read so far is now at most."""
+        """An upper bound on the age of everything read so far; None before the first page, or if unknown."""
         scan: original.Scan = self._find()[1]
         return scan.age_seconds
 
     def items(self) -> Iterator[original.ScanItem]:
-        """The same keys as ``ScanItem``, with revision and time left."""
+        """Iterate over ``ScanItem`` objects, which also have the revision and remaining TTL."""
         driver, scan = self._find()
         items = scan.items()
         return iter(_Stream[original.ScanItem](self._opened, lambda: (driver, items)).__next__, None)
@@ -269,7 +273,7 @@ class BlockingWatch(_Stream[original.Change]):
 
     @property
     def token(self) -> str:
-        """Resumes after the last change that was yielded or taken."""
+        """A token that resumes the watch after the last change that was yielded or taken."""
         driver, watch = self._find()
         return driver.call(lambda: str(watch.token))
 
@@ -299,7 +303,10 @@ class BlockingWatch(_Stream[original.Change]):
 
 
 def _enter(driver: BlockingDriver, enter: Callable[[], Coroutine[Any, Any, object]], undo: Callable[[], None]) -> None:
-    """A signal handler may raise on the way out of a call that succeeded, and then Python calls no ``__exit__``."""
+    """Run ``enter``, and call ``undo`` if it succeeded but the call still raises.
+
+    A deferred signal handler may raise as the call leaves the driver, and Python then does not call ``__exit__``.
+    """
     entered = []
 
     async def noting() -> None:
@@ -320,7 +327,7 @@ class BlockingTransaction(_Twin[original.Transaction]):
     get_many = _blocking(original.Transaction.get_many)
     put = _guarded(original.Transaction.put)
     delete = _guarded(original.Transaction.delete)
-    scan = original.Transaction.scan  # It only refuses.
+    scan = original.Transaction.scan  # This only raises an error, so it needs no wrapper.
 
 
 def _transact(
@@ -337,10 +344,11 @@ def _transact(
 
 
 class BlockingLease(_Twin[original.Lease]):
-    """A lock while it is held: ``with router.lock(...) as lease``. See ``shardraft_router.Lease``.
+    """A lock, held with ``with router.lock(...) as lease``. See ``shardraft_router.Lease``.
 
-    A thread renews it. Nothing interrupts the body of a lease that is lost: ``check``, every call of the router and
-    leaving the body raise ``LeaseLost``. In a fork it is not held, and leaving the body releases nothing.
+    A background thread renews it. If the lease is lost, the body is not interrupted, but ``check``, every call of the
+    router and leaving the body raise ``LeaseLost``. A forked child does not hold the lock, and leaving the body there
+    releases nothing.
     """
 
     put = _blocking(original.Lease.put)
@@ -360,17 +368,17 @@ class BlockingLease(_Twin[original.Lease]):
 
     @property
     def seconds_left(self) -> float:
-        """How long nobody else can get the lock, even if no renewal succeeds; 0 once it is lost."""
+        """How long the lock is guaranteed to stay held even if no renewal succeeds; 0 once it is lost."""
         return self._find()[1].seconds_left
 
     def check(self) -> None:
-        """Raise ``LeaseLost`` unless the lock is held now. It asks no host."""
+        """Raise ``LeaseLost`` unless the lock is held now. This sends no request."""
         self._find()[1].check()
 
     def transact(
         self, function: Callable[[BlockingTransaction], Result], *, timeout_seconds: float | None = None
     ) -> Result:
-        """As ``Router.transact``, but never committed once somebody else has the lock: that raises ``LeaseLost``."""
+        """Like ``Router.transact``, but raises ``LeaseLost`` instead of committing once another client has the lock."""
         return _transact(self, function, timeout_seconds)
 
     def acquire(self) -> Self:
@@ -399,11 +407,14 @@ class BlockingRegistration(_Twin[original.Registration]):
 
     @property
     def is_registered(self) -> bool:
-        """Whether the last renewal found the key, and its TTL has not run out since. It asks no host."""
+        """Whether the last renewal found the key, and its TTL has not run out since. This sends no request."""
         return self._find()[1].is_registered
 
     def start(self) -> Self:
-        """Write the key, replacing any value, and renew it until this or the router is closed. Returns itself."""
+        """Write the key, replacing any value, and return this registration.
+
+        The key is renewed until the registration or the router is closed.
+        """
         driver, registration = self._find()
         _enter(driver, registration.start, self.close)
         return self
@@ -420,7 +431,7 @@ class BlockingRegistration(_Twin[original.Registration]):
 
 
 class _ForkingCausal(original.Causal):
-    """Goes with its router when that begins anew, and takes along what it had seen."""
+    """A causal policy that moves to the router's new core after a fork or a fault, and keeps what it has seen."""
 
     def __init__(self, opened: _Opened, token: str | bytes | None) -> None:
         super().__init__(opened.current()[0].core, token)
@@ -468,7 +479,10 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         *,
         timeout_seconds: float | None = None,
     ) -> Result:
-        """Return a copy of ``function(state)``, on a state as fresh as ``policy`` requires. It must not modify it."""
+        """Return a copy of ``function(state)``, on a state as fresh as ``policy`` requires.
+
+        ``function`` must not modify the state.
+        """
         self._opened.current_for_local_reads()
         driver, machine = self._find()
         policy = _drawn(policy)
@@ -498,7 +512,7 @@ def _replica_twin(opened: _Opened, find: Callable[[], tuple[BlockingDriver, orig
 
 
 class BlockingAdmin(_Twin[original.Admin]):
-    """Changes to a running cluster. See ``shardraft_router.Admin``."""
+    """Administers a running cluster. See ``shardraft_router.Admin``."""
 
     view = _blocking(original.Admin.view)
     health = _blocking(original.Admin.health)
@@ -617,7 +631,7 @@ class BlockingRouter(_Twin[original.Router]):
         return _ForkingCausal(self._opened, token)
 
     def prefer(self, endpoint: str | None) -> None:
-        """Send reads that need no leader to the learner or host at "HOST:PORT", and to others only where it fails."""
+        """Send reads that need no leader to the learner or host at "HOST:PORT", and to others only if it fails."""
         driver, router = self._find()
         driver.call(router.prefer, endpoint)
         self._opened.preferred = endpoint
