@@ -1,1 +1,9 @@
-"""Backends for other libraries (docs/adapters.md). Each needs its extra, and uses only the client's public calls."""
+"""Backends for other libraries (docs/adapters.md). Each needs its extra, and uses only the client's public calls.
+
+- ``common``: URL parsing, the key layout, and one shared blocking router per cluster.
+- ``django``: a cache backend for Django.
+- ``key_value``: a store for ``py-key-value``.
+- ``limits``: a rate limit storage for ``limits``.
+
+Start with ``common``.
+"""

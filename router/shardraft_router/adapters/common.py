@@ -15,7 +15,7 @@ ROUTER_OPTIONS: Final = ("certificates", "in_flight_max", "timeout_seconds", "zo
 
 
 def segment(name: str) -> str:
-    """``name`` as one part of a key. Different names give different segments.
+    """Escape ``name`` for use as one part of a key. Different names give different segments.
 
     Braces are escaped because they would choose the shard, and slashes so that no prefix contains another. A long name
     ends in its hash, after a "#" that no escaped name contains.
@@ -28,7 +28,7 @@ def segment(name: str) -> str:
 
 
 def parse_url(url: str | None, adapter: str) -> tuple[str | None, str]:
-    """The endpoints of ``shardraft://HOSTS/NAMESPACE`` (None: the default cluster) and the adapter's key prefix."""
+    """Parse ``shardraft://HOSTS/NAMESPACE`` into endpoints (None: the default cluster) and the adapter's key prefix."""
     rest = (url or "").strip().removeprefix("shardraft://")
     if any(mark in rest for mark in ("://", "?", "@")):
         # The URL is not quoted here because it may contain a password.
@@ -41,7 +41,10 @@ def parse_url(url: str | None, adapter: str) -> tuple[str | None, str]:
 
 
 def shared_router(endpoints: str | None, options: dict[str, Any]) -> Router:
-    """Django makes a backend for each thread or request. Sharing a router saves connections and batches their calls."""
+    """Return the process's blocking router for these endpoints and options, and open it on first use.
+
+    Django creates a backend for each thread or request. Sharing a router saves connections and batches their calls.
+    """
     if unknown := sorted(options.keys() - ROUTER_OPTIONS):
         raise InvalidArgument(f"unknown options {', '.join(unknown)}: shardraft takes {', '.join(ROUTER_OPTIONS)}")
     return _open_once(endpoints, **options)

@@ -43,7 +43,10 @@ class ShardraftCache(BaseCache):
 
     @cached_property
     def _bucket(self) -> Bucket[bytes]:
-        """Opened on first use: commands such as collectstatic create every backend, and must run without a cluster."""
+        """The cache's bucket, opened on first use.
+
+        Commands such as collectstatic create every backend, and must run without a cluster.
+        """
         try:
             parsed = [parse_url(url, "django") for url in self._urls or [""]]
             if len({prefix for _, prefix in parsed}) > 1:

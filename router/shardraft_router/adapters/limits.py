@@ -17,7 +17,10 @@ from shardraft_router.adapters.common import parse_url, segment, shared_router
 from shardraft_router.blocking import BucketTransaction, InvalidArgument, ShardraftError
 
 MOVING_WINDOW_STEPS: Final = 500
-"""Hits within one such part of a moving window share an entry, which bounds the stored value for any limit."""
+"""The number of steps in a moving window.
+
+Hits in the same step share an entry, which bounds the stored value's size.
+"""
 CHECK_TIMEOUT_SECONDS: Final = 1.0
 """Flask-Limiter calls ``check`` inside a request while it uses its fallback, so it must fail quickly."""
 
@@ -104,7 +107,8 @@ class ShardraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport
         _, name = self.sliding_window_keys(segment(key), expiry, now)
         if self._bucket.add(name, amount, ttl_seconds=2 * expiry) <= allowed:
             return True
-        self._bucket.add(name, -amount, ttl_seconds=2 * expiry)  # Others were faster, and a refused hit does not count.
+        # Concurrent hits used up the limit first. Undo the increment, because a rejected hit must not count.
+        self._bucket.add(name, -amount, ttl_seconds=2 * expiry)
         return False
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
