@@ -1,4 +1,4 @@
-"""One real cluster for the tests of a file that do it no harm."""
+"""One real cluster per test module, for tests that leave it usable."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def router(cluster: testing.BlockingCluster) -> Iterator[Router]:
 
 @contextmanager
 def paused(cluster: testing.BlockingCluster) -> Iterator[None]:
-    """Its only host answers nothing meanwhile."""
+    """Suspend the cluster's only host with SIGSTOP for the duration of the block."""
     pid = cluster.pids[1]
     os.kill(pid, signal.SIGSTOP)
     try:

@@ -140,7 +140,7 @@ def test_django_under_gunicorn_loses_no_write(router: Router, options: str) -> N
     assert len(set(pids)) >= (6 if "max-requests" in options else 1)
 
 
-def test_celery_forks_and_its_soft_time_limit_strikes_holder_and_waiter(router: Router) -> None:
+def test_celery_forks_and_its_soft_time_limit_interrupts_lock_holder_and_waiter(router: Router) -> None:
     Path("tasks.py").write_text(TASKS)
     Path("queue").mkdir()
     send = "from tasks import *; [task.delay() for task in [endless] * 2 + [count] * 20]"
@@ -151,7 +151,7 @@ def test_celery_forks_and_its_soft_time_limit_strikes_holder_and_waiter(router: 
         assert router.contenders(b"tasks") == []
 
 
-def test_a_notebook_goes_on_after_an_interrupt(router: Router) -> None:
+def test_a_notebook_can_use_its_router_after_an_interrupt(router: Router) -> None:
     said = subprocess.check_output([sys.executable, "-c", NOTEBOOK], text=True, timeout=180)
     assert said.split() == ["ok", "KeyboardInterrupt", "ok"]
     assert router.get(b"after") == b"the interrupt"

@@ -201,7 +201,7 @@ def test_every_error_is_importable_from_both_clients():
             assert getattr(shardraft_router, name) is getattr(blocking, name) is error
 
 
-def test_reprs_say_what_an_object_stands_for(cluster, router):
+def test_reprs_name_the_endpoints_keys_and_state(cluster, router):
     for each in (router, router.admin, router.bucket("a/")):
         assert cluster.endpoints[0] in repr(each)
     for each in (router.bucket("jobs"), router.scan(prefix="jobs"), router.watch(key="jobs"), router.lock("jobs")):

@@ -157,7 +157,7 @@ def test_a_registration_recognizes_its_own_write_after_a_lost_reply(router):
     assert router.get("unsure") is None
 
 
-def test_an_outage_is_logged_once_and_so_is_its_end(cluster, router, caplog):
+def test_an_outage_and_the_reconnection_are_each_logged_once(cluster, router, caplog):
     caplog.set_level(logging.INFO, "shardraft_router")
     router.get("key")
     cluster.kill(1)
@@ -240,7 +240,7 @@ def test_after():
 """
 
 
-def test_the_fixture_moves_routers_from_the_environment_and_moves_them_back(cluster, router, tmp_path):
+def test_the_fixture_redirects_routers_without_endpoints_and_then_restores_them(cluster, router, tmp_path):
     router.put("order", b"real")
     (tmp_path / "test_user.py").write_text(USER_TESTS)
     environment = {**os.environ, "SHARDRAFT_ENDPOINT": cluster.endpoint, "XDG_DATA_HOME": str(tmp_path)}

@@ -14,7 +14,7 @@ from tests.blocking.conftest import paused
 from tests.eventually import eventually
 
 STUBBORN = "trap 'echo terminated' TERM; (trap '' TERM; echo started; sleep 600) & wait; wait"
-"""Its child ignores SIGTERM, and keeps standard output open for as long as it lives."""
+"""A shell script whose child ignores SIGTERM, and keeps standard output open until it exits."""
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def start(cluster):
         yield start
 
 
-def test_it_waits_forwards_signals_and_returns_the_exit_code(router, start):
+def test_the_lock_command_waits_forwards_signals_and_returns_the_exit_code(router, start):
     with router.lock("job", ttl_seconds=600):
         process = start("job", "trap 'exit 7' TERM; (echo $SHARDRAFT_FENCING; exec sleep 600) & wait", "--ttl=600")
         (waiter,) = eventually(lambda: router.contenders("job")[1:])
@@ -82,7 +82,7 @@ def test_the_command_dies_with_its_supervisor(start):
         (["--", "no-such-program"], 2, "not found"),
     ],
 )
-def test_refusals(cluster, router, capsys, arguments, code, text):
+def test_a_held_lock_or_bad_arguments_give_an_exit_code_and_a_message(cluster, router, capsys, arguments, code, text):
     with router.lock("refused", name=b"me", ttl_seconds=600):
         assert run(["lock", "refused", "--endpoint", cluster.endpoint, *arguments]) == code
     assert text in capsys.readouterr().err

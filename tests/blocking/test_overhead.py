@@ -1,4 +1,4 @@
-"""The shortcuts of the blocking client change nothing that a program can see."""
+"""The optimizations of the blocking client do not change its visible behaviour."""
 
 import faulthandler
 import signal
@@ -24,7 +24,7 @@ def test_a_signal_handler_written_in_c_survives_calls(router, tmp_path):
     assert "most recent call first" in (tmp_path / "stack").read_text()
 
 
-def test_short_locks_share_one_thread_per_second(router):
+def test_short_locks_start_at_most_one_thread_per_second(router):
     before, threads, began = set(threading.enumerate()), set(), time.monotonic()
     for _ in range(20):
         with router.lock(b"short", ttl_seconds=600):

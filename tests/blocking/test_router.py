@@ -92,13 +92,13 @@ def test_calls_work_without_await_and_without_a_thread(router: Router) -> None:
     assert set(threading.enumerate()) <= threads
 
 
-def test_more_than_a_socket_takes_goes_both_ways(router: Router) -> None:
+def test_requests_and_replies_may_be_larger_than_the_socket_buffers(router: Router) -> None:
     items = {b"large/%d" % number: os.urandom(1 << 20) for number in range(6)}
     router.put_many(items)
     assert router.get_many(items) == items
 
 
-def test_it_works_where_an_event_loop_runs(router: Router) -> None:
+def test_the_blocking_router_works_inside_a_running_event_loop(router: Router) -> None:
     async def cell() -> int:
         return router.put(b"cell", b"1")
 
@@ -113,7 +113,7 @@ def test_threads_share_a_router(cluster: BlockingCluster, in_flight_max: int) ->
         assert driver_of(router).dispatcher.in_flight == 0
 
 
-def test_calls_of_many_threads_travel_together(cluster: BlockingCluster, router: Router) -> None:
+def test_calls_of_many_threads_are_batched(cluster: BlockingCluster, router: Router) -> None:
     def entries() -> int:
         return sum(shard.last_index for host in router.status() for shard in host.shards)
 
@@ -125,7 +125,9 @@ def test_calls_of_many_threads_travel_together(cluster: BlockingCluster, router:
     assert entries() - before < 30
 
 
-def test_a_thread_that_is_struck_while_it_drives_hands_over(cluster: BlockingCluster, router: Router) -> None:
+def test_another_thread_takes_over_when_the_polling_thread_is_interrupted(
+    cluster: BlockingCluster, router: Router
+) -> None:
     driver, main = driver_of(router), threading.get_ident()
 
     def follow() -> int:
@@ -146,14 +148,14 @@ def test_a_thread_that_is_struck_while_it_drives_hands_over(cluster: BlockingClu
 
 @pytest.fixture
 def no_garbage_collection() -> Iterator[None]:
-    """A collection may run the finalizers of earlier tests, and Python ignores an exception that is raised in one."""
+    """Disable garbage collection, which may run finalizers of earlier tests. Python ignores exceptions in those."""
     gc.disable()
     yield
     gc.enable()
 
 
 @pytest.mark.usefixtures("no_garbage_collection")
-def test_a_signal_at_any_point_of_a_call_harms_nothing(router: Router) -> None:
+def test_a_signal_at_any_point_of_a_call_is_delivered_and_leaves_the_router_usable(router: Router) -> None:
     router.put(b"anywhere", b"")
     driver, left = driver_of(router), 0
 
@@ -192,7 +194,7 @@ def test_a_signal_handler_may_use_the_router(router: Router, monkeypatch: pytest
     assert router.get(b"handler") == b"ran"
 
 
-def test_after_an_exception_inside_the_core_it_begins_anew(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_exception_inside_the_core_replaces_the_driver(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = driver_of(router)
     monkeypatch.setattr(broken, "pump", raise_time_limit)
     with pytest.raises(TimeLimit):
@@ -211,7 +213,7 @@ def test_closing_ends_the_calls_of_other_threads(cluster: BlockingCluster, route
         router.get(b"key")
 
 
-def test_it_follows_leaders_and_sees_hosts_come_back_while_it_was_idle() -> None:
+def test_the_router_follows_a_new_leader_and_reconnects_to_a_restarted_host() -> None:
     with testing.cluster() as cluster, open_router(cluster.endpoints, timeout_seconds=60) as router:
         revision = router.put(b"key", b"before")
         host = cluster.kill_leader(b"key")
@@ -221,7 +223,9 @@ def test_it_follows_leaders_and_sees_hosts_come_back_while_it_was_idle() -> None
         eventually(lambda: all(isinstance(answer, StatusReply) for answer in router.status()))
 
 
-def test_a_slow_name_server_holds_up_nothing(cluster: BlockingCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_name_server_does_not_block_a_call_past_its_timeout(
+    cluster: BlockingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     answers, real = threading.Event(), socket.getaddrinfo
 
     def look_up(host: str, port: int, **named: Any) -> Any:
@@ -239,7 +243,7 @@ def test_a_slow_name_server_holds_up_nothing(cluster: BlockingCluster, monkeypat
         assert router.get(b"absent") is None, "by the second address"
 
 
-def test_forks_have_sessions_of_their_own_even_while_threads_are_at_work(cluster: BlockingCluster) -> None:
+def test_forked_children_get_their_own_sessions_even_while_threads_use_the_router(cluster: BlockingCluster) -> None:
     program = """
         import multiprocessing, threading
         from shardraft_router.blocking import Conflict, open_router
@@ -272,7 +276,7 @@ def test_forks_have_sessions_of_their_own_even_while_threads_are_at_work(cluster
     assert run_program(cluster, program).split() == ["Conflict", "RuntimeError", "31"]
 
 
-def test_both_faces_run_without_assertions_and_docstrings(cluster: BlockingCluster) -> None:
+def test_both_clients_run_without_assertions_and_docstrings(cluster: BlockingCluster) -> None:
     program = """
         import sys
         from shardraft_router import blocking
@@ -291,7 +295,7 @@ def test_both_faces_run_without_assertions_and_docstrings(cluster: BlockingClust
     assert run_program(cluster, program, PYTHONOPTIMIZE="2").split() == ["False", "False", "b'yes'"]
 
 
-def test_without_endpoints_the_environment_counts_and_then_dev(
+def test_endpoints_default_to_the_environment_and_then_to_the_dev_cluster(
     cluster: BlockingCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))

@@ -1,4 +1,4 @@
-"""Every way to start a transaction takes keys of several shards. The blocking client runs the async client's code."""
+"""Every transaction API accepts keys of several shards. This also covers the async client, whose code runs here."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Both faces have the same names, and what has a life of its own works without an event loop."""
+"""The async and blocking clients have the same API, and watches and leases work without an event loop."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ def parameters_of(function: object) -> list[tuple[object, ...]] | None:
     return [(each.name, each.kind, each.default) for each in inspect.signature(function).parameters.values()]
 
 
-def test_both_faces_have_the_same_names_and_arguments() -> None:
-    """A new method takes one line in ``blocking/twins.py``."""
+def test_both_clients_have_the_same_names_and_arguments() -> None:
+    """If this fails for a new method, add a line for it to ``blocking/twins.py``."""
     for name in shardraft_router.__all__:
         original, twin = getattr(shardraft_router, name), getattr(blocking, name)
         assert parameters_of(twin) == parameters_of(original), name
@@ -55,7 +55,7 @@ def test_policies_and_expiry(router: Router) -> None:
     eventually(lambda: router.get(b"{p}key") is None)
 
 
-def test_threads_count_by_adding_by_transactions_and_under_a_lock(router: Router) -> None:
+def test_threads_increment_counters_with_add_with_transactions_and_under_a_lock(router: Router) -> None:
     def increment(transaction: Transaction) -> None:
         router.get(b"the router may be used in here")
         transaction.put(b"transacted", b"%d" % (int(transaction.get(b"transacted") or 0) + 1))
@@ -73,7 +73,7 @@ def test_threads_count_by_adding_by_transactions_and_under_a_lock(router: Router
     eventually(lambda: set(threading.enumerate()) <= threads)
 
 
-def test_a_watch_goes_on_beside_the_program_and_another_thread_ends_it(router: Router) -> None:
+def test_a_watch_receives_changes_in_the_background_and_another_thread_can_close_it(router: Router) -> None:
     router.put(b"watched/1", b"")
     threads = set(threading.enumerate())
     with ThreadPoolExecutor(1) as pool, router.follow(prefix=b"watched/") as changes:
@@ -111,19 +111,19 @@ def test_a_lease_is_renewed_while_the_body_makes_no_call_and_lost_without_a_host
     assert seen
 
 
-def test_a_signal_on_the_way_into_a_lock_releases_it(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_signal_while_entering_a_lock_releases_it(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(driver_of(router), "run_until", lambda *_: signal.raise_signal(signal.SIGUSR1))
     with handling(raise_time_limit), pytest.raises(TimeLimit), router.lock(b"struck", ttl_seconds=600):
         pass
     eventually(lambda: router.contenders(b"struck") == [])
 
 
-def test_a_lock_that_is_held_is_refused(router: Router) -> None:
+def test_acquiring_a_held_lock_without_waiting_raises_lock_held(router: Router) -> None:
     with router.lock(b"held", ttl_seconds=60), pytest.raises(LockHeld), router.lock(b"held", wait_seconds=0):
         pass
 
 
-def test_a_fork_has_no_lease_but_goes_on_with_a_causal_policy(cluster: BlockingCluster) -> None:
+def test_a_forked_child_does_not_inherit_a_lease_but_can_use_a_causal_policy(cluster: BlockingCluster) -> None:
     program = """
         import os, sys
         from shardraft_router.blocking import LeaseLost, open_router

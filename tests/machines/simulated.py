@@ -1,4 +1,4 @@
-"""A class to replicate, and copies of a machine on a simulated cluster."""
+"""A class to replicate, and local copies of a machine on a simulated cluster."""
 
 from shardraft.requests import Consistency
 from shardraft_router import command
@@ -65,7 +65,7 @@ class Copy:
 
 
 def stored(cluster, prefix=KEYS.prefix):
-    """(key, revision, value) in key order."""
+    """Return (key, revision, value) for each committed key under ``prefix``, in key order."""
     skip = cluster.world.shard_map.partitioning.slot_bytes
     items = cluster.world.invariants.oracle(1).items
     return sorted((key[skip:], *item) for key, item in items.items() if key[skip:].startswith(prefix))

@@ -80,7 +80,7 @@ def test_threads_share_a_machine_and_an_idle_copy_follows(cluster, router):
             assert idle.query(lambda state: state.rows[7], Stale()) == {7}
 
 
-def test_mistakes_get_clear_errors_and_leave_the_machine_usable(router):
+def test_misuse_raises_clear_errors_and_leaves_the_machine_usable(router):
     table = router.machine("mistakes", Awkward)
     with pytest.raises(RuntimeError, match="not open"):
         table.do(Table.pop, 1)

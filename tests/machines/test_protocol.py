@@ -187,7 +187,7 @@ def test_a_state_that_is_too_large_refuses_commands_and_loses_nothing(cluster):
     assert copy.do(Table.set, 2, 2) == 2
 
 
-def test_a_state_that_cannot_be_encoded_is_rescued_by_snapshot_methods(cluster):
+def test_a_state_that_cannot_be_encoded_is_recovered_by_adding_snapshot_methods(cluster):
     class Fixed(Faulty):
         def snapshot(self):
             return {"writes": self.writes, "rows": self.rows | {"queue": list(self.rows.get("queue", ()))}}
@@ -236,7 +236,7 @@ def test_damaged_or_newer_records_are_refused(cluster, prefix, value, error):
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.seeds) for seed in range(2, 8))])
-def test_machines_among_faults(seed):
+def test_machines_pass_the_simulators_checks_under_faults(seed):
     report = simulate(SimulationOptions(seed=seed, seconds=6.0, machines=True))
     assert all(report.checked[f"machine_{kind}"] for kind in ("commands", "queries", "snapshots"))
 

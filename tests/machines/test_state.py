@@ -1,4 +1,4 @@
-"""Values, classes and the limits of what a machine remembers."""
+"""A machine's encoding of values, its checks of classes, and its limits on stored call ids and writers."""
 
 from collections import defaultdict
 from dataclasses import dataclass, field

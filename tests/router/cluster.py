@@ -1,8 +1,8 @@
-"""A cluster without Raft: every shard is one machine, and whoever the test says leads it answers.
+"""A fake cluster without Raft: each shard is one state machine, and the test chooses which host leads it.
 
-It is the real state machine behind the real requests, so exactly-once and certainty are judged by what
-truly applies. ``World`` drives a router's core against it with a clock of its own and a network that does
-what the test says; the faces' tests put the same cluster behind sockets.
+The state machine and the requests are the real ones, so tests check exactly-once semantics and reported outcomes
+against what was really applied. ``World`` drives a router's core against the cluster, with a clock and a network that
+the test controls. ``tests.router.server`` serves the same cluster over sockets.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ ShardRequest = WriteRequest | ReadRequest | ScanRequest
 
 
 class MemoryReader:
-    """Flushed state of a shard: what a split copied."""
+    """The flushed state of a shard, in memory. It holds the entries that the shard got in a split."""
 
     level = 2
 
@@ -94,7 +94,7 @@ def learner_at(host: HostId) -> str:
 
 
 class FakeCluster:
-    """``leaders`` says which host answers for each shard; 0 means nobody does."""
+    """Answers client requests as a cluster would. ``leaders`` maps each shard to its leader's host id, or to 0."""
 
     def __init__(
         self,
@@ -122,14 +122,15 @@ class FakeCluster:
             for host, tier in sorted((learners or {}).items())
         )
         self.reporters: dict[str, tuple[LearnerAddress, ...]] = {}
-        """Which learners a host tells of, where that is not all of them."""
+        """The learners that each endpoint reports in its map reply. Other endpoints report all learners."""
         self.told: list[tuple[HostId, HostId, str]] = []
+        """The address requests received, as (receiving host, host whose address is set, new endpoint)."""
         self.holds: list[tuple[HostId, int]] = []
-        """Which host was told to hold the feature level, and where."""
+        """The requests to hold the feature level, as (receiving host, level)."""
         self.raised = 0
-        """Which host was told of which other, and where that listens."""
+        """The feature level to which the hosts are raised. A hold below this level is rejected."""
         self.dead: set[HostId] = set()
-        """Hosts that take no leadership over."""
+        """Hosts to which a leadership transfer fails."""
         self.feature_level = 0
         self.time_us = 1
         self.page_entries_max = 1000
@@ -137,7 +138,7 @@ class FakeCluster:
         self.batches: list[Batch] = []
         """Every batch that was applied or answered from the session table."""
         self.applied: Counter[bytes] = Counter()
-        """How often each value was truly put, retries answered from the session table not counted."""
+        """How often each value was written. Retries that were answered from the session table are not counted."""
 
     def _machine(
         self, shard: Shard, entries: dict[bytes, Stored], state: MachineState | None = None
@@ -145,14 +146,14 @@ class FakeCluster:
         fresh = state or MachineState(shard.shard, shard.key_range, self.shard_map.epoch)
         return ShardStateMachine(fresh, MemoryReader(entries), self.limits)
 
-    # --- what tests arrange
+    # --- test setup
 
     def lead(self, host: HostId) -> None:
-        """``host`` leads every shard (0: nobody does)."""
+        """Make ``host`` the leader of every shard; 0 leaves all shards without a leader."""
         self.leaders = dict.fromkeys(self.leaders, host)
 
     def split(self, shard: ShardId, child: ShardId, boundary: bytes) -> None:
-        """``child`` takes the routing keys of ``shard`` from ``boundary`` on, sessions and all; same hosts."""
+        """Move the routing keys of ``shard`` from ``boundary`` on to ``child``, which inherits sessions and hosts."""
         parent = self.shard_map.shard_by_id(shard)
         assert parent is not None
         lower = attrs.evolve(parent, key_range=KeyRange(parent.key_range.start, boundary))
@@ -172,19 +173,19 @@ class FakeCluster:
         self.leaders[child] = self.leaders[shard]
 
     def expire_sessions(self) -> None:
-        """Every shard forgets all its sessions."""
+        """Expire all sessions in every shard."""
         for machine in self.machines.values():
             machine.apply_expiry(machine.last_applied + 1, 1, self.time_us, 0, self.time_us + 1)
 
     def stored(self, key: bytes) -> Stored | None:
-        """The truth about a user's key."""
+        """Return the stored record of a user key, or None if it is absent."""
         shard, routing = self.shard_map.locate(key)
         return self.machines[shard.shard].get(routing)
 
-    # --- what hosts answer
+    # --- request handling
 
     def host_of(self, endpoint: str) -> tuple[HostId, int]:
-        """Who lives at ``endpoint``, and its tier."""
+        """Return the id and tier of the host at ``endpoint``."""
         for place in self.shard_map.hosts:
             if place.endpoint == endpoint:
                 return place.host, 0
@@ -302,7 +303,7 @@ def writes(endpoint: str, request: ClientRequest) -> bool:
 
 
 class World:
-    """One router's core, a clock, and a network that carries everything at once unless told otherwise."""
+    """One router's core with a manual clock and a fake network, which by default delivers everything immediately."""
 
     def __init__(
         self,
@@ -319,16 +320,16 @@ class World:
         self.wanted: tuple[str, ...] = ()
         self.completed: list[Call] = []
         self.sent: list[tuple[str, ClientRequest]] = []
-        """Every request the core asked for, but requests for the map."""
+        """Every request that the core has sent, except map requests."""
         self.outbox: list[tuple[str, ClientRequest]] = []
         self.holding = False
         """While true, requests stay in ``outbox``."""
         self.lose_reply: When = never
-        """Requests for which it says True are carried out, but the connection closes instead of answering."""
+        """Selects requests that are executed, but whose connection then closes instead of delivering the reply."""
         self.lose: When = never
-        """Requests for which it says True vanish without a trace."""
+        """Selects requests that are silently dropped."""
         self.refuse: Callable[[str, ClientRequest], ShardraftError | None] = lambda endpoint, request: None
-        """Requests for which it names an error are refused with it, certainly not carried out."""
+        """Returns the error with which to reject a request without executing it, or None to execute it."""
         self.core = RouterCore(
             session=Random(seed).randbytes(16),
             random=Random(seed),
@@ -337,7 +338,7 @@ class World:
             endpoints=tuple(endpoints),
         )
 
-    # --- what tests ask for
+    # --- client calls
 
     def put(
         self, key: bytes, value: bytes = b"v", *, seconds: float = 10.0, condition: int = ANY_REVISION
@@ -352,13 +353,13 @@ class World:
         return self.core.read(key, consistency, self.deadline(seconds))
 
     def ready(self) -> World:
-        """Connect, and know the map."""
+        """Connect, fetch the shard map, and return this world."""
         self.settle()
         assert self.core.shard_map is not None
         return self
 
     def batches_sent(self) -> list[tuple[str, Batch]]:
-        """The writes the core sent so far, retries included."""
+        """Return (endpoint, batch) for each write request sent so far, including retries."""
         return [
             (endpoint, self.cluster.codec.decode_batch(request.payload))
             for endpoint, request in self.sent
@@ -371,7 +372,7 @@ class World:
         return self.now_us + round(seconds * 1e6)
 
     def pass_time(self, seconds: float) -> None:
-        """Let time pass, with every tick that the core asks for."""
+        """Advance the clock by ``seconds``, and tick the core at each of its deadlines."""
         end_us = self.deadline(seconds)
         self.settle()
         while (next_us := self.core.next_deadline_us) <= end_us:
@@ -383,7 +384,7 @@ class World:
     # --- the network
 
     def settle(self) -> None:
-        """Carry everything there is to carry until nothing is left."""
+        """Flush the core, open connections and deliver requests until nothing changes, without advancing the clock."""
         for _ in range(10_000):
             self.core.flush(self.now_us)
             output = self.core.take()
@@ -409,7 +410,7 @@ class World:
         return moved
 
     def refuse_connections(self) -> None:
-        """Report every wanted endpoint that cannot be reached, as a driver does after each attempt."""
+        """Report a failed connection for each wanted endpoint that is unreachable, as a driver would."""
         for endpoint in self.wanted:
             if endpoint in self.unreachable and endpoint not in self.connected:
                 self.core.host_disconnected(endpoint, self.now_us, "connection refused")
@@ -434,13 +435,13 @@ class World:
             self.core.received(endpoint, reply, self.now_us)
 
     def cut(self, endpoint: str) -> None:
-        """The connection closes; what is on it is lost."""
+        """Close the connection to ``endpoint``, and drop its undelivered requests."""
         if endpoint in self.connected:
             del self.connected[endpoint]
             self.outbox = [(to, request) for to, request in self.outbox if to != endpoint]
             self.core.host_disconnected(endpoint, self.now_us, "connection reset")
 
     def kill(self, endpoint: str) -> None:
-        """The host is gone for good."""
+        """Close the connection to ``endpoint``, and make it unreachable."""
         self.unreachable.add(endpoint)
         self.cut(endpoint)

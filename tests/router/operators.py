@@ -1,4 +1,4 @@
-"""What the fake cluster answers an operator: nothing happens but what the answer says."""
+"""The fake cluster's replies to administrative requests. Most requests are only recorded or acknowledged."""
 
 from __future__ import annotations
 

@@ -20,23 +20,21 @@ from tests.router.cluster import CLUSTER_ID, FakeCluster
 
 
 class FakeServer:
-    """Serves a ``FakeCluster``; the hooks say what goes wrong.
-
-    ``lose_reply``: the request is carried out, then the connection closes instead of answering. ``silent``: it is
-    carried out and nothing happens.
-    ``closed``: endpoints that accept connections and close them at once. While ``answering`` is not set,
-    requests are carried out and their replies wait; ``arrived`` counts requests.
-    """
+    """Serves a ``FakeCluster`` over TCP, with hooks that inject faults."""
 
     def __init__(self, cluster: FakeCluster) -> None:
         self.cluster = cluster
         self.lose_reply: Callable[[str, ClientRequest], bool] = lambda endpoint, request: False
+        """Selects requests that are executed, but whose connection then closes without a reply."""
         self.silent: Callable[[str, ClientRequest], bool] = lambda endpoint, request: False
+        """Selects requests that are executed but get no reply."""
         self.instead: Callable[[str, ClientRequest], bytes | None] = lambda endpoint, request: None
-        """Bytes to send instead of a reply."""
+        """Returns bytes to send instead of a request's reply, or None to send the reply."""
         self.closed: set[str] = set()
+        """Endpoints that accept connections and close them immediately."""
         self.requests: list[tuple[str, ClientRequest]] = []
         self.answering = anyio.Event()
+        """While this is not set, requests are executed but their replies are held back."""
         self.answering.set()
         self.cluster_id = CLUSTER_ID
         self._open = 0
@@ -44,11 +42,11 @@ class FakeServer:
         self._waiting: list[tuple[type[ClientRequest], int, anyio.Event]] = []
 
     def hold(self) -> None:
-        """Let replies wait until ``release``."""
+        """Hold back replies until ``release``."""
         self.answering = anyio.Event()
 
     def refuse_writes(self, shard: int, error: ShardraftError) -> None:
-        """Answer writes to ``shard`` with ``error``, whatever came of them."""
+        """Reply to writes to ``shard`` with ``error``, whatever their real outcome."""
 
         def refuse(endpoint: str, request: ClientRequest) -> bytes | None:
             is_one = isinstance(request, WriteRequest) and request.shard == shard
@@ -60,7 +58,7 @@ class FakeServer:
         self.answering.set()
 
     async def seen(self, kind: type[ClientRequest], count: int = 1) -> None:
-        """Wait until that many requests of that kind have arrived, from the start of the server."""
+        """Wait until ``count`` requests of type ``kind`` are in ``requests``."""
         if self._count(kind) < count:
             reached = anyio.Event()
             self._waiting.append((kind, count, reached))
@@ -74,7 +72,7 @@ class FakeServer:
         return [place.endpoint for place in self.cluster.shard_map.hosts]
 
     async def connections(self, count: int) -> None:
-        """Wait until that many connections are open."""
+        """Wait until exactly ``count`` connections are open."""
         while self._open != count:
             await self._open_changed.wait()
 
@@ -127,7 +125,7 @@ class FakeServer:
 async def serving(
     *, hosts: int = 3, shards: int = 4, learners: dict[HostId, int] | None = None
 ) -> AsyncIterator[FakeServer]:
-    """A cluster of that shape, listening."""
+    """Run a ``FakeServer`` with the given hosts, shards and learners on loopback ports."""
     names = [("host", number) for number in range(1, hosts + 1)] + [("learner", host) for host in learners or {}]
     listeners = {name: await anyio.create_tcp_listener(local_host="127.0.0.1", local_port=0) for name in names}
     places = {name: f"127.0.0.1:{listener.extra(SocketAttribute.local_port)}" for name, listener in listeners.items()}
@@ -157,5 +155,5 @@ async def serving(
 
 
 def has_arrived(connection: socket.socket) -> bool:
-    """Whether something has arrived that was not read yet."""
+    """Returns whether the socket is readable."""
     return bool(select.select([connection], [], [], 0)[0])

@@ -1,4 +1,4 @@
-"""What a router asks of a cluster for an operator: of the right host, until it is done, and typed when it fails."""
+"""Administrative calls reach the right host, are retried until they complete, and raise typed errors."""
 
 from __future__ import annotations
 
@@ -38,18 +38,18 @@ async def router(server: FakeServer) -> AsyncIterator[Router]:
 
 
 def asked(server: FakeServer, kind: type[ClientRequest]) -> list[int]:
-    """The hosts that were asked, in order."""
+    """Return the ids of the hosts that received a request of type ``kind``, in order."""
     return [server.cluster.host_of(endpoint)[0] for endpoint, request in server.requests if isinstance(request, kind)]
 
 
-async def test_a_transfer_is_asked_of_the_leader_wherever_it_is(server: FakeServer, router: Router) -> None:
+async def test_a_transfer_request_is_redirected_to_the_leader(server: FakeServer, router: Router) -> None:
     server.cluster.lead(3)
     reply = await router.admin.transfer(SHARD, 2)
     assert (reply.leader, server.cluster.leaders[SHARD]) == (2, 2)
     assert asked(server, TransferRequest)[-1] == 3
 
 
-async def test_a_transfer_while_nobody_leads_waits_until_somebody_does(server: FakeServer, router: Router) -> None:
+async def test_a_transfer_waits_until_the_shard_has_a_leader(server: FakeServer, router: Router) -> None:
     server.cluster.lead(0)
     refusals = iter(range(5))
 
@@ -62,24 +62,24 @@ async def test_a_transfer_while_nobody_leads_waits_until_somebody_does(server: F
     assert (await router.admin.transfer(SHARD, 2)).leader == 2
 
 
-async def test_a_transfer_whose_answer_is_lost_is_asked_for_again(server: FakeServer, router: Router) -> None:
-    """It was carried out: the new leader says that it leads already."""
+async def test_a_transfer_whose_reply_is_lost_is_retried(server: FakeServer, router: Router) -> None:
+    """The first attempt succeeded, so the new leader replies to the retry that it already leads."""
     lost = iter([True])
     server.lose_reply = lambda endpoint, request: isinstance(request, TransferRequest) and next(lost, False)
     assert (await router.admin.transfer(SHARD, 2)).leader == 2
 
 
-async def test_a_host_that_does_not_take_over_is_told_as_a_conflict(server: FakeServer, router: Router) -> None:
+async def test_a_transfer_to_a_host_that_does_not_take_over_raises_conflict(server: FakeServer, router: Router) -> None:
     server.cluster.dead = {2}
     with pytest.raises(Conflict, match="did not take over") as refusal:
         await router.admin.transfer(SHARD, 2)
     assert refusal.value.applied == "no"
 
 
-async def test_an_overloaded_leader_is_asked_again_and_the_timeout_names_why(
+async def test_an_overloaded_leader_is_retried_and_the_timeout_names_the_cause(
     server: FakeServer, router: Router
 ) -> None:
-    """The last time it asks for more patience than there is, so no question is under way when the time is over."""
+    """The last ``retry_after_ms`` exceeds the timeout, so no request is in flight when the call fails."""
     waits_ms = iter([30, 30, 60_000])
 
     def refuse(endpoint: str, request: ClientRequest) -> bytes | None:
@@ -101,13 +101,13 @@ async def test_a_silent_leader_leaves_the_outcome_unknown(server: FakeServer, ro
     assert refusal.value.applied == "unknown"
 
 
-async def test_a_snapshot_is_asked_of_the_host_that_is_named(server: FakeServer, router: Router) -> None:
+async def test_a_compaction_request_is_sent_to_the_named_host(server: FakeServer, router: Router) -> None:
     reply = await router.admin.compact(SHARD, 2)
     assert (reply.log_bytes_before, reply.log_bytes) == (100, 0)
     assert asked(server, CompactRequest) == [2]
 
 
-async def test_a_host_that_is_not_done_within_its_time_is_asked_again(server: FakeServer, router: Router) -> None:
+async def test_a_request_that_times_out_on_the_host_is_retried(server: FakeServer, router: Router) -> None:
     unfinished = iter([True, True])
 
     def not_yet(endpoint: str, request: ClientRequest) -> bytes | None:
@@ -120,7 +120,7 @@ async def test_a_host_that_is_not_done_within_its_time_is_asked_again(server: Fa
     assert asked(server, CompactRequest) == [2, 2, 2]
 
 
-async def test_what_is_not_in_the_map_is_refused_unsent(server: FakeServer, router: Router) -> None:
+async def test_an_unknown_shard_or_host_is_rejected_without_a_request(server: FakeServer, router: Router) -> None:
     with pytest.raises(InvalidArgument, match="shard 99"):
         await router.admin.transfer(99, 2)
     with pytest.raises(InvalidArgument, match="host 9"):
@@ -128,14 +128,14 @@ async def test_what_is_not_in_the_map_is_refused_unsent(server: FakeServer, rout
     assert asked(server, TransferRequest) == asked(server, CompactRequest) == []
 
 
-async def test_a_change_of_members_is_asked_of_the_leader(server: FakeServer, router: Router) -> None:
+async def test_a_membership_change_is_sent_to_the_leader(server: FakeServer, router: Router) -> None:
     server.cluster.lead(2)
     reply = await router.admin.change_members(SHARD, add=4, remove=3)
     assert [member.host for member in reply.membership.members] == [4, 3]
     assert asked(server, ChangeMembersRequest)[-1] == 2
 
 
-async def test_every_host_is_told_a_place_and_those_that_cannot_be_are_named(
+async def test_set_address_updates_every_host_and_returns_the_unreachable_ones(
     server: FakeServer, router: Router
 ) -> None:
     assert await router.admin.set_address(4, "d:1") == ()
@@ -146,12 +146,12 @@ async def test_every_host_is_told_a_place_and_those_that_cannot_be_are_named(
     assert server.cluster.told[-1] == (3, 4, "e:1")
 
 
-async def test_a_host_that_is_to_be_forgotten_is_not_told_so_itself(server: FakeServer, router: Router) -> None:
+async def test_the_removal_of_an_address_is_not_sent_to_the_removed_host(server: FakeServer, router: Router) -> None:
     await router.admin.set_address(3, "")
     assert server.cluster.told == [(1, 3, ""), (2, 3, "")]
 
 
-async def test_every_host_is_told_to_hold_the_feature_level(server: FakeServer, router: Router) -> None:
+async def test_hold_level_is_sent_to_every_host(server: FakeServer, router: Router) -> None:
     assert await router.admin.hold_level(0) == ()
     assert await router.admin.hold_level(None) == ()
     assert server.cluster.holds == [(1, 0), (2, 0), (3, 0), *((host, LEVEL_NOT_HELD) for host in (1, 2, 3))]
@@ -160,7 +160,9 @@ async def test_every_host_is_told_to_hold_the_feature_level(server: FakeServer, 
         await router.admin.hold_level(0)
 
 
-async def test_a_host_from_before_feature_levels_is_not_told(server: FakeServer, router: Router) -> None:
+async def test_hold_level_returns_a_host_whose_version_predates_feature_levels(
+    server: FakeServer, router: Router
+) -> None:
     def refuse(endpoint: str, request: ClientRequest) -> bytes | None:
         is_old = isinstance(request, HoldLevelRequest) and endpoint == server.endpoints[1]
         return encode_reply(ErrorReply(request.request_id, Unimplemented("unknown"))) if is_old else None
@@ -170,7 +172,9 @@ async def test_a_host_from_before_feature_levels_is_not_told(server: FakeServer,
     assert untold.endpoint == server.endpoints[1]
 
 
-async def test_a_host_that_does_not_listen_there_yet_is_waited_for(server: FakeServer, router: Router) -> None:
+async def test_set_address_retries_until_the_host_listens_at_the_new_address(
+    server: FakeServer, router: Router
+) -> None:
     refusals = iter([True, True])
 
     def refuse(endpoint: str, request: ClientRequest) -> bytes | None:
@@ -200,7 +204,9 @@ async def test_a_host_that_does_not_listen_there_yet_is_waited_for(server: FakeS
         ("recover", ("2,3",), "each host in lost must be an int"),
     ],
 )
-async def test_an_invalid_number_is_refused_by_name(router: Router, method, arguments, text) -> None:
+async def test_an_invalid_number_is_rejected_with_the_name_of_its_argument(
+    router: Router, method, arguments, text
+) -> None:
     with pytest.raises(InvalidArgument, match=text):
         await getattr(router.admin, method)(*arguments)
 

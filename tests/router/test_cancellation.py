@@ -1,4 +1,4 @@
-"""Cancelled calls, deadlines, and calls that wait for their turn."""
+"""Cancelled calls, deadlines, and calls that wait for a call slot."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def router(server: FakeServer) -> AsyncIterator[Router]:
         yield router
 
 
-async def test_a_call_cancelled_before_it_was_sent_never_happens(server: FakeServer) -> None:
+async def test_a_call_cancelled_before_it_was_sent_is_never_applied(server: FakeServer) -> None:
     server.closed = set(server.endpoints)
     async with open_router(server.endpoints, timeout_seconds=5) as router:
         with anyio.move_on_after(0.05) as scope:
@@ -41,7 +41,7 @@ async def test_a_call_cancelled_before_it_was_sent_never_happens(server: FakeSer
     assert server.cluster.applied == {b"kept": 1}
 
 
-async def test_a_call_cancelled_after_it_was_sent_is_abandoned_and_its_neighbours_are_untouched(
+async def test_cancelling_a_sent_call_does_not_affect_the_other_calls_of_its_batch(
     router: Router, server: FakeServer
 ) -> None:
     revisions: list[int] = []
@@ -63,8 +63,8 @@ async def test_a_call_cancelled_after_it_was_sent_is_abandoned_and_its_neighbour
     assert server.cluster.applied == {b"before": 1, b"abandoned": 1, b"after": 1}
 
 
-async def test_a_call_that_is_cancelled_right_after_its_answer_makes_room_for_others(server: FakeServer) -> None:
-    """Half of the tasks whose reads were answered at once are woken a moment later, and may be cancelled until then."""
+async def test_a_call_that_is_cancelled_right_after_its_reply_frees_its_slot(server: FakeServer) -> None:
+    """When many reads complete at once, half of their tasks are woken later, and can be cancelled in between."""
     async with open_router(server.endpoints, timeout_seconds=5, in_flight_max=64) as router:
         await router.get(b"connected")
         finished = 0
@@ -88,7 +88,7 @@ async def test_a_call_that_is_cancelled_right_after_its_answer_makes_room_for_ot
         assert len([request for _, request in server.requests if isinstance(request, ReadRequest)]) == 3
 
 
-async def test_abandoned_calls_survive_a_lost_connection_for_their_neighbours_sake(
+async def test_a_batch_with_a_cancelled_call_is_still_retried_after_a_lost_connection(
     router: Router, server: FakeServer
 ) -> None:
     losses = iter([True])
@@ -116,7 +116,7 @@ async def test_the_timeout_ends_a_call_before_the_callers_scope(router: Router, 
     assert late.value.applied == "unknown"
 
 
-async def test_short_and_long_timeouts_are_each_kept(router: Router, server: FakeServer) -> None:
+async def test_concurrent_calls_each_end_at_their_own_timeout(router: Router, server: FakeServer) -> None:
     server.silent = lambda endpoint, request: isinstance(request, WriteRequest)
     ended: list[float] = []
 
@@ -131,7 +131,9 @@ async def test_short_and_long_timeouts_are_each_kept(router: Router, server: Fak
     assert ended == [0.1, 0.2, 0.3]
 
 
-async def test_cancelling_many_puts_and_reads_leaves_the_router_whole(router: Router, server: FakeServer) -> None:
+async def test_the_router_still_works_after_put_many_and_get_many_are_cancelled(
+    router: Router, server: FakeServer
+) -> None:
     items = {b"key %d" % number: b"value" for number in range(100)}
     server.hold()
     with anyio.move_on_after(0.05):
@@ -143,7 +145,9 @@ async def test_cancelling_many_puts_and_reads_leaves_the_router_whole(router: Ro
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_a_call_may_be_cancelled_by_asyncios_own_means(router: Router, server: FakeServer) -> None:
+async def test_a_call_can_be_cancelled_with_asyncio_wait_for_and_task_cancel(
+    router: Router, server: FakeServer
+) -> None:
     server.silent = lambda endpoint, request: isinstance(request, WriteRequest | ReadRequest)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(router.put(b"key", b"abandoned"), 0.05)
@@ -156,10 +160,10 @@ async def test_a_call_may_be_cancelled_by_asyncios_own_means(router: Router, ser
     assert await router.get(b"key") == b"abandoned"
 
 
-# --- turns
+# --- call slots
 
 
-async def test_calls_above_the_limit_wait_for_their_turn(server: FakeServer) -> None:
+async def test_calls_above_in_flight_max_wait_for_a_slot(server: FakeServer) -> None:
     done: list[int] = []
     async with open_router(server.endpoints, timeout_seconds=5, in_flight_max=2) as router:
         await router.get(b"connected")
@@ -184,7 +188,7 @@ def operations_sent(server: FakeServer) -> int:
     return sum(len(server.cluster.codec.decode_batch(request.payload).kinds) for request in requests)
 
 
-async def test_a_call_whose_turn_never_comes_was_not_applied(server: FakeServer) -> None:
+async def test_a_call_that_never_gets_a_slot_is_not_applied(server: FakeServer) -> None:
     async with open_router(server.endpoints, timeout_seconds=5, in_flight_max=1) as router:
         await router.get(b"connected")
         server.hold()
@@ -202,7 +206,7 @@ async def test_a_call_whose_turn_never_comes_was_not_applied(server: FakeServer)
     assert server.cluster.applied == {b"first": 1, b"last": 1}
 
 
-async def test_a_turn_that_is_not_taken_goes_to_the_next_in_line(server: FakeServer) -> None:
+async def test_a_slot_that_a_rejected_call_does_not_use_passes_to_the_next_waiter(server: FakeServer) -> None:
     async with open_router(server.endpoints, timeout_seconds=5, in_flight_max=1) as router:
         await router.get(b"connected")
         server.hold()
@@ -223,8 +227,8 @@ async def test_a_turn_that_is_not_taken_goes_to_the_next_in_line(server: FakeSer
     assert server.cluster.stored(b"last") is not None
 
 
-async def test_a_call_that_waits_for_its_turn_is_passed_by_none_that_comes_later(server: FakeServer) -> None:
-    """Who was just answered asks again before whoever it made room for can run."""
+async def test_a_call_that_waits_for_a_slot_is_not_overtaken_by_later_calls(server: FakeServer) -> None:
+    """A task whose call has just completed makes its next call before the waiter that got its slot can run."""
     order: list[int] = []
     async with open_router(server.endpoints, timeout_seconds=5, in_flight_max=1) as router:
         await router.get(b"connected")
@@ -260,7 +264,7 @@ CALLS: dict[str, Callable[[Router], Awaitable[object]]] = {
 
 
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-async def test_a_call_leaves_its_place_however_it_ends(call: Callable[[Router], Awaitable[object]]) -> None:
+async def test_a_call_frees_its_slot_however_it_ends(call: Callable[[Router], Awaitable[object]]) -> None:
     async with (
         serving(shards=4) as server,
         open_router(server.endpoints, timeout_seconds=5, in_flight_max=1) as router,
@@ -277,7 +281,7 @@ async def test_a_call_leaves_its_place_however_it_ends(call: Callable[[Router], 
         await tried(cancelled)
         server.hold()
         async with anyio.create_task_group() as tasks:
-            scopes = [anyio.CancelScope() for _ in range(3)]  # One of them is sent, the others wait for their turns.
+            scopes = [anyio.CancelScope() for _ in range(3)]  # One call is sent, and the others wait for a slot.
             for scope in scopes:
                 tasks.start_soon(tried, scope)
             await anyio.wait_all_tasks_blocked()

@@ -1,4 +1,4 @@
-"""What a connection sends and receives through, under both event loops."""
+"""``Channel`` and ``Outbox``, which carry a connection's bytes, under trio and asyncio."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.anyio
 
 FRAME_BYTES = 100_000
 FRAMES = 400
-"""More than the buffers of two sockets hold."""
+"""Enough frames to overflow the buffers of both sockets."""
 
 
 @asynccontextmanager
@@ -34,7 +34,7 @@ async def connected() -> AsyncIterator[tuple[Channel, SocketStream]]:
 
 
 class Narrow:
-    """A channel that takes three bytes at once."""
+    """A fake channel that accepts only three bytes without waiting."""
 
     def __init__(self) -> None:
         self.sent = b""
@@ -51,7 +51,7 @@ class Narrow:
         raise AssertionError("nothing is received here")
 
 
-async def test_nothing_overtakes_what_waits() -> None:
+async def test_later_frames_do_not_overtake_queued_frames() -> None:
     narrow = Narrow()
     outbox = Outbox(narrow, Signal(waiting_here()))
     async with anyio.create_task_group() as tasks:
@@ -66,7 +66,7 @@ async def test_nothing_overtakes_what_waits() -> None:
         tasks.cancel_scope.cancel()
 
 
-async def test_frames_arrive_in_order_whether_they_go_at_once_or_wait() -> None:
+async def test_frames_arrive_in_order_whether_they_are_sent_immediately_or_queued() -> None:
     frames = [bytes([place % 251]) * FRAME_BYTES for place in range(FRAMES)]
     received = bytearray()
     async with connected() as (channel, other), anyio.create_task_group() as tasks:
@@ -87,7 +87,7 @@ async def test_frames_arrive_in_order_whether_they_go_at_once_or_wait() -> None:
     assert received == b"".join(frames)
 
 
-async def test_what_the_other_side_does_not_take_has_not_left() -> None:
+async def test_unsent_bytes_counts_data_that_the_peer_has_not_accepted() -> None:
     size = 40_000_000
     with socket.create_server(("127.0.0.1", 0)) as listener:
         stream = await anyio.connect_tcp(*listener.getsockname())
@@ -109,14 +109,14 @@ async def test_what_the_other_side_does_not_take_has_not_left() -> None:
             tasks.cancel_scope.cancel()
 
 
-async def test_a_frame_goes_without_any_task() -> None:
+async def test_a_small_frame_is_sent_without_a_writer_task() -> None:
     async with connected() as (channel, other):
         assert channel.send_at_once(b"frame") == b""
         assert await other.receive() == b"frame"
 
 
-async def test_a_large_reply_comes_in_parts_that_are_kept() -> None:
-    """Each part is the receiver's own, although all come through one buffer."""
+async def test_a_large_reply_arrives_in_parts_that_later_reads_do_not_overwrite() -> None:
+    """All parts are read into the same buffer, so ``receive`` must return a copy of each."""
     sent = Random(1).randbytes(3 * RECEIVE_BYTES)
     parts: list[bytes] = []
     async with connected() as (channel, other), anyio.create_task_group() as tasks:
@@ -127,7 +127,7 @@ async def test_a_large_reply_comes_in_parts_that_are_kept() -> None:
     assert max(map(len, parts)) <= RECEIVE_BYTES
 
 
-async def test_the_end_and_a_reset_are_told_apart() -> None:
+async def test_end_of_stream_and_a_reset_raise_different_errors() -> None:
     async with connected() as (channel, other):
         await other.send_eof()
         with pytest.raises(anyio.EndOfStream):

@@ -15,7 +15,7 @@ SERVICE = "service:7000"
 
 
 class Cluster(FakeCluster):
-    """``listening`` overrides who answers at an address."""
+    """A one-shard cluster in which ``listening`` overrides which host answers at an address."""
 
     def __init__(self, **options):
         super().__init__(shards=1, **options)
@@ -57,13 +57,13 @@ def test_stale_reads_continue_with_a_new_host_at_a_dead_hosts_address(already_op
     assert finished(world, world.read(b"key", stale=True)).error is None
 
 
-def test_a_survey_finds_a_learner_that_started_later_and_its_successor_at_the_same_address():
+def test_discovery_finds_a_new_learner_and_its_successor_at_the_same_address():
     world = World(Cluster()).ready()
     for learner in (101, 102):
         world.cluster.learners = (LearnerAddress(learner, learner_at(101), 1, 1),)
         survey(world)
         assert world.core.learners == world.cluster.learners
-        world.kill(at(3))  # Its last report still names the first one.
+        world.kill(at(3))  # Host 3's last report still names the first learner.
 
 
 @pytest.mark.parametrize("moved", [(2,), (1, 2, 3)])

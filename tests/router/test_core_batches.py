@@ -35,14 +35,14 @@ def test_each_write_of_a_batch_has_its_own_revision() -> None:
     assert (stored.revision, stored.value) == (3, b"2")
 
 
-def test_a_write_that_finds_nothing_in_flight_goes_at_once() -> None:
+def test_a_write_is_sent_immediately_if_nothing_is_in_flight() -> None:
     seen = world()
     seen.put(b"key")
     seen.core.flush(seen.now_us)
     assert len(seen.core.take().requests) == 1
 
 
-def test_at_the_limit_of_batches_in_flight_what_arrives_makes_the_next_batch_larger() -> None:
+def test_writes_that_arrive_at_batches_in_flight_max_join_the_next_batch() -> None:
     seen = world(batches_in_flight_max=2)
     seen.holding = True
     for number in range(10):
@@ -79,7 +79,7 @@ def test_an_atomic_batch_may_be_as_large_as_is_documented() -> None:
     assert call.revisions == (1, 2, 3, 4)
 
 
-def test_a_delete_says_whether_there_was_anything_to_delete() -> None:
+def test_a_delete_reports_whether_the_key_existed() -> None:
     seen = world()
     seen.put(b"key")
     found, missing = seen.delete(b"key"), seen.delete(b"key")
@@ -89,7 +89,7 @@ def test_a_delete_says_whether_there_was_anything_to_delete() -> None:
     assert missing.error is None
 
 
-def test_a_condition_that_does_not_hold_is_a_conflict_and_harms_no_neighbour() -> None:
+def test_a_failed_condition_is_a_conflict_and_does_not_affect_the_rest_of_the_batch() -> None:
     seen = world()
     first = seen.put(b"key", condition=ABSENT)
     second = seen.put(b"key", condition=ABSENT)
@@ -120,7 +120,7 @@ def test_a_callers_batch_is_all_or_nothing() -> None:
     assert seen.cluster.stored(b"a") is not None
 
 
-def test_a_callers_batch_travels_alone_and_in_order() -> None:
+def test_an_atomic_batch_is_sent_separately_from_plain_writes_and_in_order() -> None:
     seen = world()
     seen.put(b"before")
     seen.core.write_atomic([(PUT, b"a", b"1", ANY_REVISION), (PUT, b"b", b"1", ANY_REVISION)], seen.deadline())
@@ -157,7 +157,7 @@ def test_a_batch_across_shards_is_refused_below_its_feature_level() -> None:
     assert len(seen.batches_sent()) == 1
 
 
-def test_batches_that_no_host_would_take_are_refused_unsent() -> None:
+def test_empty_and_oversized_batches_are_rejected_before_sending() -> None:
     seen = world(batch_operations_max=2, batch_bytes_max=100)
     with pytest.raises(InvalidArgument, match="empty"):
         seen.core.write_atomic([], seen.deadline())
@@ -201,7 +201,7 @@ def test_the_longest_key_and_the_largest_value_pass() -> None:
     assert call.error is None
 
 
-def test_many_puts_are_done_when_the_last_of_them_is() -> None:
+def test_put_many_completes_when_its_last_shard_replies() -> None:
     seen = World(FakeCluster(shards=4)).ready()
     seen.holding = True
     group = seen.core.put_many([b"key %d" % number for number in range(50)], [b"v"] * 50, seen.deadline())

@@ -1,4 +1,4 @@
-"""What the core says of an operation without a result: certainly not applied, or unknown; and never twice."""
+"""The outcome that the core reports for a failed write ("no" or "unknown"), and that no write applies twice."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_an_operation_that_was_only_ever_refused_is_certainly_not_applied_at_its
     assert seen.cluster.applied == {}
 
 
-def test_a_refused_operation_whose_neighbour_is_still_tried_is_unknown_at_its_deadline() -> None:
+def test_a_timed_out_write_is_unknown_if_its_batch_is_still_retried_for_another_call() -> None:
     seen = world()
     seen.cluster.lead(0)
     hasty, patient = seen.put(b"a", b"hasty", seconds=0.5), seen.put(b"b", b"patient", seconds=5)
@@ -80,7 +80,7 @@ def test_one_attempt_of_unknown_outcome_makes_later_refusals_unknown_too() -> No
     assert seen.cluster.applied == {b"applied": 1}
 
 
-def test_a_host_may_itself_not_know_the_outcome() -> None:
+def test_an_unknown_outcome_reported_by_a_host_is_passed_to_the_caller() -> None:
     seen = world()
     refusals = iter([NotLeader(applied="unknown")])
     seen.refuse = lambda endpoint, request: next(refusals, None) if writes(endpoint, request) else None
@@ -91,7 +91,7 @@ def test_a_host_may_itself_not_know_the_outcome() -> None:
     assert late(call).applied == "unknown"
 
 
-def test_only_the_late_are_failed() -> None:
+def test_only_calls_past_their_deadline_fail() -> None:
     seen = world()
     seen.lose = writes
     calls = [seen.put(b"key", seconds=seconds) for seconds in (0.5, 1.0, 1.5)]
@@ -124,7 +124,7 @@ def test_a_cancelled_call_that_was_not_sent_is_dropped() -> None:
     assert seen.completed == [neighbour]
 
 
-def test_a_cancelled_call_that_was_sent_is_abandoned_and_its_neighbours_go_on() -> None:
+def test_cancelling_a_sent_call_does_not_stop_the_retries_of_its_batch() -> None:
     seen = world()
     seen.holding = True
     call, neighbour = seen.put(b"a", b"abandoned"), seen.put(b"b", b"kept")
@@ -140,7 +140,7 @@ def test_a_cancelled_call_that_was_sent_is_abandoned_and_its_neighbours_go_on() 
     assert seen.cluster.applied == {b"abandoned": 1, b"kept": 1}
 
 
-def test_a_batch_that_nobody_waits_for_is_not_sent_again() -> None:
+def test_a_batch_whose_calls_are_all_cancelled_is_not_retried() -> None:
     seen = world()
     seen.lose = writes
     call = seen.put(b"key")
@@ -150,7 +150,7 @@ def test_a_batch_that_nobody_waits_for_is_not_sent_again() -> None:
     assert len(seen.batches_sent()) == 1
 
 
-def test_cancelling_many_puts_leaves_none_behind() -> None:
+def test_cancelling_an_unsent_put_many_drops_all_its_puts() -> None:
     seen = World(FakeCluster(shards=1))
     group = seen.core.put_many([b"%d" % number for number in range(10)], [b"v"] * 10, seen.deadline())
     assert seen.core.cancel(group) == "no"
@@ -192,7 +192,7 @@ def test_every_shard_has_a_session_of_its_own_opened_by_its_first_batches() -> N
     ]
 
 
-def test_batches_say_that_they_open_the_session_until_one_was_acknowledged() -> None:
+def test_batches_set_opens_session_until_one_is_acknowledged() -> None:
     seen = world()
     seen.holding = True
     for _ in range(3):
@@ -205,7 +205,7 @@ def test_batches_say_that_they_open_the_session_until_one_was_acknowledged() -> 
     assert [batch.opens_session for batch in seen.cluster.batches] == [True, True, True, False]
 
 
-def test_a_session_that_expired_while_idle_is_replaced_and_nobody_notices() -> None:
+def test_a_session_that_expired_while_idle_is_replaced_without_an_error() -> None:
     seen = world()
     seen.put(b"key")
     seen.settle()
@@ -252,7 +252,7 @@ def test_a_refused_batch_may_be_overtaken_and_still_applies() -> None:
     assert (second.revision, first.revision) == (2, 3)
 
 
-def test_no_sequence_counts_as_answered_while_its_batch_may_be_sent_again() -> None:
+def test_answered_below_does_not_pass_a_batch_that_may_be_retried() -> None:
     seen = world()
     stuck = iter([True])
     seen.lose = lambda endpoint, request: writes(endpoint, request) and next(stuck, False)
@@ -269,7 +269,7 @@ def test_no_sequence_counts_as_answered_while_its_batch_may_be_sent_again() -> N
     assert seen.cluster.batches[-1].answered_below == 6
 
 
-def test_a_batch_given_up_counts_as_answered_so_that_late_copies_of_it_are_refused() -> None:
+def test_answered_below_passes_an_abandoned_batch_so_a_late_duplicate_is_rejected() -> None:
     seen = world()
     seen.holding = True
     call = seen.put(b"key", b"given up", seconds=0.5)
@@ -289,7 +289,7 @@ def test_a_batch_given_up_counts_as_answered_so_that_late_copies_of_it_are_refus
     assert b"given up" not in seen.cluster.applied
 
 
-def test_a_batch_whose_callers_are_late_stays_unanswered_as_long_as_an_attempt_is_under_way() -> None:
+def test_answered_below_does_not_pass_a_timed_out_batch_that_is_still_in_flight() -> None:
     seen = world()
     seen.holding = True
     seen.put(b"key", b"slow", seconds=0.5)
@@ -306,7 +306,7 @@ def test_a_batch_whose_callers_are_late_stays_unanswered_as_long_as_an_attempt_i
     assert seen.cluster.applied[b"slow"] == 1
 
 
-def test_a_session_never_outruns_its_window() -> None:
+def test_a_session_never_exceeds_its_window() -> None:
     seen = world(session_window_max=8)
     stuck = iter([True])
     seen.lose = lambda endpoint, request: writes(endpoint, request) and next(stuck, False)
@@ -339,7 +339,7 @@ def test_the_result_of_a_retry_is_the_first_result() -> None:
     assert stored.value == b"theirs"
 
 
-def test_closing_fails_every_call_with_what_is_known_of_it() -> None:
+def test_closing_fails_sent_calls_as_unknown_and_unsent_calls_as_not_applied() -> None:
     seen = world()
     seen.holding = True
     sent = seen.put(b"a")
@@ -359,7 +359,7 @@ def test_an_atomic_batch_is_retried_like_any_other() -> None:
     assert seen.cluster.applied == {b"1": 1, b"2": 1}
 
 
-def test_the_cause_of_a_deadline_is_the_last_refusal() -> None:
+def test_the_cause_of_a_timeout_is_the_last_refusal() -> None:
     seen = world()
     errors: list[ShardraftError] = [NotLeader("the first"), Unavailable("the last")]
 

@@ -1,4 +1,4 @@
-"""``add`` gives the same results as an operation of the state machine and as a compare-and-set."""
+"""``add`` gives the same results whether it runs as a state machine operation or as a compare-and-set."""
 
 import pytest
 
@@ -41,7 +41,7 @@ def test_each_addition_returns_its_own_total(world, before, amounts):
 
 
 @pytest.mark.parametrize("value", [b"", b"1.5", b"1_000", b"9" * 101])
-def test_other_values_are_left_unchanged(world, value):
+def test_a_value_that_is_not_a_counter_is_rejected_and_left_unchanged(world, value):
     world.put(b"n", value)
     world.settle()
     (error,) = add(world, 1)
@@ -60,7 +60,7 @@ def test_the_ttl_applies_only_when_the_key_is_created(world):
     assert not isinstance(world.cluster.stored(b"n"), Expiring)
 
 
-def test_a_retry_counts_once(world):
+def test_a_retried_addition_is_applied_once(world):
     world.lose_reply = lambda *sent: writes(*sent) and len(world.cluster.batches) == 1
     assert add(world, -3) == [-3]
     assert len(world.cluster.batches) == 2

@@ -1,4 +1,4 @@
-"""Bounds and tokens in the router: whom it asks, how much falls back to voters, and what a token carries."""
+"""Bounded and causal reads: the choice of replica, the limit on fallbacks to voters, and the content of tokens."""
 
 from __future__ import annotations
 
@@ -27,7 +27,11 @@ LEARNERS = LEAVES | {learner_at(11)}
 
 
 class TreeCluster(FakeCluster):
-    """One shard, five leaves below one learner. Those ``behind`` meet no demand; if it ``is_old`` none knows any."""
+    """One shard, with five leaf learners below one tier 1 learner.
+
+    The endpoints in ``behind`` reject every bounded or causal read as too stale. With ``is_old``, all hosts run a
+    version that does not support such reads.
+    """
 
     def __init__(self, behind: set[str], is_old: bool) -> None:
         super().__init__(shards=1)
@@ -74,7 +78,7 @@ def test_a_refused_read_goes_to_a_sibling_the_parent_the_followers_and_the_leade
     assert [seen.cluster.host_of(endpoint)[1] for endpoint, _ in seen.sent] == [2, 2, 1, 0, 0, 0]
 
 
-def test_who_refused_is_left_alone_for_a_while() -> None:
+def test_a_replica_that_refused_a_read_is_skipped_for_a_while() -> None:
     behind = set(LEAVES)
     seen = world(behind)
     assert {read(seen).served_by for _ in range(20)} == {learner_at(11)}
@@ -84,7 +88,7 @@ def test_who_refused_is_left_alone_for_a_while() -> None:
     assert read(seen).tier == 2
 
 
-def test_when_all_learners_fall_behind_few_reads_reach_voters_and_the_others_are_too_stale() -> None:
+def test_fallbacks_to_voters_are_limited_when_all_learners_fall_behind() -> None:
     seen = world(LEARNERS)
     calls = [read(seen, seconds=2.0) for _ in range(2_000)]
     seen.pass_time(2.0)
@@ -94,7 +98,7 @@ def test_when_all_learners_fall_behind_few_reads_reach_voters_and_the_others_are
     assert len(seen.sent) < 600
 
 
-def test_answers_of_learners_earn_fallbacks() -> None:
+def test_reads_served_by_learners_refill_the_fallback_budget() -> None:
     seen = world(LEARNERS, fallback_burst_max=5, fallback_percent=25)
     assert all(read(seen).done for _ in range(5))
     for _ in range(8):
@@ -119,7 +123,7 @@ def test_the_preferred_replica_answers_as_long_as_it_can(endpoint: str) -> None:
     assert read(seen).tier == 2
 
 
-def test_a_replica_that_is_far_away_is_soon_passed_over() -> None:
+def test_a_replica_with_high_latency_is_soon_avoided() -> None:
     seen = world()
     far = read(seen).served_by
 
@@ -132,7 +136,7 @@ def test_a_replica_that_is_far_away_is_soon_passed_over() -> None:
     assert (served.count(far), len(set(served))) == (3, 4)
 
 
-def test_a_token_that_nobody_reaches_holds_up_no_other_read() -> None:
+def test_a_token_that_no_replica_reaches_does_not_delay_other_reads() -> None:
     seen = world()
     hopeless = read(seen, Demand(indexes=dict.fromkeys(seen.cluster.machines, 999)))
     assert read(seen, CAUSAL).values == [b"value"]
@@ -140,7 +144,7 @@ def test_a_token_that_nobody_reaches_holds_up_no_other_read() -> None:
     assert isinstance(hopeless.error, NotYet)
 
 
-def test_a_token_takes_a_write_to_the_reads_and_pages_of_another_router() -> None:
+def test_a_token_makes_the_reads_and_scans_of_another_router_wait_for_a_write() -> None:
     writer = world()
     reader = World(writer.cluster, seed=2).ready()
     demand = decode_token(writer.core.token(CAUSAL, None))
@@ -152,7 +156,7 @@ def test_a_token_takes_a_write_to_the_reads_and_pages_of_another_router() -> Non
     assert asked == [(Consistency.AT_LEAST, 1)] * 2
 
 
-def test_a_token_of_another_cluster_is_neither_sent_nor_handed_on() -> None:
+def test_a_token_of_another_cluster_is_rejected_for_reads_and_for_new_tokens() -> None:
     seen = world()
     foreign = decode_token(encode_token(b"else", {77: 1}), is_causal=True)
     assert isinstance(read(seen, foreign).error, InvalidArgument)
@@ -162,7 +166,7 @@ def test_a_token_of_another_cluster_is_neither_sent_nor_handed_on() -> None:
 
 
 def leap(seen: World, entries: int, is_recovery: bool) -> Demand:
-    """Let the router see the shard that much further on; a causal policy with a token from before."""
+    """Advance the shard by ``entries`` and read from it. Returns a causal demand with a token from before that."""
     before = decode_token(seen.core.token(CAUSAL, None), is_causal=True)
     (machine,) = seen.cluster.machines.values()
     machine.last_applied += entries
@@ -174,7 +178,7 @@ def leap(seen: World, entries: int, is_recovery: bool) -> Demand:
     return before
 
 
-def test_a_token_from_before_a_recovery_is_refused_by_a_router_that_has_seen_what_followed() -> None:
+def test_a_token_from_before_a_recovery_is_rejected_once_the_router_has_read_after_it() -> None:
     seen = world()
     for entries in (1 << 50, 1 << 20):
         before = leap(seen, entries, is_recovery=True)
@@ -192,12 +196,12 @@ def test_a_token_that_is_merely_old_costs_one_linearizable_read_in_a_recovered_s
 
 
 @pytest.mark.parametrize("demand", [BOUNDED, CAUSAL])
-def test_among_hosts_of_an_older_program_the_leader_answers(demand: Demand) -> None:
+def test_the_leader_answers_if_hosts_run_an_older_version(demand: Demand) -> None:
     call = read(world(is_old=True), demand)
     assert (call.served_by, call.values) == (at(1), [b"value"])
 
 
-def test_a_write_without_an_index_makes_its_token_ask_for_a_linearizable_read() -> None:
+def test_the_token_of_a_write_without_an_index_requires_a_linearizable_read() -> None:
     seen = world()
     read(seen, decode_token(world(is_old=True).core.token(CAUSAL, None)))
     ((_, request),) = seen.sent
@@ -205,20 +209,20 @@ def test_a_write_without_an_index_makes_its_token_ask_for_a_linearizable_read() 
     assert (request.consistency, request.age_us_max) == (Consistency.BOUNDED, 0)
 
 
-def test_lanes_of_bounds_that_are_no_longer_used_are_let_go() -> None:
+def test_lanes_for_unused_age_bounds_are_discarded() -> None:
     seen = world(idle_lanes_max=4)
     assert all(read(seen, Demand(bound)).done for bound in range(100))
     assert seen.core._lanes is not None
     assert len(list(seen.core._lanes.all())) < 10
 
 
-def test_a_token_is_short_and_is_read_as_a_file_holds_it() -> None:
+def test_a_token_is_short_and_may_have_a_byte_order_mark_and_a_line_ending() -> None:
     assert len(encode_token(b"abcd", {3: 100_000_000})) == 19
     indexes = {0: 1, 200: 1 << 51}
     assert decode_token("\ufeff" + encode_token(b"abcd", indexes) + "\r\n").indexes == indexes
 
 
-def test_what_is_not_a_whole_token_is_refused() -> None:
+def test_a_truncated_or_malformed_token_is_rejected() -> None:
     token = encode_token(b"abcd", {1: 5, 2: 700})
     cut = [token[:length] for length in range(len(token))]
     for bad in (*cut, token.swapcase(), "é", token + " " * TOKEN_CHARACTERS_MAX, encode_token(b"abcd", {1: 1 << 64})):

@@ -1,4 +1,7 @@
-"""What is done goes at once: calls that know each other would keep keys and values until the collector comes."""
+"""Finished calls are freed immediately.
+
+Reference cycles would keep their keys and values until a garbage collection.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ def _collector_at_rest() -> Iterator[None]:
 
 
 def calls(others: Sequence[Call] = ()) -> list[Call]:
-    """Those that there are, but for ``others``."""
+    """Return all live ``Call`` objects except ``others``."""
     known = {id(other) for other in others}
     return [found for found in gc.get_objects() if isinstance(found, Call) and id(found) not in known]
 
@@ -36,9 +39,9 @@ def calls(others: Sequence[Call] = ()) -> list[Call]:
     ],
 )
 @pytest.mark.parametrize("is_cancelled", [False, True])
-def test_many_keys_leave_nothing_behind(begin: Callable[[World], Call], is_cancelled: bool) -> None:
+def test_multi_key_calls_leave_no_reference_cycles(begin: Callable[[World], Call], is_cancelled: bool) -> None:
     seen = World(FakeCluster(shards=4)).ready()
-    before = calls()  # Errors that other tests look at keep theirs.
+    before = calls()  # The errors of earlier tests may keep their calls alive.
     call = begin(seen)
     if is_cancelled:
         seen.core.cancel(call)

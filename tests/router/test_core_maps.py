@@ -1,4 +1,4 @@
-"""The shard map: how the core learns it, and what happens to what is under way when it changes."""
+"""How the core fetches the shard map, and what happens to calls in flight when the map changes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def puts(*items: tuple[bytes, bytes]) -> list[tuple[int, bytes, bytes, int]]:
 
 
 def count_map_requests(seen: World) -> list[str]:
-    """A list that fills with the hosts that are asked for the map from here on."""
+    """Return a list to which the endpoint of each later map request is appended."""
     asked: list[str] = []
 
     def note(endpoint: str, request: ClientRequest) -> bool:
@@ -47,7 +47,7 @@ def count_map_requests(seen: World) -> list[str]:
     return asked
 
 
-# --- learning it
+# --- fetching the map
 
 
 def test_calls_made_before_the_map_is_known_wait_for_it() -> None:
@@ -69,7 +69,7 @@ def test_one_endpoint_is_enough_to_know_all_hosts() -> None:
     assert seen.wanted == (at(1), at(2), at(3))
 
 
-def test_an_unreachable_endpoint_does_not_keep_the_others_from_being_asked() -> None:
+def test_an_unreachable_endpoint_does_not_prevent_using_the_others() -> None:
     seen = World(FakeCluster(shards=1), endpoints=["nowhere:1", at(2)])
     seen.unreachable.add("nowhere:1")
     call = seen.put(b"key")
@@ -107,7 +107,7 @@ def test_a_host_of_another_cluster_is_dropped() -> None:
     assert seen.core.take().drops == [at(2)]
 
 
-def test_a_host_found_at_another_hosts_endpoint_is_not_taken_for_it() -> None:
+def test_a_host_at_another_hosts_endpoint_does_not_cause_a_retry_storm() -> None:
     cluster = FakeCluster(shards=1)
     cluster.lead(1)
     true_host_of = cluster.host_of
@@ -118,10 +118,10 @@ def test_a_host_found_at_another_hosts_endpoint_is_not_taken_for_it() -> None:
     assert len(seen.batches_sent()) < 50
 
 
-# --- changes of it
+# --- map changes
 
 
-def test_a_refusal_for_the_map_fetches_a_newer_one_from_the_host_that_refused() -> None:
+def test_a_wrong_shard_error_fetches_the_newer_map_once() -> None:
     cluster = FakeCluster(shards=2)
     seen = world(cluster)
     cluster.split(2, 3, b"\x00\x0c")
@@ -142,7 +142,7 @@ def test_after_a_split_operations_keep_their_identity_and_apply_once() -> None:
     calls = [seen.put(key, key) for key in KEYS]
     seen.core.flush(seen.now_us)
     for endpoint, request in seen.core.take().requests:
-        seen.deliver(endpoint, request)  # It is applied before the split, and nobody hears of it.
+        seen.deliver(endpoint, request)  # The batch is applied before the split, and the reply is lost.
     cluster.split(1, 2, MIDDLE)
     seen.pass_time(2)
     assert all(call.done and call.error is None for call in calls)
@@ -151,7 +151,7 @@ def test_after_a_split_operations_keep_their_identity_and_apply_once() -> None:
     assert sorted(call.revision for call in calls) == list(range(1, len(KEYS) + 1))
 
 
-def test_regrouped_pieces_name_their_positions_and_the_first_sequence() -> None:
+def test_the_part_of_a_batch_resent_after_a_split_keeps_its_sequence_and_positions() -> None:
     cluster = FakeCluster(shards=1)
     seen = world(cluster)
     calls = [seen.put(key, key) for key in KEYS]
@@ -164,7 +164,7 @@ def test_regrouped_pieces_name_their_positions_and_the_first_sequence() -> None:
     assert set(cluster.applied.values()) == {1}
 
 
-def test_a_child_that_never_saw_the_session_opens_it_for_what_certainly_was_not_applied() -> None:
+def test_a_child_shard_without_the_session_accepts_writes_that_were_not_applied() -> None:
     cluster = FakeCluster(shards=1)
     seen = world(cluster)
     cluster.split(1, 2, MIDDLE)
@@ -177,7 +177,7 @@ def test_a_child_that_never_saw_the_session_opens_it_for_what_certainly_was_not_
     assert [call.error for call in more] == [None] * len(KEYS)
 
 
-def test_a_whole_shard_that_is_gone_leaves_nothing_behind() -> None:
+def test_all_calls_complete_when_their_shard_is_replaced_in_the_map() -> None:
     cluster = FakeCluster(shards=2)
     seen = world(cluster)
     seen.holding = True
@@ -197,7 +197,7 @@ def test_a_whole_shard_that_is_gone_leaves_nothing_behind() -> None:
     assert set(cluster.applied.values()) == {1}
 
 
-def test_an_atomic_batch_in_one_half_moves_whole() -> None:
+def test_an_atomic_batch_whose_keys_move_to_the_child_shard_is_applied_there() -> None:
     cluster = FakeCluster(shards=1)
     seen = world(cluster)
     high = next(key for key in KEYS if cluster.shard_map.locate(key)[1] >= MIDDLE)
@@ -219,7 +219,7 @@ def test_a_conflict_in_a_mixed_result_goes_to_its_own_call() -> None:
     assert [type(call.error) for call in calls] == [Conflict, type(None), Conflict, type(None)]
 
 
-def test_reads_are_divided_anew_after_a_split() -> None:
+def test_reads_are_regrouped_by_shard_after_a_split() -> None:
     cluster = FakeCluster(shards=1)
     seen = world(cluster)
     for key in KEYS:
@@ -232,7 +232,7 @@ def test_reads_are_divided_anew_after_a_split() -> None:
     assert len({request.shard for _, request in seen.sent if isinstance(request, ReadRequest)}) == 2
 
 
-def test_a_map_that_does_not_help_is_not_asked_for_in_a_hurry() -> None:
+def test_map_requests_back_off_while_the_map_does_not_resolve_the_error() -> None:
     seen = world()
     seen.refuse = lambda endpoint, request: WrongShard() if isinstance(request, WriteRequest) else None
     asked = count_map_requests(seen)
@@ -255,7 +255,7 @@ def test_a_new_host_in_a_new_map_is_connected_to() -> None:
     assert at(4) in seen.connected
 
 
-def test_a_host_that_joined_is_heard_of_while_all_calls_succeed() -> None:
+def test_the_periodic_map_refresh_finds_a_host_that_joined() -> None:
     cluster = FakeCluster(shards=1)
     seen = world(cluster, map_refresh_ms=1_000)
     asked = count_map_requests(seen)
@@ -267,7 +267,7 @@ def test_a_host_that_joined_is_heard_of_while_all_calls_succeed() -> None:
     assert at(4) in seen.connected
 
 
-def test_nobody_is_asked_for_the_map_while_nothing_is_called() -> None:
+def test_an_idle_router_does_not_refresh_the_map() -> None:
     seen = world(map_refresh_ms=1_000)
     asked = count_map_requests(seen)
     seen.pass_time(30)
@@ -277,8 +277,8 @@ def test_nobody_is_asked_for_the_map_while_nothing_is_called() -> None:
     assert len(asked) == 1
 
 
-def test_a_leader_that_the_map_does_not_have_is_asked_for_and_found_within_the_same_epoch() -> None:
-    """Hosts come, and voters change, without a key changing its shard."""
+def test_a_leader_that_is_missing_from_the_map_is_found_within_the_same_epoch() -> None:
+    """Hosts can join and voters can change without a new epoch, because no key changes its shard."""
     cluster = FakeCluster(shards=1)
     seen = world(cluster)
     old = cluster.shard_map
@@ -309,10 +309,10 @@ def test_an_older_configuration_of_the_same_epoch_changes_nothing() -> None:
     assert seen.core.shard_map == newest
 
 
-# --- questions to one host
+# --- requests to a specific host
 
 
-def test_a_host_is_asked_itself_or_not_at_all() -> None:
+def test_a_request_to_a_specific_host_never_fails_over_to_another() -> None:
     seen = world(FakeCluster(shards=2, learners={21: 2}))
     seen.kill(at(3))
     endpoints = [at(1), at(2), at(3), learner_at(21), "nowhere:1"]
@@ -326,7 +326,7 @@ def test_a_host_is_asked_itself_or_not_at_all() -> None:
     assert [type(call.error) for call in calls] == [type(None), type(None), Unavailable, type(None), Unavailable]
 
 
-def test_a_learner_that_was_only_asked_its_status_is_let_go() -> None:
+def test_the_connection_to_a_learner_is_released_after_a_status_request() -> None:
     seen = world(FakeCluster(shards=1, learners={21: 2}))
     call = seen.core.ask_host(learner_at(21), StatusRequest, seen.deadline())
     seen.settle()
@@ -337,7 +337,7 @@ def test_a_learner_that_was_only_asked_its_status_is_let_go() -> None:
     assert learner_at(21) not in seen.wanted
 
 
-def test_a_host_that_does_not_answer_a_question_is_late() -> None:
+def test_an_unanswered_status_request_times_out() -> None:
     seen = world()
     seen.lose = lambda endpoint, request: isinstance(request, StatusRequest)
     call = seen.core.ask_host(at(1), StatusRequest, seen.deadline(1))
@@ -364,7 +364,7 @@ def test_the_same_inputs_give_the_same_requests(shards: int) -> None:
     assert len({id(request) for _, request in first}) > len(KEYS)
 
 
-def test_replies_of_a_former_map_are_still_understood() -> None:
+def test_a_reply_to_a_request_sent_under_an_older_map_is_accepted() -> None:
     cluster = FakeCluster(shards=1)
     seen = world(cluster)
     seen.holding = True

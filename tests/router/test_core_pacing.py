@@ -1,4 +1,4 @@
-"""While many operations are under way, further ones wait for their replies and leave together."""
+"""Pacing: while many operations are in flight, new operations wait for the replies and are then sent as one wave."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def put_many(seen: World, count: int, name: str) -> None:
 
 
 def answer(seen: World, count: int) -> None:
-    """Answer the oldest requests that are under way."""
+    """Answer the ``count`` oldest requests in flight."""
     answered, seen.outbox = seen.outbox[:count], seen.outbox[count:]
     for endpoint, request in answered:
         seen.deliver(endpoint, request)
@@ -40,7 +40,7 @@ def test_below_the_limit_nothing_waits() -> None:
     assert sizes(seen) == [1, 1, 1, 1]
 
 
-def test_what_arrives_while_many_are_under_way_leaves_in_one_batch_when_they_are_answered() -> None:
+def test_writes_held_back_by_pacing_are_sent_as_one_batch_after_the_reply() -> None:
     seen = world()
     put_many(seen, 4, "first")
     for number in range(5):
@@ -64,7 +64,7 @@ def test_writes_wait_for_the_replies_of_all_shards() -> None:
     assert sum(sizes(seen)) == 80
 
 
-def test_nothing_waits_long_for_replies_that_do_not_come() -> None:
+def test_held_writes_are_sent_after_a_time_limit_if_no_reply_arrives() -> None:
     seen = world()
     put_many(seen, 4, "first")
     seen.pass_time(0.004)
@@ -75,13 +75,13 @@ def test_nothing_waits_long_for_replies_that_do_not_come() -> None:
     assert sizes(seen) == [4, 2]
 
 
-def test_the_slower_answers_come_the_longer_they_are_waited_for_within_limits() -> None:
+def test_the_pacing_delay_grows_with_latency_within_its_limits() -> None:
     assert wait_ms(after_answers_of(1)) == 10
     assert wait_ms(after_answers_of(5)) in (14, 15)
     assert wait_ms(after_answers_of(30)) == 40
 
 
-def test_one_slow_answer_is_forgotten() -> None:
+def test_the_pacing_delay_shrinks_again_when_replies_become_fast() -> None:
     pace = after_answers_of(13)
     waits = []
     for number in range(8):
@@ -92,7 +92,7 @@ def test_one_slow_answer_is_forgotten() -> None:
     assert waits[-1] == 10
 
 
-def test_answers_that_were_waited_for_in_vain_are_given_more_time_up_to_the_limit() -> None:
+def test_the_pacing_delay_grows_up_to_its_limit_when_it_expires_without_replies() -> None:
     pace = Pace(Pacing.TOGETHER, PACED)
     waits = []
     now_us = 1_000_000
@@ -106,7 +106,7 @@ def test_answers_that_were_waited_for_in_vain_are_given_more_time_up_to_the_limi
 
 
 def after_answers_of(took_ms: int) -> Pace:
-    """The pace of writes once every answer took so long."""
+    """Return a ``Pace`` for writes after 20 waves whose replies each took ``took_ms``."""
     pace = Pace(Pacing.TOGETHER, PACED)
     for number in range(20):
         wave(pace, at_ms=50 * number, answered_after_ms=took_ms)
@@ -114,7 +114,7 @@ def after_answers_of(took_ms: int) -> Pace:
 
 
 def wave(pace: Pace, at_ms: int, answered_after_ms: int) -> None:
-    """Four operations leave at that time, and are answered; another waits for that, or for as long as it must."""
+    """Send four operations at ``at_ms`` and complete them, while a fifth waits for their replies or the time limit."""
     pace.sent(4, at_ms * 1000)
     end_us = (at_ms + answered_after_ms) * 1000
     if end_us > pace.opens_us:
@@ -125,13 +125,13 @@ def wave(pace: Pace, at_ms: int, answered_after_ms: int) -> None:
 
 
 def wait_ms(pace: Pace) -> int:
-    """How long what is sent next is waited for."""
+    """Return the pacing delay, in milliseconds, that follows the next send."""
     sent_us = 1_000_000_000
     pace.sent(0, sent_us)
     return (pace.opens_us - sent_us) // 1000
 
 
-def test_what_was_lost_is_not_waited_for() -> None:
+def test_pacing_does_not_wait_for_requests_on_a_lost_connection() -> None:
     seen = world()
     put_many(seen, 4, "first")
     put_many(seen, 1, "second")
@@ -146,21 +146,21 @@ def test_what_was_lost_is_not_waited_for() -> None:
 
 
 def judged(delay: Delay, at_ms: int, *answers_ms: int) -> bool:
-    """Whether ``delay`` is taken for work after half a second in which answers took these times in turn."""
+    """Record half a second of replies, cycling through ``answers_ms``. Returns whether ``delay`` blames load."""
     for number in range(51):
         delay.answered(answers_ms[number % len(answers_ms)] * 1000, (at_ms + 10 * number) * 1000)
     return delay.is_work
 
 
-def test_answers_that_all_take_as_long_were_not_waited_for_because_of_work() -> None:
+def test_uniform_latency_is_not_attributed_to_load() -> None:
     assert not judged(Delay(), 0, 7, 8, 9, 10)
 
 
-def test_answers_of_which_some_come_much_sooner_were() -> None:
+def test_widely_varying_latency_is_attributed_to_load() -> None:
     assert judged(Delay(), 0, 3, 4, 6, 8)
 
 
-def test_what_answers_are_waited_for_is_not_judged_by_few_or_within_a_moment() -> None:
+def test_too_few_samples_or_too_short_a_period_do_not_change_the_attribution() -> None:
     few, within_a_moment = Delay(), Delay()
     for number in range(31):
         few.answered(8000, 1_000_000 * number)
@@ -170,7 +170,7 @@ def test_what_answers_are_waited_for_is_not_judged_by_few_or_within_a_moment() -
     assert within_a_moment.is_work
 
 
-def test_answers_that_drift_apart_a_little_change_nothing_and_much_make_it_work_again() -> None:
+def test_the_attribution_to_load_has_hysteresis() -> None:
     delay = Delay()
     assert judged(Delay(), 0, 7, 11, 14)
     assert not judged(delay, 0, 7, 8)
@@ -178,7 +178,7 @@ def test_answers_that_drift_apart_a_little_change_nothing_and_much_make_it_work_
     assert judged(delay, 2000, 7, 12, 20)
 
 
-def test_a_quickest_answer_of_long_ago_is_forgotten() -> None:
+def test_an_old_minimum_latency_is_forgotten() -> None:
     delay = Delay()
     assert not judged(delay, 0, 1)
     assert judged(delay, 1000, 8)
@@ -186,9 +186,9 @@ def test_a_quickest_answer_of_long_ago_is_forgotten() -> None:
     assert 10 < spans < 40
 
 
-def test_writes_leave_at_once_where_waiting_for_replies_saves_nothing() -> None:
+def test_writes_are_not_paced_if_the_latency_does_not_come_from_load() -> None:
     seen = world()
-    for _ in range(60):  # Each is answered after 10 ms, however little there is to do.
+    for _ in range(60):  # Each reply takes 10 ms, regardless of the load.
         put_many(seen, 4, "first")
         seen.pass_time(0.010)
         answer(seen, len(seen.outbox))
@@ -200,7 +200,7 @@ def test_writes_leave_at_once_where_waiting_for_replies_saves_nothing() -> None:
     assert sizes(seen)[before:] == [4, 1, 1]
 
 
-def test_linearizable_reads_leave_when_as_many_wait_as_are_under_way() -> None:
+def test_linearizable_reads_are_sent_when_as_many_wait_as_are_in_flight() -> None:
     seen = world()
     for number in range(6):
         seen.read(b"first %d" % number)

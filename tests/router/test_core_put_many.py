@@ -1,4 +1,4 @@
-"""Puts that were asked for together: columns as long as all goes well, calls of their own as soon as it does not."""
+"""``put_many`` in the core, which holds its puts as columns, and as separate calls only after a failure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.router.cluster import FakeCluster, World, writes
 
 KEYS = [b"key %d" % number for number in range(40)]
 MIDDLE = b"\x00\x08"
-"""Halves the 16 slots of a fake cluster."""
+"""The boundary that divides the 16 slots of a fake cluster in half."""
 
 
 def put_all(seen: World, keys: list[bytes] | None = None, seconds: float = 10.0) -> WriteGroup:
@@ -21,7 +21,7 @@ def put_all(seen: World, keys: list[bytes] | None = None, seconds: float = 10.0)
 
 
 def check_written(seen: World, group: WriteGroup, keys: list[bytes] | None = None) -> None:
-    """All of ``keys`` are stored once, at the revisions that the group tells."""
+    """Assert that each of ``keys`` was written exactly once, at the revision that ``group`` reports."""
     keys = KEYS if keys is None else keys
     revisions = group.revisions()
     assert group.done
@@ -34,7 +34,7 @@ def check_written(seen: World, group: WriteGroup, keys: list[bytes] | None = Non
     assert set(seen.cluster.applied.values()) == {1}
 
 
-def test_each_key_learns_its_own_revision_in_whatever_order_shards_answer() -> None:
+def test_each_key_gets_its_own_revision_in_whatever_order_shards_reply() -> None:
     seen = World(FakeCluster(shards=4)).ready()
     seen.holding = True
     group = put_all(seen)
@@ -48,7 +48,7 @@ def test_each_key_learns_its_own_revision_in_whatever_order_shards_answer() -> N
 
 
 @pytest.mark.parametrize("limits", [{"batch_operations_max": 7}, {"coalesced_bytes_max": 150}])
-def test_more_than_a_batch_may_hold_travels_in_several(limits: dict[str, int]) -> None:
+def test_puts_that_exceed_the_batch_limits_are_sent_in_several_batches(limits: dict[str, int]) -> None:
     seen = World(FakeCluster(shards=2), limits=RouterLimits(**limits)).ready()
     group = put_all(seen)
     others = [seen.put(b"another %d" % number, b"another value %d" % number) for number in range(5)]
@@ -60,7 +60,7 @@ def test_more_than_a_batch_may_hold_travels_in_several(limits: dict[str, int]) -
         assert sum(map(len, [*batch.keys, *batch.values])) <= limits.get("coalesced_bytes_max", 1 << 20)
 
 
-def test_one_value_above_what_is_coalesced_travels_alone() -> None:
+def test_a_value_above_coalesced_bytes_max_is_sent_in_its_own_batch() -> None:
     seen = World(FakeCluster(shards=1), limits=RouterLimits(coalesced_bytes_max=100)).ready()
     group = seen.core.put_many([b"a", b"b", b"c"], [b"1", b"2" * 500, b"3"], seen.deadline())
     seen.settle()
@@ -68,7 +68,7 @@ def test_one_value_above_what_is_coalesced_travels_alone() -> None:
     assert [len(batch.keys) for batch in seen.cluster.batches] == [1, 1, 1]
 
 
-def test_puts_and_deletes_of_others_join_the_same_batch_in_order() -> None:
+def test_other_puts_and_deletes_join_the_same_batch_in_order() -> None:
     seen = World(FakeCluster(shards=1)).ready()
     before = seen.put(KEYS[0], b"before")
     group = put_all(seen)
@@ -81,7 +81,7 @@ def test_puts_and_deletes_of_others_join_the_same_batch_in_order() -> None:
     assert seen.cluster.stored(KEYS[1]) is None
 
 
-def test_several_groups_share_a_batch_and_each_learns_its_own_revisions() -> None:
+def test_several_groups_share_a_batch_and_each_gets_its_own_revisions() -> None:
     seen = World(FakeCluster(shards=1)).ready()
     keys = [[b"%d of group %d" % (number, group) for number in range(5)] for group in range(3)]
     groups = [put_all(seen, some) for some in keys]
@@ -94,7 +94,7 @@ def test_several_groups_share_a_batch_and_each_learns_its_own_revisions() -> Non
     assert single.revision == 16
 
 
-def test_a_lost_reply_is_asked_for_again_and_nothing_applies_twice() -> None:
+def test_a_batch_whose_reply_is_lost_is_retried_and_applies_once() -> None:
     seen = World(FakeCluster(shards=2)).ready()
     losses = iter([True, True])
     seen.lose_reply = lambda endpoint, request: writes(endpoint, request) and next(losses, False)
@@ -104,7 +104,7 @@ def test_a_lost_reply_is_asked_for_again_and_nothing_applies_twice() -> None:
     assert seen.core.writes_retried >= len(KEYS) // 2
 
 
-def test_what_waits_unsent_when_the_map_changes_is_divided_anew() -> None:
+def test_unsent_puts_are_regrouped_by_shard_when_the_map_changes() -> None:
     cluster = FakeCluster(shards=1)
     seen = World(cluster, limits=RouterLimits(batches_in_flight_max=1)).ready()
     seen.holding = True
@@ -118,7 +118,7 @@ def test_what_waits_unsent_when_the_map_changes_is_divided_anew() -> None:
     check_written(seen, group)
 
 
-def test_what_was_sent_into_a_split_keeps_its_identity() -> None:
+def test_puts_that_are_resent_after_a_split_keep_their_session_and_sequence() -> None:
     cluster = FakeCluster(shards=1)
     seen = World(cluster).ready()
     group = put_all(seen)
@@ -130,7 +130,7 @@ def test_what_was_sent_into_a_split_keeps_its_identity() -> None:
     check_written(seen, group)
 
 
-def test_each_key_of_a_batch_that_was_lost_in_a_split_learns_what_became_of_it() -> None:
+def test_each_key_gets_its_revision_if_the_reply_is_lost_before_a_split() -> None:
     cluster = FakeCluster(shards=1)
     seen = World(cluster).ready()
     losses = iter([True])
@@ -138,13 +138,13 @@ def test_each_key_of_a_batch_that_was_lost_in_a_split_learns_what_became_of_it()
     group = put_all(seen)
     seen.core.flush(seen.now_us)
     for endpoint, request in seen.core.take().requests:
-        seen.deliver(endpoint, request)  # It is applied before the split, and nobody hears of it.
+        seen.deliver(endpoint, request)  # The batch is applied before the split, and the reply is lost.
     cluster.split(1, 2, MIDDLE)
     seen.pass_time(2)
     check_written(seen, group)
 
 
-def test_a_deadline_tells_apart_what_was_sent_and_what_was_not() -> None:
+def test_a_timeout_reports_sent_puts_as_unknown_and_unsent_puts_as_not_applied() -> None:
     seen = World(FakeCluster(shards=1), limits=RouterLimits(batch_operations_max=10, batches_in_flight_max=1)).ready()
     seen.lose = writes
     group = put_all(seen, seconds=0.5)
@@ -163,12 +163,12 @@ def test_keys_that_fail_together_have_errors_of_their_own() -> None:
     assert len({id(outcome) for outcome in group.outcomes}) == len(KEYS)
 
 
-def test_nothing_to_put_is_refused_at_once() -> None:
+def test_an_empty_put_many_is_rejected_immediately() -> None:
     with pytest.raises(InvalidArgument, match="nothing to put"):
         World(FakeCluster(shards=1)).core.put_many([], [], 1)
 
 
-def test_a_pace_counts_each_put_and_what_is_all_or_nothing_as_one() -> None:
+def test_pacing_counts_each_put_but_counts_an_atomic_batch_as_one_operation() -> None:
     seen = World(FakeCluster(shards=1)).ready()
     seen.holding = True
     tagged = [(PUT, b"{t}%d" % number, b"v", ANY_REVISION) for number in range(50)]
@@ -183,7 +183,7 @@ def test_a_pace_counts_each_put_and_what_is_all_or_nothing_as_one() -> None:
     assert len(seen.outbox) == 4, "many puts are under way, and what comes next waits for their answers"
 
 
-def test_a_group_that_never_learned_the_map_failed_as_a_whole() -> None:
+def test_a_group_fails_with_one_error_if_the_map_is_never_received() -> None:
     seen = World(FakeCluster(shards=1))
     seen.unreachable.update(["h1:7000", "h2:7000", "h3:7000"])
     group = put_all(seen, seconds=0.5)
@@ -195,7 +195,7 @@ def test_a_group_that_never_learned_the_map_failed_as_a_whole() -> None:
 
 
 @pytest.mark.parametrize("loses", [True, False])
-def test_cancelled_while_under_way_it_is_told_to_nobody_and_applies_at_most_once(loses: bool) -> None:
+def test_a_group_cancelled_in_flight_is_not_reported_and_applies_at_most_once(loses: bool) -> None:
     cluster = FakeCluster(shards=1)
     seen = World(cluster).ready()
     seen.holding = True

@@ -47,14 +47,14 @@ def test_reads_of_one_pass_share_one_request() -> None:
     assert (endpoint, request.consistency, len(request.keys)) == (at(1), Consistency.LINEARIZABLE, 6)
 
 
-def test_a_read_says_where_its_answer_came_from() -> None:
+def test_a_read_reports_the_replica_that_served_it() -> None:
     seen = world()
     call = seen.read(b"key 3")
     seen.settle()
     assert (call.revisions, call.applied_index, call.tier, call.served_by, call.age_us) == ([4], 1, 0, at(1), None)
 
 
-def test_the_time_a_reply_travelled_counts_as_age() -> None:
+def test_the_round_trip_time_is_added_to_the_age_of_a_read() -> None:
     seen = world()
     seen.holding = True
     call = seen.read(b"key 1")
@@ -63,7 +63,7 @@ def test_the_time_a_reply_travelled_counts_as_age() -> None:
     seen.now_us += 30_000
     seen.core.received(endpoint, ReadReply(request.request_id, 1, 5_000, 0, [b"v"], [1]), seen.now_us)
     seen.settle()
-    assert call.age_us == 35_032  # The clock that measured it may be slow.
+    assert call.age_us == 35_032  # Includes a margin, because the local clock may run slow.
 
 
 def test_a_read_follows_hints_and_survives_lost_connections() -> None:
@@ -79,7 +79,7 @@ def test_a_read_follows_hints_and_survives_lost_connections() -> None:
     assert again.values == [b"value 1"]
 
 
-def test_a_read_that_is_never_answered_is_late_and_nothing_else() -> None:
+def test_a_read_without_a_leader_times_out_with_not_leader_as_its_cause() -> None:
     seen = world()
     seen.cluster.lead(0)
     call = seen.read(b"key 1", seconds=0.5)
@@ -89,7 +89,7 @@ def test_a_read_that_is_never_answered_is_late_and_nothing_else() -> None:
     assert isinstance(call.error.__cause__, NotLeader)
 
 
-def test_a_reply_that_ends_early_is_asked_for_the_rest() -> None:
+def test_keys_that_a_partial_reply_omits_are_requested_again() -> None:
     seen = world()
     keys = [b"key %d" % number for number in range(10)]
     group = seen.core.read_many(keys, Consistency.LINEARIZABLE, seen.deadline())
@@ -141,7 +141,7 @@ def test_many_reads_are_divided_by_shard_and_by_the_limit() -> None:
     assert all(len(request.keys) <= 10 for _, request in seen.sent if isinstance(request, ReadRequest))
 
 
-def test_the_first_part_that_fails_fails_the_whole() -> None:
+def test_a_multi_key_read_fails_if_one_shard_fails() -> None:
     seen = World(FakeCluster(shards=2)).ready()
     seen.cluster.leaders[2] = 0
     keys = [b"key %d" % number for number in range(20)]
@@ -151,7 +151,7 @@ def test_the_first_part_that_fails_fails_the_whole() -> None:
     assert seen.completed == [group]
 
 
-def test_at_the_limit_of_reads_in_flight_what_arrives_makes_the_next_larger() -> None:
+def test_reads_that_arrive_at_reads_in_flight_max_join_the_next_request() -> None:
     seen = world(reads_in_flight_max=2)
     seen.holding = True
     calls = []
@@ -165,7 +165,7 @@ def test_at_the_limit_of_reads_in_flight_what_arrives_makes_the_next_larger() ->
     assert len(seen.sent) == 3
 
 
-def test_a_cancelled_read_is_not_reported_and_harms_no_neighbour() -> None:
+def test_a_cancelled_read_is_not_reported_and_does_not_affect_its_request() -> None:
     seen = world()
     seen.holding = True
     call, neighbour = seen.read(b"key 1"), seen.read(b"key 2")
@@ -188,8 +188,8 @@ def test_no_learner_is_connected_to_before_the_first_stale_read() -> None:
     assert set(seen.wanted) == {at(1), at(2), at(3), learner_at(11), learner_at(21)}
 
 
-def test_a_learner_that_was_let_go_a_moment_ago_is_waited_for_and_not_passed_over() -> None:
-    """It was asked its status, and is down because nobody needed it, not because it cannot be reached."""
+def test_a_stale_read_waits_to_reconnect_to_a_learner_that_was_just_released() -> None:
+    """The connection was closed because it was not needed after a status request, not because it failed."""
     seen = world({11: 1})
     question = seen.core.ask_host(learner_at(11), StatusRequest, seen.deadline())
     seen.settle()
@@ -203,14 +203,14 @@ def test_a_learner_that_was_let_go_a_moment_ago_is_waited_for_and_not_passed_ove
     assert [call.served_by for call in calls] == [learner_at(11)] * 5
 
 
-def test_stale_reads_take_turns_among_the_learners_of_the_highest_tier() -> None:
+def test_stale_reads_go_round_robin_to_the_learners_of_the_highest_tier() -> None:
     seen = world(learners={11: 1, 21: 2, 22: 2})
     served = served_by(seen, 6)
     assert sorted(set(served)) == [learner_at(21), learner_at(22)]
     assert all(earlier != later for earlier, later in pairwise(served))
 
 
-def test_a_stale_read_says_its_tier_and_has_no_age_without_certificates() -> None:
+def test_a_stale_read_reports_its_tier_and_has_no_age_without_a_proof() -> None:
     seen = world(learners={21: 2})
     call = seen.read(b"key 1", stale=True)
     seen.settle()
@@ -228,7 +228,7 @@ def test_when_a_learner_dies_its_sibling_answers_then_a_lower_tier_then_a_voter(
     assert set(served_by(seen, 6)) == {at(1), at(2), at(3)}
 
 
-def test_a_stale_read_on_its_way_to_a_dying_learner_is_asked_elsewhere() -> None:
+def test_a_stale_read_in_flight_to_a_learner_that_dies_is_retried_elsewhere() -> None:
     seen = world(learners={21: 2, 22: 2})
     served_by(seen)
     seen.holding = True
@@ -242,13 +242,13 @@ def test_a_stale_read_on_its_way_to_a_dying_learner_is_asked_elsewhere() -> None
     assert call.served_by not in ("", endpoint)
 
 
-def test_a_learner_that_refuses_is_passed_over() -> None:
+def test_a_learner_that_refuses_is_skipped() -> None:
     seen = world(learners={21: 2, 22: 2})
     seen.refuse = lambda endpoint, request: Unavailable("copying") if endpoint == learner_at(21) else None
     assert set(served_by(seen, 6)) == {learner_at(22)}
 
 
-def test_when_everybody_refuses_a_stale_read_waits_and_tries_again() -> None:
+def test_a_stale_read_backs_off_and_retries_when_all_replicas_refuse() -> None:
     seen = world(learners={21: 2})
     seen.refuse = lambda endpoint, request: Unavailable("copying")
     call = seen.read(b"key 1", stale=True)
@@ -260,7 +260,7 @@ def test_when_everybody_refuses_a_stale_read_waits_and_tries_again() -> None:
     assert call.values == [b"value 1"]
 
 
-def test_learners_that_only_some_hosts_know_are_waited_for() -> None:
+def test_a_stale_read_waits_until_every_reachable_voter_has_reported_its_learners() -> None:
     cluster = FakeCluster(shards=1, learners={11: 1, 21: 2})
     cluster.reporters = {at(1): (), at(2): cluster.learners[:1], at(3): cluster.learners[1:]}
     seen = World(cluster)
@@ -281,7 +281,7 @@ def test_without_learners_voters_answer_stale_reads() -> None:
     assert set(served_by(seen, 6)) == {at(1), at(2), at(3)}
 
 
-def test_a_learner_given_as_endpoint_is_used_though_no_host_tells_of_it() -> None:
+def test_a_learner_given_as_an_endpoint_is_used_even_if_no_host_reports_it() -> None:
     cluster = FakeCluster(shards=1, learners={21: 2})
     cluster.reporters = dict.fromkeys([at(1), at(2), at(3), learner_at(21)], ())
     seen = World(cluster, endpoints=[learner_at(21)])
@@ -309,7 +309,7 @@ def test_routers_choose_different_learners() -> None:
     assert len(chosen) > 3
 
 
-def test_learners_that_come_later_are_found_while_stale_reads_go_on() -> None:
+def test_stale_reads_discover_learners_that_join_later() -> None:
     seen = world()
     assert served_by(seen)[0].startswith("h")
     seen.cluster.learners = FakeCluster(learners={21: 2}).learners
@@ -318,7 +318,7 @@ def test_learners_that_come_later_are_found_while_stale_reads_go_on() -> None:
     assert served_by(seen) == [learner_at(21)]
 
 
-def test_a_timeout_does_not_blame_a_change_of_leader_that_is_over() -> None:
+def test_a_timeout_does_not_name_an_earlier_leader_change_as_its_cause() -> None:
     seen = world()
     seen.cluster.lead(2)
     redirected = seen.read(b"key 0")

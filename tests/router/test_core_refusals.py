@@ -1,4 +1,4 @@
-"""A refusal reaches only whom it is about, whoever else travelled in the same request."""
+"""A refusal fails only the calls that caused it, not the other calls in the same request."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.router.cluster import FakeCluster, World, never, writes
 
 
 def world(**limits: int) -> World:
-    """Hosts with lower limits than the router knows of."""
+    """Return a world whose hosts have lower limits than the router assumes."""
     return World(FakeCluster(shards=1, limits=Limits(**limits))).ready()
 
 
@@ -29,7 +29,7 @@ def test_a_value_that_is_too_large_for_the_hosts_fails_alone() -> None:
     assert len(seen.sent) < 20
 
 
-def test_a_write_that_was_cancelled_fails_none_that_it_travelled_with() -> None:
+def test_a_cancelled_oversized_write_does_not_fail_the_rest_of_its_batch() -> None:
     seen = world(value_bytes_max=100)
     seen.holding = True
     large, small = seen.put(b"large", b"x" * 101), seen.put(b"small", b"v")
@@ -42,7 +42,7 @@ def test_a_write_that_was_cancelled_fails_none_that_it_travelled_with() -> None:
 
 
 @pytest.mark.parametrize("together", [True, False])
-def test_more_writes_than_a_host_takes_at_once_are_all_written(together: bool) -> None:
+def test_a_batch_above_the_hosts_operation_limit_is_divided_and_written(together: bool) -> None:
     seen = world(batch_operations_max=10)
     items = {b"key %d" % number: b"%d" % number for number in range(100)}
     if together:
@@ -57,7 +57,7 @@ def test_more_writes_than_a_host_takes_at_once_are_all_written(together: bool) -
 
 
 def applied_without_a_reply(count: int) -> tuple[World, list[WriteCall]]:
-    """So many writes in one batch, which was applied once before its connection closed."""
+    """Send ``count`` writes in one batch, which is applied, but whose connection closes before the reply."""
     seen = world()
     seen.lose_reply = writes
     calls = [seen.put(b"key %d" % number, b"%d" % number) for number in range(count)]
@@ -67,8 +67,8 @@ def applied_without_a_reply(count: int) -> tuple[World, list[WriteCall]]:
     return seen, calls
 
 
-def test_what_was_applied_before_it_was_refused_applies_once() -> None:
-    """Whoever leads next takes smaller batches."""
+def test_a_batch_that_was_applied_and_is_refused_on_retry_applies_once() -> None:
+    """The retry reaches a leader with a lower limit on the size of batches."""
     seen, calls = applied_without_a_reply(7)
 
     def refuse(endpoint: str, request: ClientRequest) -> ShardraftError | None:
@@ -82,7 +82,7 @@ def test_what_was_applied_before_it_was_refused_applies_once() -> None:
     assert set(seen.cluster.applied.values()) == {1}
 
 
-def test_a_refusal_does_not_make_an_earlier_attempt_certain() -> None:
+def test_a_refused_retry_leaves_the_outcome_of_an_earlier_attempt_unknown() -> None:
     seen, calls = applied_without_a_reply(2)
     seen.refuse = lambda endpoint, request: PermissionDenied("not yours") if writes(endpoint, request) else None
     seen.pass_time(2)
@@ -102,7 +102,7 @@ def reads_of_at_most(seen: World, most: int, secret: bytes = b"") -> None:
 
 
 @pytest.mark.parametrize("stale", [True, False])
-def test_more_reads_than_a_host_answers_at_once_are_all_answered(stale: bool) -> None:
+def test_a_request_above_the_hosts_read_limit_is_divided_and_answered(stale: bool) -> None:
     seen = world()
     calls = [seen.put(b"key %d" % number, b"%d" % number) for number in range(50)]
     seen.settle()
@@ -112,7 +112,7 @@ def test_more_reads_than_a_host_answers_at_once_are_all_answered(stale: bool) ->
     assert [read.values for read in reads] == [[b"%d" % number] for number in range(50)]
 
 
-def test_a_read_of_many_keys_is_divided_too() -> None:
+def test_a_multi_key_read_above_the_hosts_read_limit_is_divided() -> None:
     seen = world()
     items = {b"key %d" % number: b"%d" % number for number in range(50)}
     seen.core.put_many(list(items), list(items.values()), seen.deadline())
@@ -133,7 +133,7 @@ def test_a_refused_read_fails_alone() -> None:
     assert isinstance(bad.error, PermissionDenied)
 
 
-def test_what_a_host_does_not_know_at_all_is_not_tried_piece_by_piece() -> None:
+def test_a_request_refused_as_unimplemented_is_not_divided_and_retried() -> None:
     seen = world()
     seen.refuse = lambda endpoint, request: Unimplemented("from a newer program")
     calls = [seen.put(b"key"), seen.put(b"key"), seen.read(b"key"), seen.read(b"key")]

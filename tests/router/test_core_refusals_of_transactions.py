@@ -36,7 +36,7 @@ def test_a_blocked_write_that_may_have_been_applied_keeps_its_identity():
         (Unavailable(OUTCOME_LOST, applied="unknown"), OUTCOME_LOST),
     ],
 )
-def test_a_batch_across_shards_is_not_retried_in_vain(error, text):
+def test_a_batch_across_shards_is_not_retried_after_a_permanent_error(error, text):
     world = World(Refusing(shards=4))
     world.cluster.errors = [error]
     call = world.core.write_atomic([(PUT, b"%d/key" % n, b"", ANY_REVISION) for n in range(9)], world.deadline())

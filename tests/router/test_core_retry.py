@@ -1,4 +1,4 @@
-"""How the core finds the leader and sends again what was not answered."""
+"""How the core finds the leader and retries unanswered requests."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_a_lost_reply_is_fetched_by_sending_the_same_bytes_again() -> None:
     assert seen.cluster.applied == {b"once": 1}
 
 
-def test_a_hint_is_followed_at_once() -> None:
+def test_a_leader_hint_is_followed_immediately() -> None:
     seen = world(leader=3)
     call = seen.put(b"key")
     seen.settle()
@@ -52,7 +52,7 @@ def test_a_hint_is_followed_at_once() -> None:
     assert targets(seen) == [at(1), at(3)]
 
 
-def test_the_same_news_of_many_batches_moves_the_guess_once() -> None:
+def test_the_same_leader_hint_for_many_batches_changes_the_target_once() -> None:
     seen = world(leader=3, batches_in_flight_max=8)
     seen.holding = True
     calls = []
@@ -73,7 +73,7 @@ def test_the_leader_once_found_is_remembered() -> None:
     assert targets(seen) == [at(1), at(3), at(3), at(3)]
 
 
-def test_reads_and_writes_share_what_is_known_of_the_leader() -> None:
+def test_reads_and_writes_share_the_known_leader() -> None:
     seen = world(leader=2)
     seen.read(b"key")
     seen.settle()
@@ -82,7 +82,7 @@ def test_reads_and_writes_share_what_is_known_of_the_leader() -> None:
     assert targets(seen) == [at(2)]
 
 
-def test_without_a_leader_hosts_are_asked_in_turn_with_growing_waits() -> None:
+def test_without_a_leader_hosts_are_tried_round_robin_with_backoff() -> None:
     seen = world(leader=0)
     call = seen.put(b"key", seconds=5)
     begun = seen.now_us
@@ -97,7 +97,7 @@ def test_without_a_leader_hosts_are_asked_in_turn_with_growing_waits() -> None:
     assert seen.now_us - begun == 5_000_000
 
 
-def test_while_the_leader_is_searched_one_batch_probes_for_all() -> None:
+def test_only_one_batch_is_retried_while_the_leader_is_unknown() -> None:
     seen = world(leader=0, batches_in_flight_max=4)
     seen.holding = True
     for number in range(4):
@@ -113,7 +113,7 @@ def test_while_the_leader_is_searched_one_batch_probes_for_all() -> None:
     assert [call.error for call in seen.completed] == [None] * 4
 
 
-def test_hints_that_lead_in_a_circle_are_slowed_down() -> None:
+def test_circular_leader_hints_cause_a_backoff() -> None:
     seen = world()
 
     def circle(endpoint: str, request: ClientRequest) -> ShardraftError | None:
@@ -150,7 +150,7 @@ def test_when_the_leader_dies_its_batches_go_to_the_next_and_apply_once() -> Non
     assert set(seen.cluster.applied.values()) == {1}
 
 
-def test_overloaded_waits_as_long_as_the_host_said() -> None:
+def test_the_retry_after_overloaded_waits_for_retry_after_ms() -> None:
     seen = world()
     refusals = iter([Overloaded(retry_after_ms=400)])
     seen.refuse = lambda endpoint, request: next(refusals, None) if writes(endpoint, request) else None
@@ -162,8 +162,8 @@ def test_overloaded_waits_as_long_as_the_host_said() -> None:
     assert targets(seen) == [at(1), at(1)]
 
 
-def test_a_host_that_lacks_room_is_not_asked_for_ever() -> None:
-    """It may refuse without being the leader: programs from before a full host said who leads do."""
+def test_the_router_tries_other_hosts_if_one_stays_overloaded() -> None:
+    """In older versions, a host with a full disk refuses writes without naming the leader, even as a follower."""
     seen = world()
     seen.cluster.lead(3)
     seen.refuse = lambda endpoint, request: (
@@ -177,7 +177,7 @@ def test_a_host_that_lacks_room_is_not_asked_for_ever() -> None:
 
 
 def overloaded_by_writes(seen: World) -> list[ClientRequest]:
-    """The leader takes no writes for a second at a time; returns those that come."""
+    """Refuse every write as overloaded for one second. Returns a list that collects the refused requests."""
     asked: list[ClientRequest] = []
 
     def refuse(endpoint: str, request: ClientRequest) -> ShardraftError | None:
@@ -190,7 +190,7 @@ def overloaded_by_writes(seen: World) -> list[ClientRequest]:
     return asked
 
 
-def test_reads_go_on_while_the_leader_takes_no_writes() -> None:
+def test_reads_continue_while_the_leader_refuses_writes() -> None:
     seen = world()
     overloaded_by_writes(seen)
     write = seen.put(b"other", seconds=60)
@@ -202,7 +202,7 @@ def test_reads_go_on_while_the_leader_takes_no_writes() -> None:
     assert not write.done
 
 
-def test_answers_to_others_do_not_end_the_wait_of_a_refused_write() -> None:
+def test_replies_to_reads_do_not_end_the_backoff_of_a_refused_write() -> None:
     seen = world()
     asked = overloaded_by_writes(seen)
     seen.put(b"other", seconds=60)
@@ -219,7 +219,7 @@ def test_answers_to_others_do_not_end_the_wait_of_a_refused_write() -> None:
     assert len(asked) == 2
 
 
-def test_a_write_that_was_taken_does_not_end_the_wait_of_one_that_was_not() -> None:
+def test_an_accepted_write_does_not_end_the_backoff_of_a_refused_write() -> None:
     seen = world()
     seen.holding = True
     calls = [seen.put(b"refused")]
@@ -237,7 +237,7 @@ def test_a_write_that_was_taken_does_not_end_the_wait_of_one_that_was_not() -> N
 
 
 @pytest.mark.parametrize("window", [1, 3, 5])
-def test_a_shard_that_keeps_fewer_results_than_batches_are_under_way_takes_them_one_after_the_other(
+def test_batches_succeed_if_the_shards_session_window_is_smaller_than_the_routers(
     window: int,
 ) -> None:
     cluster = FakeCluster(shards=1, limits=Limits(session_window_max=window))
@@ -253,7 +253,7 @@ def test_a_shard_that_keeps_fewer_results_than_batches_are_under_way_takes_them_
     assert set(cluster.applied.values()) == {1}
 
 
-def test_replicas_that_are_all_overloaded_are_left_alone_for_as_long_as_they_say() -> None:
+def test_a_stale_read_waits_for_retry_after_ms_if_all_replicas_are_overloaded() -> None:
     seen = world()
     seen.refuse = lambda endpoint, request: Overloaded(retry_after_ms=400)
     call = seen.read(b"key", stale=True)
@@ -267,7 +267,7 @@ def test_replicas_that_are_all_overloaded_are_left_alone_for_as_long_as_they_say
     assert call.done
 
 
-def test_a_refusal_that_would_only_be_repeated_is_given_to_each_caller() -> None:
+def test_a_permanent_refusal_gives_each_caller_its_own_error() -> None:
     seen = world()
     seen.refuse = lambda endpoint, request: PermissionDenied("not yours") if writes(endpoint, request) else None
     first, second = seen.put(b"key"), seen.put(b"key")
@@ -278,7 +278,7 @@ def test_a_refusal_that_would_only_be_repeated_is_given_to_each_caller() -> None
     assert first.error.applied == "no"
 
 
-def test_a_host_that_says_nothing_is_left_and_its_connection_dropped() -> None:
+def test_the_router_fails_over_from_an_unresponsive_host() -> None:
     seen = world()
     seen.lose = lambda endpoint, request: endpoint == at(1)
     call = seen.put(b"key", b"once")
@@ -310,7 +310,7 @@ def test_one_request_that_goes_unanswered_is_sent_again_though_others_are_answer
     assert at(1) in seen.connected
 
 
-def test_a_read_that_finds_the_leader_lets_waiting_writes_go_at_once() -> None:
+def test_a_read_that_finds_the_leader_ends_the_backoff_of_waiting_writes() -> None:
     seen = world()
     seen.holding = True
     write, read = seen.put(b"key"), seen.read(b"key")
@@ -354,7 +354,7 @@ def test_late_and_repeated_replies_change_nothing() -> None:
         BatchResult(1, b"\1\1", (), (1,)),
     ],
 )
-def test_a_result_that_cannot_be_right_ends_its_connection_and_nothing_else(result: BatchResult) -> None:
+def test_a_malformed_result_is_a_protocol_error_and_the_batch_is_retried(result: BatchResult) -> None:
     seen = world()
     seen.holding = True
     calls = [seen.put(b"a", b"first"), seen.put(b"b", b"second")]
@@ -371,7 +371,7 @@ def test_a_result_that_cannot_be_right_ends_its_connection_and_nothing_else(resu
     assert set(seen.cluster.applied.values()) == {1}
 
 
-def test_a_conflict_after_a_lost_reply_is_the_first_result() -> None:
+def test_a_retry_after_a_lost_reply_returns_the_original_success_and_conflict() -> None:
     seen = world()
     losses = iter([True])
     seen.lose_reply = lambda endpoint, request: writes(endpoint, request) and next(losses, False)
@@ -383,7 +383,7 @@ def test_a_conflict_after_a_lost_reply_is_the_first_result() -> None:
     assert conflict.error.applied == "no"
 
 
-def test_nothing_is_sent_twice_at_the_same_time() -> None:
+def test_a_batch_is_not_resent_while_its_attempt_is_in_flight() -> None:
     seen = world()
     seen.holding = True
     seen.put(b"key")
@@ -393,7 +393,7 @@ def test_nothing_is_sent_twice_at_the_same_time() -> None:
     assert len(targets(seen)) == 1
 
 
-def test_a_host_that_cannot_be_reached_is_passed_over() -> None:
+def test_an_unreachable_host_is_skipped() -> None:
     cluster = FakeCluster(shards=1)
     cluster.lead(2)
     seen = World(cluster, endpoints=(at(1), at(2)))
@@ -405,7 +405,7 @@ def test_a_host_that_cannot_be_reached_is_passed_over() -> None:
     assert targets(seen) == [at(2)] or targets(seen) == [at(3), at(2)]
 
 
-def test_the_error_names_what_stood_in_the_way() -> None:
+def test_a_timeout_names_the_connection_errors() -> None:
     seen = world()
     for host in (1, 2, 3):
         seen.kill(at(host))

@@ -1,4 +1,4 @@
-"""Scans: every key exactly once, in order where asked for, whatever the pages and the map."""
+"""Scans return every key exactly once, and in order if requested, for any page size and shard map."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def scan(
     consistency: Consistency = Consistency.LINEARIZABLE,
     between: Callable[[], object] = lambda: None,
 ) -> list[tuple[bytes, bytes]]:
-    """All of a scan, as its consumer sees it; ``between`` happens before each wait."""
+    """Run a scan to its end and return its entries. ``between`` is called before each wait."""
     cursor = seen.core.scan(prefix=prefix, start=start, end=end, limit=limit, ordered=ordered, consistency=consistency)
     entries: list[tuple[bytes, bytes]] = []
     while True:
@@ -132,7 +132,7 @@ def test_an_ordered_scan_is_the_sorted_keys(
     )
 
 
-def test_an_ordered_scan_with_a_limit_makes_up_for_keys_that_vanish_on_the_way() -> None:
+def test_an_ordered_scan_still_reaches_its_limit_if_keys_are_deleted_meanwhile() -> None:
     world = World(FakeCluster(shards=2), limits=RouterLimits(page_keys_max=8, page_entries_max=2)).ready()
     fill(world, KEYS)
     vanished = expected(KEYS)[:3]
@@ -165,7 +165,7 @@ def test_a_key_present_throughout_appears_exactly_once_though_shards_split_meanw
     assert len(cluster.shard_map.shards) == 5
 
 
-def test_a_merged_scan_tells_the_revision_of_the_value_that_it_gives() -> None:
+def test_a_merged_scan_returns_the_revision_that_matches_each_value() -> None:
     world = World(FakeCluster(shards=2), limits=RouterLimits(page_entries_max=2)).ready()
     fill(world, KEYS)
     cursor = world.core.scan(
@@ -182,7 +182,7 @@ def test_a_merged_scan_tells_the_revision_of_the_value_that_it_gives() -> None:
     assert cursor.take_rows()[0] == (KEYS[0], b"new", written.revision, 0)
 
 
-def test_a_page_without_keys_tells_where_to_go_on() -> None:
+def test_a_scan_continues_after_an_empty_page() -> None:
     world = World(FakeCluster(shards=2)).ready()
     fill(world, KEYS)
     for key in KEYS[80:115]:
@@ -196,7 +196,7 @@ def test_a_page_without_keys_tells_where_to_go_on() -> None:
     assert scan(world) == sorted(scan(world, ordered=False)) == left
 
 
-def test_pages_are_asked_for_ahead_and_a_bounded_number_of_them() -> None:
+def test_pages_are_prefetched_up_to_pages_in_flight_max() -> None:
     world = World(FakeCluster(shards=8), limits=RouterLimits(pages_in_flight_max=5)).ready()
     fill(world, KEYS)
     cursor = world.core.scan(
@@ -215,14 +215,14 @@ def test_pages_are_asked_for_ahead_and_a_bounded_number_of_them() -> None:
     assert cursor.take() == []
 
 
-def test_a_prefix_with_a_whole_tag_is_one_request() -> None:
+def test_a_prefix_with_a_complete_tag_takes_one_request() -> None:
     world = World(FakeCluster(shards=2)).ready()
     fill(world, KEYS)
     assert scan(world, prefix=b"{tag}/00") == expected(KEYS, b"{tag}/00")
     assert len(world.sent) == 1
 
 
-def test_a_whole_unordered_scan_reads_whole_shards() -> None:
+def test_an_unordered_scan_of_all_keys_takes_one_request_per_shard() -> None:
     world = World(FakeCluster(shards=2)).ready()
     fill(world, KEYS)
     scan(world, ordered=False)
@@ -254,7 +254,7 @@ def test_a_page_that_fails_ends_the_scan_with_its_error(ordered: bool) -> None:
 
 
 @pytest.mark.parametrize("oldest_us", [5_000_000, None])
-def test_what_several_shards_answer_is_as_old_as_the_oldest_answer(oldest_us: int | None) -> None:
+def test_a_result_from_several_shards_has_the_age_of_its_oldest_reply(oldest_us: int | None) -> None:
     class Aged(FakeCluster):
         def answer(self, endpoint: str, request: ClientRequest) -> ClientReply:
             reply = super().answer(endpoint, request)

@@ -1,4 +1,4 @@
-"""A slow link is not a silent one: requests that leave late, and replies that come in parts."""
+"""A slow link is not mistaken for an unresponsive host: requests are transmitted late, or replies arrive in parts."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ def world() -> World:
 
 
 def leave_slowly(seen: World, seconds: float) -> None:
-    """All that is under way leaves only now, and the driver looks now and then."""
+    """Advance the clock, and report periodically, as a driver would, that the requests are still being transmitted."""
     begun_us = seen.now_us
     for _ in range(round(seconds / LOOK)):
         seen.pass_time(LOOK)
         seen.core.held_up(at(1), begun_us, seen.now_us)
 
 
-def test_a_request_that_takes_long_to_leave_is_waited_for() -> None:
+def test_a_request_that_is_transmitted_slowly_does_not_time_out() -> None:
     seen = world()
     call = seen.put(b"large", bytes(1 << 20), seconds=60)
     seen.settle()
@@ -42,7 +42,7 @@ def test_a_request_that_takes_long_to_leave_is_waited_for() -> None:
     assert len(seen.batches_sent()) == 1
 
 
-def test_once_it_has_left_a_silent_host_is_found_as_soon_as_ever() -> None:
+def test_the_normal_silence_timeout_applies_once_a_request_is_transmitted() -> None:
     seen = world()
     seen.put(b"large", bytes(1 << 20), seconds=60)
     seen.settle()
@@ -51,8 +51,8 @@ def test_once_it_has_left_a_silent_host_is_found_as_soon_as_ever() -> None:
     assert len(seen.batches_sent()) == 2
 
 
-def test_a_request_before_one_that_is_held_up_is_not() -> None:
-    """A frozen host takes in what comes until its buffers are full."""
+def test_a_delayed_request_does_not_postpone_the_timeout_of_an_earlier_one() -> None:
+    """The kernel of a frozen host keeps accepting data until its buffers are full."""
     seen = world()
     seen.put(b"lost", seconds=60)
     seen.settle()
@@ -65,7 +65,7 @@ def test_a_request_before_one_that_is_held_up_is_not() -> None:
     assert len(seen.batches_sent()) > 2
 
 
-def test_a_reply_that_comes_in_parts_is_waited_for() -> None:
+def test_a_reply_that_arrives_in_parts_does_not_time_out() -> None:
     seen = world()
     call = seen.read(b"large", seconds=60)
     seen.settle()
@@ -79,8 +79,8 @@ def test_a_reply_that_comes_in_parts_is_waited_for() -> None:
     assert len(seen.sent) == 1
 
 
-def test_replies_that_follow_each_other_slowly_are_all_waited_for() -> None:
-    """Six requests left at once, and each reply takes as long as a lost one is waited for."""
+def test_requests_queued_behind_slow_replies_are_not_retried() -> None:
+    """Six requests are sent together, and each reply takes the full ``unanswered_ms_max`` to arrive."""
     seen = world()
     for number in range(6):
         seen.read(b"%d" % number, seconds=60)
@@ -95,8 +95,8 @@ def test_replies_that_follow_each_other_slowly_are_all_waited_for() -> None:
     assert len([request for _, request in seen.sent if isinstance(request, ReadRequest)]) == 6
 
 
-def test_a_large_batch_that_was_lost_is_given_more_time() -> None:
-    """A tunnel takes it in at once, and carries it on for four seconds while the host says nothing."""
+def test_each_retry_of_a_large_batch_gets_a_longer_timeout() -> None:
+    """A tunnel accepts the batch immediately, and then takes four seconds to forward it, while the host is silent."""
     seen = world()
     call = seen.put(b"large", bytes(1 << 20), seconds=30)
     seen.settle()
@@ -104,7 +104,7 @@ def test_a_large_batch_that_was_lost_is_given_more_time() -> None:
     while waited < 4:
         seen.pass_time(0.1)
         waited += 0.1
-        if len(seen.batches_sent()) > attempts:  # It was given up, and sent on another connection.
+        if len(seen.batches_sent()) > attempts:  # The attempt timed out, and the batch was sent again.
             attempts, waited = attempts + 1, 0.0
     assert attempts == 3
     seen.holding = False
@@ -113,7 +113,7 @@ def test_a_large_batch_that_was_lost_is_given_more_time() -> None:
     assert call.error is None
 
 
-def test_small_writes_find_a_silent_host_as_soon_as_ever_however_often_they_are_lost() -> None:
+def test_retries_of_small_writes_keep_the_normal_silence_timeout() -> None:
     seen = world()
     call = seen.put(b"key", seconds=10)
     seen.lose = writes
@@ -123,12 +123,12 @@ def test_small_writes_find_a_silent_host_as_soon_as_ever_however_often_they_are_
     assert len(seen.batches_sent()) >= 6
 
 
-def test_a_silent_link_is_dropped_where_requests_are_given_up_sooner_than_hosts() -> None:
+def test_a_silent_link_is_dropped_even_if_requests_time_out_before_the_silence_limit() -> None:
     cluster = FakeCluster(shards=1)
     cluster.lead(1)
     seen = World(cluster, limits=RouterLimits(silence_ms_max=2_500, unanswered_ms_max=500)).ready()
     seen.pass_time(5)
-    seen.put(b"answered")  # Its timer wakes the router while the next request waits.
+    seen.put(b"answered")  # This call's timer wakes the router while the next request waits.
     seen.pass_time(1.5)
     seen.holding = True
     seen.put(b"key", seconds=60)

@@ -1,4 +1,4 @@
-"""The parts of the core that splits rely on, without hosts. ``tests/sim/test_split_clients.py`` has whole scenarios."""
+"""The parts of the core that splits rely on, without hosts. ``tests/sim/test_split_clients.py`` has full scenarios."""
 
 from itertools import product
 
@@ -24,7 +24,7 @@ def test_no_boundary_divides_a_lock_or_a_machine(name):
 
 
 @pytest.mark.parametrize("indexes", [{0: 77, 3: 5}, {3: 5}, {}])
-def test_the_epoch_of_a_token_leaves_its_indexes_as_they_are(indexes):
+def test_adding_an_epoch_to_a_token_preserves_its_indexes(indexes):
     demand = decode_token(encode_token(b"abcd", indexes, epoch=9))
     assert (demand.epoch, demand.indexes) == (9, {0: 0} | indexes)
     assert decode_token(encode_token(b"abcd", indexes)).epoch == 0
@@ -41,7 +41,7 @@ def test_the_epoch_of_a_token_leaves_its_indexes_as_they_are(indexes):
         (True, Demand(age_us_max=7), 0),
     ],
 )
-def test_an_index_counts_only_if_the_token_is_of_the_same_ranges(is_reshaping, token, expected):
+def test_the_index_in_a_token_is_valid_only_for_the_same_shard_ranges(is_reshaping, token, expected):
     frontier = Frontier()
     frontier.follow_map(None, FakeCluster(shards=1).shard_map, is_reshaping, 0)
     assert frontier.index_for(token, 1) == expected

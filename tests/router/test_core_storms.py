@@ -1,4 +1,4 @@
-"""Everything at once, by seed: whatever the network does, no operation applies twice and no claim is false."""
+"""Seeded random faults ("storms"): no operation applies twice, and every reported outcome is true."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Storm:
     calls: list[tuple[bytes, Call]] = attrs.field(factory=list)
     cancelled: list[bytes] = attrs.field(factory=list)
     belated: list[tuple[str, ClientRequest]] = attrs.field(factory=list)
-    """Requests that a host has read from a connection that closed meanwhile, and not carried out yet."""
+    """Requests that a host read before their connection closed, and has not executed yet."""
     next_shard: int = 3
     calm: bool = False
 
@@ -67,7 +67,7 @@ class Storm:
             # A request overtakes others.
             seen.deliver(*seen.outbox.pop(random.randrange(len(seen.outbox))))
         if random.random() < 0.05:
-            # A connection closes, and the host still holds what came on it.
+            # A connection closes, but the host may still execute the requests that it received on it.
             endpoint = at(random.randrange(1, 4))
             self.belated += [each for each in seen.outbox if each[0] == endpoint]
             seen.cut(endpoint)
@@ -113,7 +113,7 @@ class Storm:
                 self.cancelled.append(value)
 
     def each(self) -> Iterator[tuple[bytes, Call, ShardraftError | int | None]]:
-        """Every operation by its value, its call, and what the call says of it: an error, a revision, or nothing."""
+        """Yield (value, call, outcome) for every operation. The outcome is an error, a revision or None."""
         for value, call in self.calls:
             if isinstance(call, WriteGroup):
                 for place, outcome in enumerate(call.outcomes):
@@ -125,7 +125,7 @@ class Storm:
                 yield value, call, call.error or call.revision or None
 
     def subside(self) -> None:
-        """Everything works again, and every deadline passes."""
+        """Stop injecting faults, and advance the clock past every deadline."""
         self.calm = True
         self.seen.holding = False
         self.seen.cluster.lead(1)
@@ -133,7 +133,7 @@ class Storm:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_in_any_storm_what_is_said_of_an_operation_is_true_and_it_applies_at_most_once(seed: int) -> None:
+def test_under_random_faults_outcomes_are_true_and_operations_apply_at_most_once(seed: int) -> None:
     storm = Storm.of(seed)
     for _ in range(120):
         storm.step()
@@ -159,7 +159,7 @@ def test_in_any_storm_what_is_said_of_an_operation_is_true_and_it_applies_at_mos
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_after_a_storm_the_router_works_and_holds_nothing_back(seed: int) -> None:
+def test_after_random_faults_the_router_works_and_then_becomes_idle(seed: int) -> None:
     storm = Storm.of(seed)
     for _ in range(120):
         storm.step()
@@ -174,7 +174,7 @@ def test_after_a_storm_the_router_works_and_holds_nothing_back(seed: int) -> Non
     assert len(seen.core.take().completed) == 0
 
 
-def test_a_storm_of_the_same_seed_is_the_same_storm() -> None:
+def test_the_same_seed_gives_the_same_requests_and_batches() -> None:
     first, second = Storm.of(7), Storm.of(7)
     for storm in (first, second):
         for _ in range(60):

@@ -1,4 +1,4 @@
-"""Endpoints as people write them."""
+"""Parsing the endpoints that users give."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ from shardraft_router.endpoints import parse_endpoints
         ("127.0.0.1:1,127.0.0.1:65535", ("127.0.0.1:1", "127.0.0.1:65535")),
     ],
 )
-def test_endpoints_are_a_url_a_list_in_text_or_a_sequence(given: str | list[str], meant: tuple[str, ...]) -> None:
+def test_endpoints_may_be_a_url_a_comma_separated_string_or_a_sequence(
+    given: str | list[str], meant: tuple[str, ...]
+) -> None:
     assert parse_endpoints(given) == meant
 
 
@@ -46,7 +48,7 @@ def test_endpoints_are_a_url_a_list_in_text_or_a_sequence(given: str | list[str]
         ("user@h1:7001", "HOST:PORT"),
     ],
 )
-def test_what_is_no_endpoint_is_refused_with_what_is_wrong(given: str | list[str], text: str) -> None:
+def test_a_malformed_endpoint_is_rejected_with_the_reason(given: str | list[str], text: str) -> None:
     with pytest.raises(InvalidArgument, match=text):
         parse_endpoints(given)
 

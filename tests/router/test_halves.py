@@ -1,4 +1,4 @@
-"""Reads that were answered all at once go on in halves: while hosts answer one, the tasks of the other ask."""
+"""When many reads complete at once, their tasks are woken in two halves, so that hosts and tasks work in parallel."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def keys_asked_for(server: FakeServer) -> list[int]:
     return [len(request.keys) for _, request in server.requests if isinstance(request, ReadRequest)]
 
 
-async def test_stale_reads_go_on_in_halves() -> None:
+async def test_stale_readers_are_woken_in_halves() -> None:
     async with serving(shards=1, learners={11: 1}) as server:
         async with open_router(server.endpoints, timeout_seconds=5) as router:
             await router.put(b"key", b"value")
@@ -38,8 +38,8 @@ async def test_stale_reads_go_on_in_halves() -> None:
 
 
 @pytest.mark.parametrize("policy", [Linearizable(), Stale()], ids=["linearizable", "stale"])
-async def test_reads_of_many_keys_go_on_in_halves(policy: ReadPolicy) -> None:
-    """However many shards each of them visits: it is answered with the last one."""
+async def test_multi_key_readers_are_woken_in_halves(policy: ReadPolicy) -> None:
+    """This also applies to linearizable reads, because a multi-key read completes only with its last shard's reply."""
     keys = [b"key %d" % number for number in range(20)]
     async with serving(shards=1, learners={11: 1}) as server:
         async with open_router(server.endpoints, timeout_seconds=5) as router:

@@ -1,4 +1,4 @@
-"""The life of a router: what its context manager promises, and where a router must not be used."""
+"""Opening and closing a router: the guarantees of its context manager, and where it must not be used."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def server() -> AsyncIterator[FakeServer]:
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("error", [ValueError("mine"), KeyboardInterrupt(), ExceptionGroup("mine", [KeyError(1)])])
-async def test_an_error_in_the_body_leaves_as_itself(server: FakeServer, error: BaseException) -> None:
+async def test_an_error_in_the_body_propagates_unwrapped(server: FakeServer, error: BaseException) -> None:
     async def body() -> None:
         async with open_router(server.endpoints) as router:
             await router.put(b"key", b"value")
@@ -46,14 +46,14 @@ async def test_an_error_in_the_body_leaves_as_itself(server: FakeServer, error: 
 
 
 @pytest.mark.anyio
-async def test_an_error_of_a_call_leaves_the_body_as_itself() -> None:
+async def test_an_error_of_a_call_propagates_unwrapped() -> None:
     with pytest.raises(InvalidArgument):
         async with open_router("127.0.0.1:1") as router:
             await router.put(b"", b"value")
 
 
 @pytest.mark.anyio
-async def test_a_cancelled_body_leaves_cancelled(server: FakeServer) -> None:
+async def test_a_cancellation_of_the_body_propagates(server: FakeServer) -> None:
     with anyio.CancelScope() as scope:
         async with open_router(server.endpoints) as router:
             await router.get(b"key")
@@ -63,7 +63,7 @@ async def test_a_cancelled_body_leaves_cancelled(server: FakeServer) -> None:
 
 
 class InterruptedOnce(trio.abc.SocketFactory):
-    """Ctrl-C meets the first attempt to connect."""
+    """A socket factory that raises ``KeyboardInterrupt`` in the first attempt to connect."""
 
     def __init__(self) -> None:
         self.attempts = 0
@@ -71,7 +71,7 @@ class InterruptedOnce(trio.abc.SocketFactory):
     def socket(
         self,
         family: int = -1,
-        type: int = -1,  # noqa: A002  # Its name in the base.
+        type: int = -1,  # noqa: A002  # The base class uses this name.
         proto: int = -1,
     ) -> trio.socket.SocketType:
         self.attempts += 1
@@ -81,7 +81,7 @@ class InterruptedOnce(trio.abc.SocketFactory):
         return trio.socket.socket(family, type, proto)
 
 
-def test_a_ctrl_c_that_meets_a_connection_is_raised_in_the_program_and_the_router_goes_on() -> None:
+def test_ctrl_c_while_connecting_is_raised_in_the_main_task_and_the_router_continues() -> None:
     heard = []
 
     async def program() -> None:
@@ -102,7 +102,7 @@ def test_a_ctrl_c_that_meets_a_connection_is_raised_in_the_program_and_the_route
 
 
 @pytest.mark.anyio
-async def test_opening_connects_nothing_and_waits_for_nothing() -> None:
+async def test_opening_does_not_wait_for_a_connection() -> None:
     with anyio.fail_after(1):
         async with open_router(["127.0.0.1:1", "192.0.2.1:7001"]):
             pass
@@ -149,7 +149,7 @@ async def test_calls_of_other_tasks_end_when_the_router_is_closed(server: FakeSe
     ],
     ids=["status", "status of a host", "learners", "snapshot", "transfer", "place"],
 )
-async def test_an_operators_calls_end_too_when_the_router_is_closed(
+async def test_administrative_calls_fail_when_the_router_is_closed(
     server: FakeServer, kind: type[ClientRequest], call: Callable[[Router], Awaitable[object]], moment: str
 ) -> None:
     ended: list[Unavailable] = []
@@ -174,7 +174,9 @@ async def test_an_operators_calls_end_too_when_the_router_is_closed(
 
 
 @pytest.mark.anyio
-async def test_what_an_operator_began_before_the_router_was_closed_may_go_on(server: FakeServer) -> None:
+async def test_closing_during_the_retry_of_an_administrative_call_reports_an_unknown_outcome(
+    server: FakeServer,
+) -> None:
     ended: list[Unavailable] = []
 
     def lose(endpoint: str, request: ClientRequest) -> bool:
@@ -191,12 +193,12 @@ async def test_what_an_operator_began_before_the_router_was_closed_may_go_on(ser
         await router.put(b"key", b"value")
         server.lose_reply = lose
         tasks.start_soon(ask, router)
-        await server.connections(2)  # The host is gone, and asked again and again.
+        await server.connections(2)  # The host has closed its connection, and the router keeps retrying.
     assert ended[0].applied == "unknown"
 
 
 @pytest.mark.anyio
-async def test_a_closed_router_says_so(server: FakeServer) -> None:
+async def test_using_a_closed_router_raises_runtime_error(server: FakeServer) -> None:
     async with open_router(server.endpoints) as router:
         await router.put(b"key", b"value")
     with pytest.raises(RuntimeError, match="closed"):
@@ -217,7 +219,7 @@ async def test_a_router_can_be_entered_again_and_closes_with_its_outermost_block
 
 
 @pytest.mark.anyio
-async def test_a_router_in_another_thread_says_so(server: FakeServer, anyio_backend: str) -> None:
+async def test_using_a_router_in_another_thread_raises_runtime_error(server: FakeServer, anyio_backend: str) -> None:
     async with open_router(server.endpoints) as router:
 
         async def get() -> None:
@@ -229,7 +231,7 @@ async def test_a_router_in_another_thread_says_so(server: FakeServer, anyio_back
 
 
 @pytest.mark.anyio
-async def test_a_forked_router_says_so(server: FakeServer) -> None:
+async def test_using_a_router_in_a_forked_child_raises_runtime_error(server: FakeServer) -> None:
     async with open_router(server.endpoints) as router:
         await router.put(b"key", b"value")
         child = os.fork()
@@ -247,7 +249,7 @@ async def test_a_forked_router_says_so(server: FakeServer) -> None:
 
 @pytest.mark.replaces_code
 @pytest.mark.anyio
-async def test_a_bug_inside_reaches_every_caller_and_leaves_nothing_running(
+async def test_a_bug_in_the_core_is_raised_to_every_caller_and_stops_the_router(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(now_us: int) -> None:
@@ -279,7 +281,7 @@ async def test_a_bug_inside_reaches_every_caller_and_leaves_nothing_running(
         ("h:1", {"zone": 7}, TypeError),
     ],
 )
-def test_arguments_that_make_no_sense_are_refused_at_once(
+def test_invalid_arguments_are_rejected_immediately(
     endpoints: str | list[str], options: dict[str, float], error: type[Exception]
 ) -> None:
     with pytest.raises(error):
@@ -322,7 +324,7 @@ def test_every_public_name_can_be_loaded() -> None:
 
 
 @pytest.mark.anyio
-async def test_a_connection_that_was_let_go_during_its_hello_is_not_used(server: FakeServer) -> None:
+async def test_a_connection_that_was_released_during_its_hello_is_not_used(server: FakeServer) -> None:
     async with open_router(server.endpoints) as router:
         await router.put(b"key", b"value")
         late = AsyncConnection("127.0.0.1:1", router._driver)

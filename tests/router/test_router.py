@@ -50,7 +50,7 @@ async def router(server: FakeServer) -> AsyncIterator[Router]:
 # --- single keys
 
 
-async def test_what_was_put_is_what_one_gets(router: Router) -> None:
+async def test_get_returns_the_value_that_was_put(router: Router) -> None:
     assert await router.put(b"key", b"value") == 1
     assert await router.get(b"key") == b"value"
     assert await router.get(b"absent") is None
@@ -77,7 +77,7 @@ async def test_a_put_may_depend_on_a_revision_or_on_absence(router: Router) -> N
     assert second > first
 
 
-async def test_a_delete_tells_its_revision_or_that_there_was_nothing(router: Router) -> None:
+async def test_delete_returns_its_revision_or_none_for_an_absent_key(router: Router) -> None:
     revision = await router.put(b"key", b"value")
     with pytest.raises(Conflict):
         await router.delete(b"key", if_revision=revision + 1)
@@ -88,7 +88,7 @@ async def test_a_delete_tells_its_revision_or_that_there_was_nothing(router: Rou
     assert await router.get(b"key") is None
 
 
-async def test_a_reading_says_where_it_came_from(router: Router, server: FakeServer) -> None:
+async def test_a_reading_reports_the_replica_that_served_it(router: Router, server: FakeServer) -> None:
     revision = await router.put(b"key", b"value")
     strong = await router.read(b"key")
     assert strong == Reading(b"value", revision, 1, None, strong.served_by, 0)
@@ -100,7 +100,7 @@ async def test_a_reading_says_where_it_came_from(router: Router, server: FakeSer
     assert (absent.value, absent.revision) == (None, None)
 
 
-async def test_policies_that_no_host_offers_are_refused(router: Router) -> None:
+async def test_invalid_read_policies_are_rejected(router: Router) -> None:
     for policy in (Bounded(-0.2), Bounded(float("nan")), AtLeast(b"token")):
         with pytest.raises(InvalidArgument, match=r"0 seconds or more|truncated causal token"):
             await router.read(b"key", policy)
@@ -111,7 +111,7 @@ async def test_policies_that_no_host_offers_are_refused(router: Router) -> None:
 # --- many keys
 
 
-async def test_many_keys_at_once(router: Router) -> None:
+async def test_get_many_returns_what_put_many_wrote_in_the_requested_order(router: Router) -> None:
     items = {b"key %d" % number: b"value %d" % number for number in range(500)}
     revisions = await router.put_many(items)
     assert list(revisions) == list(items)
@@ -128,7 +128,7 @@ async def test_a_partial_write_says_which_keys_were_written(router: Router, serv
     cluster = server.cluster
     of_shard = {key: cluster.shard_map.locate(key)[0].shard for key in items}
     cluster.leaders[1] = 0
-    # For longer than the call takes, so that no attempt is under way when its deadline comes.
+    # The backoff outlasts the call, so that no attempt is in flight at its deadline.
     server.refuse_writes(1, Overloaded("later", retry_after_ms=60_000))
     server.silent = lambda endpoint, request: isinstance(request, WriteRequest) and request.shard == 2
     with pytest.raises(PartialWrite) as partial:
@@ -152,7 +152,7 @@ async def test_a_batch_is_all_or_nothing(router: Router) -> None:
         await router.batch([(b"key", b"value")])  # type: ignore[list-item]
 
 
-# --- what is refused before anything is sent
+# --- validation before sending
 
 
 @pytest.mark.parametrize(
@@ -166,7 +166,7 @@ async def test_a_batch_is_all_or_nothing(router: Router) -> None:
         (b"k", b"v" * ((1 << 20) + 1), TooLarge),
     ],
 )
-async def test_bad_keys_and_values_never_leave(
+async def test_invalid_keys_and_values_are_never_sent(
     router: Router, server: FakeServer, key: bytes, value: bytes, error: type[Exception]
 ) -> None:
     await router.get(b"connected")
@@ -184,7 +184,7 @@ async def test_bad_keys_and_values_never_leave(
     assert server.requests == []
 
 
-async def test_text_where_keys_are_expected_is_a_type_error(router: Router) -> None:
+async def test_invalid_key_collections_prefixes_and_limits_are_rejected(router: Router) -> None:
     with pytest.raises(TypeError, match="collection of bytes"):
         await router.get_many("abc")  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="collection of bytes"):
@@ -198,7 +198,7 @@ async def test_text_where_keys_are_expected_is_a_type_error(router: Router) -> N
 
 
 @pytest.mark.parametrize("timeout_seconds", [0, -1, 61, float("nan")])
-async def test_a_timeout_that_makes_no_sense_is_refused(router: Router, timeout_seconds: float) -> None:
+async def test_an_invalid_timeout_is_rejected(router: Router, timeout_seconds: float) -> None:
     with pytest.raises(InvalidArgument, match="timeout_seconds"):
         await router.get(b"key", timeout_seconds=timeout_seconds)
 
@@ -207,7 +207,7 @@ async def test_a_timeout_that_makes_no_sense_is_refused(router: Router, timeout_
     ("if_revision", "if_absent", "error"),
     [(-1, False, InvalidArgument), (3, True, InvalidArgument), ("1", False, TypeError)],
 )
-async def test_a_condition_that_makes_no_sense_is_refused(
+async def test_an_invalid_condition_is_rejected(
     router: Router, if_revision: int, if_absent: bool, error: type[Exception]
 ) -> None:
     with pytest.raises(error):
@@ -231,8 +231,8 @@ async def test_operations_of_all_tasks_share_batches(router: Router, server: Fak
     assert len(server.requests) == 4
 
 
-async def test_what_many_replies_bring_leaves_together(router: Router, server: FakeServer) -> None:
-    """Tasks that put one thing after the other keep sharing batches, though replies come shard by shard."""
+async def test_calls_that_follow_replies_from_several_shards_are_batched(router: Router, server: FakeServer) -> None:
+    """Tasks that write sequentially keep sharing batches, although the replies arrive shard by shard."""
 
     async def put_ten(task: int) -> None:
         for number in range(10):
@@ -277,7 +277,7 @@ async def test_lost_replies_and_moving_leaders_are_survived_and_every_write_appl
     assert set(applied.values()) == {1}
 
 
-async def test_a_host_that_closes_every_connection_is_passed_over(server: FakeServer) -> None:
+async def test_a_host_that_closes_every_connection_is_skipped(server: FakeServer) -> None:
     server.closed.add(server.endpoints[0])
     server.cluster.lead(2)
     async with open_router(server.endpoints, timeout_seconds=5) as router:
@@ -286,7 +286,9 @@ async def test_a_host_that_closes_every_connection_is_passed_over(server: FakeSe
     assert [type(status) for status in statuses] == [HostUnreachable, *[StatusReply] * 4]
 
 
-async def test_a_silent_host_is_left_within_the_deadline(router: Router, server: FakeServer) -> None:
+async def test_a_call_fails_over_from_an_unresponsive_host_before_its_deadline(
+    router: Router, server: FakeServer
+) -> None:
     await router.put(b"key", b"before")
     first = server.endpoints[0]
     server.silent = lambda endpoint, request: endpoint == first
@@ -298,7 +300,7 @@ async def test_a_silent_host_is_left_within_the_deadline(router: Router, server:
     assert await router.get(b"key") == b"after"
 
 
-async def test_without_any_host_calls_end_at_their_deadline_and_say_why() -> None:
+async def test_without_a_reachable_host_calls_time_out_and_name_the_cause() -> None:
     async with open_router("127.0.0.1:1", timeout_seconds=0.2) as router:
         with pytest.raises(DeadlineExceeded) as late:
             await router.put(b"key", b"value")
@@ -323,7 +325,7 @@ async def test_a_sent_write_that_is_never_answered_has_an_unknown_outcome(router
     assert late.value.applied == "unknown"
 
 
-async def test_garbage_instead_of_a_reply_costs_only_that_connection(router: Router, server: FakeServer) -> None:
+async def test_a_malformed_reply_only_closes_its_connection(router: Router, server: FakeServer) -> None:
     await router.put(b"key", b"value")
     garbage = iter([True])
 
@@ -344,7 +346,7 @@ async def test_a_host_of_another_cluster_is_not_used(server: FakeServer) -> None
     assert other.requests == []
 
 
-async def test_overloaded_hosts_are_given_time(router: Router, server: FakeServer) -> None:
+async def test_a_read_is_retried_after_an_overloaded_error(router: Router, server: FakeServer) -> None:
     refusals = iter([Overloaded(retry_after_ms=30)] * 2)
     answer = server.cluster.answer
 

@@ -1,4 +1,4 @@
-"""Scans as their consumer sees them."""
+"""The public API of scans."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def test_a_scan_may_be_left_early(router: Router) -> None:
     await entries.aclose()
 
 
-async def test_a_scan_in_a_closed_router_says_so(server: FakeServer) -> None:
+async def test_a_scan_of_a_closed_router_raises_runtime_error(server: FakeServer) -> None:
     async with open_router(server.endpoints) as router:
         entries = router.scan()
         await anext(entries)
@@ -73,7 +73,7 @@ async def test_a_scan_in_a_closed_router_says_so(server: FakeServer) -> None:
         await anext(unread)
 
 
-async def test_the_timeout_of_a_scan_is_that_of_a_page(router: Router, server: FakeServer) -> None:
+async def test_the_timeout_of_a_scan_applies_to_each_page(router: Router, server: FakeServer) -> None:
     entries = router.scan(ordered=False, timeout_seconds=0.2)
     first = await anext(entries)
 
@@ -85,7 +85,7 @@ async def test_the_timeout_of_a_scan_is_that_of_a_page(router: Router, server: F
 
     async def read_on() -> None:
         async for entry in entries:
-            found.append(entry)  # noqa: PERF401  # What was read before the error is what counts.
+            found.append(entry)  # noqa: PERF401  # The test needs the entries read before the error.
 
     with pytest.raises(DeadlineExceeded):
         await read_on()
@@ -94,7 +94,7 @@ async def test_the_timeout_of_a_scan_is_that_of_a_page(router: Router, server: F
         await anext(entries)
 
 
-async def test_a_cancelled_scan_is_over(router: Router, server: FakeServer) -> None:
+async def test_a_cancelled_scan_yields_nothing_more(router: Router, server: FakeServer) -> None:
     await router.get(b"connected")
     server.hold()
     entries = router.scan()

@@ -1,4 +1,4 @@
-"""Real connections that are slow, or whose program is: neither is a silent host."""
+"""Over real sockets, neither a slow link nor a busy event loop is mistaken for an unresponsive host."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PIECE_BYTES = 16 << 10
 
 
 class Host:
-    """A host that reads a piece, and answers what is complete, exactly when it is told to."""
+    """A fake host that reads from its socket and replies only when the test calls ``answer``."""
 
     def __init__(self) -> None:
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -41,7 +41,7 @@ class Host:
         self._said_hello = False
 
     def answer(self) -> list[type[ClientRequest]]:
-        """What was answered."""
+        """Read up to ``PIECE_BYTES``, reply to the complete requests, and return their types."""
         if self.connection is None:
             if not has_arrived(self.listener):
                 return []
@@ -65,7 +65,7 @@ class Host:
 
 
 class Client:
-    """A router whose clock is moved by hand."""
+    """A router whose clock the test can advance."""
 
     def __init__(self, host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
         self.passed_us = 0
@@ -102,7 +102,7 @@ async def test_a_large_put_passes_a_slow_link_at_the_first_attempt(host: Host, m
     await client.driver.close()
 
 
-async def test_a_program_that_kept_the_event_loop_busy_does_not_give_up_who_answered_meanwhile(
+async def test_a_reply_that_arrives_while_the_event_loop_is_blocked_prevents_a_retry(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = Client(host, monkeypatch)

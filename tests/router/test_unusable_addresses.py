@@ -1,4 +1,4 @@
-"""What others said or kept may be no address: it must not harm a router that has others."""
+"""Invalid addresses in the shard map must not affect a router's connections to the other hosts."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from tests.router.server import serving
 
 
 @pytest.mark.anyio
-async def test_addresses_that_cannot_be_used_are_hosts_that_cannot_be_reached() -> None:
+async def test_hosts_with_invalid_addresses_are_reported_as_unreachable() -> None:
     async with serving() as server:
         cluster = server.cluster
-        # The last three pass for addresses, until a resolver looks at them.
+        # The last three parse as addresses, and fail only in the resolver.
         texts = (
             "http://a:1",
             "[http://a]:1",

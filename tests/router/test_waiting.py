@@ -1,4 +1,4 @@
-"""The contract of waiting, for both of its forms."""
+"""The ``Waiting`` contract, under trio and asyncio."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Awaited:
 
 
 class Watched:
-    """Counts how often something that is waited for was abandoned."""
+    """Records which waits returned and which were abandoned."""
 
     def __init__(self) -> None:
         self.waiting: Waiting = waiting_here()
@@ -59,7 +59,7 @@ async def test_each_wake_reaches_its_own_task() -> None:
     assert len(watched.returned) == 5
 
 
-async def test_waking_what_nobody_waits_for_does_nothing() -> None:
+async def test_waking_a_call_without_a_waiter_does_nothing() -> None:
     watched, call = Watched(), Awaited()
     watched.waiting.wake(call)
     async with anyio.create_task_group() as tasks:
@@ -71,7 +71,7 @@ async def test_waking_what_nobody_waits_for_does_nothing() -> None:
     assert watched.returned == [call]
 
 
-async def test_a_cancelled_wait_is_abandoned_once_and_the_cancellation_goes_on() -> None:
+async def test_a_cancelled_wait_is_abandoned_once_and_the_cancellation_propagates() -> None:
     watched, call = Watched(), Awaited()
     with anyio.CancelScope() as scope:
         async with anyio.create_task_group() as tasks:
@@ -106,7 +106,7 @@ async def test_a_wait_woken_and_cancelled_at_once_either_returns_or_is_abandoned
 
 
 @pytest.mark.parametrize("anyio_backend", ["asyncio"])
-async def test_a_wait_that_was_woken_is_not_abandoned_when_its_task_is_cancelled_before_it_runs() -> None:
+async def test_a_woken_wait_is_not_abandoned_if_its_task_is_cancelled_before_it_runs() -> None:
     watched, call = Watched(), Awaited()
     task = asyncio.ensure_future(watched.wait(call))
     await anyio.wait_all_tasks_blocked()
@@ -117,8 +117,10 @@ async def test_a_wait_that_was_woken_is_not_abandoned_when_its_task_is_cancelled
     assert watched.abandoned == []
 
 
-async def test_who_waits_where_another_was_woken_is_told_apart_from_that_one() -> None:
-    """Under trio a place is free as soon as its task is woken: what is cancelled then must be the right wait."""
+async def test_cancelling_a_wait_in_a_reused_slot_abandons_the_right_call() -> None:
+    """Under trio a wait slot is free as soon as its task is woken, so the next wait can reuse it before that
+    task runs.
+    """
     watched, first, second = Watched(), Awaited(), Awaited()
     with anyio.CancelScope() as scope:
         async with anyio.create_task_group() as tasks:
@@ -133,7 +135,7 @@ async def test_who_waits_where_another_was_woken_is_told_apart_from_that_one() -
     assert watched.returned == [first]
 
 
-async def test_waits_that_follow_each_other_keep_apart() -> None:
+async def test_successive_waits_do_not_interfere() -> None:
     watched, calls = Watched(), [Awaited() for _ in range(12)]
     for place, call in enumerate(calls):
         other = Awaited()
@@ -199,7 +201,7 @@ async def test_a_signal_wakes_its_waiter_each_time() -> None:
     assert count == 3
 
 
-async def test_a_spawned_task_belongs_to_nobody() -> None:
+async def test_a_spawned_task_is_not_cancelled_with_the_callers_scope() -> None:
     waiting, done = waiting_here(), anyio.Event()
 
     async def main() -> None:
@@ -226,7 +228,7 @@ async def test_a_child_of_a_spawned_task_is_guarded_against_ctrl_c(anyio_backend
     assert guards == [("guarded", True)]
 
 
-def test_a_ctrl_c_that_meets_a_spawned_task_is_raised_in_the_main_task() -> None:
+def test_ctrl_c_in_a_spawned_task_is_raised_in_the_main_task() -> None:
     heard = []
 
     async def main() -> None:
@@ -244,14 +246,14 @@ def test_a_ctrl_c_that_meets_a_spawned_task_is_raised_in_the_main_task() -> None
     assert heard == ["the program goes on"]
 
 
-async def test_another_thread_is_told_so() -> None:
+async def test_check_caller_raises_in_another_thread() -> None:
     waiting = waiting_here()
     waiting.check_caller()
     with pytest.raises(RuntimeError, match="another thread"):
         await anyio.to_thread.run_sync(waiting.check_caller)
 
 
-async def test_another_event_loop_in_another_thread_is_told_so(anyio_backend: str) -> None:
+async def test_check_caller_raises_in_another_threads_event_loop(anyio_backend: str) -> None:
     waiting = waiting_here()
 
     async def elsewhere() -> None:
