@@ -109,8 +109,7 @@ class Upgrade:
             client.wait_for_more()
         cluster = self.cluster
         cluster.wait_until_ready(BEHIND_UNDER_LOAD_MAX)
-        # A host that lacks only a few entries may still be waiting for a snapshot, and cannot join a majority until
-        # then.
+        # A host that lacks only a few entries may still be waiting for a snapshot, and cannot help form a quorum.
         for shard in (1, 2):
             index = max(cluster.shard_status(host, shard).applied_index for host in cluster.hosts)
             for host in cluster.hosts:
