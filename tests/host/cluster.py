@@ -1,6 +1,7 @@
-"""Hosts joined in memory: every message arrives, every commit finishes, time moves when it is told to.
+"""A minimal in-memory driver for ``Host``.
 
-The simplest driver a host can have, for tests of the host alone; faults are the simulator's business.
+By default every message is delivered and every disk write completes at once. Time advances only when a test advances
+it. Random faults are left to the simulator.
 """
 
 from __future__ import annotations
@@ -56,11 +57,11 @@ from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD
 
 CLUSTER_ID = b"c" * 16
 CLIENT = 1
-"""The one client's connection, on every host."""
+"""The connection id of the only client, which is the same on every host."""
 
 
 class Process:
-    """One host with its disk and what it handed out."""
+    """One host with its simulated store, and the replies and log events that it has produced."""
 
     def __init__(self, host: int, store: SimStore, config: HostConfig, now_us: int, is_learner: bool) -> None:
         self.store = store
@@ -70,22 +71,23 @@ class Process:
         self.log_events: list[HostLogEvent] = []
         self.links: dict[int, tuple[Process, int]] = {}
         self.spooled_levels: list[int] = []
-        """The feature level of each copy that it made."""
+        """The feature level of each snapshot that the host has spooled."""
         self.is_syncing = True
+        """Whether log writes complete at once. If False, their turns wait in ``unsynced`` until ``Cluster.sync``."""
         self.unsynced: list[Turn] = []
         self.feature_level = FEATURE_LEVEL
-        """What its program knows; ``start`` begins another one."""
+        """The highest feature level that the host's version supports. A change takes effect at the next ``start``."""
         self.level_hold = LEVEL_NOT_HELD
         self.raising: list[int] = []
-        """Levels to which the directory is to be raised, while ``is_raising`` is False."""
+        """The levels of the pending ``RaiseLevel`` commands, which wait here while ``is_raising`` is False."""
         self.is_raising = True
         self.peers: set[int] = set()
-        """The voter hosts that it is connected to; none unless a test connects them."""
+        """The ids of the connected voter hosts. Empty until a test calls ``Cluster.connect``."""
         self.start(now_us)
         assert self.host.host == host
 
     def start(self, now_us: int) -> None:
-        """Start from what the disk holds."""
+        """Start or restart the host from the contents of its store."""
         recovered = self.store.recover()
         self.host = Host(
             recovered=recovered,
@@ -102,7 +104,7 @@ class Process:
 
 
 class Cluster:
-    """``hosts`` voter hosts with ids from 1, ``shards`` shards of ``voters_max`` voters at the most."""
+    """A cluster of ``hosts`` voter hosts, numbered from 1, with ``shards`` shards of at most ``voters_max`` voters."""
 
     def __init__(
         self,
@@ -117,7 +119,7 @@ class Cluster:
         self.config = config or HostConfig()
         self.now_us = 1_000_000
         self.loses: Callable[[int, int, object], bool] = lambda source, target, message: False
-        """Whether a message between voter hosts is lost; asked of each, in the order in which they are sent."""
+        """Returns whether to drop a message between voter hosts. Called for each message, in the order of sending."""
         places = tuple(HostAddress(host, f"host{host}:1") for host in range(1, hosts + 1))
         self.shard_map = ShardMap.bootstrap(CLUSTER_ID, places, shards, partitioning, voters_max=voters_max)
         self.processes: dict[int, Process] = {}
@@ -127,14 +129,14 @@ class Cluster:
             self.processes[place.host] = Process(place.host, store, self.config, self.now_us, False)
 
     def add_learner(self, host: int, parent: int, raised: int = FEATURE_LEVEL) -> Process:
-        """A fresh learner, attached to ``parent``."""
+        """Create a learner with an empty store, attach it to ``parent``, and return it."""
         process = Process(host, SimStore(CLUSTER_ID, host, level=raised), self.config, self.now_us, True)
         self.processes[host] = process
         self.attach(host, parent)
         return process
 
     def attach(self, child: int, parent: int) -> None:
-        """Join the two by a link, one connection number on each side."""
+        """Open a link from ``child`` to ``parent``. Each side has its own connection id."""
         below, above = self.processes[child], self.processes[parent]
         self._connection += 2
         to_parent, to_child = self._connection, self._connection + 1
@@ -150,7 +152,7 @@ class Cluster:
             self.cut(*other)
 
     def connect(self, one: int, other: int) -> bool:
-        """Connect two voter hosts, unless one of them has no link to a program like the other's."""
+        """Connect two voter hosts. Returns False instead if one lacks support for the feature level in use."""
         processes = self.processes[one], self.processes[other]
         known = min(process.feature_level for process in processes)
         if known < max(process.host.levels.in_use for process in processes):
@@ -171,7 +173,7 @@ class Cluster:
                 process.host.step(PeerDisconnected(self.now_us, peer))
 
     def crash(self, host: int) -> Process:
-        """End a process, whose peers hear of it; ``start`` it again."""
+        """Disconnect a host from its peers as a crash would, and return its process so that a test can restart it."""
         process = self.processes[host]
         for peer in tuple(process.peers):
             self.disconnect(host, peer)
@@ -181,7 +183,7 @@ class Cluster:
     # Running.
 
     def run(self, seconds: float) -> None:
-        """Let that much time pass, turn by turn."""
+        """Advance the clock by ``seconds``, and run the hosts' turns at each deadline on the way."""
         end_us = self.now_us + int(seconds * 1e6)
         while True:
             self.settle()
@@ -192,7 +194,7 @@ class Cluster:
             self.now_us = max(self.now_us, due_us)
 
     def settle(self) -> None:
-        """Take turns until nobody has anything to do at this moment."""
+        """Run turns, without advancing the clock, until no host has work left."""
         busy = True
         while busy:
             busy = False
@@ -200,7 +202,7 @@ class Cluster:
                 busy |= self.turn(self.processes[host])
 
     def turn(self, process: Process) -> bool:
-        """One turn of one host, carried out at once; whether anything came of it."""
+        """Run one turn of a host and execute its output. Returns whether it had peer messages or disk work."""
         turn = process.host.begin_turn(self.now_us)
         if turn.levels is not None:
             self._tell_levels(process, turn.levels)
@@ -250,14 +252,14 @@ class Cluster:
             self.raise_directory(process)
 
     def raise_directory(self, process: Process) -> None:
-        """Do what the store of a host was asked for."""
+        """Execute the host's pending ``RaiseLevel`` commands."""
         while process.raising:
             level = process.raising.pop(0)
             process.store.raise_level(level)
             process.host.step(LevelRaised(self.now_us, level))
 
     def sync(self, process: Process) -> None:
-        """Finish every log commit that waits."""
+        """Complete the host's pending log writes, and send the messages that waited for them."""
         unsynced, process.unsynced = process.unsynced, []
         for turn in unsynced:
             assert turn.log_batch is not None
@@ -316,7 +318,7 @@ class Cluster:
             store.reset_log(command.shard, command.index, command.term)
             host.step(SnapshotInstalled(self.now_us, command.shard, command.number, state))
 
-    # What clients do.
+    # Client operations.
 
     def leader_of(self, shard: int) -> Process:
         """The host that leads ``shard`` in the latest term."""
@@ -328,7 +330,7 @@ class Cluster:
         process.host.step(RequestReceived(self.now_us, CLIENT, request))
 
     def reply_to(self, process: Process, request_id: int) -> ClientReply | None:
-        """The one answer to a request, if there is one yet."""
+        """Return the reply to a request, or None if there is none yet. Fails if there are several."""
         found = [reply for reply in process.replies if reply.request_id == request_id]
         assert len(found) <= 1, "a request is answered once"
         return found[0] if found else None

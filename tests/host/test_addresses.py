@@ -1,4 +1,4 @@
-"""Where hosts listen, and the map that clients are told, while hosts come and go."""
+"""A host's address book, and the shard map that clients receive, while hosts are added and removed."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def told_map(cluster: Cluster, process: Process, request_id: int) -> ShardMap:
 
 
 def place(cluster: Cluster, process: Process, request_id: int, host: int, endpoint: str) -> ShardraftError | None:
-    """Tell a host where another listens; what it refused it with."""
+    """Send ``process`` the address of ``host``. Returns the error, or None if the address was accepted."""
     cluster.ask(process, AddressRequest(request_id, host, endpoint))
     cluster.settle()
     cluster.turn(process)
@@ -65,14 +65,14 @@ def context_of(host):
     return HostContext(host, 1, HostConfig(), Cluster().processes[1].store, PlainCodec())
 
 
-def test_the_first_turn_says_which_hosts_to_be_connected_to() -> None:
+def test_the_first_turn_lists_the_hosts_to_connect_to() -> None:
     cluster = Cluster()
     first = cluster.processes[1]
     assert turn(cluster, first).addresses == cluster.shard_map.hosts[1:]
     assert turn(cluster, first).addresses is None
 
 
-def test_a_place_is_answered_when_it_is_kept_and_not_before(cluster: Cluster) -> None:
+def test_an_address_request_is_answered_only_after_the_map_is_persisted(cluster: Cluster) -> None:
     first = cluster.processes[1]
     cluster.ask(first, AddressRequest(7, 4, "host4:1"))
     made = turn(cluster, first)
@@ -85,7 +85,7 @@ def test_a_place_is_answered_when_it_is_kept_and_not_before(cluster: Cluster) ->
     assert turn(cluster, first).replies == ((CLIENT, (AddressReply(7),)),)
 
 
-def test_a_place_that_is_known_already_is_answered_at_once_and_one_being_kept_with_it(cluster: Cluster) -> None:
+def test_a_repeated_address_request_waits_only_if_the_address_is_not_yet_persisted(cluster: Cluster) -> None:
     first = cluster.processes[1]
     cluster.ask(first, AddressRequest(7, 2, "host2:1"))
     assert turn(cluster, first).replies == ((CLIENT, (AddressReply(7),)),)
@@ -98,7 +98,7 @@ def test_a_place_that_is_known_already_is_answered_at_once_and_one_being_kept_wi
     assert turn(cluster, first).replies == ((CLIENT, (AddressReply(8), AddressReply(9))),)
 
 
-def test_places_survive_a_restart_and_reach_clients(cluster: Cluster) -> None:
+def test_addresses_survive_a_restart_and_reach_clients(cluster: Cluster) -> None:
     first = cluster.processes[1]
     assert place(cluster, first, 7, 4, "host4:1") is None
     assert place(cluster, first, 8, 2, "elsewhere:1") is None
@@ -107,7 +107,7 @@ def test_places_survive_a_restart_and_reach_clients(cluster: Cluster) -> None:
     assert hosts_of(told_map(cluster, first, 9)) == expected
 
 
-def test_a_stranger_that_says_hello_is_met_but_a_known_host_is_where_the_operator_said(cluster: Cluster) -> None:
+def test_a_hello_adds_an_unknown_host_but_does_not_change_a_known_address(cluster: Cluster) -> None:
     places = cluster.processes[1].host.addresses
     assert places.welcomes(4, "host4:1")
     assert not places.welcomes(4, ""), "nobody could answer it"
@@ -120,7 +120,7 @@ def test_a_stranger_that_says_hello_is_met_but_a_known_host_is_where_the_operato
     }  # fmt: skip
 
 
-def test_what_is_no_address_gets_into_no_map(cluster: Cluster) -> None:
+def test_an_invalid_address_never_enters_the_map(cluster: Cluster) -> None:
     first = cluster.processes[1]
     assert isinstance(place(cluster, first, 7, 4, "http://host4:1"), InvalidArgument)
     assert isinstance(place(cluster, first, 8, 2, "host2"), InvalidArgument)
@@ -131,7 +131,7 @@ def test_what_is_no_address_gets_into_no_map(cluster: Cluster) -> None:
     assert hosts_of(told_map(cluster, first, 10)) == expected
 
 
-def test_a_kept_place_that_is_no_address_gives_way_to_what_the_host_or_an_operator_says() -> None:
+def test_an_invalid_stored_address_is_replaced_by_a_hello_or_an_operator() -> None:
     cluster = Cluster()
     kept = [attrs.evolve(each, endpoint="http://" + each.endpoint) for each in cluster.shard_map.hosts[1:]]
     shard_map = attrs.evolve(cluster.shard_map, hosts=(cluster.shard_map.hosts[0], *kept))
@@ -175,7 +175,7 @@ def test_a_host_is_forgotten_only_when_no_shard_needs_it(cluster: Cluster) -> No
     assert first.host.addresses.welcomes(3, "host3:1"), "an operator called it back"
 
 
-def test_clients_are_told_the_present_configuration_once_its_hosts_are_known(cluster: Cluster) -> None:
+def test_clients_receive_the_current_configuration_once_its_addresses_are_known(cluster: Cluster) -> None:
     first = cluster.processes[1]
     cluster.ask(first, ChangeMembersRequest(7, SHARD, 5_000, add=4, remove=0))
     cluster.settle()
@@ -187,8 +187,8 @@ def test_clients_are_told_the_present_configuration_once_its_hosts_are_known(clu
     assert other.membership == cluster.shard_map.shards[1].membership
 
 
-def test_clients_are_told_no_configuration_that_may_be_lost(cluster: Cluster) -> None:
-    """They keep the one of the highest index, and the next leader's may have a lower one."""
+def test_clients_never_receive_an_uncommitted_configuration(cluster: Cluster) -> None:
+    """Clients keep the configuration with the highest index, but the next leader's may have a lower index."""
     first = cluster.processes[1]
     cluster.loses = lambda source, target, message: True
     cluster.ask(first, ChangeMembersRequest(7, SHARD, 5_000, add=0, remove=3))
@@ -200,8 +200,8 @@ def test_clients_are_told_no_configuration_that_may_be_lost(cluster: Cluster) ->
     assert told_map(cluster, first, 9).shards[0].membership.voters == (1, 2)
 
 
-def test_what_a_host_keeps_says_how_the_cluster_began(cluster: Cluster) -> None:
-    """A replica is made from it only where the cluster began with one (docs/protocol.md, "Members")."""
+def test_the_stored_map_keeps_the_initial_configurations(cluster: Cluster) -> None:
+    """A store creates replicas from this map, so it must list only initial members (docs/protocol.md, "Members")."""
     first = cluster.processes[1]
     cluster.ask(first, ChangeMembersRequest(7, SHARD, 5_000, add=4, remove=0))
     cluster.settle()
@@ -211,8 +211,8 @@ def test_what_a_host_keeps_says_how_the_cluster_began(cluster: Cluster) -> None:
     assert kept.shards == cluster.shard_map.shards
 
 
-def test_who_holds_nothing_forgets_a_host_that_the_others_let_go() -> None:
-    """It keeps how shards were when it joined; only the one voter of a shard stays in its map."""
+def test_a_host_without_replicas_forgets_removed_hosts() -> None:
+    """Its map still has the configurations from when it joined. Only a shard's last voter stays in that map."""
     shard_map = Cluster().shard_map
     told: list[ShardMap] = []
     places = AddressBook(context_of(4), shard_map, told.append)

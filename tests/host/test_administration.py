@@ -1,4 +1,4 @@
-"""What an operator asks of a running host: another leader, a flush and a short log, and what is going on."""
+"""An operator's requests to a running host: leadership transfer, log compaction and status."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from shardraft.requests import (
 from tests.host.cluster import Cluster, Process, put_batch, write_request
 
 SHARD = 1
-"""Led by host 1, the first voter of the map."""
+"""A shard that host 1 leads, because host 1 is its first voter in the map."""
 BETWEEN_ROUNDS_MS = RaftConfig().election_timeout_ms // 3
 
 
@@ -60,7 +60,7 @@ def leads(cluster: Cluster, host: int) -> bool:
 # Transfer
 
 
-def test_a_transfer_is_answered_when_the_other_leads(cluster: Cluster) -> None:
+def test_a_transfer_is_answered_once_the_target_leads(cluster: Cluster) -> None:
     first = cluster.processes[1]
     cluster.ask(first, TransferRequest(7, SHARD, 5_000, host=3))
     assert cluster.reply_to(first, 7) is None
@@ -70,13 +70,13 @@ def test_a_transfer_is_answered_when_the_other_leads(cluster: Cluster) -> None:
 
 
 def test_the_preferred_leader_does_not_take_a_transferred_shard_back(cluster: Cluster) -> None:
-    """docs/protocol.md, "Handing over leadership". Without it, host 1 would lead again after five seconds."""
+    """Host 1 would otherwise lead again after five seconds (docs/protocol.md, "Handing over leadership")."""
     cluster.ask(cluster.processes[1], TransferRequest(7, SHARD, 5_000, host=3))
     cluster.run(30)
     assert leads(cluster, 3)
 
 
-def test_when_the_new_leader_is_gone_the_preferred_one_leads_again(cluster: Cluster) -> None:
+def test_the_preferred_leader_leads_again_after_the_transfer_target_restarts(cluster: Cluster) -> None:
     cluster.ask(cluster.processes[1], TransferRequest(7, SHARD, 5_000, host=3))
     cluster.settle()
     cluster.processes[3].start(cluster.now_us)
@@ -84,7 +84,7 @@ def test_when_the_new_leader_is_gone_the_preferred_one_leads_again(cluster: Clus
     assert leads(cluster, 1)
 
 
-def test_who_leads_already_is_answered_at_once_and_stays(cluster: Cluster) -> None:
+def test_a_transfer_to_the_current_leader_succeeds_at_once_and_keeps_it_leading(cluster: Cluster) -> None:
     first, third = cluster.processes[1], cluster.processes[3]
     first.host.voters[SHARD].raft.transfer(3, cluster.now_us)
     first.host.touch(first.host.voters[SHARD])
@@ -97,7 +97,7 @@ def test_who_leads_already_is_answered_at_once_and_stays(cluster: Cluster) -> No
     assert leads(cluster, 3)
 
 
-def test_a_target_that_does_not_answer_is_given_up_and_named(cluster: Cluster) -> None:
+def test_a_transfer_to_an_unresponsive_target_fails_and_names_the_target(cluster: Cluster) -> None:
     first = cluster.processes[1]
     del cluster.processes[3]
     cluster.ask(first, TransferRequest(7, SHARD, 5_000, host=3))
@@ -112,7 +112,7 @@ def test_a_target_that_does_not_answer_is_given_up_and_named(cluster: Cluster) -
     put(cluster, 8)
 
 
-def test_a_transfer_that_its_deadline_cuts_short_has_an_unknown_outcome(cluster: Cluster) -> None:
+def test_a_transfer_that_exceeds_its_deadline_has_an_unknown_outcome(cluster: Cluster) -> None:
     first = cluster.processes[1]
     del cluster.processes[3]
     cluster.ask(first, TransferRequest(7, SHARD, 200, host=3))
@@ -126,7 +126,7 @@ def test_a_transfer_that_its_deadline_cuts_short_has_an_unknown_outcome(cluster:
     ("host", "request_shard", "target", "expected"),
     [(2, SHARD, 3, NotLeader), (1, SHARD, 9, InvalidArgument), (1, 99, 2, WrongShard)],
 )
-def test_what_cannot_be_transferred_is_refused_by_type(
+def test_an_invalid_transfer_is_refused_with_a_specific_error(
     cluster: Cluster, host: int, request_shard: int, target: int, expected: type[ShardraftError]
 ) -> None:
     process = cluster.processes[host]
@@ -139,7 +139,7 @@ def test_what_cannot_be_transferred_is_refused_by_type(
         assert error.leader == 1
 
 
-def test_a_second_transfer_elsewhere_is_refused_while_one_is_under_way(cluster: Cluster) -> None:
+def test_a_transfer_to_another_target_is_refused_while_one_is_in_progress(cluster: Cluster) -> None:
     first = cluster.processes[1]
     del cluster.processes[3]
     cluster.ask(first, TransferRequest(7, SHARD, 5_000, host=3))
@@ -148,7 +148,7 @@ def test_a_second_transfer_elsewhere_is_refused_while_one_is_under_way(cluster: 
     assert isinstance(refusal(cluster, first, 8), Conflict)
 
 
-def test_requests_of_operators_count_among_those_in_flight() -> None:
+def test_admin_requests_count_towards_the_limit_of_requests_in_flight() -> None:
     cluster = Cluster(config=HostConfig(limits=Limits(requests_in_flight_max=1)))
     cluster.run(3)
     first = cluster.processes[1]
@@ -159,7 +159,7 @@ def test_requests_of_operators_count_among_those_in_flight() -> None:
     assert isinstance(refusal(cluster, first, 8), Overloaded)
 
 
-# Snapshot
+# Compaction
 
 
 def snapshot(cluster: Cluster, process: Process, request_id: int) -> CompactReply:
@@ -170,7 +170,7 @@ def snapshot(cluster: Cluster, process: Process, request_id: int) -> CompactRepl
     return reply
 
 
-def test_a_snapshot_flushes_the_state_and_cuts_the_log_behind_it(cluster: Cluster) -> None:
+def test_a_compact_request_flushes_the_state_and_compacts_the_log(cluster: Cluster) -> None:
     for number in range(1, 6):
         put(cluster, number)
     for process in cluster.processes.values():
@@ -184,7 +184,7 @@ def test_a_snapshot_flushes_the_state_and_cuts_the_log_behind_it(cluster: Cluste
         assert process.host.replicas[SHARD].machine.last_applied == applied
 
 
-def test_a_snapshot_of_what_is_flushed_already_is_answered_at_once(cluster: Cluster) -> None:
+def test_a_compact_request_is_answered_at_once_if_the_state_is_already_flushed(cluster: Cluster) -> None:
     put(cluster, 1)
     first = cluster.processes[1]
     before = snapshot(cluster, first, 50)
@@ -192,8 +192,8 @@ def test_a_snapshot_of_what_is_flushed_already_is_answered_at_once(cluster: Clus
     assert (after.index, after.log_bytes_before, after.log_bytes) == (before.index, 0, 0)
 
 
-def test_a_snapshot_keeps_what_a_live_follower_lacks(cluster: Cluster) -> None:
-    """A cut would cost it a full copy of the state."""
+def test_a_compact_request_retains_the_entries_that_a_live_follower_lacks(cluster: Cluster) -> None:
+    """The follower would otherwise need a snapshot."""
     put(cluster, 1)
     first, third = cluster.processes[1], cluster.processes[3]
     third.is_syncing = False
@@ -207,7 +207,7 @@ def test_a_snapshot_keeps_what_a_live_follower_lacks(cluster: Cluster) -> None:
     assert third.host.replicas[SHARD].machine.last_applied == held + 1
 
 
-def test_a_snapshot_does_not_wait_for_a_follower_that_is_gone(cluster: Cluster) -> None:
+def test_a_compact_request_retains_nothing_for_a_follower_that_is_down(cluster: Cluster) -> None:
     put(cluster, 1)
     del cluster.processes[3]
     put(cluster, 2)
@@ -216,7 +216,7 @@ def test_a_snapshot_does_not_wait_for_a_follower_that_is_gone(cluster: Cluster) 
     assert reply.log_bytes == 0
 
 
-def test_a_snapshot_keeps_what_a_learner_was_not_given_yet(cluster: Cluster) -> None:
+def test_a_compact_request_retains_the_entries_that_a_learner_has_not_persisted(cluster: Cluster) -> None:
     learner = cluster.add_learner(101, parent=1)
     cluster.run(0.5)
     put(cluster, 1)
@@ -226,7 +226,7 @@ def test_a_snapshot_keeps_what_a_learner_was_not_given_yet(cluster: Cluster) -> 
     assert snapshot(cluster, cluster.processes[1], 50).first_index == held + 1
 
 
-def test_a_learner_takes_a_snapshot_and_no_transfer(cluster: Cluster) -> None:
+def test_a_learner_accepts_a_compact_request_but_refuses_a_transfer(cluster: Cluster) -> None:
     learner = cluster.add_learner(101, parent=1)
     cluster.run(0.5)
     put(cluster, 1)
@@ -237,7 +237,7 @@ def test_a_learner_takes_a_snapshot_and_no_transfer(cluster: Cluster) -> None:
     assert isinstance(refusal(cluster, learner, 51), NotLeader)
 
 
-def test_a_snapshot_of_a_shard_that_is_not_here_is_refused(cluster: Cluster) -> None:
+def test_a_compact_request_for_an_unknown_shard_is_refused(cluster: Cluster) -> None:
     first = cluster.processes[1]
     cluster.ask(first, CompactRequest(50, 99, 5_000))
     cluster.settle()
@@ -255,7 +255,7 @@ def status(cluster: Cluster, process: Process, request_id: int) -> ShardStatus:
     return next(shard for shard in reply.shards if shard.shard == SHARD)
 
 
-def test_the_status_tells_the_membership_and_a_leader_how_far_the_others_are(cluster: Cluster) -> None:
+def test_the_status_reports_the_membership_and_on_a_leader_the_follower_progress(cluster: Cluster) -> None:
     put(cluster, 1)
     first, second = cluster.processes[1], cluster.processes[2]
     told = status(cluster, first, 50)
@@ -268,7 +268,7 @@ def test_the_status_tells_the_membership_and_a_leader_how_far_the_others_are(clu
     assert (followed.membership, followed.followers) == (told.membership, ())
 
 
-def test_the_followers_of_a_shard_that_rests_are_not_called_silent(cluster: Cluster) -> None:
+def test_the_followers_of_a_quiescent_group_are_not_reported_as_silent(cluster: Cluster) -> None:
     put(cluster, 1)
     cluster.run(20)
     leading = cluster.processes[1].host.voters[SHARD].raft.leading
@@ -277,7 +277,7 @@ def test_the_followers_of_a_shard_that_rests_are_not_called_silent(cluster: Clus
     assert max(each.silent_ms for each in status(cluster, cluster.processes[1], 50).followers) <= BETWEEN_ROUNDS_MS
 
 
-def test_a_follower_that_is_gone_is_silent(cluster: Cluster) -> None:
+def test_a_follower_that_is_down_is_reported_as_silent(cluster: Cluster) -> None:
     del cluster.processes[3]
     cluster.run(4)
     silent = {each.replica: each.silent_ms for each in status(cluster, cluster.processes[1], 50).followers}
@@ -285,7 +285,7 @@ def test_a_follower_that_is_gone_is_silent(cluster: Cluster) -> None:
     assert silent[3] >= 3_900
 
 
-def test_a_snapshot_keeps_nothing_for_a_copy_that_is_installed(cluster: Cluster) -> None:
+def test_a_compact_request_retains_nothing_for_an_installed_snapshot(cluster: Cluster) -> None:
     put(cluster, 1)
     snapshot(cluster, cluster.processes[1], 50)
     cluster.add_learner(101, parent=1)

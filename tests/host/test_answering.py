@@ -1,4 +1,4 @@
-"""A turn answers only so many bytes of reads: a flood of them neither fills the memory nor holds up the heartbeats."""
+"""A turn answers a limited number of bytes of reads, so a flood of reads cannot fill memory or delay heartbeats."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ VALUE = bytes(1_000)
 KEYS = tuple(b"\x00\x00%d" % number for number in range(4))
 TURN_BYTES = 16_000
 READS = 50
-"""Each answer has one value: 8 of them, and what looking them up costs, are what a turn may give."""
+"""The number of reads that ``send_reads`` sends. Each returns one value, so 8 fit in a turn with their lookup cost."""
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def ask_reads(cluster: Cluster, consistency: Consistency, timeout_ms: int = 5_00
 
 
 def turns(cluster: Cluster, count: int) -> list[int]:
-    """How many requests each of so many turns answers."""
+    """Run ``count`` turns, and return the number of requests that each one answered."""
     process = cluster.processes[1]
     answered = [len(process.replies)]
     for _ in range(count):
@@ -56,7 +56,7 @@ def turns(cluster: Cluster, count: int) -> list[int]:
 
 # Snapshot reads are transactions, which SNAPSHOT_READS_MAX limits instead (test_transactions.py).
 @pytest.mark.parametrize("consistency", [each for each in Consistency if each is not Consistency.SNAPSHOT])
-def test_what_does_not_fit_into_a_turn_is_answered_by_the_next_ones_in_order(
+def test_reads_that_exceed_the_budget_of_a_turn_are_answered_in_order_by_later_turns(
     cluster: Cluster, consistency: Consistency
 ) -> None:
     ask_reads(cluster, consistency)
@@ -67,7 +67,7 @@ def test_what_does_not_fit_into_a_turn_is_answered_by_the_next_ones_in_order(
     assert cluster.processes[1].host.pending.count == 0
 
 
-def test_the_host_asks_for_the_next_turn_at_once(cluster: Cluster) -> None:
+def test_the_next_turn_is_due_at_once_while_reads_are_waiting(cluster: Cluster) -> None:
     ask_reads(cluster, Consistency.STALE)
     turns(cluster, 1)
     assert cluster.processes[1].host.next_deadline_us == 0
@@ -81,14 +81,14 @@ def ask_scan(cluster: Cluster, request_id: int, start: bytes, *, limit: int = 10
 
 
 @pytest.mark.parametrize("start", [b"", b"\xff"], ids=["what is found", "nothing"])
-def test_scans_count_what_they_cost_even_when_they_answer_with_keys_only_or_nothing(start: bytes) -> None:
+def test_keys_only_and_empty_scans_count_towards_the_budget_of_a_turn(start: bytes) -> None:
     cluster = one_host(Limits(turn_read_bytes_max=100_000))
     for number in range(READS):
         ask_scan(cluster, number, start, keys_only=True)
     assert max(turns(cluster, 10)) < 5
 
 
-def test_a_scan_over_many_deleted_keys_takes_several_turns_and_holds_up_nobody() -> None:
+def test_a_scan_over_many_deleted_keys_takes_several_turns_and_blocks_no_other_request() -> None:
     limits = Limits(turn_read_bytes_max=100_000, page_bytes_max=50_000)
     cluster = one_host(limits)
     process = cluster.processes[1]
@@ -114,7 +114,7 @@ def test_a_scan_over_many_deleted_keys_takes_several_turns_and_holds_up_nobody()
     assert reply.applied_index == applied_index + 1, "a causal token must cover the state that the rows came from"
 
 
-def test_a_client_that_goes_on_at_a_place_is_told_one_instead_of_waiting() -> None:
+def test_a_scan_with_goes_on_gets_an_empty_page_and_a_continuation_key_at_once() -> None:
     cluster = one_host(Limits(page_bytes_max=2_000))
     process = cluster.processes[1]
     delete_keys = attrs.evolve(put_batch(2, dict.fromkeys(KEYS, b"")), kinds=bytes([DELETE]) * len(KEYS))
@@ -135,7 +135,7 @@ def test_a_client_that_goes_on_at_a_place_is_told_one_instead_of_waiting() -> No
     assert request.start > KEYS[0], "it took more than one page"
 
 
-def test_writes_go_on_in_between(cluster: Cluster) -> None:
+def test_writes_proceed_while_reads_are_waiting(cluster: Cluster) -> None:
     ask_reads(cluster, Consistency.STALE)
     cluster.ask(cluster.processes[1], write_request(99, SHARD, put_batch(2, {KEYS[1]: b"new"})))
     turns(cluster, 3)
@@ -143,7 +143,7 @@ def test_writes_go_on_in_between(cluster: Cluster) -> None:
     assert cluster.processes[1].host.reads.waiting
 
 
-def test_nobody_looks_up_what_a_closed_connection_asked_for(cluster: Cluster) -> None:
+def test_the_waiting_reads_of_a_closed_connection_are_dropped(cluster: Cluster) -> None:
     ask_reads(cluster, Consistency.STALE)
     turns(cluster, 1)
     cluster.processes[1].host.step(ConnectionClosed(cluster.now_us, CLIENT))
@@ -162,7 +162,7 @@ def test_a_read_whose_deadline_passes_while_it_waits_is_refused_once(cluster: Cl
     assert sum(isinstance(reply, ErrorReply) for reply in replies) == READS - 8
 
 
-def test_what_is_answered_waits_for_no_deadline() -> None:
+def test_an_answered_request_no_longer_has_a_deadline() -> None:
     outbox = Outbox()
     waiting = PendingRequests(Limits(), outbox)
     request = ReadRequest(1, SHARD, 1, 9_000, Consistency.LINEARIZABLE, (b"key",))

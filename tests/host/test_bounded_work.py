@@ -1,4 +1,4 @@
-"""What a leader appends for keep, add and expiry, by feature level, disk space and load."""
+"""The limits on a leader's work for keeps, adds and expiry, depending on feature level, disk space and load."""
 
 from itertools import count
 
@@ -38,7 +38,7 @@ class Leader:
         return self.cluster.reply_to(self.process, number)
 
     def commit_round(self, *operations):
-        """Let 100 ms pass, of which only the end has a log sync."""
+        """Write ``operations``, run for 100 ms without syncing the log, and then sync it once."""
         self.process.is_syncing = False
         if operations:
             self.write(*operations)

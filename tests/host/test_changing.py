@@ -1,4 +1,4 @@
-"""A change of a shard's voters as an operator asks for it: the first step, what is refused, when it is answered."""
+"""An operator's request to change a shard's voters: its first step, its refusals, and when it is answered."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def begun(cluster: Cluster, process: Process, request_id: int) -> Membership:
     return reply.membership
 
 
-def test_a_host_to_add_is_staging_first_under_a_number_that_nobody_had(cluster: Cluster) -> None:
+def test_an_added_host_starts_as_staging_with_an_unused_replica_id(cluster: Cluster) -> None:
     first = cluster.processes[1]
     change(cluster, first, 7, add=9)
     membership = begun(cluster, first, 7)
@@ -37,7 +37,7 @@ def test_a_host_to_add_is_staging_first_under_a_number_that_nobody_had(cluster: 
     assert membership.host_of(4) == 9
 
 
-def test_asking_again_for_what_is_on_its_way_changes_nothing(cluster: Cluster) -> None:
+def test_repeating_the_change_in_progress_has_no_effect(cluster: Cluster) -> None:
     first = cluster.processes[1]
     change(cluster, first, 7, add=9, remove=3)
     change(cluster, first, 8, add=9, remove=3)
@@ -45,7 +45,7 @@ def test_asking_again_for_what_is_on_its_way_changes_nothing(cluster: Cluster) -
     assert begun(cluster, first, 7).leaving == (3,)
 
 
-def test_asking_for_what_is_so_already_changes_nothing(cluster: Cluster) -> None:
+def test_a_change_that_is_already_in_effect_appends_nothing(cluster: Cluster) -> None:
     first = cluster.processes[1]
     before = first.host.voters[SHARD].raft.log.last_index
     for number, (add, remove) in enumerate([(2, 0), (0, 9), (2, 9)], start=7):
@@ -54,7 +54,7 @@ def test_asking_for_what_is_so_already_changes_nothing(cluster: Cluster) -> None
     assert first.host.voters[SHARD].raft.log.last_index == before
 
 
-def test_a_second_change_is_refused_while_one_is_under_way(cluster: Cluster) -> None:
+def test_a_second_change_is_refused_while_one_is_in_progress(cluster: Cluster) -> None:
     first = cluster.processes[1]
     change(cluster, first, 7, add=9)
     for number, (add, remove) in enumerate([(8, 0), (9, 3), (0, 3)], start=8):
@@ -64,7 +64,7 @@ def test_a_second_change_is_refused_while_one_is_under_way(cluster: Cluster) -> 
         assert (error.applied, error.shard) == ("no", SHARD)
 
 
-def test_removing_a_host_that_is_staging_gives_its_change_up(cluster: Cluster) -> None:
+def test_removing_a_staging_host_cancels_its_change(cluster: Cluster) -> None:
     first = cluster.processes[1]
     change(cluster, first, 7, add=9)
     change(cluster, first, 8, remove=9)
@@ -85,7 +85,7 @@ def test_a_change_that_would_lose_the_quorum_is_refused(cluster: Cluster) -> Non
     assert begun(cluster, first, 8).voters == (1, 2)
 
 
-def test_a_new_leader_counts_nobody_as_alive_whom_it_has_not_heard(cluster: Cluster) -> None:
+def test_a_new_leader_counts_only_followers_that_have_replied_as_alive(cluster: Cluster) -> None:
     del cluster.processes[3]
     cluster.run(3)
     cluster.ask(cluster.processes[1], TransferRequest(7, SHARD, 5_000, host=2))
@@ -99,7 +99,7 @@ def test_a_new_leader_counts_nobody_as_alive_whom_it_has_not_heard(cluster: Clus
     assert isinstance(refusal(cluster, second, 9), Conflict)
 
 
-def test_a_stopped_replica_on_a_living_host_counts_as_silent_in_a_group_at_rest(cluster: Cluster) -> None:
+def test_a_stopped_replica_on_a_live_host_counts_as_silent_in_a_quiescent_group(cluster: Cluster) -> None:
     first, third = cluster.processes[1], cluster.processes[3]
     third.host.voters[SHARD].leave(cluster.now_us)
     cluster.run(3)
@@ -111,8 +111,8 @@ def test_a_stopped_replica_on_a_living_host_counts_as_silent_in_a_group_at_rest(
 
 
 @pytest.mark.parametrize(("add", "remove"), [(0, 0), (2, 2), (2, 3), (8, 9)])
-def test_a_change_that_makes_no_sense_is_refused(cluster: Cluster, add: int, remove: int) -> None:
-    """Nobody named; the same host twice; a host that votes already in the place of another; one that is not there."""
+def test_an_invalid_change_is_refused(cluster: Cluster, add: int, remove: int) -> None:
+    """The cases: no host, the same host twice, a replacement that already votes, and replacing a non-member."""
     first = cluster.processes[1]
     change(cluster, first, 7, add=add, remove=remove)
     assert isinstance(refusal(cluster, first, 7), InvalidArgument)
@@ -136,7 +136,7 @@ def test_a_change_is_answered_when_its_first_step_is_committed_and_not_before(cl
     assert begun(cluster, first, 7).staging == (4,)
 
 
-def test_a_leader_that_loses_office_does_not_know_what_became_of_the_change(cluster: Cluster) -> None:
+def test_a_change_has_an_unknown_outcome_if_the_leader_steps_down(cluster: Cluster) -> None:
     first = cluster.processes[1]
     del cluster.processes[2], cluster.processes[3]
     change(cluster, first, 7, add=9)
@@ -146,7 +146,7 @@ def test_a_leader_that_loses_office_does_not_know_what_became_of_the_change(clus
     assert error.applied == "unknown"
 
 
-def test_a_follower_names_the_leader(cluster: Cluster) -> None:
+def test_a_follower_refuses_a_change_and_names_the_leader(cluster: Cluster) -> None:
     second = cluster.processes[2]
     change(cluster, second, 7, add=9)
     error = refusal(cluster, second, 7)
@@ -154,7 +154,7 @@ def test_a_follower_names_the_leader(cluster: Cluster) -> None:
     assert error.leader == 1
 
 
-def test_a_leader_that_hands_over_asks_to_be_asked_again(cluster: Cluster) -> None:
+def test_a_change_during_a_leadership_transfer_is_refused_as_overloaded(cluster: Cluster) -> None:
     first = cluster.processes[1]
     del cluster.processes[3]
     cluster.ask(first, TransferRequest(7, SHARD, 5_000, host=3))

@@ -1,4 +1,7 @@
-"""Logs are cut at their limits, and held for those who would else need a copy (docs/protocol.md, "Compaction")."""
+"""Logs are compacted at their limits, but retain entries for replicas that would otherwise need a snapshot.
+
+See docs/protocol.md, "Compaction".
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ LIMITS = Limits(log_bytes_max=8_000, log_held_bytes_max=40_000, log_hold_ms_max=
 
 
 class Story:
-    """Three hosts, one shard, and a writer; ``slow`` is a follower."""
+    """Three hosts with one shard. ``slow`` is the follower that lags behind, and ``log`` is the leader's log."""
 
     def __init__(self, limits: Limits = LIMITS) -> None:
         self.cluster = Cluster(shards=1, config=HostConfig(limits=limits))
@@ -26,7 +29,7 @@ class Story:
         self.written = 0
 
     def write(self, count: int) -> None:
-        """So many entries of about 300 bytes, ten in a second."""
+        """Write ``count`` entries of about 300 bytes, at ten per second."""
         for _ in range(count):
             self.written += 1
             put(self.cluster, self.leader, self.written, b"k%d" % (self.written % 50), b"v" * 200)
@@ -42,7 +45,7 @@ class Story:
         return self.slow.host.voters[SHARD].log.last_index == self.log.last_index
 
     def leave(self) -> None:
-        """The slow one is gone."""
+        """Remove the slow follower from the cluster, as if its host were down."""
         del self.cluster.processes[self.slow.host.host]
 
     def come_back(self) -> None:
@@ -55,10 +58,11 @@ class Story:
 
 
 def said(process: Process, what: str) -> int:
+    """Return how many of the host's snapshot log events contain the text ``what``."""
     return sum(1 for note in process.log_events if isinstance(note, SnapshotLogEvent) and what in note.what)
 
 
-def test_a_follower_with_a_slow_disk_finds_the_entries_that_it_lacks() -> None:
+def test_a_follower_with_a_slow_disk_catches_up_from_the_log() -> None:
     story = Story()
     story.slow.is_syncing = False
     story.write_until_log_holds(36_000)
@@ -70,7 +74,7 @@ def test_a_follower_with_a_slow_disk_finds_the_entries_that_it_lacks() -> None:
     assert story.log.log_bytes <= LIMITS.log_bytes_max, "nobody needs the others any more"
 
 
-def test_a_follower_that_was_away_for_a_moment_needs_no_copy() -> None:
+def test_a_follower_that_was_briefly_down_needs_no_snapshot() -> None:
     story = Story()
     story.leave()
     story.write_until_log_holds(36_000)
@@ -80,7 +84,7 @@ def test_a_follower_that_was_away_for_a_moment_needs_no_copy() -> None:
     assert story.snapshots_installed == 0
 
 
-def test_a_log_is_held_up_to_its_limit_and_the_follower_is_named_once() -> None:
+def test_entries_are_retained_up_to_the_limit_and_the_dropped_follower_is_logged_once() -> None:
     story = Story()
     story.slow.is_syncing = False
     story.write_until_log_holds(39_000)
@@ -90,10 +94,10 @@ def test_a_log_is_held_up_to_its_limit_and_the_follower_is_named_once() -> None:
     assert said(story.leader, "the follower is at 1") == 1
 
 
-def test_a_follower_that_is_silent_for_long_holds_nothing() -> None:
+def test_no_entries_are_retained_for_a_follower_that_is_silent_for_too_long() -> None:
     story = Story(Limits(log_bytes_max=8_000, log_hold_ms_max=5_000, flush_age_ms_max=100))
     story.leave()
-    story.write(48)  # One write in 100 ms, and the last round that was answered may be 166 ms older than the first.
+    story.write(48)  # Each write takes 100 ms. The follower's last reply may be 166 ms older than the first write.
     assert story.log.first_index == 1
     story.write(3)
     assert story.log.log_bytes <= 8_000
@@ -103,15 +107,15 @@ def test_a_follower_that_is_silent_for_long_holds_nothing() -> None:
     assert story.snapshots_installed == 1
 
 
-def test_what_all_logs_may_hold_together_is_held_for_nobody() -> None:
+def test_retained_entries_never_exceed_the_log_limit_of_the_host() -> None:
     story = Story(Limits(log_bytes_max=8_000, host_log_bytes_max=20_000, flush_age_ms_max=100))
     story.slow.is_syncing = False
     story.write(200)
     assert 20_000 - 8_000 <= story.log.log_bytes <= 21_000
 
 
-def test_a_held_log_is_not_cut_entry_by_entry() -> None:
-    """Its followers acknowledge every entry a moment later, and another lags behind by a hundred."""
+def test_a_log_with_retained_entries_is_not_compacted_entry_by_entry() -> None:
+    """The slow follower acknowledges one entry at a time, and stays a constant distance behind the leader."""
     story = Story()
     story.slow.is_syncing = False
     story.write(60)
@@ -128,8 +132,8 @@ def test_a_held_log_is_not_cut_entry_by_entry() -> None:
 
 
 @pytest.mark.parametrize("from_the_leader", [True, False])
-def test_a_log_is_held_while_a_copy_is_on_its_way_and_for_those_who_catch_up_after_it(from_the_leader: bool) -> None:
-    """However long that takes: the limit for a follower that is merely behind does not count then."""
+def test_entries_are_retained_during_a_snapshot_transfer_and_until_the_target_catches_up(from_the_leader: bool) -> None:
+    """``log_held_bytes_max``, the limit for a follower that only lags, does not apply during that time."""
     limits = Limits(
         log_bytes_max=8_000,
         log_held_bytes_max=20_000,
@@ -158,7 +162,7 @@ def test_a_log_is_held_while_a_copy_is_on_its_way_and_for_those_who_catch_up_aft
     assert story.log.log_bytes <= 8_000
 
 
-def test_the_logs_of_a_host_together_keep_to_its_limit_and_the_largest_give_way() -> None:
+def test_the_largest_logs_are_compacted_to_stay_within_the_log_limit_of_the_host() -> None:
     limits = Limits(log_bytes_max=20_000, host_log_bytes_max=16_000, flush_age_ms_max=100)
     cluster = Cluster(hosts=1, shards=2, config=HostConfig(limits=limits))
     cluster.run(3)
@@ -187,7 +191,9 @@ def test_the_logs_of_a_host_together_keep_to_its_limit_and_the_largest_give_way(
         ([2] * 100, 1, 1),
     ],
 )
-def test_what_small_logs_leave_is_shared_evenly(logs_bytes: list[int], each_max: int, room_bytes: int) -> None:
+def test_the_space_that_small_logs_leave_unused_is_shared_evenly(
+    logs_bytes: list[int], each_max: int, room_bytes: int
+) -> None:
     config = HostConfig(limits=Limits(log_bytes_max=64, host_log_bytes_max=100))
     compaction = Cluster(hosts=1, shards=1, config=config).processes[1].host.compaction
     compaction.share_space(logs_bytes)

@@ -1,4 +1,4 @@
-"""The heap of deadlines says what looking at every voter would say."""
+"""The heap of deadlines gives the same results as checking every voter."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def waiting(shard: int, deadline_us: int) -> Any:
     return SimpleNamespace(shard=shard, deadline_us=deadline_us)
 
 
-def test_a_deadline_that_moved_later_comes_up_only_then() -> None:
+def test_a_postponed_deadline_is_due_only_at_its_new_time() -> None:
     voters = {1: waiting(1, 10), 2: waiting(2, 30)}
     deadlines = Deadlines(voters)
     for voter in voters.values():
@@ -30,7 +30,7 @@ def test_a_deadline_that_moved_later_comes_up_only_then() -> None:
     assert deadlines.deadline_us == 30, "a voter that came up waits for its turn to be armed again"
 
 
-def test_a_deadline_that_moved_earlier_comes_up_once() -> None:
+def test_a_deadline_that_moved_earlier_is_due_only_once() -> None:
     voters = {1: waiting(1, 50)}
     deadlines = Deadlines(voters)
     deadlines.arm(voters[1])
@@ -43,7 +43,7 @@ def test_a_deadline_that_moved_earlier_comes_up_once() -> None:
     assert deadlines.deadline_us == 90
 
 
-def test_a_voter_that_is_gone_is_forgotten() -> None:
+def test_a_removed_voter_has_no_deadline() -> None:
     voters = {1: waiting(1, 10)}
     deadlines = Deadlines(voters)
     deadlines.arm(voters.pop(1))
@@ -51,7 +51,7 @@ def test_a_voter_that_is_gone_is_forgotten() -> None:
     assert deadlines.take_due(99) == []
 
 
-def test_a_random_life_misses_no_deadline() -> None:
+def test_no_deadline_is_missed_under_random_changes() -> None:
     random = Random(1)
     voters: dict[int, Any] = {shard: waiting(shard, random.randrange(100)) for shard in range(20)}
     deadlines = Deadlines(voters)
@@ -70,7 +70,7 @@ def test_a_random_life_misses_no_deadline() -> None:
         assert deadlines.deadline_us == min(each.deadline_us for each in voters.values())
 
 
-def test_a_host_with_idle_shards_never_sleeps_past_a_voter() -> None:
+def test_a_host_with_idle_shards_never_sleeps_past_the_deadline_of_a_voter() -> None:
     cluster = Cluster(shards=8)
     for _ in range(40):
         cluster.run(0.07)

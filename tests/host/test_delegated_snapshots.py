@@ -1,4 +1,4 @@
-"""Copies that a leader orders from a follower: who sends, who takes over, and what nobody takes.
+"""Snapshot transfers that a leader delegates to a follower: the choice of sender, takeover, and invalid messages.
 
 See docs/protocol.md, "Snapshot transfers".
 """
@@ -33,7 +33,7 @@ ORDER_MS = LIMITS.snapshot_order_ms_max
 
 
 class Orders(Story):
-    """The slow one was away for so long that it needs a copy; ``source`` is the third host."""
+    """A cluster whose ``slow`` follower is down and needs a snapshot. ``source`` is the other follower."""
 
     def __init__(self, limits: Limits = LIMITS) -> None:
         super().__init__(limits)
@@ -56,7 +56,7 @@ class Orders(Story):
         self.lost.add((kind, source.host.host, target.host.host))
 
     def senders(self) -> list[int]:
-        """Who sent chunks, in order, each as often as it took over."""
+        """Return the ids of the hosts that sent chunks, in order, with consecutive repeats collapsed."""
         hosts = [host for host, _ in self.sent]
         return [host for place, host in enumerate(hosts) if place == 0 or hosts[place - 1] != host]
 
@@ -68,7 +68,7 @@ class Orders(Story):
         return (self.cluster.now_us - begun_us) / 1e6
 
 
-def test_a_follower_that_needs_a_copy_gets_it_from_another_follower() -> None:
+def test_a_follower_that_needs_a_snapshot_gets_it_from_another_follower() -> None:
     story = Orders()
     story.come_back()
     assert story.run_until_installed() < 1
@@ -80,7 +80,7 @@ def test_a_follower_that_needs_a_copy_gets_it_from_another_follower() -> None:
     assert (said(story.leader, "copy begun"), said(story.source, "copy begun")) == (0, 1)
 
 
-def test_a_copy_has_the_form_of_the_feature_level_in_use() -> None:
+def test_a_snapshot_has_the_format_of_the_feature_level_in_use() -> None:
     story = Orders()
     story.come_back()
     story.run_until_installed()
@@ -88,7 +88,7 @@ def test_a_copy_has_the_form_of_the_feature_level_in_use() -> None:
     assert story.source.spooled_levels == [FEATURE_LEVEL]
 
 
-def test_the_leader_sends_the_copy_where_no_other_follower_lives() -> None:
+def test_the_leader_sends_the_snapshot_if_no_other_follower_is_alive() -> None:
     story = Orders()
     story.lose(AppendEntries, story.leader, story.slow)
     story.come_back()
@@ -101,7 +101,7 @@ def test_the_leader_sends_the_copy_where_no_other_follower_lives() -> None:
     assert said(story.leader, "copy ordered") == 0
 
 
-def test_the_leader_sends_the_copy_when_nothing_is_heard_of_the_order() -> None:
+def test_the_leader_sends_the_snapshot_if_the_delegation_gets_no_reply() -> None:
     story = Orders()
     story.lose(SnapshotDelegation, story.leader, story.source)
     story.come_back()
@@ -110,7 +110,7 @@ def test_the_leader_sends_the_copy_when_nothing_is_heard_of_the_order() -> None:
     assert said(story.leader, "nothing was heard of the order") == 1
 
 
-def test_a_lost_order_or_answer_is_made_good_by_the_next() -> None:
+def test_a_lost_delegation_is_sent_again() -> None:
     story = Orders()
     story.lose(SnapshotDelegation, story.leader, story.source)
     story.come_back()
@@ -121,7 +121,7 @@ def test_a_lost_order_or_answer_is_made_good_by_the_next() -> None:
     assert story.senders() == [story.source.host.host]
 
 
-def test_a_target_that_was_not_told_takes_nothing_until_it_is() -> None:
+def test_a_target_refuses_chunks_until_it_has_received_the_delegation() -> None:
     story = Orders()
     story.lose(SnapshotDelegation, story.leader, story.slow)
     story.come_back()
@@ -133,7 +133,7 @@ def test_a_target_that_was_not_told_takes_nothing_until_it_is() -> None:
     assert story.senders() == [story.source.host.host]
 
 
-def test_a_follower_that_sends_as_many_as_it_may_refuses_and_the_leader_sends_at_once() -> None:
+def test_the_leader_sends_the_snapshot_at_once_if_the_source_is_at_its_transfer_limit() -> None:
     story = Orders(SLOW)
     story.cluster.add_learner(9, story.source.host.host)
     story.cluster.run(1)
@@ -144,7 +144,7 @@ def test_a_follower_that_sends_as_many_as_it_may_refuses_and_the_leader_sends_at
     assert said(story.leader, "the order failed") == 1
 
 
-def test_a_broken_link_to_the_source_is_resumed() -> None:
+def test_a_transfer_resumes_after_the_link_to_the_source_recovers() -> None:
     story = Orders(attrs.evolve(SLOW, snapshot_chunk_bytes=500))
     story.slow.store = story.slow.store
     story.come_back()
@@ -158,8 +158,8 @@ def test_a_broken_link_to_the_source_is_resumed() -> None:
     assert story.senders() == [story.source.host.host]
 
 
-def test_never_two_sources_send_to_one_target() -> None:
-    """The leader hears nothing of its order any more and takes over; the follower hears it and stops."""
+def test_two_sources_never_send_to_one_target_at_the_same_time() -> None:
+    """The source's replies are lost, so the leader takes over. It notifies the source, which stops sending."""
     story = Orders(attrs.evolve(SLOW, snapshot_bytes_per_second_max=1_000))
     story.lose(SnapshotDelegationReply, story.source, story.leader)
     story.come_back()
@@ -168,7 +168,7 @@ def test_never_two_sources_send_to_one_target() -> None:
     assert story.snapshots_installed == 1
 
 
-def test_chunks_of_a_source_that_was_relieved_are_not_taken() -> None:
+def test_chunks_of_a_superseded_delegation_are_ignored() -> None:
     story = Orders(SLOW)
     story.come_back()
     while not story.sent:
@@ -184,7 +184,7 @@ def test_chunks_of_a_source_that_was_relieved_are_not_taken() -> None:
     assert reply.snapshots == ()
 
 
-def test_orders_end_with_the_term() -> None:
+def test_delegations_end_with_the_term() -> None:
     story = Orders(SLOW)
     story.come_back()
     while not story.sent:
@@ -196,7 +196,7 @@ def test_orders_end_with_the_term() -> None:
     assert not story.source.host.snapshots._outbound.is_full
 
 
-# What nobody takes.
+# Invalid chunks and delegations.
 
 
 def voter_of(process: Process) -> Voter:
@@ -224,7 +224,7 @@ def order_for(story: Orders, *, source: Process, order: int = 1) -> SnapshotDele
 
 @pytest.fixture
 def ordered() -> Orders:
-    """The slow one is back and knows its leader; it was told that ``source`` sends it a copy."""
+    """A cluster whose slow follower is back, knows its leader, and has received a delegation that names ``source``."""
     story = Orders()
     story.cluster.loses = lambda source, target, message: isinstance(message, SnapshotDelegation | SnapshotChunk)
     story.come_back()
@@ -243,14 +243,14 @@ def chunk_of(story: Orders, **changes: int) -> DelegatedChunk:
     return attrs.evolve(chunk, **changes)
 
 
-def test_the_ordered_chunk_is_taken(ordered: Orders) -> None:
+def test_a_chunk_that_matches_the_delegation_is_staged(ordered: Orders) -> None:
     hear(ordered, ordered.slow, ordered.source, chunk_of(ordered))
     turn = ordered.slow.host.begin_turn(ordered.cluster.now_us)
     assert [type(command).__name__ for command in turn.snapshots] == ["StageChunk"]
 
 
 @pytest.mark.parametrize("wrong", ["order", "term", "impossible term", "source"])
-def test_chunks_that_nobody_ordered_are_refused_and_counted(ordered: Orders, wrong: str) -> None:
+def test_a_chunk_that_does_not_match_the_delegation_is_refused_and_logged(ordered: Orders, wrong: str) -> None:
     term = raft_of(ordered.slow).term
     changes = {
         "order": {"order": (1 << 60) + 1},
@@ -267,7 +267,7 @@ def test_chunks_that_nobody_ordered_are_refused_and_counted(ordered: Orders, wro
     assert state_of(ordered.slow) == before
 
 
-def test_a_leader_takes_no_ordered_chunk(ordered: Orders) -> None:
+def test_a_leader_refuses_a_delegated_chunk(ordered: Orders) -> None:
     leader = raft_of(ordered.leader)
     before = state_of(ordered.leader)
     ordered.leader.host.begin_turn(ordered.cluster.now_us)
@@ -278,7 +278,7 @@ def test_a_leader_takes_no_ordered_chunk(ordered: Orders) -> None:
 
 
 @pytest.mark.parametrize("wrong", ["sender", "later term", "earlier term", "source is target"])
-def test_orders_of_another_than_the_leader_are_not_followed(ordered: Orders, wrong: str) -> None:
+def test_a_delegation_that_is_invalid_or_not_from_the_current_leader_has_no_effect(ordered: Orders, wrong: str) -> None:
     source, slow = raft_of(ordered.source), raft_of(ordered.slow)
     order = attrs.evolve(order_for(ordered, source=ordered.source, order=1 << 61), to_replica=source.replica)
     changes = {
@@ -300,10 +300,10 @@ def state_of(process: Process) -> tuple[object, ...]:
     return raft.role, raft.term, raft.voted_for, raft.leader, raft.commit_index, raft.log.last_index
 
 
-# The source waits for what the leader's log follows.
+# The source's snapshot must be recent enough for the leader's log to continue it.
 
 
-def test_a_source_flushes_what_the_order_asks_for_first() -> None:
+def test_a_source_first_flushes_up_to_the_index_that_the_delegation_requires() -> None:
     cluster = Cluster(shards=1, config=HostConfig(limits=Limits(flush_age_ms_max=3_600_000)))
     cluster.run(3)
     leader = cluster.leader_of(SHARD)
@@ -340,13 +340,13 @@ def test_a_source_flushes_what_the_order_asks_for_first() -> None:
     ]
 
 
-# What a leader believes of its orders.
+# How a leader validates the replies to its delegations.
 
 
 @pytest.mark.parametrize("wrong", ["sender", "index", "unknown order"])
 @pytest.mark.parametrize("outcome", SnapshotDelegationOutcome)
-def test_an_answer_that_is_none_ends_no_order(outcome: SnapshotDelegationOutcome, wrong: str) -> None:
-    """From another replica than was ordered, of an entry that is not there; one of an order that ended is late."""
+def test_an_invalid_reply_does_not_end_a_delegation(outcome: SnapshotDelegationOutcome, wrong: str) -> None:
+    """A reply from the wrong replica or beyond the log is refused. A reply to an unknown delegation is only ignored."""
     story = Orders(SLOW)
     story.come_back()
     while not story.sent:

@@ -1,4 +1,4 @@
-"""Preferred leaders, and how a host that will stop leaves office."""
+"""Preferred leaders, and how a host transfers its leaderships before it stops."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def refusal(cluster: Cluster, process: Process, request_id: int) -> ShardraftErr
     return reply.error
 
 
-def test_the_first_voters_of_the_map_lead(cluster: Cluster) -> None:
+def test_the_first_voter_of_each_shard_in_the_map_becomes_its_leader(cluster: Cluster) -> None:
     for shard in cluster.shard_map.shards:
         membership = shard.membership
         assert cluster.leader_of(shard.shard).host.host == membership.host_of(membership.voters[0])
 
 
-def test_a_host_that_will_stop_hands_over_everything_it_leads(cluster: Cluster) -> None:
+def test_a_stopping_host_transfers_all_its_leaderships(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     led = leader.host.leads()
     assert not leader.host.departure.is_done
@@ -51,7 +51,7 @@ def test_a_host_that_will_stop_hands_over_everything_it_leads(cluster: Cluster) 
         assert leader.host.voters[shard].raft.leader_host == cluster.leader_of(shard).host.host
 
 
-def test_a_write_during_the_handover_is_refused_at_once_and_then_sent_to_the_successor(cluster: Cluster) -> None:
+def test_a_write_is_refused_during_the_transfer_and_redirected_to_the_new_leader_after_it(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     leader.host.step(StopAsked(cluster.now_us))
     put(cluster, leader, 1)
@@ -66,7 +66,7 @@ def test_a_write_during_the_handover_is_refused_at_once_and_then_sent_to_the_suc
     assert named.leader == cluster.leader_of(SHARD).host.host
 
 
-def test_a_host_that_will_stop_and_hears_nobody_keeps_its_office_and_is_done() -> None:
+def test_a_stopping_host_without_other_voters_keeps_its_leadership_and_is_done_at_once() -> None:
     cluster = Cluster(hosts=1)
     cluster.run(3)
     only = cluster.leader_of(SHARD)

@@ -1,4 +1,4 @@
-"""What a host does when its disk has little room; whole clusters are in ``tests/sim/test_full_disks``."""
+"""How a host behaves when it is low on disk space. ``tests/sim/test_full_disks`` tests complete clusters."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def cluster() -> Cluster:
 
 
 def measure(cluster: Cluster, room: DiskUsage, *processes: Process) -> None:
-    """These disks, or all, have so much room."""
+    """Report a disk space measurement to ``processes``, or to every host if none are given."""
     for process in processes or cluster.processes.values():
         process.host.step(DiskSpace(cluster.now_us, room))
 
@@ -45,7 +45,7 @@ def status(cluster: Cluster, process: Process) -> DiskStatus:
     return reply.room
 
 
-def test_a_host_with_little_room_says_who_leads(cluster: Cluster) -> None:
+def test_a_follower_low_on_disk_space_still_names_the_leader(cluster: Cluster) -> None:
     follower = follower_of(cluster)
     measure(cluster, LOW, follower)
     put(cluster, follower, 1, b"k")
@@ -55,7 +55,7 @@ def test_a_host_with_little_room_says_who_leads(cluster: Cluster) -> None:
     assert error.leader == cluster.leader_of(SHARD).host.host
 
 
-def test_a_leader_with_little_room_takes_writes_until_another_leads(cluster: Cluster) -> None:
+def test_a_leader_low_on_disk_space_accepts_writes_until_it_has_transferred_leadership(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     measure(cluster, LOW, leader)
     put(cluster, leader, 1, b"k")
@@ -66,7 +66,7 @@ def test_a_leader_with_little_room_takes_writes_until_another_leads(cluster: Clu
     assert cluster.leader_of(SHARD) is not leader
 
 
-def test_a_host_with_little_room_is_given_no_leadership(cluster: Cluster) -> None:
+def test_leadership_is_not_transferred_to_a_host_low_on_disk_space(cluster: Cluster) -> None:
     leader, follower = cluster.leader_of(SHARD), follower_of(cluster)
     measure(cluster, LOW, follower)
     cluster.run(0.2)
@@ -75,7 +75,7 @@ def test_a_host_with_little_room_is_given_no_leadership(cluster: Cluster) -> Non
         leader.host.voters[SHARD].raft.transfer(replica, cluster.now_us)
 
 
-def test_where_no_host_has_room_puts_are_refused_and_deletes_come_out_of_a_reserve(cluster: Cluster) -> None:
+def test_if_all_hosts_are_low_on_disk_space_puts_are_refused_and_deletes_use_a_reserve(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     put(cluster, leader, 1, b"k")
     measure(cluster, LOW)
@@ -96,7 +96,7 @@ def test_where_no_host_has_room_puts_are_refused_and_deletes_come_out_of_a_reser
     assert status(cluster, leader).refused is Refused.WRITES
 
 
-def test_a_batch_that_also_puts_is_no_delete(cluster: Cluster) -> None:
+def test_a_batch_with_a_delete_and_a_put_is_refused_on_low_disk_space(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     measure(cluster, LOW)
     cluster.run(0.2)
@@ -106,7 +106,7 @@ def test_a_batch_that_also_puts_is_no_delete(cluster: Cluster) -> None:
     assert isinstance(refusal(cluster, leader, 1), Overloaded)
 
 
-def test_a_disk_that_was_low_has_to_regain_more_than_it_lacked(cluster: Cluster) -> None:
+def test_low_disk_space_ends_only_at_a_margin_above_the_minimum(cluster: Cluster) -> None:
     limits, host = Limits(), cluster.leader_of(SHARD).host
     for free_bytes, is_low in (
         (limits.disk_free_bytes_min, False),
@@ -122,7 +122,7 @@ def test_a_disk_that_was_low_has_to_regain_more_than_it_lacked(cluster: Cluster)
     assert log_events == [True, False]
 
 
-def test_room_inside_the_file_of_the_state_counts_but_for_half_of_what_is_needed(cluster: Cluster) -> None:
+def test_unused_space_in_the_state_file_covers_at_most_half_of_the_required_free_space(cluster: Cluster) -> None:
     host, needed = cluster.leader_of(SHARD).host, Limits().disk_free_bytes_min
     host.step(DiskSpace(cluster.now_us, DiskUsage(needed // 2, unused_bytes=needed // 2)))
     assert not host.disk_space.is_low
@@ -130,7 +130,7 @@ def test_room_inside_the_file_of_the_state_counts_but_for_half_of_what_is_needed
     assert host.disk_space.is_low
 
 
-def test_a_full_state_takes_deletes_until_it_has_room_again() -> None:
+def test_a_full_state_accepts_only_deletes_until_it_has_shrunk_enough() -> None:
     cluster = Cluster(shards=1, config=HostConfig(limits=Limits(state_bytes_max=160 * MIB)))
     cluster.run(3)
     leader = cluster.leader_of(SHARD)
@@ -147,16 +147,16 @@ def test_a_full_state_takes_deletes_until_it_has_room_again() -> None:
     assert status(cluster, leader) == DiskStatus(11 * MIB)
 
 
-def test_a_replica_that_comes_to_a_host_with_little_room_knows_it(cluster: Cluster) -> None:
+def test_a_new_replica_is_notified_that_its_host_is_low_on_disk_space(cluster: Cluster) -> None:
     host = follower_of(cluster).host
     host.step(DiskSpace(cluster.now_us, LOW))
     voter = host.voters[SHARD]
-    voter.raft.lacks_space = False  # As one that was made a moment ago.
+    voter.raft.lacks_space = False  # Like a replica that was just created.
     host.disk_space.tell(voter, cluster.now_us)
     assert voter.raft.lacks_space
 
 
-def test_logs_may_hold_less_where_the_disk_has_little_room(cluster: Cluster) -> None:
+def test_the_log_limit_shrinks_when_disk_space_is_low(cluster: Cluster) -> None:
     limits, compaction = Limits(), cluster.leader_of(SHARD).host.compaction
     logs = [1 << 30, 1 << 30]
     spare = limits.disk_free_bytes_min + limits.disk_regained_bytes

@@ -1,4 +1,4 @@
-"""Hosts without room for copies go on; who needs one turns elsewhere, or waits before it is tried again."""
+"""A host without disk space for a snapshot keeps running, and the transfer is retried later or from another sender."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def failures(process: Process) -> list[int]:
     return [note.attempt for note in process.log_events if isinstance(note, SnapshotImpossible)]
 
 
-def test_a_learner_turns_from_a_parent_without_room_to_one_that_has_it() -> None:
+def test_a_learner_switches_to_a_parent_that_has_disk_space_for_a_snapshot() -> None:
     story = Orders(AGAIN)
     cluster, full = story.cluster, story.leader
     full.store.room_bytes = 0
@@ -33,7 +33,7 @@ def test_a_learner_turns_from_a_parent_without_room_to_one_that_has_it() -> None
     assert following(learner) is Following.STREAMING
 
 
-def test_the_only_parent_tries_again_after_growing_waits_and_in_the_end_has_room() -> None:
+def test_the_only_parent_retries_the_snapshot_with_backoff_until_it_has_disk_space() -> None:
     story = Orders(AGAIN)
     cluster, full = story.cluster, story.leader
     full.store.room_bytes = 0
@@ -51,7 +51,7 @@ def test_the_only_parent_tries_again_after_growing_waits_and_in_the_end_has_room
     assert following(learner) is Following.STREAMING
 
 
-def test_where_a_follower_has_no_room_to_send_a_copy_the_leader_does() -> None:
+def test_the_leader_sends_the_snapshot_if_the_source_lacks_disk_space() -> None:
     story = Orders(AGAIN)
     story.source.store.room_bytes = 0
     story.come_back()
@@ -60,7 +60,7 @@ def test_where_a_follower_has_no_room_to_send_a_copy_the_leader_does() -> None:
     assert failures(story.source) == [1]
 
 
-def test_a_follower_to_whom_nobody_can_send_a_copy_waits_and_its_leader_cuts_the_log() -> None:
+def test_if_no_host_can_send_a_snapshot_the_follower_waits_and_the_leader_still_compacts() -> None:
     story = Orders(AGAIN)
     for process in (story.source, story.leader):
         process.store.room_bytes = 0
@@ -75,7 +75,7 @@ def test_a_follower_to_whom_nobody_can_send_a_copy_waits_and_its_leader_cuts_the
     assert story.caught_up()
 
 
-def test_a_follower_without_room_says_so_at_once_and_is_not_sent_copy_after_copy() -> None:
+def test_a_follower_without_disk_space_refuses_at_once_and_the_transfers_back_off() -> None:
     story = Orders(AGAIN)
     story.slow.store.room_bytes = 0
     story.come_back()
@@ -104,7 +104,7 @@ def test_a_snapshot_for_a_lost_replica_is_refused_and_frees_its_slot() -> None:
     assert not emptied.host.voters
 
 
-def test_a_learner_without_room_asks_again_after_growing_waits() -> None:
+def test_a_learner_without_disk_space_requests_the_snapshot_again_with_backoff() -> None:
     story = Orders(AGAIN)
     cluster, parent = story.cluster, story.leader
     learner = cluster.add_learner(101, parent=parent.host.host)

@@ -1,4 +1,4 @@
-"""Snapshots that cannot be made or read back: who hears of it, and when the next is tried."""
+"""Snapshots that cannot be spooled or read back: which transfers fail, and when the next attempt is made."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shardraft.host.turn import DropSnapshot, SnapshotImpossible, SpoolSnapshot
 from tests.host.test_outbound_snapshots import FIRST_ID, FOLLOWER, SECOND_US, Source, learner
 
 
-def test_a_snapshot_that_cannot_be_made_fails_for_all_who_want_it_and_is_not_tried_at_once() -> None:
+def test_a_snapshot_that_cannot_be_spooled_fails_for_all_targets_and_is_not_retried_at_once() -> None:
     source = Source(Limits(snapshot_again_ms_min=5_000, snapshot_again_ms_max=15_000), spools=False)
     source.want(FOLLOWER, learner(9))
     source.copies.not_spooled(SnapshotNotSpooled(0, 7, FIRST_ID, "no room"))
@@ -31,7 +31,7 @@ def test_a_snapshot_that_cannot_be_made_fails_for_all_who_want_it_and_is_not_tri
     assert source.commands[1:] == [SpoolSnapshot(7, FIRST_ID + 1)]
 
 
-def test_the_wait_for_the_next_snapshot_doubles_up_to_its_limit_until_one_arrives() -> None:
+def test_the_snapshot_backoff_doubles_up_to_its_limit_and_resets_after_a_transfer() -> None:
     source = Source(Limits(snapshot_again_ms_min=5_000, snapshot_again_ms_max=15_000), spools=False)
     waits = []
     for number in range(4):
@@ -70,7 +70,7 @@ def test_a_snapshot_that_cannot_be_read_back_fails_and_is_dropped() -> None:
     assert not copies.can_make_snapshot(7)
 
 
-def test_a_shard_that_leaves_waits_for_nothing() -> None:
+def test_removing_a_shard_clears_its_snapshot_backoff() -> None:
     source = Source(spools=False)
     source.want(learner(9))
     assert not source.copies.leave(7, 0)
@@ -79,6 +79,6 @@ def test_a_shard_that_leaves_waits_for_nothing() -> None:
     assert source.copies.can_make_snapshot(7)
 
 
-def test_the_longest_wait_is_not_below_the_shortest() -> None:
+def test_the_maximum_snapshot_backoff_must_not_be_below_the_minimum() -> None:
     with pytest.raises(ValueError, match="snapshot_again_ms_max must be at least"):
         Limits(snapshot_again_ms_min=2, snapshot_again_ms_max=1)

@@ -1,4 +1,4 @@
-"""Applied state goes to disk in whole flushes, and logs are cut behind it, never ahead of it."""
+"""Applied state is flushed atomically, and a log is never compacted beyond the flushed index."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def cluster() -> Cluster:
     return cluster
 
 
-def test_applied_state_is_flushed_at_the_latest_after_its_age(cluster: Cluster) -> None:
+def test_applied_state_is_flushed_within_the_maximum_flush_age(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     put(cluster, leader, 1, b"k")
     cluster.run(1 + Limits().flush_age_ms_max // 1000)
@@ -31,13 +31,13 @@ def test_applied_state_is_flushed_at_the_latest_after_its_age(cluster: Cluster) 
 
 
 @pytest.mark.replaces_code
-def test_applying_waits_while_memory_holds_twice_what_it_may() -> None:
+def test_applying_stalls_while_the_write_buffer_is_at_twice_its_limit() -> None:
     limits = Limits(write_buffer_bytes_max=2_000)
     cluster = Cluster(hosts=1, shards=1, config=HostConfig(limits=limits))
     cluster.run(3)
     leader = cluster.leader_of(SHARD)
     flushes: list[object] = []
-    leader.store.commit_state = flushes.append  # type: ignore[method-assign]  # A disk that hangs.
+    leader.store.commit_state = flushes.append  # type: ignore[method-assign]  # Simulates a hung disk.
     cluster_step = leader.host.step
     leader.host.step = lambda event: None if type(event).__name__ == "StateFlushed" else cluster_step(event)  # type: ignore[method-assign]
     for request_id in range(1, 40):
@@ -48,7 +48,7 @@ def test_applying_waits_while_memory_holds_twice_what_it_may() -> None:
     assert leader.host.voters[SHARD].applied_behind
 
 
-def test_a_log_is_cut_behind_the_flushed_state_and_never_ahead_of_it() -> None:
+def test_a_log_is_never_compacted_beyond_the_flushed_index() -> None:
     limits = Limits(log_bytes_max=20_000, flush_age_ms_max=60_000)
     cluster = Cluster(hosts=1, shards=1, config=HostConfig(limits=limits))
     cluster.run(3)
@@ -65,7 +65,7 @@ def test_a_log_is_cut_behind_the_flushed_state_and_never_ahead_of_it() -> None:
     assert leader.host.replicas[SHARD].machine.revision == 299
 
 
-def test_a_turn_applies_no_more_deletes_than_it_can_look_up() -> None:
+def test_applying_deletes_is_limited_by_the_number_of_lookups_per_turn() -> None:
     cluster = Cluster(hosts=1, shards=1, config=HostConfig(limits=Limits(flush_age_ms_max=10)))
     cluster.run(3)
     process = cluster.leader_of(SHARD)

@@ -1,4 +1,4 @@
-"""Replicas compare their rolling hashes at equal indexes; one that differs stops and says so.
+"""Replicas compare their rolling hashes at equal indexes. A replica that differs from its leader stops and logs that.
 
 See docs/protocol.md, "Comparing replicas".
 """
@@ -40,7 +40,7 @@ def stops(process: Process) -> list[ReplicaStopped]:
     return [note for note in process.log_events if isinstance(note, ReplicaStopped)]
 
 
-def test_equal_replicas_compare_and_go_on(cluster: Cluster) -> None:
+def test_replicas_with_equal_hashes_keep_running(cluster: Cluster) -> None:
     write(cluster, 1, 3 * EVERY)
     hashes = [process.host.voters[SHARD].machine.hash_checks for process in cluster.processes.values()]
     assert len(hashes[0]) >= 2
@@ -48,7 +48,7 @@ def test_equal_replicas_compare_and_go_on(cluster: Cluster) -> None:
     assert not any(stops(process) for process in cluster.processes.values())
 
 
-def test_a_follower_that_applied_something_else_stops_and_the_others_go_on(cluster: Cluster) -> None:
+def test_a_diverged_follower_stops_and_the_other_replicas_continue(cluster: Cluster) -> None:
     leader, astray = cluster.leader_of(SHARD), follower_of(cluster)
     write(cluster, 1, EVERY)
     astray.host.voters[SHARD].machine.applied_hash ^= 1
@@ -65,7 +65,7 @@ def test_a_follower_that_applied_something_else_stops_and_the_others_go_on(clust
     assert [process for process in cluster.processes.values() if stops(process)] == [astray]
 
 
-def test_a_stopped_replica_answers_nobody_and_says_what_it_is(cluster: Cluster) -> None:
+def test_a_stopped_replica_refuses_requests_and_reports_its_role_as_stopped(cluster: Cluster) -> None:
     astray = follower_of(cluster)
     astray.host.voters[SHARD].machine.applied_hash ^= 1
     write(cluster, 1, 2 * EVERY)
@@ -102,7 +102,7 @@ def test_a_stopped_replica_feeds_no_learner(cluster: Cluster) -> None:
     assert [fed.shard for fed in child.shards] == [2], "it was told so, and asks elsewhere for that shard"
 
 
-def test_a_stopped_replica_ends_the_copies_that_it_sends() -> None:
+def test_a_stopped_replica_ends_its_snapshot_transfers() -> None:
     limits = Limits(hash_check_entries=EVERY, log_bytes_max=2_000, flush_age_ms_max=100)
     cluster = Cluster(config=HostConfig(limits=limits))
     cluster.run(3)
@@ -133,10 +133,10 @@ def test_an_impossible_index_is_refused(cluster: Cluster, index: int) -> None:
     assert not stops(follower)
 
 
-# What is compared.
+# Which hashes are compared.
 
 
-def test_a_hash_that_comes_early_is_compared_when_the_replica_gets_there() -> None:
+def test_an_early_hash_is_compared_once_the_replica_has_applied_its_index() -> None:
     comparing = HashChecker()
     comparing.expect(8, 11, 1)
     assert comparing.difference({4: 7}, 7) is None
@@ -144,13 +144,13 @@ def test_a_hash_that_comes_early_is_compared_when_the_replica_gets_there() -> No
     assert comparing.difference({4: 7, 8: 12}, 9) is None, "it is told once"
 
 
-def test_a_hash_of_an_index_that_nobody_remembers_says_nothing() -> None:
+def test_a_hash_is_ignored_if_the_replica_has_no_hash_for_that_index() -> None:
     comparing = HashChecker()
     comparing.expect(8, 11, 1)
     assert comparing.difference({16: 5}, 16) is None
 
 
-def test_of_too_many_hashes_that_come_early_the_lowest_are_forgotten() -> None:
+def test_the_lowest_early_hashes_are_dropped_at_the_limit() -> None:
     comparing = HashChecker()
     for index in range(1, HASH_CHECKS_MAX + 3):
         comparing.expect(index, 0, 1)
@@ -158,7 +158,7 @@ def test_of_too_many_hashes_that_come_early_the_lowest_are_forgotten() -> None:
     assert comparing.difference({1: 9, 2: 9, 3: 9}, 3) == (3, 1)
 
 
-def test_a_leader_tells_each_hash_to_the_others_once(cluster: Cluster) -> None:
+def test_a_leader_sends_each_hash_to_each_follower_once(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD).host
     voter = leader.voters[SHARD]
     machine = voter.machine

@@ -1,4 +1,4 @@
-"""The host alone: turns, durability, reads, refusals, flushes and compaction."""
+"""The basic behavior of a host: writes, durability, leadership, reads, admission checks and status."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_a_write_is_not_answered_while_only_the_leader_has_synced_it(cluster: Cl
     assert cluster.reply_to(leader, 1) is None
 
 
-def test_two_followers_are_a_majority_while_the_leaders_own_disk_works(cluster: Cluster) -> None:
+def test_two_followers_commit_a_write_before_the_leader_has_synced_it(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     leader.is_syncing = False
     put(cluster, leader, 1, b"k")
@@ -99,7 +99,7 @@ def test_two_followers_are_a_majority_while_the_leaders_own_disk_works(cluster: 
     assert isinstance(cluster.reply_to(leader, 1), WriteReply)
 
 
-def test_an_acknowledgement_waits_for_its_commit(cluster: Cluster) -> None:
+def test_a_follower_acknowledges_entries_only_after_syncing_them(cluster: Cluster) -> None:
     leader, follower = cluster.leader_of(SHARD), follower_of(cluster)
     sent: list[object] = []
     original = cluster._send
@@ -109,7 +109,7 @@ def test_an_acknowledgement_waits_for_its_commit(cluster: Cluster) -> None:
             sent.extend(message for _, of_host in messages for message in of_host)
         original(process, messages)
 
-    cluster._send = watch  # type: ignore[method-assign]  # Watches what leaves; changes nothing.
+    cluster._send = watch  # type: ignore[method-assign]  # Only records the follower's messages.
     follower.is_syncing = False
     put(cluster, leader, 1, b"k")
     cluster.settle()
@@ -119,7 +119,7 @@ def test_an_acknowledgement_waits_for_its_commit(cluster: Cluster) -> None:
     assert [message for message in sent if isinstance(message, AppendEntriesReply)]
 
 
-def test_at_the_limit_of_turns_in_flight_writes_wait_and_reads_go_on(cluster: Cluster) -> None:
+def test_at_the_limit_of_turns_in_flight_log_writes_wait_and_reads_continue(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     put(cluster, leader, 1, b"k")
     cluster.settle()
@@ -136,7 +136,7 @@ def test_at_the_limit_of_turns_in_flight_writes_wait_and_reads_go_on(cluster: Cl
     assert all(isinstance(cluster.reply_to(leader, request_id), WriteReply) for request_id in range(1, 22))
 
 
-def test_what_was_acknowledged_survives_the_crash_of_every_host(cluster: Cluster) -> None:
+def test_an_acknowledged_write_survives_the_crash_of_every_host(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     put(cluster, leader, 1, b"k", b"kept")
     cluster.settle()
@@ -173,7 +173,7 @@ def test_a_retry_after_the_crash_of_every_host_applies_once(cluster: Cluster) ->
     assert leader.host.replicas[SHARD].machine.revision == 1
 
 
-# Who leads.
+# Leadership.
 
 
 def test_a_write_to_a_follower_is_refused_with_the_leader_named(cluster: Cluster) -> None:
@@ -186,7 +186,7 @@ def test_a_write_to_a_follower_is_refused_with_the_leader_named(cluster: Cluster
     assert error.leader == cluster.leader_of(SHARD).host.host
 
 
-def test_a_deposed_leader_says_that_the_outcome_of_what_it_appended_is_unknown(cluster: Cluster) -> None:
+def test_a_deposed_leader_reports_an_unknown_outcome_for_a_write_that_it_appended(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     lost = cluster.processes.pop(leader.host.host)
     cluster.ask(lost, write_request(1, SHARD, put_batch(1, {key_of(cluster, b"k"): b"v"})))
@@ -202,7 +202,7 @@ def test_a_deposed_leader_says_that_the_outcome_of_what_it_appended_is_unknown(c
     assert error.applied == "unknown"
 
 
-def test_a_closed_connection_of_the_leader_elects_another_within_a_fraction_of_the_timeout(cluster: Cluster) -> None:
+def test_a_closed_connection_to_the_leader_starts_an_election_well_before_the_timeout(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     del cluster.processes[leader.host.host]
     for process in cluster.processes.values():
@@ -236,7 +236,7 @@ def test_a_linearizable_read_is_not_answered_without_a_quorum(cluster: Cluster) 
     assert isinstance(refusal(cluster, leader, 1), NotLeader)
 
 
-def test_a_page_of_a_scan_ends_at_its_limit_and_says_so(cluster: Cluster) -> None:
+def test_a_scan_page_ends_at_its_limit_and_reports_that_there_is_more(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     items = {key_of(cluster, b"k%03d" % number): b"v" for number in range(10)}
     cluster.ask(leader, write_request(1, SHARD, put_batch(1, items)))
@@ -249,7 +249,7 @@ def test_a_page_of_a_scan_ends_at_its_limit_and_says_so(cluster: Cluster) -> Non
     assert reply.more
 
 
-def test_a_reply_above_the_page_bytes_ends_early() -> None:
+def test_a_read_reply_is_cut_short_at_page_bytes_max() -> None:
     cluster = Cluster(config=HostConfig(limits=Limits(page_bytes_max=1_000)))
     cluster.run(3)
     leader = cluster.leader_of(SHARD)
@@ -263,7 +263,7 @@ def test_a_reply_above_the_page_bytes_ends_early() -> None:
     assert len(reply.values) == 2
 
 
-def test_a_read_of_keys_of_which_one_is_not_the_shards_is_not_answered(cluster: Cluster) -> None:
+def test_a_read_is_refused_if_any_key_belongs_to_another_shard(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     own, other = key_of(cluster, b"k"), key_of(cluster, b"k", shard=2)
     for request_id, keys in enumerate([(own, other), (other, own), (other,)], start=1):
@@ -272,10 +272,10 @@ def test_a_read_of_keys_of_which_one_is_not_the_shards_is_not_answered(cluster: 
         assert isinstance(refusal(cluster, leader, request_id), WrongShard)
 
 
-# Refusals at the door.
+# Admission checks.
 
 
-def test_bad_requests_are_refused_by_type_and_certainly_not_applied(cluster: Cluster) -> None:
+def test_invalid_requests_are_refused_with_specific_errors_and_certainly_not_applied(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     elsewhere = put_batch(1, {key_of(cluster, b"k", shard=2): b"v"})
     empty_key = put_batch(1, {b"": b"v"})
@@ -306,7 +306,7 @@ def test_an_unknown_session_is_refused_and_its_outcome_unknown(cluster: Cluster)
     assert error.applied == "unknown"
 
 
-def test_a_host_that_holds_too_many_requests_refuses_the_next() -> None:
+def test_a_host_refuses_requests_beyond_its_limit_of_requests_in_flight() -> None:
     cluster = Cluster(config=HostConfig(limits=Limits(requests_in_flight_max=2)))
     cluster.run(3)
     leader = cluster.leader_of(SHARD)
@@ -332,7 +332,7 @@ def test_a_write_whose_deadline_passes_is_answered_with_an_unknown_outcome(clust
     assert leader.host.pending.count == 0
 
 
-def test_a_large_write_that_is_sent_again_while_it_is_under_way_is_appended_once(cluster: Cluster) -> None:
+def test_a_large_write_that_is_retried_while_in_flight_is_appended_once(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     log = leader.host.voters[SHARD].log
     last_index = log.last_index
@@ -349,7 +349,7 @@ def test_a_large_write_that_is_sent_again_while_it_is_under_way_is_appended_once
     assert [reply.result.first_revision for reply in replies if isinstance(reply, WriteReply)] == [1, 1, 2, 1]
 
 
-def test_who_sent_a_large_write_again_hears_too_that_its_leader_is_deposed(cluster: Cluster) -> None:
+def test_every_attempt_of_a_large_write_gets_an_error_when_the_leader_steps_down(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     cluster.loses = lambda source, target, message: leader.host.host in (source, target)
     batch = put_batch(1, {key_of(cluster, b"k"): bytes(100_000)})
@@ -370,10 +370,10 @@ def test_a_message_for_another_replica_changes_nothing(cluster: Cluster) -> None
     assert follower.host.voters[SHARD].raft.term == before
 
 
-# What a host tells.
+# The shard map, the status and client connections.
 
 
-def test_the_map_and_the_status_are_told_to_anyone(cluster: Cluster) -> None:
+def test_a_follower_answers_map_and_status_requests(cluster: Cluster) -> None:
     follower = follower_of(cluster)
     cluster.ask(follower, MapRequest(1))
     cluster.ask(follower, StatusRequest(2))
@@ -386,7 +386,7 @@ def test_the_map_and_the_status_are_told_to_anyone(cluster: Cluster) -> None:
     assert status.shards[0].leader == cluster.leader_of(SHARD).host.host
 
 
-def test_a_closed_client_connection_harms_nobody(cluster: Cluster) -> None:
+def test_a_write_is_applied_even_if_its_client_disconnects(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     put(cluster, leader, 1, b"k")
     leader.host.step(ConnectionClosed(cluster.now_us, CLIENT))

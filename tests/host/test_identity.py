@@ -1,4 +1,4 @@
-"""Who founds, joins and is admitted (docs/protocol.md, "Cluster identity")."""
+"""Founding a cluster, joining it, and admitting peers (docs/protocol.md, "Cluster identity")."""
 
 from random import Random
 
@@ -61,7 +61,7 @@ def test_crashes_and_late_answers_never_leave_two_founding_ids(count):
 
 
 @pytest.mark.parametrize("may_found", [True, False])
-def test_a_majority_founds_unless_it_is_forbidden(may_found):
+def test_a_majority_founds_a_cluster_unless_founding_is_forbidden(may_found):
     one, two = member(1, b""), member(2, b"", may_found=may_found)
     for _ in range(4):
         probe(one, two)
@@ -78,7 +78,7 @@ def test_a_host_that_may_not_found_joins_a_running_cluster_or_exits_if_it_is_alo
     assert "--no-bootstrap" in alone.failure
 
 
-def test_an_emptied_host_exits_and_never_founds_even_if_its_witness_is_gone():
+def test_an_emptied_host_exits_and_never_founds_even_if_the_host_that_knew_it_is_down():
     three, emptied, two = member(3), member(1, b""), member(2, b"")
     link(member(1), three)
     probe(emptied, two, three)
@@ -90,7 +90,7 @@ def test_an_emptied_host_exits_and_never_founds_even_if_its_witness_is_gone():
     assert (again.is_pending, two.is_pending) == (True, True)
 
 
-def test_a_host_that_never_met_a_founder_still_knows_its_directory():
+def test_a_host_learns_the_directory_of_a_founder_through_another_host():
     two, three, emptied = member(2), member(3, b""), member(1, b"")
     link(member(1), two)
     probe(three, two)
@@ -106,7 +106,7 @@ def test_hosts_that_admitted_different_directories_of_a_founder_do_not_connect()
 
 
 @pytest.mark.parametrize("ours", [OURS, UPGRADED, COMMITTED])
-def test_another_founding_is_a_conflict_even_if_it_has_fenced_this_host(ours):
+def test_another_founding_id_is_a_conflict_even_if_that_cluster_has_fenced_this_host(ours):
     intact, foreign = member(3, ours), member(1, OTHER, met={3: FENCED})
     assert refusal(intact, foreign) is refusal(foreign, intact) is ErrorCode.CONFLICT
     assert intact.record.founding_id == ours
@@ -115,13 +115,13 @@ def test_another_founding_is_a_conflict_even_if_it_has_fenced_this_host(ours):
 
 
 @pytest.mark.parametrize(("founding_id", "met"), [(COMMITTED, {}), (OURS, {3: Start(1, 1)})])
-def test_an_upgraded_directory_takes_the_id_of_its_own_cluster(founding_id, met):
+def test_an_upgraded_directory_adopts_the_founding_id_of_its_own_cluster(founding_id, met):
     upgraded = member(3, UPGRADED)
     link(member(1, founding_id, met=met), upgraded)
     assert upgraded.record.founding_id == founding_id
 
 
-def test_a_fresh_cluster_admits_an_older_program_only_after_it_accepted_a_probe():
+def test_a_new_cluster_admits_an_older_version_only_after_it_has_accepted_a_probe():
     fresh = member(1)
     fresh.probe_failed(3, ErrorCode.STALE_DISK)
     with pytest.raises(ProtocolError, match="not verified"):
@@ -190,7 +190,7 @@ def test_a_late_founder_with_default_options_joins_through_one_host():
     ("is_unwelcome", "may_rejoin", "failure"),
     [(False, False, "--ticket"), (False, True, ""), (True, False, "has no host 3"), (True, True, "has no host 3")],
 )
-def test_an_empty_host_that_a_restored_cluster_never_met_exits_or_rejoins(is_unwelcome, may_rejoin, failure):
+def test_an_empty_host_that_a_restored_cluster_has_never_seen_exits_or_rejoins(is_unwelcome, may_rejoin, failure):
     restored, empty = member(1, RESTORED + b"r" * 15), member(3, b"", may_rejoin=may_rejoin)
     answer = attrs.evolve(restored.present_to(3), is_unwelcome=is_unwelcome)
     empty.probe_answered(1, restored.probe_start, answer, is_restored=True)

@@ -1,4 +1,6 @@
-"""Opt-in leases: a linearizable read is answered from a round that was acknowledged before it arrived."""
+"""With leader leases on, a linearizable read may use a heartbeat round that was acknowledged before the read
+arrived.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ SHARD = 1
 
 
 @pytest.mark.parametrize("lease_ms", [0, 300])
-def test_only_under_a_lease_a_read_needs_no_round(lease_ms: int) -> None:
+def test_a_linearizable_read_skips_the_heartbeat_round_only_under_a_lease(lease_ms: int) -> None:
     cluster = Cluster(config=HostConfig(raft=RaftConfig(lease_ms=lease_ms)))
     cluster.run(3)
     leader = cluster.leader_of(SHARD)
@@ -20,7 +22,7 @@ def test_only_under_a_lease_a_read_needs_no_round(lease_ms: int) -> None:
     assert found is not None
     key = (found.key_range.start or b"\0\0") + b"k"
     cluster.ask(leader, ReadRequest(1, SHARD, 1, 5_000, Consistency.LINEARIZABLE, (key,)))
-    cluster.turn(leader)  # Nobody else takes a turn, so nothing that it sends is acknowledged.
+    cluster.turn(leader)  # No follower takes a turn, so none of the leader's messages is acknowledged.
     assert isinstance(cluster.reply_to(leader, 1), ReadReply) == bool(lease_ms)
     cluster.settle()
     assert isinstance(cluster.reply_to(leader, 1), ReadReply)

@@ -1,4 +1,4 @@
-"""A host without a voting replica of a shard feeds it to nobody, and its children turn elsewhere.
+"""A host feeds a shard to learners only while its replica is a running voter. Otherwise they need another parent.
 
 See docs/protocol.md, "The read tree".
 """
@@ -46,7 +46,7 @@ def remove_from(cluster: Cluster, host: int) -> None:
     change(cluster, MembershipChange(remove=(cluster.processes[host].host.voters[SHARD].raft.replica,)))
 
 
-def test_a_learner_leaves_a_parent_whose_replica_left(cluster: Cluster) -> None:
+def test_a_learner_leaves_a_parent_whose_replica_was_removed(cluster: Cluster) -> None:
     parent = a_follower(cluster)
     learner = cluster.add_learner(101, parent=parent)
     cluster.run(1)
@@ -60,7 +60,7 @@ def test_a_learner_leaves_a_parent_whose_replica_left(cluster: Cluster) -> None:
     assert learner.host.replicas[SHARD].machine.last_applied == applied
 
 
-def test_the_learners_below_stay_where_they_are(cluster: Cluster) -> None:
+def test_a_learner_keeps_its_children_while_it_switches_parents(cluster: Cluster) -> None:
     parent = a_follower(cluster)
     learner = cluster.add_learner(101, parent=parent)
     cluster.run(1)
@@ -76,8 +76,8 @@ def test_the_learners_below_stay_where_they_are(cluster: Cluster) -> None:
     assert below.host.replicas[SHARD].machine.last_applied == applied
 
 
-def test_a_replica_that_does_not_vote_yet_feeds_nobody(cluster: Cluster) -> None:
-    """It may never become a voter, and then nobody tells it that it lags."""
+def test_a_staging_replica_feeds_no_learner(cluster: Cluster) -> None:
+    """A staging replica may never become a voter, and would then fall behind without noticing."""
     newcomer = cluster.processes.pop(NEW_HOST)
     leader = cluster.leader_of(SHARD)
     voter = leader.host.voters[SHARD]
@@ -94,7 +94,7 @@ def test_a_replica_that_does_not_vote_yet_feeds_nobody(cluster: Cluster) -> None
     assert newcomer.host.tree.feed.holds(SHARD)
 
 
-def test_a_replica_that_stopped_feeds_nobody(cluster: Cluster) -> None:
+def test_a_replica_that_stopped_after_losing_state_feeds_no_learner(cluster: Cluster) -> None:
     astray = cluster.processes[a_follower(cluster)]
     earlier = astray.store.logs[SHARD].copy()
     assert astray.host.tree.feed.holds(SHARD)

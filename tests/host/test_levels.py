@@ -1,4 +1,4 @@
-"""How a feature level rises while hosts are upgraded one by one, and who keeps it from rising."""
+"""How the feature level rises during a rolling upgrade, and which hosts can keep it from rising."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ RISEN = LevelNotice(able=1, agreed=1, raised=1, in_use=1)
 
 
 def make_cluster(*known: int, hold: int = LEVEL_NOT_HELD) -> Cluster:
-    """Connected hosts whose programs know these levels, and whose directories are not raised."""
+    """Return a cluster of connected hosts that support the levels in ``known``. Their directories start at level 0."""
     cluster = Cluster(len(known), shards=1, raised=0)
     for host, level in enumerate(known, 1):
         cluster.processes[host].level_hold = hold
@@ -42,7 +42,7 @@ def make_cluster(*known: int, hold: int = LEVEL_NOT_HELD) -> Cluster:
 
 
 def restart(cluster: Cluster, host: int, known: int = NEW) -> Process:
-    """Start a host with a program that knows that level, and connect it to all who have a link to such a one."""
+    """Restart a host with a version that supports level ``known``, and connect it to every compatible host."""
     process = cluster.crash(host)
     assert process.store.level <= known, "a program of before starts from a raised directory"
     process.feature_level = known
@@ -54,7 +54,7 @@ def restart(cluster: Cluster, host: int, known: int = NEW) -> Process:
 
 
 def levels(cluster: Cluster) -> list[tuple[int, int]]:
-    """To what each host is raised, and what is in use there."""
+    """Return, for each host, the level of its data directory and the level in use."""
     return [(process.store.level, process.host.levels.in_use) for process in cluster.processes.values()]
 
 
@@ -71,15 +71,15 @@ def status(cluster: Cluster, host: int, request_id: int = 99) -> LevelStatus:
     return reply.level
 
 
-# Who has a say.
+# Which hosts must support a level.
 
 
 @pytest.mark.parametrize("hosts", [1, 3, 5])
-def test_it_rises_where_every_program_knows_it(hosts: int) -> None:
+def test_the_level_rises_if_every_host_supports_it(hosts: int) -> None:
     assert levels(make_cluster(*[NEW] * hosts)) == [(1, 1)] * hosts
 
 
-def test_level_1_comes_into_use_beside_a_host_that_does_not_know_level_2() -> None:
+def test_level_1_comes_into_use_even_if_a_host_does_not_support_level_2() -> None:
     cluster = make_cluster(2, 2, 1)
     assert levels(cluster) == [(1, 1)] * 3
     restart(cluster, 3, 2)
@@ -89,23 +89,23 @@ def test_level_1_comes_into_use_beside_a_host_that_does_not_know_level_2() -> No
 
 @pytest.mark.parametrize("cross_shard", [False, True])
 @pytest.mark.parametrize(("hold", "first_error"), [(LEVEL_NOT_HELD, Overloaded), (0, InvalidArgument)])
-def test_a_write_may_be_retried_while_hosts_that_have_just_met_agree_on_the_level(cross_shard, hold, first_error):
+def test_a_write_may_be_retried_while_newly_connected_hosts_agree_on_the_level(cross_shard, hold, first_error):
     cluster = Cluster(3, shards=1, raised=0)
     for process in cluster.processes.values():
         process.level_hold = hold
         process.start(cluster.now_us)
-    cluster.run(60)  # Founding can take long, so the time since the start says nothing.
+    cluster.run(60)  # Founding can be slow, so the grace period must not count from the host's start.
     cluster.connect(1, 2)
     cluster.connect(1, 3)
     leader = cluster.leader_of(SHARD)
     batch = batch_of(1, [(PUT_EXPIRING, b"key", with_ttl(1000), ANY_REVISION)], cross_shard=cross_shard)
     for request_id in (1, 2):
         cluster.ask(leader, write_request(request_id, SHARD, batch))
-        cluster.run(6)  # Hosts 2 and 3 never meet, so the level does not rise.
+        cluster.run(6)  # Hosts 2 and 3 never connect, so the level does not rise.
     assert [type(reply.error) for reply in leader.replies] == [first_error, InvalidArgument]
 
 
-def test_it_waits_for_the_last_host_and_says_for_which(cluster_of_old: Cluster) -> None:
+def test_the_level_waits_for_the_last_old_host_and_the_status_names_that_host(cluster_of_old: Cluster) -> None:
     cluster = cluster_of_old
     for host in (1, 2):
         restart(cluster, host)
@@ -123,7 +123,7 @@ def cluster_of_old() -> Cluster:
     return make_cluster(OLD, OLD, OLD)
 
 
-def test_a_host_that_is_down_keeps_it_from_rising_until_it_is_replaced(cluster_of_old: Cluster) -> None:
+def test_a_host_that_is_down_blocks_the_level_until_it_is_removed(cluster_of_old: Cluster) -> None:
     cluster = cluster_of_old
     cluster.crash(3)
     cluster.loses = lambda source, target, message: 3 in (source, target)
@@ -140,8 +140,8 @@ def test_a_host_that_is_down_keeps_it_from_rising_until_it_is_replaced(cluster_o
     assert levels(cluster)[:2] == [(1, 1)] * 2
 
 
-def test_a_host_counts_whom_others_share_a_shard_with() -> None:
-    """Host 2 says that one who shares a shard with it would not rise: host 1 has no link to that one."""
+def test_the_level_also_waits_for_hosts_that_share_a_shard_with_a_peer() -> None:
+    """Host 2 reports that a host that shares a shard with it lacks the level. Host 1 has no link to that host."""
     cluster = make_cluster(OLD, OLD, OLD)
     process = restart(cluster, 1)
     for host, agreed in ((2, 0), (3, 1)):
@@ -153,7 +153,7 @@ def test_a_host_counts_whom_others_share_a_shard_with() -> None:
     assert (process.store.level, process.host.levels.in_use) == (1, 0)
 
 
-def test_a_newcomer_without_shards_does_not_rise_before_the_others() -> None:
+def test_a_new_host_without_shards_is_not_raised_before_the_other_hosts() -> None:
     cluster = make_cluster(OLD, OLD, OLD)
     newcomer = Process(4, SimStore(CLUSTER_ID, 4, cluster.shard_map), cluster.config, cluster.now_us, False)
     cluster.processes[4] = newcomer
@@ -167,10 +167,10 @@ def test_a_newcomer_without_shards_does_not_rise_before_the_others() -> None:
     assert levels(cluster) == [(1, 1)] * 4
 
 
-# It never falls.
+# The level never falls.
 
 
-def test_it_stays_in_use_when_hosts_are_down_and_when_all_start_again() -> None:
+def test_the_level_stays_in_use_on_a_host_that_restarts_while_the_others_are_down() -> None:
     cluster = make_cluster(NEW, NEW, NEW)
     for host in (1, 2, 3):
         cluster.crash(host)
@@ -181,8 +181,8 @@ def test_it_stays_in_use_when_hosts_are_down_and_when_all_start_again() -> None:
     assert process.host.levels.in_use == 1
 
 
-def test_whoever_hears_that_it_is_in_use_takes_it_for_in_use() -> None:
-    """The others may be gone before this host has heard from each of them that it is raised."""
+def test_a_host_adopts_the_level_that_a_peer_reports_as_in_use() -> None:
+    """The other hosts may go down before each of them has notified this host that it is raised."""
     cluster = make_cluster(NEW, NEW, OLD)
     process = cluster.processes[1]
     process.host.step(PeerFrameReceived(cluster.now_us, 2, (RISEN,)))
@@ -190,10 +190,10 @@ def test_whoever_hears_that_it_is_in_use_takes_it_for_in_use() -> None:
     assert (process.store.level, process.host.levels.in_use) == (1, 1)
 
 
-# What an operator says.
+# An operator's hold on the level.
 
 
-def test_one_held_host_keeps_it_from_rising_and_the_hold_outlives_a_start(cluster_of_old: Cluster) -> None:
+def test_a_hold_on_one_host_blocks_the_level_and_survives_a_restart(cluster_of_old: Cluster) -> None:
     cluster = cluster_of_old
     restart(cluster, 1)
     assert ask(cluster, 1, HoldLevelRequest(7, 0)) == HoldLevelReply(7)
@@ -216,7 +216,7 @@ def test_a_process_may_be_started_with_a_hold() -> None:
     assert levels(cluster) == [(1, 1)] * 3
 
 
-def test_what_has_risen_cannot_be_held() -> None:
+def test_a_hold_below_the_raised_level_is_refused() -> None:
     cluster = make_cluster(NEW, NEW, NEW)
     reply = ask(cluster, 2, HoldLevelRequest(7, 0))
     assert isinstance(reply, ErrorReply)
@@ -225,10 +225,10 @@ def test_what_has_risen_cannot_be_held() -> None:
     assert levels(cluster) == [(1, 1)] * 3
 
 
-# What is said on links.
+# Level notices on links.
 
 
-def test_a_level_comes_into_use_with_the_turn_that_tells_everybody() -> None:
+def test_a_level_comes_into_use_in_the_turn_that_announces_it() -> None:
     process = make_cluster(NEW, NEW, OLD).processes[1]
     process.host.step(PeerFrameReceived(0, 2, (RISEN,)))
     assert process.host.begin_turn(0).levels == LevelTurn(None, (RaiseLevel(1),))
@@ -240,7 +240,7 @@ def test_a_level_comes_into_use_with_the_turn_that_tells_everybody() -> None:
     assert turn.levels.notice.in_use == process.host.levels.in_use == 1
 
 
-def test_a_host_takes_nothing_in_from_who_uses_more_than_it_is_raised_to() -> None:
+def test_a_host_ignores_a_peer_that_uses_a_higher_level_until_it_is_raised_itself() -> None:
     cluster = make_cluster(NEW, NEW, OLD)
     process = cluster.processes[1]
     process.is_raising = False
@@ -258,7 +258,7 @@ def test_a_host_takes_nothing_in_from_who_uses_more_than_it_is_raised_to() -> No
     assert is_heard(term=51)
 
 
-def test_a_level_that_this_program_does_not_know_is_not_believed() -> None:
+def test_a_notice_of_an_unsupported_level_blocks_its_sender_and_is_not_adopted() -> None:
     cluster = make_cluster(NEW, NEW, OLD)
     process = cluster.processes[1]
     process.host.step(PeerFrameReceived(cluster.now_us, 2, (LevelNotice(9, 9, 9, 9),)))
@@ -285,7 +285,7 @@ def test_a_learner_is_raised_with_its_parent_and_waits_until_it_is() -> None:
     assert learner.host.levels.in_use == 1
 
 
-def test_a_child_that_speaks_of_levels_loses_its_link() -> None:
+def test_a_parent_closes_the_link_of_a_child_that_sends_a_level_notice() -> None:
     cluster = Cluster(1, shards=1)
     learner = cluster.add_learner(101, 1)
     cluster.run(0.1)

@@ -1,4 +1,4 @@
-"""Replicas come and go while hosts live: made when a leader names one, removed when they have left.
+"""A running host creates a replica when a leader addresses it, and deletes it after its removal from the group.
 
 See docs/protocol.md, "Members".
 """
@@ -39,7 +39,7 @@ def holders(cluster: Cluster) -> list[int]:
 
 
 def change(cluster: Cluster, *, add: dict[int, int] | None = None, remove: tuple[int, ...] = ()) -> None:
-    """Begin a change of members, ``add`` by replica number, and let it come to its end."""
+    """Propose a membership change and run until it is complete. ``add`` maps the new replica ids to their hosts."""
     leader = cluster.leader_of(SHARD)
     voter = leader.host.voters[SHARD]
     members = tuple(Member(replica, host) for replica, host in (add or {}).items())
@@ -59,7 +59,7 @@ def replica_on(cluster: Cluster, host: int) -> int:
 
 
 def write_much(cluster: Cluster, first: int = 100) -> None:
-    """Enough that logs are compacted and state is flushed."""
+    """Write enough data that the state is flushed and the logs are compacted."""
     for request_id in range(first, first + 40):
         put(cluster, cluster.leader_of(SHARD), request_id, b"k%d" % request_id, b"v" * 500)
         cluster.settle()
@@ -81,10 +81,10 @@ def append_to(cluster: Cluster, replica: int) -> AppendEntries:
     return AppendEntries(SHARD, raft.term, raft.replica, replica, raft.log.last_index, raft.log.last_term, 0, ())
 
 
-# Replicas come.
+# Creating replicas.
 
 
-def test_a_host_makes_the_replica_that_a_leader_names(cluster: Cluster) -> None:
+def test_a_host_creates_the_replica_that_a_leader_addresses(cluster: Cluster) -> None:
     put(cluster, cluster.leader_of(SHARD), 1, b"k", b"v")
     change(cluster, add={NEW_REPLICA: NEW_HOST})
     new = cluster.processes[NEW_HOST]
@@ -98,7 +98,7 @@ def test_a_host_makes_the_replica_that_a_leader_names(cluster: Cluster) -> None:
     assert isinstance(cluster.reply_to(new, 9), ReadReply)
 
 
-def test_a_new_replica_gets_a_copy_when_the_log_no_longer_reaches_back(cluster: Cluster) -> None:
+def test_a_new_replica_gets_a_snapshot_if_the_log_is_compacted(cluster: Cluster) -> None:
     write_much(cluster)
     assert cluster.leader_of(SHARD).host.voters[SHARD].log.first_index > 1
     change(cluster, add={NEW_REPLICA: NEW_HOST})
@@ -108,7 +108,7 @@ def test_a_new_replica_gets_a_copy_when_the_log_no_longer_reaches_back(cluster: 
     assert new.machine.membership == leader.machine.membership
 
 
-def test_it_is_the_same_replica_after_a_start(cluster: Cluster) -> None:
+def test_a_new_replica_keeps_its_id_and_configuration_after_a_restart(cluster: Cluster) -> None:
     change(cluster, add={NEW_REPLICA: NEW_HOST})
     new = cluster.processes[NEW_HOST]
     new.start(cluster.now_us)
@@ -117,7 +117,7 @@ def test_it_is_the_same_replica_after_a_start(cluster: Cluster) -> None:
     assert new.host.voters[SHARD].raft.membership == membership(cluster)
 
 
-def test_a_replica_that_was_made_and_heard_nothing_more_has_no_vote_and_disturbs_nobody(cluster: Cluster) -> None:
+def test_a_new_replica_without_entries_is_not_a_voter_and_starts_no_election(cluster: Cluster) -> None:
     new = cluster.processes[NEW_HOST]
     hear(cluster, new, cluster.leader_of(SHARD).host.host, append_to(cluster, NEW_REPLICA))
     new.start(cluster.now_us)
@@ -128,7 +128,7 @@ def test_a_replica_that_was_made_and_heard_nothing_more_has_no_vote_and_disturbs
 
 
 @pytest.mark.parametrize("is_ordered", [True, False])
-def test_a_copy_makes_a_replica_when_the_leader_sends_it_and_not_when_another_does(
+def test_a_snapshot_chunk_from_the_leader_creates_a_replica_but_a_delegated_one_does_not(
     cluster: Cluster, is_ordered: bool
 ) -> None:
     new = cluster.processes[NEW_HOST]
@@ -138,7 +138,7 @@ def test_a_copy_makes_a_replica_when_the_leader_sends_it_and_not_when_another_do
 
 
 @pytest.mark.parametrize("shard", [SHARD, 99])
-def test_nothing_is_made_for_what_no_leader_says_and_no_map_knows(cluster: Cluster, shard: int) -> None:
+def test_no_replica_is_created_for_a_vote_request_or_an_unknown_shard(cluster: Cluster, shard: int) -> None:
     new = cluster.processes[NEW_HOST]
     message = RequestVote(SHARD, 9, 1, NEW_REPLICA, 9, 9) if shard == SHARD else AppendEntries(99, 9, 1, 7, 0, 0, 0, ())
     hear(cluster, new, 1, message)
@@ -146,8 +146,8 @@ def test_nothing_is_made_for_what_no_leader_says_and_no_map_knows(cluster: Clust
     assert [type(note) for note in new.log_events] == ([] if shard == SHARD else [Refused])
 
 
-def test_a_replica_that_was_made_in_vain_makes_room_for_a_later_one(cluster: Cluster) -> None:
-    """It has no vote, so it asks for nothing and is told nothing: its leader's later number says that it is gone."""
+def test_a_replica_that_never_became_a_member_is_replaced_by_one_with_a_higher_id(cluster: Cluster) -> None:
+    """The old replica requests no votes, so it is not notified until the leader addresses a higher replica id."""
     new = cluster.processes[NEW_HOST]
     hear(cluster, new, cluster.leader_of(SHARD).host.host, append_to(cluster, NEW_REPLICA - 1))
     change(cluster, add={NEW_REPLICA: NEW_HOST})
@@ -155,10 +155,10 @@ def test_a_replica_that_was_made_in_vain_makes_room_for_a_later_one(cluster: Clu
     assert membership(cluster).voters == (1, 2, 3, NEW_REPLICA)
 
 
-# Replicas go.
+# Deleting replicas.
 
 
-def test_a_removed_replica_is_gone_and_its_number_never_comes_back(cluster: Cluster) -> None:
+def test_a_removed_replica_is_deleted_and_its_id_is_never_created_again(cluster: Cluster) -> None:
     host = follower(cluster)
     process, replica = cluster.processes[host], replica_on(cluster, host)
     change(cluster, remove=(replica,))
@@ -172,7 +172,7 @@ def test_a_removed_replica_is_gone_and_its_number_never_comes_back(cluster: Clus
     assert host not in holders(cluster)
 
 
-def test_a_removed_leader_goes_when_another_leads(cluster: Cluster) -> None:
+def test_a_removed_leader_is_deleted_and_another_replica_takes_over(cluster: Cluster) -> None:
     host = cluster.leader_of(SHARD).host.host
     put(cluster, cluster.processes[host], 1, b"k", b"v")
     change(cluster, remove=(replica_on(cluster, host),))
@@ -188,7 +188,7 @@ def test_a_removed_leader_goes_when_another_leads(cluster: Cluster) -> None:
     assert isinstance(cluster.reply_to(leader, 2), WriteReply)
 
 
-def test_who_asks_where_a_replica_was_is_told_who_led(cluster: Cluster) -> None:
+def test_a_host_whose_replica_was_removed_redirects_clients_to_the_last_leader(cluster: Cluster) -> None:
     host, leader = follower(cluster), cluster.leader_of(SHARD).host.host
     change(cluster, remove=(replica_on(cluster, host),))
     put(cluster, cluster.processes[host], 5, b"k")
@@ -198,7 +198,7 @@ def test_who_asks_where_a_replica_was_is_told_who_led(cluster: Cluster) -> None:
     assert (error.leader, error.applied) == (leader, "no")
 
 
-def test_a_host_may_hold_a_shard_again_under_a_new_number(cluster: Cluster) -> None:
+def test_a_host_may_hold_a_shard_again_with_a_new_replica_id(cluster: Cluster) -> None:
     host = follower(cluster)
     write_much(cluster)
     change(cluster, remove=(replica_on(cluster, host),))
@@ -208,8 +208,8 @@ def test_a_host_may_hold_a_shard_again_under_a_new_number(cluster: Cluster) -> N
     assert cluster.processes[host].store.tombstones == {}
 
 
-def test_a_host_that_was_away_when_it_was_removed_and_added_again_begins_anew(cluster: Cluster) -> None:
-    """The old replica asks for votes, hears that it has left, and makes room for the new one."""
+def test_a_host_that_was_removed_while_down_and_added_again_gets_a_new_replica(cluster: Cluster) -> None:
+    """The old replica requests votes, learns of its removal, and is deleted so that the new replica can be created."""
     host = follower(cluster)
     away = cluster.processes.pop(host)
     old = away.host.voters[SHARD].raft.replica
@@ -222,8 +222,8 @@ def test_a_host_that_was_away_when_it_was_removed_and_added_again_begins_anew(cl
     assert away.log_events.count(ReplicaLeft(SHARD, old)) == 1
 
 
-def test_a_removed_replica_that_missed_it_is_told_even_when_no_log_tells_it_any_more(cluster: Cluster) -> None:
-    """A replica known removed is told so (docs/protocol.md, "Members")."""
+def test_a_replica_that_missed_its_removal_is_notified_even_after_the_entry_is_compacted(cluster: Cluster) -> None:
+    """Any member that has applied the removal sends a ``RemovalNotice`` (docs/protocol.md, "Members")."""
     host = follower(cluster)
     away = cluster.processes.pop(host)
     change(cluster, remove=(away.host.voters[SHARD].raft.replica,))
@@ -237,7 +237,7 @@ def test_a_removed_replica_that_missed_it_is_told_even_when_no_log_tells_it_any_
     assert cluster.leader_of(SHARD).host.voters[SHARD].raft.term == term, "it disturbed nobody"
 
 
-def test_of_a_replica_that_left_nobody_is_told_but_those_who_ask_for_votes(cluster: Cluster) -> None:
+def test_a_removed_replica_gets_a_removal_notice_only_in_reply_to_a_vote_request(cluster: Cluster) -> None:
     host = follower(cluster)
     away = cluster.processes.pop(host)
     replica = away.host.voters[SHARD].raft.replica
@@ -256,7 +256,9 @@ def test_of_a_replica_that_left_nobody_is_told_but_those_who_ask_for_votes(clust
 
 
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
-def test_whoever_left_and_asks_for_votes_is_told_also_while_the_log_names_it(cluster: Cluster, leads: bool) -> None:
+def test_a_removed_replica_gets_a_removal_notice_even_while_the_log_still_lists_it(
+    cluster: Cluster, leads: bool
+) -> None:
     host = follower(cluster)
     away = cluster.processes.pop(host)
     replica = away.host.voters[SHARD].raft.replica
@@ -272,7 +274,7 @@ def test_whoever_left_and_asks_for_votes_is_told_also_while_the_log_names_it(clu
     assert RemovalNotice in [type(said) for target, of_host in turn.messages if target == host for said in of_host]
 
 
-def test_a_replica_goes_only_when_nothing_of_it_can_reach_the_disk_any_more(cluster: Cluster) -> None:
+def test_a_replica_is_deleted_only_after_its_pending_disk_writes_complete(cluster: Cluster) -> None:
     host = follower(cluster)
     process = cluster.processes[host]
     replica = replica_on(cluster, host)

@@ -1,4 +1,4 @@
-"""Load at a leader, and the boundary that would divide it."""
+"""How a leader measures a shard's load, and finds a split boundary that divides that load."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ def test_spread_load_has_a_boundary_once_a_later_window_has_confirmed_it():
     ],
     ids=["one key", "one hot key among others", "ascending keys", "one tag"],
 )
-def test_a_split_would_not_help(keys):
+def test_there_is_no_boundary_if_a_split_would_not_spread_the_load(keys):
     assert after_windows(keys, keys, keys).boundary == b""
 
 
-def test_each_side_needs_its_share_of_enough_later_requests():
+def test_a_boundary_needs_enough_later_requests_and_a_minimum_share_on_each_side():
     both = cycle([b"a", b"b"])
     assert after_windows(both, cycle([b"a", *[b"b"] * (HALF_SHARE_MIN - 1)])).boundary == b"b"
     assert after_windows(both, cycle([b"a", *[b"b"] * HALF_SHARE_MIN])).boundary == b""

@@ -1,4 +1,4 @@
-"""A message that takes seconds to arrive keeps heartbeats waiting, and nobody is taken for dead meanwhile."""
+"""A message that takes seconds to arrive delays the heartbeats behind it, but causes no election."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.host.test_host import SHARD, put
 
 STEP_SECONDS = 0.05
 LINE_SECONDS = 4.0
-"""How long everything takes that the leader's host says: many election timeouts."""
+"""The delay of every message from the leader's host. It spans many election timeouts."""
 
 
 @attrs.define
@@ -26,7 +26,9 @@ class Frame:
 
 
 class SlowLeader(Cluster):
-    """Once ``slow`` is set, what that host says arrives ``LINE_SECONDS`` later, bit by bit."""
+    """A cluster in which the frames of host ``slow`` arrive gradually, and are complete after
+    ``LINK_DELAY_SECONDS``.
+    """
 
     def __init__(self, config: HostConfig | None = None) -> None:
         super().__init__(config=config)
@@ -70,7 +72,7 @@ def slow_leader(config: HostConfig | None = None) -> tuple[SlowLeader, Process]:
     return cluster, leader
 
 
-def test_a_write_is_committed_over_a_line_that_is_slower_than_elections() -> None:
+def test_a_write_is_committed_over_a_link_whose_delay_exceeds_the_election_timeout() -> None:
     cluster, leader = slow_leader()
     put(cluster, leader, 1, b"k")
     cluster.run_slowly(3 * LINE_SECONDS)
@@ -78,20 +80,20 @@ def test_a_write_is_committed_over_a_line_that_is_slower_than_elections() -> Non
     assert cluster.elections() == []
 
 
-def test_groups_that_rest_are_not_woken_by_it_either() -> None:
+def test_a_slow_link_causes_no_election_in_quiescent_groups() -> None:
     cluster, _ = slow_leader()
     cluster.run_slowly(3 * LINE_SECONDS)
     assert cluster.elections() == []
 
 
-def test_a_line_on_which_nothing_arrives_costs_the_leader_its_office() -> None:
+def test_a_link_on_which_no_bytes_arrive_causes_an_election() -> None:
     cluster, leader = slow_leader()
     put(cluster, leader, 1, b"k")
     cluster.run_slowly(LINE_SECONDS, parts_are_heard=False)
     assert cluster.elections() != []
 
 
-def test_nobody_counts_as_alive_for_ever_because_others_use_his_link() -> None:
+def test_partial_frames_prevent_an_election_only_up_to_long_message_ms_max() -> None:
     patience = HostConfig(raft=RaftConfig(long_message_ms_max=2_000))
     cluster, leader = slow_leader(patience)
     put(cluster, leader, 1, b"k")
@@ -101,7 +103,7 @@ def test_nobody_counts_as_alive_for_ever_because_others_use_his_link() -> None:
     assert cluster.elections() != []
 
 
-def test_who_hears_part_of_a_long_message_says_so_at_once() -> None:
+def test_a_host_that_receives_part_of_a_frame_sends_a_keepalive_at_once() -> None:
     cluster = Cluster()
     cluster.run(8)
     host = cluster.processes[2].host
@@ -110,7 +112,7 @@ def test_who_hears_part_of_a_long_message_says_so_at_once() -> None:
 
 
 @pytest.mark.parametrize("parts_are_heard", [True, False])
-def test_who_still_hears_the_leader_grants_nobody_a_pre_vote(parts_are_heard: bool) -> None:
+def test_a_follower_considers_its_leader_alive_while_parts_of_a_frame_arrive(parts_are_heard: bool) -> None:
     cluster, leader = slow_leader()
     put(cluster, leader, 1, b"k")
     cluster.run_slowly(0.4)

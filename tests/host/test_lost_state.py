@@ -1,4 +1,4 @@
-"""A replica whose disk lost what it acknowledged stops, says so, and disturbs nobody."""
+"""A replica whose disk lost acknowledged entries stops and logs that, without disrupting its group."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def losses(process: Process) -> list[StateLost]:
     return [note for note in process.log_events if isinstance(note, StateLost)]
 
 
-def test_a_follower_on_a_disk_of_an_earlier_time_stops_and_the_others_go_on(cluster: Cluster) -> None:
+def test_a_follower_whose_log_was_rolled_back_stops_and_the_other_replicas_continue(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     astray = follower_of(cluster)
     write(cluster, 1, 3)
@@ -58,7 +58,7 @@ def test_a_follower_on_a_disk_of_an_earlier_time_stops_and_the_others_go_on(clus
 
 
 def accuse(cluster: Cluster, process: Process, sender: int, term: int) -> None:
-    """Host ``sender``, which leads ``term``, knows of an entry that ``process`` does not have."""
+    """Deliver a heartbeat of ``term`` from host ``sender`` whose commit index is beyond the log of ``process``."""
     raft = process.host.voters[SHARD].raft
     from_replica = raft.membership.replica_on(sender)
     lost = Heartbeat(SHARD, term, from_replica, raft.replica, raft.log.last_index + 1, INTEGER_MAX)
@@ -79,7 +79,7 @@ def test_a_replica_that_stops_applies_nothing_more(cluster: Cluster) -> None:
     assert voter.machine.last_applied == last_applied
 
 
-def test_a_leader_that_stops_leaves_no_read_without_an_answer(cluster: Cluster) -> None:
+def test_a_leader_that_stops_refuses_its_pending_reads(cluster: Cluster) -> None:
     leader, successor = cluster.leader_of(SHARD), follower_of(cluster)
     read(leader, cluster, 1, b"k", Consistency.LINEARIZABLE)
     leader.host.begin_turn(cluster.now_us)
@@ -89,7 +89,7 @@ def test_a_leader_that_stops_leaves_no_read_without_an_answer(cluster: Cluster) 
     assert isinstance(refusal(cluster, leader, 1), NotLeader)
 
 
-def test_a_replica_that_stopped_is_not_taken_for_one_that_rests(cluster: Cluster) -> None:
+def test_host_level_rounds_do_not_count_for_a_stopped_replica(cluster: Cluster) -> None:
     sender, astray = cluster.leader_of(SHARD).host.host, follower_of(cluster)
     raft, peer = astray.host.voters[SHARD].raft, astray.host.rounds._peer(sender)
     assert raft.quiescent_contact is peer.contact

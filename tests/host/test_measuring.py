@@ -1,4 +1,4 @@
-"""The walk that finds a shard's size and middle."""
+"""The walk over a shard's keys that measures its size and finds a split boundary in the middle."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_unflushed_keys_are_measured_over_several_turns():
     assert leader.host.voters[1].machine.buffer_bytes
     cluster.ask(leader, MeasureRequest(6, 1, 1))
     cluster.run(0.002)
-    cluster.now_us += 1_000_000  # A stalled loop does not make the next step any longer.
+    cluster.now_us += 1_000_000  # The next step of the walk must not grow because the main loop stalled.
     cluster.turn(leader)
     assert leader.host.measuring._walks[1].finder.keys < 2 * STEP_KEYS_MAX
     reply = measure(cluster)
@@ -90,7 +90,7 @@ def test_an_empty_hash_shard_is_divided_at_its_middle_slot():
     ("keys", "shards", "reason"),
     [([key(3)], 1, "only one key"), ([key(3), key(3, b"l")], 1, "in one slot"), ([], 1024, "only one slot")],
 )
-def test_a_shard_that_cannot_be_divided_says_why(keys, shards, reason):
+def test_the_error_for_a_shard_that_cannot_be_divided_gives_the_reason(keys, shards, reason):
     error = measure(cluster_with(keys, shards=shards)).error
     assert isinstance(error, InvalidArgument)
     assert reason in str(error)

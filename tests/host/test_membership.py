@@ -1,4 +1,4 @@
-"""A group's configuration is part of its applied state: it survives restarts, compaction and copies."""
+"""A group's configuration is part of its applied state, so it survives restarts, compaction and snapshot transfers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SMALL = HostConfig(limits=Limits(log_bytes_max=4_000, write_buffer_bytes_max=2_0
 
 
 def remove(cluster: Cluster, replica: int) -> Process:
-    """Remove a replica, let that be applied everywhere, and return the leader."""
+    """Remove a replica, run until every host has applied the change, and return the leader."""
     leader = cluster.leader_of(SHARD)
     voter = leader.host.voters[SHARD]
     voter.raft.propose_membership(MembershipChange(remove=(replica,)), cluster.now_us)
@@ -32,7 +32,7 @@ def replica_of(process: Process) -> int:
 
 
 def write_much(cluster: Cluster, first: int) -> None:
-    """Enough that logs are compacted and state is flushed."""
+    """Write enough data that the state is flushed and the logs are compacted."""
     for request_id in range(first, first + 40):
         put(cluster, cluster.leader_of(SHARD), request_id, b"k%d" % request_id, b"v" * 500)
         cluster.settle()
@@ -46,8 +46,8 @@ def test_a_shard_begins_with_the_configuration_of_the_map() -> None:
     assert machine.last_replica == 3
 
 
-def test_a_voter_that_starts_again_knows_a_configuration_whose_entry_is_compacted() -> None:
-    """Else it would fall back to those with whom the shard began, and count their votes."""
+def test_a_restarted_voter_recovers_a_configuration_whose_entry_is_compacted() -> None:
+    """Otherwise it would fall back to the shard's initial members, and count their votes."""
     cluster = Cluster(hosts=5, shards=1, config=SMALL)
     cluster.run(3)
     removed = a_follower(cluster)
@@ -64,7 +64,7 @@ def test_a_voter_that_starts_again_knows_a_configuration_whose_entry_is_compacte
     assert leader.host.voters[SHARD].machine.last_replica == 5
 
 
-def test_a_state_of_an_earlier_program_has_the_configuration_of_the_map() -> None:
+def test_a_state_written_by_an_earlier_version_gets_its_configuration_from_the_map() -> None:
     cluster = Cluster(shards=1)
     process = cluster.processes[1]
     kept = process.store.states[SHARD]
@@ -76,8 +76,8 @@ def test_a_state_of_an_earlier_program_has_the_configuration_of_the_map() -> Non
     assert voter.machine.last_replica == 3
 
 
-def test_a_copy_brings_the_configuration_of_its_index() -> None:
-    """The follower missed the change, and the entry that brought it is compacted at its leader."""
+def test_a_snapshot_carries_the_configuration_at_its_index() -> None:
+    """The follower missed the membership change, and the leader has compacted the entry of that change."""
     cluster = Cluster(hosts=5, shards=1, config=SMALL)
     cluster.run(3)
     behind = a_follower(cluster)

@@ -1,4 +1,4 @@
-"""Voters move to other hosts while some hosts are cut off, or down: afterwards everybody finds everybody again."""
+"""Voters move to other hosts while some hosts are partitioned or down. Afterwards every replica reaches the others."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SHARD = 1
 
 
 class Moving(Cluster):
-    """One shard, at first on hosts 1 to 3 of several; what is sent from or to a host in ``cut_off`` is lost."""
+    """A cluster with one shard, initially on hosts 1 to 3. Messages from or to a host in ``cut_off`` are dropped."""
 
     def __init__(self, hosts: int) -> None:
         super().__init__(hosts=hosts, shards=1, voters_max=3)
@@ -25,34 +25,34 @@ class Moving(Cluster):
         return self._asked
 
     def change(self, process: Process, *, add: int = 0, remove: int = 0) -> int:
-        """Ask ``process`` for other voters; the request's id."""
+        """Send a membership change to ``process``, and return the request id."""
         number = self.request_id()
         self.ask(process, ChangeMembersRequest(number, SHARD, 5_000, add, remove))
         return number
 
     def lead(self, host: int) -> None:
-        """Let ``host`` lead."""
+        """Transfer the leadership to ``host``."""
         self.ask(self.leader_of(SHARD), TransferRequest(self.request_id(), SHARD, 5_000, host))
         self.run(2)
         assert self.leader_of(SHARD).host.host == host
 
     def write(self) -> None:
-        """A write succeeds."""
+        """Write a key, and assert that the write succeeds."""
         leader, number = self.leader_of(SHARD), self.request_id()
         self.ask(leader, write_request(number, SHARD, put_batch(number, {b"\0\0k": b"v"})))
         self.run(1)
         assert isinstance(self.reply_to(leader, number), WriteReply)
 
     def commits(self) -> set[int]:
-        """How far the commit indexes of all who hold the shard are."""
+        """Return the distinct commit indexes of the shard's replicas."""
         return {process.host.voters[SHARD].commit_index for process in self.holders()}
 
     def holders(self) -> list[Process]:
         return [process for process in self.processes.values() if SHARD in process.host.voters]
 
 
-def test_a_number_that_two_leaders_gave_to_two_hosts_keeps_nobody_from_following() -> None:
-    """The first leader is cut off with its wish; the second one's newcomer, of the same number, leads in the end."""
+def test_replication_continues_after_two_leaders_assigned_one_replica_id_to_two_hosts() -> None:
+    """The partitioned leader assigns id 4 to host 4. Its successor assigns id 4 to host 5, which later leads."""
     cluster = Moving(hosts=5)
     old = cluster.leader_of(SHARD)
     cluster.cut_off.add(old.host.host)
@@ -74,8 +74,10 @@ def test_a_number_that_two_leaders_gave_to_two_hosts_keeps_nobody_from_following
     cluster.write()
 
 
-def test_a_group_at_rest_notices_a_follower_that_returns_without_knowing_its_leader() -> None:
-    """No connection was closed, and whom it asks for votes is a follower, or has left."""
+def test_a_quiescent_group_notices_a_follower_that_returns_without_knowing_its_leader() -> None:
+    """No connection was closed, and the returning replica sends its vote requests only to a follower and a removed
+    host.
+    """
     cluster = Moving(hosts=4)
     assert cluster.leader_of(SHARD).host.host == 1
     cluster.cut_off.add(3)
@@ -93,11 +95,13 @@ def test_a_group_at_rest_notices_a_follower_that_returns_without_knowing_its_lea
 
 TO_OTHER_HOSTS = ((4, 3), (5, 1), (6, 2))
 TO_NEW_NUMBERS = ((4, 3), (5, 1), (1, 2), (2, 5))
-"""Hosts 1 and 2 hold the shard again, but not the replicas that host 3 knows."""
+"""Moves after which hosts 1 and 2 hold the shard again, but with replica ids that host 3 does not know."""
 
 
 def replace_all_while_away(cluster: Moving, moves: tuple[tuple[int, int], ...]) -> Process:
-    """Take host 3 down and replace all voters, by hosts to add and to remove; then start it again."""
+    """Stop host 3, replace all voters with ``moves`` (pairs of hosts to add and remove), restart host 3 and
+    return it.
+    """
     away = cluster.processes.pop(3)
     for add, remove in moves:
         leader = cluster.leader_of(SHARD)
@@ -111,7 +115,7 @@ def replace_all_while_away(cluster: Moving, moves: tuple[tuple[int, int], ...]) 
 
 
 @pytest.mark.parametrize("moves", [TO_OTHER_HOSTS, TO_NEW_NUMBERS], ids=["to other hosts", "to new numbers"])
-def test_a_replica_that_was_away_while_all_others_were_replaced_learns_that_it_left(
+def test_a_replica_that_was_down_while_all_voters_were_replaced_learns_of_its_removal(
     moves: tuple[tuple[int, int], ...],
 ) -> None:
     cluster = Moving(hosts=6)
@@ -122,8 +126,8 @@ def test_a_replica_that_was_away_while_all_others_were_replaced_learns_that_it_l
     assert away.host.lifecycle.leader_hint(SHARD) in holders, "who told it"
 
 
-def test_a_host_whose_old_replica_knows_nobody_any_more_can_hold_the_shard_again() -> None:
-    """At once: whoever names the new replica is asked about the old one."""
+def test_a_host_whose_old_replica_knows_no_current_member_can_hold_the_shard_again() -> None:
+    """There is no delay, because the host asks the leader that addresses the new replica about the old replica."""
     cluster = Moving(hosts=6)
     away = replace_all_while_away(cluster, TO_OTHER_HOSTS)
     cluster.change(cluster.leader_of(SHARD), add=3)

@@ -1,4 +1,4 @@
-"""All copies that a host sends: who waits, who shares, what is kept and what is dropped."""
+"""A host's outbound snapshot transfers: queueing, shared snapshots, retention and the bandwidth limit."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FIRST_ID = 5 << 32
 
 
 class Source:
-    """A host that spools what it is asked for at once, at index 100, in two chunks."""
+    """A sending host whose snapshots have two chunks and index ``index``. If ``spools``, they are spooled at once."""
 
     def __init__(self, limits: Limits | None = None, *, spools: bool = True) -> None:
         self.first_index: dict[ShardId, Index] = {}
@@ -73,7 +73,7 @@ def learner(connection: int, shard: ShardId = 7) -> SnapshotTarget:
 FOLLOWER = SnapshotTarget(7, host=3, term=5, from_replica=1, to_replica=3)
 
 
-def test_a_copy_is_spooled_then_sent_then_finished() -> None:
+def test_a_snapshot_is_spooled_then_sent_then_reported_as_finished() -> None:
     source = Source(spools=False)
     assert source.want(FOLLOWER).commands == (SpoolSnapshot(7, FIRST_ID),)
     assert source.copies.is_spooling(7)
@@ -124,7 +124,7 @@ def test_receivers_of_one_shard_share_one_snapshot() -> None:
     assert {chunk.snapshot_id for _, chunk in source.turn().chunks} == {FIRST_ID}
 
 
-def test_a_bounded_number_is_sent_at_once_and_the_others_wait_their_turn() -> None:
+def test_transfers_beyond_snapshots_max_wait_for_a_free_slot() -> None:
     source = Source(Limits(snapshots_max=2))
     source.want(learner(1), learner(2), learner(3), learner(4))
     assert sorted({target.connection for target, _ in source.turn().chunks}) == [1, 2]
@@ -135,7 +135,7 @@ def test_a_bounded_number_is_sent_at_once_and_the_others_wait_their_turn() -> No
     assert {target.connection for target, _ in source.turn().chunks} == {4}
 
 
-def test_wanting_what_is_under_way_changes_nothing() -> None:
+def test_requesting_a_transfer_that_is_in_progress_changes_nothing() -> None:
     source = Source()
     source.want(FOLLOWER, FOLLOWER)
     source.turn()
@@ -143,7 +143,7 @@ def test_wanting_what_is_under_way_changes_nothing() -> None:
     assert source.commands == [SpoolSnapshot(7, FIRST_ID)]
 
 
-def test_a_new_term_begins_the_transfer_anew_from_the_same_snapshot() -> None:
+def test_a_new_term_restarts_the_transfer_with_the_same_snapshot() -> None:
     source = Source()
     source.want(FOLLOWER)
     source.turn()
@@ -153,7 +153,7 @@ def test_a_new_term_begins_the_transfer_anew_from_the_same_snapshot() -> None:
     assert source.commands == [SpoolSnapshot(7, FIRST_ID)]
 
 
-def test_a_snapshot_is_kept_a_while_for_a_broken_link_to_resume() -> None:
+def test_a_snapshot_is_kept_for_a_while_so_that_a_transfer_can_resume_on_a_new_link() -> None:
     source = Source()
     source.want(learner(1))
     source.copies.forget_connection(1, source.now_us)
@@ -163,7 +163,7 @@ def test_a_snapshot_is_kept_a_while_for_a_broken_link_to_resume() -> None:
     assert source.commands == [SpoolSnapshot(7, FIRST_ID)]
 
 
-def test_a_snapshot_that_nobody_receives_is_dropped_in_the_end() -> None:
+def test_a_snapshot_without_receivers_is_eventually_dropped() -> None:
     source = Source()
     source.want(learner(1))
     source.reply(learner(1), FIRST_ID, 2)
@@ -174,7 +174,7 @@ def test_a_snapshot_that_nobody_receives_is_dropped_in_the_end() -> None:
     assert source.turn() == SnapshotsReady()
 
 
-def test_a_snapshot_that_the_log_no_longer_follows_is_not_used_again() -> None:
+def test_a_snapshot_is_not_reused_once_the_entry_after_it_is_compacted() -> None:
     source = Source()
     source.want(learner(1))
     source.first_index[7] = 101
@@ -191,7 +191,7 @@ def test_a_snapshot_that_the_log_no_longer_follows_is_not_used_again() -> None:
     assert source.commands[2:] == [DropSnapshot(FIRST_ID)], "the former one went when its last receiver did"
 
 
-def test_a_refused_copy_is_not_offered_again() -> None:
+def test_a_refused_snapshot_is_not_offered_again() -> None:
     source = Source()
     source.want(learner(1))
     assert source.reply(learner(1), FIRST_ID, 0, refused=True).failed == (learner(1),)
@@ -200,7 +200,7 @@ def test_a_refused_copy_is_not_offered_again() -> None:
     assert source.commands[2:] == [SpoolSnapshot(7, FIRST_ID + 1)]
 
 
-def test_a_silent_receiver_loses_its_place_to_the_next() -> None:
+def test_a_silent_receiver_loses_its_slot_to_the_next_receiver() -> None:
     source = Source(Limits(snapshots_max=1))
     source.want(learner(1), learner(2))
     source.turn()
@@ -211,7 +211,7 @@ def test_a_silent_receiver_loses_its_place_to_the_next() -> None:
     assert source.reply(learner(2), FIRST_ID, 2).finished == ((learner(2), 100),)
 
 
-def test_when_leadership_ends_its_followers_copies_end_and_learners_go_on() -> None:
+def test_losing_leadership_ends_transfers_to_followers_but_not_to_learners() -> None:
     source = Source()
     source.want(FOLLOWER, learner(9))
     source.copies.forget_followers(7, 0)
@@ -220,7 +220,7 @@ def test_when_leadership_ends_its_followers_copies_end_and_learners_go_on() -> N
     assert source.reply(FOLLOWER, FIRST_ID, 2).finished == ()
 
 
-def test_a_receiver_forgotten_while_it_waits_is_sent_nothing() -> None:
+def test_a_receiver_that_disconnects_while_queued_is_sent_nothing() -> None:
     source = Source(Limits(snapshots_max=1))
     source.want(learner(1), learner(2))
     source.copies.forget_connection(2, 0)
@@ -228,7 +228,7 @@ def test_a_receiver_forgotten_while_it_waits_is_sent_nothing() -> None:
     assert source.turn().chunks == ()
 
 
-def test_a_snapshot_spooled_for_nobody_is_dropped_too() -> None:
+def test_a_snapshot_whose_receiver_disconnected_during_spooling_is_dropped() -> None:
     source = Source(spools=False)
     source.want(learner(1))
     source.copies.forget_connection(1, 0)
@@ -238,16 +238,16 @@ def test_a_snapshot_spooled_for_nobody_is_dropped_too() -> None:
     assert source.turn().commands == ()
 
 
-# How fast they leave.
+# The bandwidth limit.
 
 
 class Receivers:
-    """Learners that take every chunk at once, on a host that may send ``bytes_per_second_max``."""
+    """``count`` learners that acknowledge every chunk at once, and a host that sends to them within ``limits``."""
 
     def __init__(self, count: int, *, chunks: int, chunk_bytes: int, limits: Limits) -> None:
         self.now_us = 0
         self.left: list[tuple[int, int, int]] = []
-        """When, to which connection, and how many bytes."""
+        """The time, connection and size in bytes of each chunk that was sent."""
         self.finished_us: dict[int, int] = {}
         self.chunks = chunks
         data = b"." * chunk_bytes
@@ -256,7 +256,7 @@ class Receivers:
             self.copies.want(learner(connection), 0)
 
     def run_until(self, end_us: int) -> None:
-        """Take a turn whenever one is due."""
+        """Run the sender's turns until ``end_us``, or until it has no deadline left."""
         while self.now_us <= end_us:
             self.copies.tick(self.now_us)
             ready = self.copies.take_ready(self.now_us)
@@ -277,7 +277,7 @@ class Receivers:
                 self.now_us = max(due_us, self.now_us + 1)
 
 
-def test_all_copies_together_keep_to_the_bandwidth_and_use_it() -> None:
+def test_all_transfers_together_use_the_full_bandwidth_but_no_more() -> None:
     limits = Limits(snapshot_bytes_per_second_max=1_000_000, snapshots_max=2)
     receivers = Receivers(2, chunks=500, chunk_bytes=3_000, limits=limits)
     receivers.run_until(60 * SECOND_US)
@@ -299,7 +299,7 @@ def test_receivers_share_the_bandwidth_evenly() -> None:
 
 
 def test_a_receiver_whose_chunks_wait_for_bandwidth_is_not_silent() -> None:
-    """One chunk in twenty seconds: longer than a receiver may be silent."""
+    """The bandwidth allows one chunk every twenty seconds, which is longer than the silence timeout."""
     limits = Limits(snapshot_bytes_per_second_max=50, snapshot_silence_ms_max=10_000)
     receivers = Receivers(1, chunks=4, chunk_bytes=1_000, limits=limits)
     receivers.run_until(100 * SECOND_US)
@@ -307,7 +307,7 @@ def test_a_receiver_whose_chunks_wait_for_bandwidth_is_not_silent() -> None:
     assert receivers.finished_us.keys() == {1}
 
 
-def test_a_receiver_is_silent_from_its_first_unanswered_chunk_on() -> None:
+def test_the_silence_timeout_starts_at_the_first_unacknowledged_chunk() -> None:
     source = Source(Limits(snapshot_bytes_per_second_max=2, snapshots_max=1))
     source.want(learner(1))
     waited = [source.later(1) for _ in range(12)]
@@ -315,7 +315,7 @@ def test_a_receiver_is_silent_from_its_first_unanswered_chunk_on() -> None:
     assert [bool(ready.failed) for ready in waited] == [False] * 10 + [True, False]
 
 
-def test_without_a_limit_chunks_leave_at_once() -> None:
+def test_without_a_bandwidth_limit_chunks_are_sent_at_once() -> None:
     receivers = Receivers(1, chunks=1000, chunk_bytes=100_000, limits=Limits(snapshot_bytes_per_second_max=0))
     receivers.run_until(SECOND_US)
     assert receivers.finished_us == {1: 0}
@@ -328,7 +328,7 @@ def ordered(index_min: Index, order: int = 9) -> SnapshotTarget:
     return SnapshotTarget(7, host=4, term=5, from_replica=2, to_replica=4, order=order, index_min=index_min)
 
 
-def test_an_ordered_copy_is_one_that_the_leaders_log_follows_whatever_follows_it_here() -> None:
+def test_a_delegated_transfer_reuses_a_snapshot_based_on_index_min_not_on_the_local_log() -> None:
     source = Source()
     source.want(learner(1))
     source.first_index[7] = 200
@@ -339,7 +339,7 @@ def test_an_ordered_copy_is_one_that_the_leaders_log_follows_whatever_follows_it
     assert source.commands[1:] == [SpoolSnapshot(7, FIRST_ID + 1)]
 
 
-def test_an_ordered_copy_shares_no_snapshot_under_way_that_may_be_older_than_the_order_demands() -> None:
+def test_a_delegated_transfer_does_not_share_a_spooling_snapshot_that_may_be_too_old() -> None:
     source = Source(spools=False)
     source.first_index[7] = 51
     source.want(learner(1))
@@ -355,7 +355,7 @@ def test_an_ordered_copy_shares_no_snapshot_under_way_that_may_be_older_than_the
     assert sent == {learner(1): 50, ordered(51, order=10): 51}
 
 
-def test_chunks_of_an_ordered_copy_name_the_order() -> None:
+def test_chunks_of_a_delegated_transfer_carry_the_delegation_id() -> None:
     source = Source()
     source.want(ordered(100), FOLLOWER)
     chunks = [chunk for _, chunk in source.turn().chunks]
@@ -363,7 +363,7 @@ def test_chunks_of_an_ordered_copy_name_the_order() -> None:
     assert {chunk.to_replica: type(chunk) for chunk in chunks} == {4: DelegatedChunk, 3: SnapshotChunk}
 
 
-def test_a_host_is_full_while_one_more_copy_would_have_to_wait() -> None:
+def test_a_host_is_full_while_another_transfer_would_have_to_wait() -> None:
     source = Source(Limits(snapshots_max=2))
     source.want(learner(1))
     assert not source.copies.is_full

@@ -1,4 +1,4 @@
-"""What followers are to learn soon rides along with whatever leaves for their hosts anyway."""
+"""A new commit index is piggybacked on any frame that is sent to a follower's host anyway."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Frame = tuple[int, set[type]]
 
 @pytest.fixture
 def cluster() -> Cluster:
-    """Three hosts that lead one shard of three each, and do nothing."""
+    """Three idle hosts, each of which leads one of three shards."""
     cluster = Cluster(hosts=3, shards=3)
     cluster.run(20)
     assert all(len(process.host.leads()) == 1 for process in cluster.processes.values())
@@ -31,7 +31,9 @@ def put(cluster: Cluster, leader: Process, request_id: int) -> None:
 
 
 def told(cluster: Cluster) -> list[Frame]:
-    """By which frames commit indexes travel from now on: to whom, and beside what else."""
+    """Return a list that records each later frame with a ``CommitAdvance``: its receiver and its other message
+    types.
+    """
     frames: list[Frame] = []
 
     def watch(process: Process) -> None:
@@ -51,7 +53,7 @@ def told(cluster: Cluster) -> list[Frame]:
     return frames
 
 
-def test_alone_it_leaves_after_a_while(cluster: Cluster) -> None:
+def test_without_other_traffic_a_commit_index_is_sent_after_the_push_delay(cluster: Cluster) -> None:
     frames = told(cluster)
     put(cluster, cluster.processes[1], 1)
     cluster.settle()
@@ -60,8 +62,8 @@ def test_alone_it_leaves_after_a_while(cluster: Cluster) -> None:
     assert frames == [(2, set()), (3, set())]
 
 
-def test_an_acknowledgement_for_another_group_takes_it_along(cluster: Cluster) -> None:
-    """This driver sends what a commit releases in a frame of its own; a real one lets both share a frame."""
+def test_a_commit_index_is_piggybacked_on_an_acknowledgement_for_another_group(cluster: Cluster) -> None:
+    """This driver sends the acknowledgement and the commit index in separate frames. The real server uses one frame."""
     frames = told(cluster)
     put(cluster, cluster.processes[1], 1)
     cluster.settle()
@@ -73,7 +75,7 @@ def test_an_acknowledgement_for_another_group_takes_it_along(cluster: Cluster) -
     assert sorted(host for host, _ in frames) == [1, 2, 3, 3]
 
 
-def test_entries_for_another_group_take_it_along(cluster: Cluster) -> None:
+def test_a_commit_index_is_piggybacked_on_entries_for_another_group(cluster: Cluster) -> None:
     host = cluster.processes[2].host
     voter = host.voters[host.leads()[0]]
     voter.raft.transfer(voter.raft.membership.replica_on(1), cluster.now_us, keep=True)
@@ -90,7 +92,7 @@ def test_entries_for_another_group_take_it_along(cluster: Cluster) -> None:
     assert frames == [(2, {AppendEntries}), (3, {AppendEntries})]
 
 
-def test_it_is_told_once(cluster: Cluster) -> None:
+def test_each_commit_index_is_sent_to_each_follower_once(cluster: Cluster) -> None:
     frames = told(cluster)
     leader = cluster.processes[1]
     (shard,) = leader.host.leads()
@@ -103,7 +105,7 @@ def test_it_is_told_once(cluster: Cluster) -> None:
     assert len(commits) == 1
 
 
-def test_a_replica_that_has_stopped_tells_nothing(cluster: Cluster) -> None:
+def test_a_stopped_replica_sends_no_commit_index(cluster: Cluster) -> None:
     frames = told(cluster)
     host = cluster.processes[1].host
     put(cluster, cluster.processes[1], 1)

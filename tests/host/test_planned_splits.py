@@ -1,4 +1,4 @@
-"""Real hosts and their coordinator: from writes, through measurements and reports, to splits."""
+"""Automatic splits with real hosts and their placement coordinator, from writes through host reports to the split."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Planned:
         self.cluster = Cluster(hosts, shards, config, partitioning=partitioning)
         self.sequences = count(1)
         for process in self.cluster.processes.values():
-            process.store.size_bytes = 1 << 40  # Only then does the store report how much it holds.
+            process.store.size_bytes = 1 << 40  # The simulated store reports its usage only if it has a size.
         for pair in combinations(self.cluster.processes, 2):
             self.cluster.connect(*pair)
         self.cluster.run(3)
@@ -61,7 +61,7 @@ class Planned:
         return state_of(self.survey()).shards
 
     def put(self, user_keys):
-        """Each key takes ``ROW_BYTES``."""
+        """Write ``user_keys``, with values that make each row exactly ``ROW_BYTES`` long."""
         shard_map, by_shard = map_of(self.survey()), {}
         for shard, key in map(shard_map.locate, user_keys):
             by_shard.setdefault(shard.shard, {})[key] = b"v" * (ROW_BYTES - HEADER_BYTES - len(key))
@@ -101,7 +101,7 @@ def test_a_large_shard_is_split_until_all_parts_are_small_enough(partitioning):
     assert not any(report.together_ms for reply in planned.survey() for report in reply.replicas)
 
 
-def test_nothing_is_walked_or_split_while_reshaping_is_off():
+def test_nothing_is_measured_or_split_while_reshaping_is_off():
     planned = Planned(reshaping=False, split_bytes=ROW_BYTES)
     planned.put(names(3000))
     planned.coordinate(4)
@@ -119,7 +119,7 @@ def test_uneven_halves_have_their_own_sizes(partitioning, boundary):
 
 
 @pytest.mark.parametrize(("others", "shards"), [(100 // HALF_SHARE_MIN - 1, 1), (100 // HALF_SHARE_MIN, 2)])
-def test_a_large_tag_sheds_only_parts_that_are_worth_a_shard(others, shards):
+def test_keys_next_to_a_large_tag_are_split_off_only_if_they_are_a_large_enough_share(others, shards):
     planned = Planned(split_bytes=100 * ROW_BYTES)
     planned.put(names(others) + names(200, b"{tag}"))
     planned.coordinate(8)
@@ -127,7 +127,7 @@ def test_a_large_tag_sheds_only_parts_that_are_worth_a_shard(others, shards):
     assert "cannot be divided" in planned.plan()
 
 
-def test_a_shard_is_measured_again_only_after_enough_change_and_a_rest():
+def test_a_shard_is_measured_again_only_after_enough_changes_and_a_pause():
     planned = Planned(split_bytes=100 * ROW_BYTES)
     planned.put(names(3200, b"{tag}"))
     measuring, began_us = planned.cluster.leader_of(1).host.measuring, planned.cluster.now_us

@@ -1,4 +1,4 @@
-"""Proofs of age between real hosts, on a network that takes no time."""
+"""Freshness proofs between real hosts, on a network without latency."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from tests.host.cluster import Cluster, Process, put_batch, write_request
 
 
 class Chain:
-    """Leader, follower, learner, leaf. ``asks`` are those that the follower sent; they are lost while ``is_cut``."""
+    """A leader, a follower, a learner below the follower, and a leaf learner below that.
+
+    ``asks`` records the follower's proof requests, which are dropped while ``is_cut`` is set.
+    """
 
     def __init__(self, raised: int = 1) -> None:
         self.cluster = cluster = Cluster(shards=1, raised=raised)
@@ -64,7 +67,7 @@ class Chain:
         return reply.error
 
     def prove(self, number: int, index: int = 1, age_us: int = 0) -> None:
-        """The follower gets a proof from the leader."""
+        """Deliver a proof from the leader to the follower, in reply to the ``Ask`` with this ``number``."""
         proof = Proof(self.shard, number, index, age_us)
         self.follower.host.step(PeerFrameReceived(self.cluster.now_us, self.leader.host.host, (proof,)))
         self.cluster.settle()
@@ -85,7 +88,7 @@ def test_a_bound_of_zero_sees_the_last_write_at_every_tier_without_any_timer(cha
         assert (reply.values, reply.age_us) == ([b"%d" % number], 0)
 
 
-def test_nothing_is_asked_while_nobody_reads(chain: Chain) -> None:
+def test_no_proof_is_requested_while_there_are_no_reads(chain: Chain) -> None:
     chain.read(chain.leaf, 100_000)
     chain.put(b"value")
     assert chain.is_idle()
@@ -103,13 +106,13 @@ def test_stale_reads_wait_for_nothing_and_renew_the_proof_once_a_second(chain: C
     assert len(chain.asks) == 3
 
 
-def test_an_age_allows_for_a_slow_clock_and_for_its_tick(chain: Chain) -> None:
+def test_an_age_includes_a_margin_for_clock_drift_and_one_tick(chain: Chain) -> None:
     chain.read(chain.leaf, 0)
     chain.cluster.run(0.999)
     assert (chain.answer(chain.leaf, chain.read(chain.leaf)).age_us or 0) >= (999_000 + 1) / 0.999
 
 
-def test_a_bounded_read_asks_ahead_at_half_its_bound_and_does_not_wait(chain: Chain) -> None:
+def test_a_bounded_read_requests_a_new_proof_at_half_its_bound_without_waiting_for_it(chain: Chain) -> None:
     chain.read(chain.leaf, 0)
     chain.asks.clear()
     chain.is_cut = True
@@ -127,7 +130,7 @@ def test_a_parent_answers_its_children_from_its_own_proof(chain: Chain) -> None:
     assert len(chain.asks) == 1
 
 
-def test_a_replica_that_is_cut_off_refuses_after_a_wait_then_at_once_and_recovers(chain: Chain) -> None:
+def test_a_partitioned_replica_refuses_after_a_wait_then_at_once_and_later_recovers(chain: Chain) -> None:
     chain.read(chain.leaf, 0)
     chain.is_cut = True
     first = chain.read(chain.leaf, 0)
@@ -143,20 +146,20 @@ def test_a_replica_that_is_cut_off_refuses_after_a_wait_then_at_once_and_recover
     chain.answer(chain.leaf, chain.read(chain.leaf, 0))
 
 
-def test_lost_asks_do_not_multiply_and_asking_ends(chain: Chain) -> None:
+def test_a_lost_proof_request_is_retransmitted_unchanged_and_not_forever(chain: Chain) -> None:
     chain.is_cut = True
     chain.read(chain.leaf, 0)
     chain.cluster.run(2.0)
     assert len(chain.asks) > 1
     assert len(set(chain.asks)) == 1
-    chain.cluster.run(40.0)  # The learners go on for a while, in search of a parent that answers.
+    chain.cluster.run(40.0)  # The learners keep retrying for a while, to find a responsive parent.
     chain.asks.clear()
     chain.cluster.run(10.0)
     assert not chain.asks
     assert chain.is_idle()
 
 
-def test_only_so_many_asks_are_under_way_and_later_readers_wait_for_the_next(chain: Chain) -> None:
+def test_proof_requests_in_flight_are_limited_and_later_reads_wait_for_the_next_one(chain: Chain) -> None:
     chain.is_cut = True
     reads = [chain.read(chain.follower, 0) for _ in range(ASKS_MAX + 3)]
     assert len(chain.asks) == ASKS_MAX
@@ -166,7 +169,7 @@ def test_only_so_many_asks_are_under_way_and_later_readers_wait_for_the_next(cha
     assert [reply.request_id for reply in chain.follower.replies] == reads
 
 
-def test_of_a_child_that_asks_too_much_the_oldest_asks_are_forgotten(chain: Chain) -> None:
+def test_the_oldest_proof_requests_of_a_sender_are_dropped_at_the_limit(chain: Chain) -> None:
     told: list[object] = []
     chain.cluster.loses = lambda source, target, message: bool(told.append(message))
     asks = tuple(Ask(chain.shard, number, 0) for number in range(100))
@@ -175,7 +178,7 @@ def test_of_a_child_that_asks_too_much_the_oldest_asks_are_forgotten(chain: Chai
     assert [each.number for each in told if isinstance(each, Proof)] == list(range(100 - ASKS_MAX, 100))
 
 
-def test_a_proof_that_fits_no_ask_or_comes_from_a_child_counts_for_nothing(chain: Chain) -> None:
+def test_a_proof_that_matches_no_request_or_comes_from_a_child_is_ignored(chain: Chain) -> None:
     chain.is_cut = True
     chain.read(chain.follower, 1_000)
     number = chain.asks[0].number
@@ -204,7 +207,7 @@ def test_a_token_from_before_a_recovery_is_refused(chain: Chain) -> None:
     assert isinstance(chain.refusal(chain.leaf, chain.read(chain.leaf, index=index)), InvalidArgument)
 
 
-def test_before_all_hosts_are_upgraded_only_the_leader_proves() -> None:
+def test_before_all_hosts_are_upgraded_only_the_leader_answers_bounded_reads() -> None:
     chain = Chain(raised=0)
     assert "upgraded" in str(chain.refusal(chain.follower, chain.read(chain.follower, 0)))
     chain.answer(chain.leader, chain.read(chain.leader, 0))

@@ -1,4 +1,4 @@
-"""What a host makes of the requests of ``backup`` and ``recover``, also of those that it must not follow."""
+"""How a host handles the requests of ``backup`` and ``recover``, including those that it must refuse."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ NOW_US = 1_800_000_000_000_000
 
 @pytest.fixture
 def cluster() -> Cluster:
-    """Host 1 is all that is left."""
+    """A cluster with one key written, of which only host 1 has survived."""
     hosts = Cluster(shards=1)
     hosts.run(3)
     hosts.ask(hosts.leader_of(1), write_request(99, 1, put_batch(1, {KEY: VALUE})))
@@ -46,7 +46,7 @@ def cluster() -> Cluster:
 
 
 def ask(cluster: Cluster, request: ClientRequest, connection: int = 1, seconds: float = 0.2) -> Any:
-    """The reply, or the class of the error."""
+    """Send a request to host 1, and return the reply, or the class of the error if it was refused."""
     process = cluster.processes[1]
     process.replies.clear()
     process.host.step(RequestReceived(cluster.now_us, connection, request))
@@ -55,7 +55,7 @@ def ask(cluster: Cluster, request: ClientRequest, connection: int = 1, seconds: 
     return type(reply.error) if isinstance(reply, ErrorReply) else reply
 
 
-def test_snapshots_are_few_and_go_with_their_connection_or_in_time(cluster: Cluster) -> None:
+def test_backup_snapshots_are_limited_and_dropped_on_disconnect_or_idle_timeout(cluster: Cluster) -> None:
     process, first = cluster.processes[1], FetchRequest(1, 1, 0, index_min=2)
     for connection in range(1, FETCHES_MAX + 1):
         assert ask(cluster, first, connection).chunks > 1
@@ -105,13 +105,13 @@ def test_a_snapshot_that_cannot_be_made_is_refused(cluster: Cluster) -> None:
     "mistake",
     [{"shard": 7}, {"start": 1}, {"start": TERM_MAX}, {"term": 0}, {"last_replica": 0}, {"others": (Member(9, 1),)}],
 )
-def test_a_life_that_cannot_be_changes_nothing(cluster: Cluster, mistake: dict[str, Any]) -> None:
+def test_an_invalid_force_recover_request_changes_nothing(cluster: Cluster, mistake: dict[str, Any]) -> None:
     before = ask(cluster, InventoryRequest(1))
     assert ask(cluster, attrs.evolve(REVIVE, **mistake)) is InvalidArgument
     assert ask(cluster, InventoryRequest(1)) == before
 
 
-def test_a_bad_snapshot_costs_nothing_and_a_second_operator_is_refused(cluster: Cluster) -> None:
+def test_a_bad_snapshot_loses_no_data_and_a_competing_recovery_is_refused(cluster: Cluster) -> None:
     ask(cluster, StageRequest(1, 1, 0, b"no chunk"))
     assert ask(cluster, attrs.evolve(REVIVE, staged_index=5, staged_term=1)) is Conflict
     assert [held.last_index for held in ask(cluster, InventoryRequest(1)).holdings] == [2]
@@ -129,7 +129,7 @@ def test_a_joint_configuration_needs_a_majority_of_each_half() -> None:
     assert can_elect([held[2], held[3], held[4]])
 
 
-def test_each_life_begins_above_all_before_it_whichever_it_comes_from() -> None:
+def test_each_recovery_epoch_starts_above_all_earlier_ones_whichever_it_derives_from() -> None:
     starts = [5000]
     for minute, parent in enumerate([0, 0, 1, 1, 3, 0]):
         starts.append(first_number(starts[parent] + 1000, NOW_US + minute * 60_000_000))
@@ -138,7 +138,7 @@ def test_each_life_begins_above_all_before_it_whichever_it_comes_from() -> None:
 
 
 @pytest.mark.parametrize("highest", [5000, first_number(0, NOW_US)])
-def test_a_clock_that_is_far_behind_is_not_believed(highest: int) -> None:
+def test_a_recovery_epoch_starts_above_the_old_counters_even_if_the_clock_is_far_behind(highest: int) -> None:
     assert first_number(highest, 20_000_000) > first_number(highest, 10_000_000) >= highest + NUMBERS_GAP
 
 

@@ -1,4 +1,7 @@
-"""Where replicas are: Raft's view, and those that it has not heard of yet (docs/protocol.md, "Members"; thesis 4.1)."""
+"""``ReplicaHosts``: the host of each replica, including senders that are in no known configuration.
+
+See docs/protocol.md, "Members", and thesis 4.1.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ pytestmark = pytest.mark.replaces_code
 
 
 class FakeGroup:
-    """As much of Raft as a roster asks for; ``asked`` counts how often. ``uncommitted`` members may be lost."""
+    """The part of ``Raft`` that ``ReplicaHosts`` uses.
+
+    ``lookups`` counts the calls of ``host_of``. The members in ``uncommitted`` are not in a committed configuration.
+    """
 
     def __init__(self, members: dict[int, int]) -> None:
         self.members = members
@@ -39,33 +45,33 @@ def group() -> FakeGroup:
 
 @pytest.fixture
 def roster(group: FakeGroup) -> ReplicaHosts:
-    return ReplicaHosts(group)  # type: ignore[arg-type]  # It asks for ``host_of`` alone.
+    return ReplicaHosts(group)  # type: ignore[arg-type]  # The fake has every method that is called.
 
 
-def test_members_are_where_raft_says_and_raft_is_asked_once(roster: ReplicaHosts, group: FakeGroup) -> None:
+def test_the_host_of_a_member_is_looked_up_in_raft_once_and_then_cached(roster: ReplicaHosts, group: FakeGroup) -> None:
     assert [roster[1], roster[2], roster[1], roster[2]] == [10, 20, 10, 20]
     assert group.asked == 2
 
 
-def test_what_nobody_knows_is_nowhere(roster: ReplicaHosts) -> None:
+def test_an_unknown_replica_has_no_host(roster: ReplicaHosts) -> None:
     assert roster[3] == NO_HOST
     assert len(roster) == 0, "nor is it remembered, so that lookups cost no memory"
 
 
-def test_nobody_speaks_for_a_member_on_another_host(roster: ReplicaHosts) -> None:
+def test_a_message_in_the_name_of_a_member_from_another_host_is_rejected(roster: ReplicaHosts) -> None:
     assert roster.meet(1, 10, is_answer=False)
     assert not roster.meet(1, 20, is_answer=False)
     assert roster[1] == 10
 
 
-def test_a_stranger_is_answered_where_it_spoke_from_last(roster: ReplicaHosts) -> None:
+def test_an_unconfirmed_sender_maps_to_the_host_of_its_last_message(roster: ReplicaHosts) -> None:
     assert roster.meet(3, 30, is_answer=False)
     assert roster[3] == 30
     assert roster.meet(3, 40, is_answer=False)
     assert roster[3] == 40
 
 
-def test_once_a_stranger_is_a_member_raft_alone_says_where_it_is(roster: ReplicaHosts, group: FakeGroup) -> None:
+def test_the_configuration_overrides_the_host_of_an_unconfirmed_sender(roster: ReplicaHosts, group: FakeGroup) -> None:
     roster.meet(3, 30, is_answer=False)
     group.members[3] = 33
     roster.reconfigured()
@@ -73,7 +79,7 @@ def test_once_a_stranger_is_a_member_raft_alone_says_where_it_is(roster: Replica
     assert not roster.meet(3, 30, is_answer=False)
 
 
-def test_an_uncommitted_configuration_refutes_answers_and_nobody_who_leads_or_stands_for_election(
+def test_an_uncommitted_configuration_rejects_replies_but_not_leaders_or_candidates(
     roster: ReplicaHosts, group: FakeGroup
 ) -> None:
     group.uncommitted = {2}
@@ -85,13 +91,13 @@ def test_an_uncommitted_configuration_refutes_answers_and_nobody_who_leads_or_st
     assert roster[2] == 20, "its configuration may still be committed"
 
 
-def test_strangers_are_still_known_after_a_configuration_without_them(roster: ReplicaHosts) -> None:
+def test_unconfirmed_senders_are_kept_across_a_configuration_change(roster: ReplicaHosts) -> None:
     roster.meet(3, 30, is_answer=False)
     roster.reconfigured()
     assert roster[3] == 30
 
 
-def test_of_too_many_strangers_the_one_met_first_is_forgotten(roster: ReplicaHosts) -> None:
+def test_the_oldest_unconfirmed_sender_is_evicted_at_the_limit(roster: ReplicaHosts) -> None:
     for replica in range(100, 100 + STRANGERS_MAX):
         roster.meet(replica, 5, is_answer=False)
     roster.meet(1_000, 5, is_answer=False)
@@ -100,7 +106,7 @@ def test_of_too_many_strangers_the_one_met_first_is_forgotten(roster: ReplicaHos
     assert len(roster) == STRANGERS_MAX
 
 
-# In a host.
+# The same rules in a complete host.
 
 
 @pytest.fixture
@@ -111,7 +117,7 @@ def cluster() -> Cluster:
 
 
 def sent_to(cluster: Cluster, process: Process, host: int) -> list[object]:
-    """What ``process`` says to ``host`` in its next turn and once that is durable."""
+    """Run one turn of ``process``, including its log write, and return the messages that it sends to ``host``."""
     turn = process.host.begin_turn(cluster.now_us)
     messages = list(turn.messages)
     if turn.log_batch is not None:
@@ -124,7 +130,7 @@ def hear(cluster: Cluster, process: Process, host: int, message: object) -> None
     process.host.step(PeerFrameReceived(cluster.now_us, host, (message,)))  # type: ignore[arg-type]
 
 
-def test_a_follower_appends_what_a_leader_sends_that_it_has_never_heard_of(cluster: Cluster) -> None:
+def test_a_follower_accepts_append_entries_from_a_leader_outside_its_configuration(cluster: Cluster) -> None:
     """ "A server accepts AppendEntries requests from a leader that is not part of the server's latest
     configuration" (thesis 4.1)."""
     follower = follower_of(cluster)
@@ -139,7 +145,7 @@ def test_a_follower_appends_what_a_leader_sends_that_it_has_never_heard_of(clust
     assert (reply.to_replica, reply.success) == (99, True)
 
 
-def test_a_voter_considers_a_candidate_that_it_has_never_heard_of(cluster: Cluster) -> None:
+def test_a_voter_grants_its_vote_to_a_candidate_outside_its_configuration(cluster: Cluster) -> None:
     """ "A server grants its vote to a candidate that is not part of its current latest configuration"."""
     follower = follower_of(cluster)
     raft = follower.host.voters[SHARD].raft
@@ -151,7 +157,7 @@ def test_a_voter_considers_a_candidate_that_it_has_never_heard_of(cluster: Clust
     assert [reply.vote_granted for reply in replies if isinstance(reply, RequestVoteReply)] == [True]
 
 
-def test_nobody_speaks_for_the_leader_from_another_host(cluster: Cluster) -> None:
+def test_a_message_in_the_name_of_the_leader_from_another_host_is_refused(cluster: Cluster) -> None:
     leader, follower = cluster.leader_of(SHARD).host.voters[SHARD].raft, follower_of(cluster)
     raft = follower.host.voters[SHARD].raft
     follower.host.begin_turn(cluster.now_us)
@@ -164,7 +170,7 @@ def test_nobody_speaks_for_the_leader_from_another_host(cluster: Cluster) -> Non
     assert [type(note) for note in turn.log_events] == [Refused]
 
 
-def test_a_removed_replica_is_addressed_no_more(cluster: Cluster) -> None:
+def test_a_leader_sends_nothing_to_a_removed_replica(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     voter = leader.host.voters[SHARD]
     removed = next(m for m in voter.raft.membership.members if m.replica != voter.raft.replica)

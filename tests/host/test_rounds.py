@@ -1,4 +1,4 @@
-"""Rounds between hosts: who rests on them, what wakes a group, and what counts for nothing."""
+"""Host-level heartbeat rounds: when groups become quiescent, what wakes them, and which rounds are ignored."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from tests.host.cluster import Cluster, Process
 from tests.host.test_host import SHARD, follower_of, put, read
 
 HANDED_BACK_SECONDS = RaftConfig().preferred_after_ms / 1000 + 0.5
-"""After this a preferred replica that lives leads again; until then its group does not rest."""
+"""The time after which a live preferred replica leads again. Until then its group does not become quiescent."""
 
 
 class Wire(Cluster):
-    """A cluster that counts what is sent and loses what it is told to."""
+    """A cluster that counts its messages, and drops those of the ``lost`` types or from or to an ``isolated`` host."""
 
     def __init__(self, shards: int = 2, config: HostConfig | None = None) -> None:
         super().__init__(shards=shards, config=config)
@@ -78,7 +78,7 @@ def all_rest(processes: Iterable[Process]) -> bool:
     return all(rests(process, shard) for process in processes for shard in process.host.voters)
 
 
-def test_idle_groups_send_rounds_of_their_hosts_and_nothing_else(cluster: Wire) -> None:
+def test_idle_groups_send_only_host_level_rounds(cluster: Wire) -> None:
     cluster.run(10)
     assert set(cluster.sent) == {Round, RoundReply}
     assert cluster.sent[Round] == cluster.sent[RoundReply]
@@ -97,7 +97,7 @@ def test_a_hundred_idle_groups_cost_as_many_messages_as_two() -> None:
     assert cluster.sent[Round] <= 6 * (5 * 10 + 1)
 
 
-def test_a_write_wakes_its_group_and_it_rests_again(cluster: Wire) -> None:
+def test_a_write_wakes_its_group_which_then_becomes_quiescent_again(cluster: Wire) -> None:
     leader = cluster.leader_of(SHARD)
     put(cluster, leader, 1, b"k")
     cluster.settle()
@@ -107,7 +107,7 @@ def test_a_write_wakes_its_group_and_it_rests_again(cluster: Wire) -> None:
     assert all_rest(cluster.processes.values())
 
 
-def test_two_hosts_that_follow_each_other_exchange_one_frame_each_way_between_two_rounds(cluster: Wire) -> None:
+def test_two_hosts_that_follow_each_other_exchange_one_frame_each_way_per_round(cluster: Wire) -> None:
     cluster.run(2)
     cluster.forget()
     cluster.frames.clear()
@@ -124,7 +124,7 @@ def test_two_hosts_that_follow_each_other_exchange_one_frame_each_way_between_tw
     [(50, 166), (166, 166)],
     ids=["a third of the election timeout", "no more often than heartbeats"],
 )
-def test_how_far_rounds_lie_apart(heartbeat_ms: int, round_ms: int) -> None:
+def test_rounds_are_sent_at_the_expected_interval(heartbeat_ms: int, round_ms: int) -> None:
     config = HostConfig(raft=RaftConfig(heartbeat_ms=heartbeat_ms, election_timeout_ms=500))
     cluster = Wire(config=config)
     cluster.run(HANDED_BACK_SECONDS)
@@ -134,7 +134,7 @@ def test_how_far_rounds_lie_apart(heartbeat_ms: int, round_ms: int) -> None:
     assert 3000 // round_ms - 3 <= max(cluster.frames.values()) <= 3000 // round_ms + 3
 
 
-def test_a_linearizable_read_sends_a_round_of_the_groups_own(cluster: Wire) -> None:
+def test_a_linearizable_read_needs_a_heartbeat_round_of_its_own_group(cluster: Wire) -> None:
     leader = cluster.leader_of(SHARD)
     cluster.lost.add(Heartbeat)
     read(leader, cluster, 1, b"k", Consistency.LINEARIZABLE)
@@ -146,14 +146,14 @@ def test_a_linearizable_read_sends_a_round_of_the_groups_own(cluster: Wire) -> N
     assert isinstance(cluster.reply_to(leader, 1), ReadReply)
 
 
-def test_with_leases_on_no_group_rests() -> None:
+def test_with_leases_on_no_group_becomes_quiescent() -> None:
     cluster = Wire(config=HostConfig(raft=RaftConfig(lease_ms=300)))
     cluster.run(3)
     assert cluster.sent[Round] == 0
     assert cluster.sent[Heartbeat] > 0
 
 
-def test_when_a_host_falls_silent_each_of_its_groups_is_led_again_and_nobody_votes_when_it_returns() -> None:
+def test_the_groups_of_a_silent_host_elect_new_leaders_and_its_return_causes_no_election() -> None:
     cluster = Wire(shards=60)
     cluster.run(3)
     dead = cluster.leader_of(SHARD)
@@ -179,7 +179,7 @@ def test_when_a_host_falls_silent_each_of_its_groups_is_led_again_and_nobody_vot
     assert all_rest(cluster.processes.values())
 
 
-def test_a_closed_connection_lets_followers_that_rest_ask_early(cluster: Wire) -> None:
+def test_a_closed_connection_makes_quiescent_followers_start_an_early_pre_vote(cluster: Wire) -> None:
     leader = cluster.leader_of(SHARD)
     host = leader.host.host
     cluster.isolated.add(host)
@@ -190,7 +190,7 @@ def test_a_closed_connection_lets_followers_that_rest_ask_early(cluster: Wire) -
     assert cluster.leader_of(SHARD) is not leader
 
 
-def test_a_host_that_comes_back_unnoticed_wakes_its_leaders_by_asking(cluster: Wire) -> None:
+def test_a_follower_that_returns_without_reconnecting_rejoins_without_a_leader_change(cluster: Wire) -> None:
     leader = cluster.leader_of(SHARD)
     lost = follower_of(cluster)
     cluster.isolated.add(lost.host.host)
@@ -204,7 +204,7 @@ def test_a_host_that_comes_back_unnoticed_wakes_its_leaders_by_asking(cluster: W
     assert all_rest(cluster.processes.values())
 
 
-def test_a_group_at_rest_asks_a_silent_follower_now_and_then_unless_its_connection_is_closed(cluster: Wire) -> None:
+def test_a_quiescent_group_probes_a_silent_follower_unless_its_connection_is_closed(cluster: Wire) -> None:
     lost = follower_of(cluster)
     cluster.isolated.add(lost.host.host)
     cluster.run(3)
@@ -223,7 +223,7 @@ def test_a_group_at_rest_asks_a_silent_follower_now_and_then_unless_its_connecti
     assert all_rest(others)
 
 
-def test_a_follower_that_restarted_is_excepted_until_it_heard_its_leader(cluster: Wire) -> None:
+def test_rounds_do_not_count_for_a_restarted_follower_until_its_leader_has_contacted_it(cluster: Wire) -> None:
     leader, follower = cluster.leader_of(SHARD), follower_of(cluster)
     follower.start(cluster.now_us)
     cluster.run(1)
@@ -236,7 +236,7 @@ def test_a_follower_that_restarted_is_excepted_until_it_heard_its_leader(cluster
     assert all_rest(cluster.processes.values())
 
 
-def test_a_leader_that_restarted_counts_on_above_its_former_rounds(cluster: Wire) -> None:
+def test_a_restarted_leader_numbers_its_rounds_above_its_earlier_ones(cluster: Wire) -> None:
     leader = cluster.leader_of(SHARD)
     host = leader.host.host
     listeners = [process for process in cluster.processes.values() if process is not leader]
@@ -249,7 +249,7 @@ def test_a_leader_that_restarted_counts_on_above_its_former_rounds(cluster: Wire
     assert all(first.number > number for number in before)
 
 
-def test_a_change_of_the_list_that_is_lost_is_told_again(cluster: Wire) -> None:
+def test_a_lost_change_to_the_list_of_quiescent_groups_is_sent_again(cluster: Wire) -> None:
     leader = cluster.leader_of(SHARD)
     put(cluster, leader, 1, b"k")
     cluster.lost.add(Round)
@@ -261,7 +261,7 @@ def test_a_change_of_the_list_that_is_lost_is_told_again(cluster: Wire) -> None:
     assert cluster.log_events_of(Campaigned) == []
 
 
-def test_lost_answers_change_nothing_but_the_groups_wake(cluster: Wire) -> None:
+def test_lost_round_replies_wake_the_groups_but_cause_no_election(cluster: Wire) -> None:
     leader = cluster.leader_of(SHARD)
     cluster.lost.add(RoundReply)
     cluster.run(0.8)
@@ -270,7 +270,7 @@ def test_lost_answers_change_nothing_but_the_groups_wake(cluster: Wire) -> None:
     assert cluster.log_events_of(Campaigned) == []
 
 
-def test_rounds_of_a_stale_leader_are_excepted_after_a_higher_term(cluster: Wire) -> None:
+def test_rounds_of_a_stale_leader_do_not_count_for_a_follower_with_a_higher_term(cluster: Wire) -> None:
     stale = cluster.leader_of(SHARD)
     _, _, message = cluster.last[Round]
     assert isinstance(message, Round)
@@ -286,7 +286,7 @@ def test_rounds_of_a_stale_leader_are_excepted_after_a_higher_term(cluster: Wire
     assert not rests(follower)
 
 
-def test_a_leader_whose_follower_saw_a_higher_term_gives_way(cluster: Wire) -> None:
+def test_a_quiescent_leader_steps_down_if_its_follower_has_a_higher_term(cluster: Wire) -> None:
     stale, follower = cluster.leader_of(SHARD), follower_of(cluster)
     raft = follower.host.voters[SHARD].raft
     term = raft.term
@@ -296,7 +296,7 @@ def test_a_leader_whose_follower_saw_a_higher_term_gives_way(cluster: Wire) -> N
     assert stale.host.voters[SHARD].raft.term > term, "the exception made it ask, and the answer deposed it"
 
 
-def test_a_round_twice_or_overtaken_counts_for_nothing(cluster: Wire) -> None:
+def test_a_duplicate_or_reordered_round_is_ignored(cluster: Wire) -> None:
     _, receiver, message = cluster.last[Round]
     assert isinstance(message, Round)
     process = cluster.processes[receiver]
@@ -334,7 +334,9 @@ def test_an_impossible_round_is_refused_and_changes_nothing(cluster: Wire, messa
 @pytest.mark.parametrize(
     "place", [QuiescentGroup(99, 1, 1, 2), QuiescentGroup(SHARD, 2**63, 1, 2), QuiescentGroup(SHARD, 1, 9, 9)]
 )
-def test_a_place_that_cannot_be_is_excepted(cluster: Wire, place: QuiescentGroup) -> None:
+def test_an_invalid_group_in_a_round_is_reported_in_the_reply_and_changes_nothing(
+    cluster: Wire, place: QuiescentGroup
+) -> None:
     follower = follower_of(cluster)
     term = follower.host.voters[SHARD].raft.term
     sender = cluster.leader_of(SHARD).host.host
@@ -345,7 +347,7 @@ def test_a_place_that_cannot_be_is_excepted(cluster: Wire, place: QuiescentGroup
     assert follower.host.voters[SHARD].raft.role is Role.FOLLOWER
 
 
-def test_a_long_list_is_told_in_parts() -> None:
+def test_a_long_list_of_quiescent_groups_is_sent_in_parts() -> None:
     contact = Contact(10)
     for shard in range(1, 6):
         contact.lead(QuiescentGroup(shard, 1, 1, 2), 0)
@@ -363,7 +365,7 @@ def test_a_long_list_is_told_in_parts() -> None:
     assert contact.changes_since(0, 9) == (17, [1, 4, 5])
 
 
-def test_hosts_fall_into_step_so_that_all_rounds_cost_few_wake_ups() -> None:
+def test_hosts_synchronize_their_rounds_to_save_wake_ups() -> None:
     cluster = Wire(shards=30)
     cluster.run(3)
     assert all(process.host.leads() for process in cluster.processes.values())

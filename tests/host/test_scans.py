@@ -1,4 +1,4 @@
-"""A page of a scan at a replica: the same user keys of each slot, and a range that is longer than the shard."""
+"""Scan pages at a replica: a range of user keys in every slot, the lowest keys, and ranges beyond the shard's end."""
 
 from __future__ import annotations
 
@@ -43,7 +43,9 @@ slots = st.sampled_from([b"\0\0", b"\0\1", b"\0\xff", b"\1\0", b"\xff\xff"])
     limit=st.integers(1, 5),
     room=st.sampled_from([1, 1000]),
 )
-def test_pages_have_the_wanted_keys_of_every_slot(keys: set[bytes], within: KeyRange, limit: int, room: int) -> None:
+def test_pages_contain_the_requested_range_of_user_keys_from_every_slot(
+    keys: set[bytes], within: KeyRange, limit: int, room: int
+) -> None:
     machine, found = machine_with(keys), []
     start: bytes | None = b""
     while start is not None:
@@ -56,14 +58,14 @@ def test_pages_have_the_wanted_keys_of_every_slot(keys: set[bytes], within: KeyR
     assert found == sorted(key for key in keys if within.holds(key[2:]))
 
 
-def test_a_page_ends_after_its_slots_only_if_a_later_slot_has_keys() -> None:
+def test_a_page_that_reaches_its_slot_limit_has_a_continuation_only_if_more_keys_exist() -> None:
     for last, rest in ((b"\3\xffa", None), (b"\4\0a", b"\4\0a")):
         page = scan_page(machine_with([b"\0\0a", last]), request(b"", KeyRange(b"a", b"b")), 100, 1 << 20)
         assert page is not None
         assert page.next_start == rest
 
 
-def test_a_shard_that_ends_sooner_than_the_client_believes_says_that_there_is_more() -> None:
+def test_a_scan_beyond_the_end_of_the_shard_reports_that_there_is_more() -> None:
     machine = machine_with([b"\0\0a"], end=b"\1\0")
     for within in (None, KeyRange(b"a", b"b"), NO_KEYS):
         page = scan_page(machine, request(b"", within), 100, 1 << 20)

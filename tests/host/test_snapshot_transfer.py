@@ -1,4 +1,4 @@
-"""One full copy on its way: what the receiver says steers the sender, whatever the network does."""
+"""One snapshot transfer: its sender, its receiver, and both together on an unreliable network."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def sender_of(copy: SnapshotSpooled) -> SnapshotSender:
 
 
 def take_chunks(sender: SnapshotSender, now_us: int) -> list[SnapshotChunk]:
-    """All that may leave at that moment."""
+    """Take every chunk that the sender may send at ``now_us``."""
     taken = []
     while sender.has_chunk:
         taken.append(sender.take_chunk(now_us))
@@ -42,7 +42,7 @@ def take_chunks(sender: SnapshotSender, now_us: int) -> list[SnapshotChunk]:
 
 
 def chunks_of(copy: SnapshotSpooled) -> list[SnapshotChunk]:
-    """All chunks of a copy, in order, as a sender with a wide window sends them."""
+    """Return all chunks of a snapshot in order, from a sender whose window is large enough for all of them."""
     sender = SnapshotSender(TARGET, Limits(snapshot_chunks_in_flight_max=1000), data_of)
     sender.begin(copy)
     return take_chunks(sender, 0)
@@ -79,12 +79,12 @@ def test_a_sender_waits_for_its_snapshot() -> None:
     assert numbers(take_chunks(sender, 0)) == [0, 1, 2, 3]
 
 
-def test_a_chunk_says_what_it_is_part_of() -> None:
+def test_a_chunk_identifies_its_snapshot() -> None:
     (chunk, *_) = take_chunks(sender_of(spooled()), 0)
     assert chunk == SnapshotChunk(SHARD, 5, 1, 3, 11, 100, 4, 0, 6, chunk.checksum, b"chunk 0 of copy 11")
 
 
-def test_a_bounded_number_of_chunks_is_on_its_way() -> None:
+def test_the_number_of_chunks_in_flight_is_limited() -> None:
     sender = sender_of(spooled())
     take_chunks(sender, 0)
     assert take_chunks(sender, 1) == []
@@ -92,7 +92,7 @@ def test_a_bounded_number_of_chunks_is_on_its_way() -> None:
     assert numbers(take_chunks(sender, 2)) == [4, 5]
 
 
-def test_the_copy_is_finished_when_the_receiver_needs_no_further_chunk() -> None:
+def test_the_transfer_is_finished_when_the_receiver_needs_no_further_chunk() -> None:
     sender = sender_of(spooled())
     sender.received(reply_to(spooled(), 5), 1)
     assert sender.state is SenderState.SENDING
@@ -101,14 +101,14 @@ def test_the_copy_is_finished_when_the_receiver_needs_no_further_chunk() -> None
     assert take_chunks(sender, 2) == []
 
 
-def test_a_sender_resumes_where_the_receiver_says_it_is() -> None:
+def test_a_sender_resumes_at_the_chunk_that_the_receiver_requests() -> None:
     sender = sender_of(spooled(chunks=20))
     take_chunks(sender, 0)
     sender.received(reply_to(spooled(), 9), 1)
     assert numbers(take_chunks(sender, 1)) == [9, 10, 11, 12]
 
 
-def test_what_is_not_answered_for_a_second_is_sent_again() -> None:
+def test_unacknowledged_chunks_are_sent_again_after_a_second() -> None:
     sender = sender_of(spooled())
     take_chunks(sender, 0)
     sender.received(reply_to(spooled(), 1), 300_000)
@@ -120,7 +120,7 @@ def test_what_is_not_answered_for_a_second_is_sent_again() -> None:
     assert numbers(take_chunks(sender, 1_300_000)) == [1, 2, 3, 4]
 
 
-def test_a_repeated_reply_makes_it_go_back_once() -> None:
+def test_duplicate_replies_make_the_sender_retransmit_only_once() -> None:
     sender = sender_of(spooled())
     take_chunks(sender, 0)
     sender.received(reply_to(spooled(), 1), 1)
@@ -142,7 +142,7 @@ def test_a_receiver_that_was_restarted_is_sent_everything_again() -> None:
     assert numbers(take_chunks(sender, SECOND_US + 2)) == [0, 1, 2, 3]
 
 
-def test_replies_to_another_copy_and_replies_that_make_no_sense_change_nothing() -> None:
+def test_invalid_replies_and_replies_for_another_snapshot_are_ignored() -> None:
     sender = sender_of(spooled())
     take_chunks(sender, 0)
     sender.received(reply_to(spooled(snapshot_id=10), 6), 1)
@@ -151,13 +151,13 @@ def test_replies_to_another_copy_and_replies_that_make_no_sense_change_nothing()
     assert take_chunks(sender, 1) == []
 
 
-def test_a_refused_copy_failed() -> None:
+def test_a_refusal_fails_the_transfer() -> None:
     sender = sender_of(spooled())
     sender.received(reply_to(spooled(), 0, refused=True), 1)
     assert (sender.state, sender.was_refused) == (SenderState.FAILED, True)
 
 
-def test_a_silent_receiver_is_given_up() -> None:
+def test_a_transfer_to_a_silent_receiver_fails() -> None:
     sender = sender_of(spooled())
     for second in range(10):
         sender.tick(second * SECOND_US)
@@ -169,13 +169,13 @@ def test_a_silent_receiver_is_given_up() -> None:
 
 
 def in_flight(sender: SnapshotSender, seconds: range) -> None:
-    """The receiver says all the time that it receives part of a long message."""
+    """Run the sender through ``seconds``, while the receiver reports a partly received frame every 100 ms."""
     for tenth in range(10 * seconds.start, 10 * seconds.stop):
         sender.is_receiving(tenth * SECOND_US // 10)
         sender.tick(tenth * SECOND_US // 10)
 
 
-def test_what_is_on_its_way_over_a_slow_link_is_not_sent_again() -> None:
+def test_chunks_in_flight_on_a_slow_link_are_not_sent_again() -> None:
     sender = sender_of(spooled(chunks=20))
     assert numbers(take_chunks(sender, 0)) == [0, 1, 2, 3]
     in_flight(sender, range(25))
@@ -184,14 +184,14 @@ def test_what_is_on_its_way_over_a_slow_link_is_not_sent_again() -> None:
     assert numbers(take_chunks(sender, 25 * SECOND_US)) == [4]
 
 
-def test_a_receiver_that_is_busy_for_ever_may_have_lost_a_chunk() -> None:
+def test_chunks_are_eventually_sent_again_even_if_the_link_stays_busy() -> None:
     sender = sender_of(spooled(chunks=20))
     take_chunks(sender, 0)
     in_flight(sender, range(31))
     assert numbers(take_chunks(sender, 31 * SECOND_US)) == [0, 1, 2, 3]
 
 
-def test_the_wait_for_the_next_answer_is_measured_by_the_last() -> None:
+def test_the_retry_timeout_on_a_slow_link_follows_the_latency_of_the_last_reply() -> None:
     sender = sender_of(spooled(chunks=20))
     take_chunks(sender, 0)
     in_flight(sender, range(29))
@@ -203,7 +203,7 @@ def test_the_wait_for_the_next_answer_is_measured_by_the_last() -> None:
     assert numbers(take_chunks(sender, 88 * SECOND_US)) == [4, 5, 6, 7]
 
 
-def test_chunks_that_arrive_twice_over_a_slow_link_are_not_taken_for_lost_ones() -> None:
+def test_replies_to_duplicate_chunks_on_a_slow_link_cause_no_retransmission() -> None:
     sender = sender_of(spooled(chunks=20))
     take_chunks(sender, 0)
     in_flight(sender, range(31))
@@ -215,7 +215,7 @@ def test_chunks_that_arrive_twice_over_a_slow_link_are_not_taken_for_lost_ones()
     assert take_chunks(sender, 33 * SECOND_US) == []
 
 
-def test_a_receiver_that_says_nothing_more_is_given_up_on_a_slow_link_too() -> None:
+def test_a_transfer_on_a_slow_link_also_fails_if_the_receiver_goes_silent() -> None:
     sender = sender_of(spooled())
     take_chunks(sender, 0)
     in_flight(sender, range(5))
@@ -226,7 +226,7 @@ def test_a_receiver_that_says_nothing_more_is_given_up_on_a_slow_link_too() -> N
 # The receiver.
 
 
-def test_chunks_are_staged_in_order_and_answered_and_the_last_has_the_copy_installed() -> None:
+def test_chunks_are_staged_and_acknowledged_in_order_and_the_last_starts_the_install() -> None:
     receiver = SnapshotReceiver(SHARD, LIMITS)
     first, second = chunks_of(spooled(chunks=2))
     assert receiver.receive(SOURCE, first, 50, 0) == Received(
@@ -271,7 +271,7 @@ def test_a_slow_disk_slows_the_sender_down() -> None:
     assert next_number(receiver.receive(SOURCE, later[1], 50, 0)) == 2
 
 
-def test_a_damaged_chunk_is_asked_for_again_and_twice_damaged_the_copy_is_refused() -> None:
+def test_a_damaged_chunk_is_requested_again_and_a_second_failure_refuses_the_snapshot() -> None:
     receiver = SnapshotReceiver(SHARD, LIMITS)
     chunks = chunks_of(spooled())
     receiver.receive(SOURCE, chunks[0], 50, 0)
@@ -285,7 +285,7 @@ def test_a_damaged_chunk_is_asked_for_again_and_twice_damaged_the_copy_is_refuse
     assert index_being_received(receiver) is None
 
 
-def test_a_copy_that_is_not_newer_than_the_own_state_is_refused() -> None:
+def test_a_snapshot_that_is_not_newer_than_the_local_state_is_refused() -> None:
     receiver = SnapshotReceiver(SHARD, LIMITS)
     received = receiver.receive(SOURCE, chunks_of(spooled(index=100))[0], 100, 0)
     assert received.reply is not None
@@ -293,7 +293,7 @@ def test_a_copy_that_is_not_newer_than_the_own_state_is_refused() -> None:
     assert received.commands == ()
 
 
-def test_a_copy_in_the_making_is_refused_once_the_own_state_passed_it() -> None:
+def test_a_partly_received_snapshot_is_refused_once_the_local_state_reaches_its_index() -> None:
     receiver = SnapshotReceiver(SHARD, LIMITS)
     chunks = chunks_of(spooled(index=100, chunks=2))
     receiver.receive(SOURCE, chunks[0], 50, 0)
@@ -312,13 +312,13 @@ def test_a_chunk_with_an_impossible_number_is_refused(number: int, chunks: int) 
     assert received.reply.refused
 
 
-def test_a_receiver_that_knows_nothing_of_a_copy_asks_for_its_beginning() -> None:
+def test_a_receiver_requests_the_first_chunk_of_an_unknown_snapshot() -> None:
     receiver = SnapshotReceiver(SHARD, LIMITS)
     received = receiver.receive(SOURCE, chunks_of(spooled())[3], 50, 0)
     assert (next_number(received), received.commands) == (0, ())
 
 
-def test_chunks_of_two_copies_never_mix() -> None:
+def test_chunks_of_two_snapshots_never_mix() -> None:
     receiver = SnapshotReceiver(SHARD, LIMITS)
     old, later = chunks_of(spooled(11)), chunks_of(spooled(12, index=100))
     receiver.receive(SOURCE, old[0], 50, 0)
@@ -329,7 +329,7 @@ def test_chunks_of_two_copies_never_mix() -> None:
     assert next_number(receiver.receive(SOURCE, later[1], 50, 0)) == 2
 
 
-def test_a_copy_of_another_source_takes_over_when_it_is_newer_or_the_first_fell_silent() -> None:
+def test_another_source_takes_over_if_its_snapshot_is_newer_or_the_first_is_silent() -> None:
     receiver = SnapshotReceiver(SHARD, LIMITS)
     ours = chunks_of(spooled(11, index=100))
     receiver.receive(SOURCE, ours[0], 50, 0)
@@ -341,7 +341,7 @@ def test_a_copy_of_another_source_takes_over_when_it_is_newer_or_the_first_fell_
     assert index_being_received(receiver) == 101
 
 
-def test_while_a_copy_is_installed_its_sender_hears_that_the_receiver_lives() -> None:
+def test_a_receiver_keeps_replying_to_its_sender_while_it_installs_the_snapshot() -> None:
     receiver = SnapshotReceiver(SHARD, LIMITS)
     (only,) = chunks_of(spooled(chunks=1))
     receiver.receive(SOURCE, only, 50, 0)
@@ -353,7 +353,7 @@ def test_while_a_copy_is_installed_its_sender_hears_that_the_receiver_lives() ->
     assert next_number(receiver.receive(SOURCE, only, 100, 2)) == 1, "the last answer was lost"
 
 
-def test_an_installation_that_was_not_asked_for_is_no_news() -> None:
+def test_the_completion_of_an_install_that_was_not_requested_is_ignored() -> None:
     receiver = SnapshotReceiver(SHARD, LIMITS)
     assert receiver.installed(1) is None
     (only,) = chunks_of(spooled(chunks=1))
@@ -362,11 +362,11 @@ def test_an_installation_that_was_not_asked_for_is_no_news() -> None:
     assert receiver.installing
 
 
-# Both, with a network between them.
+# Sender and receiver together, on an unreliable network.
 
 
 class Transfer:
-    """A sender, a receiver, and a network that loses, doubles, reorders and damages by its seed."""
+    """A sender, a receiver, and a seeded network that loses, duplicates, reorders and corrupts messages."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -452,7 +452,7 @@ class Transfer:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_under_loss_doubling_reordering_damage_and_restarts_a_copy_arrives_whole_or_not_at_all(seed: int) -> None:
+def test_under_network_faults_and_restarts_a_snapshot_is_installed_intact_or_not_at_all(seed: int) -> None:
     transfer = Transfer(seed)
     for _ in range(400):
         transfer.step()

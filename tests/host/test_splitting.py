@@ -1,4 +1,4 @@
-"""What the leaders of the register and of a parent answer to the requests of a split."""
+"""How split requests are handled by the leaders of the register (shard 1, which records splits) and of the parent."""
 
 from shardraft.errors import Conflict, InvalidArgument, WrongShard
 from shardraft.host.splits.leader import DRAIN_US_MAX, FLUSH_US_MAX
@@ -37,7 +37,7 @@ def is_error(reply, kind, text):
     return isinstance(reply.error, kind) and text in str(reply.error)
 
 
-def test_the_register_takes_one_of_two_competing_intents():
+def test_the_register_accepts_only_one_of_two_competing_intents():
     cluster = SplittingCluster()
     first, second = cluster.record(FIRST), cluster.record(Split(2, 2, 4, LOWER))
     assert isinstance(cluster.outcome(first), SplitReply)
@@ -77,7 +77,7 @@ def test_a_split_waits_for_an_open_transaction():
     assert cluster.machine(4).get(UPPER + b"key").value == b"new"
 
 
-def test_a_split_gives_way_to_a_transaction_that_stays_open():
+def test_a_split_is_cancelled_if_a_transaction_stays_open():
     cluster = SplittingCluster()
     cluster.lose(Vote)
     cluster.transact(put(cluster.a), put(UPPER + b"key"))
@@ -97,7 +97,7 @@ def test_a_parent_is_not_split_again_while_its_child_has_no_leader():
     assert is_error(cluster.outcome(second, 0.2), Conflict, "shard 4 from its last split has no leader")
 
 
-def test_an_empty_child_takes_a_snapshot_if_its_parent_stays_behind():
+def test_an_empty_child_accepts_a_snapshot_if_its_local_parent_stays_behind():
     cluster = SplittingCluster()
     cluster.write(put(UPPER + b"key", b"kept"))
     behind = next(process for process in cluster.processes.values() if 2 not in process.host.leads())

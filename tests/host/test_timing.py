@@ -1,4 +1,4 @@
-"""Few turns look whose time has come: those that a deadline asked for, and one every now and then."""
+"""A turn checks the host's timers only if a deadline has passed, or once per ``POLL_US``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.replaces_code
 
 
 class Parts:
-    """All parts of a host that wait for time to pass; ``looks`` has the times at which they were told of it."""
+    """Fakes for the parts of a host that have timers. ``polls`` records the times at which ``Timing`` ticked them."""
 
     def __init__(self) -> None:
         self.looks: list[int] = []
@@ -34,7 +34,7 @@ class Parts:
         self.timing = Timing(context, deadlines, piggybacking, disk_watch)
 
 
-def test_a_turn_looks_when_the_deadline_that_was_told_has_come() -> None:
+def test_a_turn_checks_the_timers_once_the_reported_deadline_has_passed() -> None:
     for place in range(8):
         parts = Parts()
         parts.timing.turn(0)
@@ -46,14 +46,14 @@ def test_a_turn_looks_when_the_deadline_that_was_told_has_come() -> None:
         assert parts.looks == [0, 500]
 
 
-def test_a_host_that_takes_turn_after_turn_looks_now_and_then() -> None:
+def test_a_busy_host_checks_its_timers_once_per_poll_interval() -> None:
     parts = Parts()
     for now_us in range(0, 3 * POLL_US, POLL_US // 4):
         parts.timing.turn(now_us)
     assert parts.looks == [0, POLL_US, 2 * POLL_US]
 
 
-def test_whose_time_has_come_is_told_and_takes_part_in_the_turn() -> None:
+def test_a_due_voter_is_ticked_and_takes_part_in_the_turn() -> None:
     parts = Parts()
     ticked: list[int] = []
     parts.due = [SimpleNamespace(tick=ticked.append)]

@@ -52,9 +52,9 @@ def test_an_acknowledged_transaction_is_applied_once_in_all_shards(hosts, voters
     assert list(result.outcomes) == [Outcome.WRITTEN, Outcome.WRITTEN, Outcome.KEPT]
     assert result.revisions[:2] == (2, 1)
     assert [cluster.value(key) for key in (a, b, c)] == [b"1", None, b"3"]
-    assert cluster.send(batch)().result == result  # From the open record.
+    assert cluster.send(batch)().result == result  # The open transaction's record answers this retry.
     cluster.finish()
-    assert cluster.send(batch)().result == result  # From the session.
+    assert cluster.send(batch)().result == result  # The session answers this retry.
     reply = cluster.snapshot(c, b, a)()
     assert (reply.values, reply.revisions) == ([b"3", None, b"1"], [2, 0, 1])
     cluster.finish()
@@ -80,7 +80,7 @@ def test_concurrent_transactions_share_entries(cluster):
     assert cluster.machine(1).last_applied + cluster.machine(2).last_applied - before == 4
 
 
-def test_losers_on_a_hot_key_fail_in_one_entry(cluster):
+def test_conflicting_transactions_on_a_hot_key_fail_in_one_entry(cluster):
     before = cluster.machine(1).last_applied
     replies = [cluster.transact(put(cluster.a, condition=0), put(cluster.b), settle=False) for _ in range(20)]
     cluster.run(0)
@@ -133,7 +133,7 @@ def test_every_kind_of_write_waits_for_an_exclusive_hold(cluster):
     assert replies[1]().result.found_revisions == (42,)
 
 
-def test_a_write_that_meets_the_hold_only_at_apply_is_proposed_again(cluster):
+def test_a_write_that_conflicts_with_a_hold_only_at_apply_is_proposed_again(cluster):
     cluster.transact(put(cluster.a, b"first"), put(cluster.b), settle=False)
     cluster.turn(cluster.leader_of(1))
     assert not cluster.machine(1).transactions.holds
@@ -215,11 +215,11 @@ def test_a_silent_participant_does_not_keep_other_shards_blocked(cluster):
         assert "shard 3 did not answer" in str(reply().error)
     assert cluster.snapshot(cluster.a, cluster.b)().values == [None, None]
     cluster.lose()
-    cluster.send(batch)  # Refused, but its probe is answered.
+    cluster.send(batch)  # This attempt is refused, but makes the coordinator probe shard 3, which replies.
     assert cluster.send(batch)().result.revisions == (1, 1, 1)
 
 
-def test_a_held_key_expires_after_the_hold_and_before_the_next(cluster):
+def test_a_held_key_expires_after_its_hold_ends_and_before_the_next_hold(cluster):
     cluster.write((PUT_EXPIRING, cluster.b, with_ttl(100, b"lease"), 0))
     cluster.lose(Apply)
     cluster.transact(put(cluster.a), check(cluster.b, 1))
@@ -276,7 +276,7 @@ def test_transactions_beyond_the_limit_of_records_wait_and_are_then_refused():
     assert all(reply().result.revisions for reply in replies)
 
 
-def test_snapshot_reads_beyond_the_limit_take_turns(cluster):
+def test_snapshot_reads_beyond_the_limit_wait(cluster):
     cluster.lose(Prepare)
     replies = [cluster.snapshot(cluster.a, cluster.b) for _ in range(SNAPSHOT_READS_MAX + 1)]
     assert len(cluster.machine(1).transactions.records) == SNAPSHOT_READS_MAX

@@ -1,4 +1,4 @@
-"""Learners behind a host: tiers, resuming, copies, and what they refuse."""
+"""Learners in the read tree: tiers, resuming after a restart, snapshots, and the requests that they refuse."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def stale(cluster: Cluster, process: Process, request_id: int, name: bytes) -> R
 
 
 def in_step(cluster: Cluster, process: Process) -> bool:
-    """Whether it has applied what the leader has, and the same."""
+    """Returns whether ``process`` has the same applied index and rolling hash as the leader."""
     machine, leader = process.host.replicas[SHARD].machine, cluster.leader_of(SHARD).host.replicas[SHARD].machine
     return (machine.last_applied, machine.applied_hash) == (leader.last_applied, leader.applied_hash)
 
@@ -97,7 +97,7 @@ def test_a_learner_resumes_from_its_own_disk(cluster: Cluster) -> None:
     assert not [note for note in learner.log_events if "copy" in getattr(note, "what", "")]
 
 
-def test_a_learner_that_fell_behind_the_log_is_given_a_copy(cluster: Cluster) -> None:
+def test_a_learner_that_fell_behind_the_log_gets_a_snapshot(cluster: Cluster) -> None:
     learner = cluster.add_learner(101, parent=1)
     cluster.run(1)
     cluster.cut(learner, next(iter(learner.links)))
@@ -111,7 +111,7 @@ def test_a_learner_that_fell_behind_the_log_is_given_a_copy(cluster: Cluster) ->
     assert [note for note in learner.log_events if getattr(note, "what", "").startswith("installed a copy")]
 
 
-def test_a_follower_that_fell_behind_the_log_is_given_a_copy(cluster: Cluster) -> None:
+def test_a_follower_that_fell_behind_the_log_gets_a_snapshot(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     follower = next(process for process in cluster.processes.values() if process is not leader)
     del cluster.processes[follower.host.host]
@@ -129,7 +129,7 @@ def test_a_follower_that_fell_behind_the_log_is_given_a_copy(cluster: Cluster) -
     assert in_step(cluster, follower)
 
 
-def test_a_learner_takes_no_writes_and_answers_stale_reads_only(cluster: Cluster) -> None:
+def test_a_learner_refuses_writes_and_linearizable_reads(cluster: Cluster) -> None:
     learner = cluster.add_learner(101, parent=1)
     cluster.run(1)
     put(cluster, learner, 1, b"k")
@@ -152,7 +152,7 @@ def test_a_learner_keeps_serving_without_its_parent(cluster: Cluster) -> None:
     assert stale(cluster, learner, 2, b"k").values == [b"v1"]
 
 
-def test_the_status_of_a_parent_tells_how_far_its_children_are_behind(cluster: Cluster) -> None:
+def test_the_status_of_a_parent_reports_the_lag_of_its_children(cluster: Cluster) -> None:
     learner = cluster.add_learner(101, parent=1)
     cluster.run(1)
     learner.is_syncing = False
@@ -165,7 +165,7 @@ def test_the_status_of_a_parent_tells_how_far_its_children_are_behind(cluster: C
 
 
 @pytest.mark.replaces_code
-def test_a_copy_that_the_store_rejects_changes_nothing_and_another_is_made(cluster: Cluster) -> None:
+def test_a_snapshot_that_the_store_rejects_changes_nothing_and_the_transfer_is_retried(cluster: Cluster) -> None:
     learner = cluster.add_learner(101, parent=1)
     cluster.run(1)
     cluster.cut(learner, next(iter(learner.links)))
@@ -176,7 +176,7 @@ def test_a_copy_that_the_store_rejects_changes_nothing_and_another_is_made(clust
         learner.store.install_snapshot = install  # type: ignore[method-assign]
         raise SnapshotRefused("chunk 1 of a snapshot is damaged")
 
-    learner.store.install_snapshot = reject_once  # type: ignore[method-assign]  # A disk that damages one chunk.
+    learner.store.install_snapshot = reject_once  # type: ignore[method-assign]  # Simulates one chunk damaged on disk.
     before = learner.host.replicas[SHARD].machine.last_applied
     cluster.attach(101, 1)
     cluster.settle()
@@ -189,7 +189,7 @@ def test_a_copy_that_the_store_rejects_changes_nothing_and_another_is_made(clust
     assert learner.host.flushing.buffer_bytes >= 0
 
 
-def test_who_hears_part_of_a_long_message_of_a_link_says_so(cluster: Cluster) -> None:
+def test_a_learner_that_receives_part_of_a_frame_sends_a_keepalive(cluster: Cluster) -> None:
     learner = cluster.add_learner(101, parent=1)
     cluster.run(1)
     (connection,) = learner.links
@@ -197,12 +197,12 @@ def test_who_hears_part_of_a_long_message_of_a_link_says_so(cluster: Cluster) ->
     assert (connection, ()) in learner.host.begin_turn(cluster.now_us).link_messages
 
 
-def test_a_learner_waits_for_a_message_that_takes_longer_than_its_parent_may_be_silent(cluster: Cluster) -> None:
+def test_a_learner_keeps_its_parent_while_a_frame_takes_longer_than_the_silence_timeout(cluster: Cluster) -> None:
     learner = cluster.add_learner(101, parent=1)
     cluster.run(1)
     (connection,) = learner.links
     parent, its_connection = learner.links.pop(connection)
-    del parent.links[its_connection]  # Nothing whole arrives any more.
+    del parent.links[its_connection]  # From here on, no complete frame arrives.
     for _ in range(50):
         learner.host.step(LinkIsSending(cluster.now_us, connection))
         cluster.run(0.1)
@@ -211,7 +211,7 @@ def test_a_learner_waits_for_a_message_that_takes_longer_than_its_parent_may_be_
     assert learner.host.tree.parent == 0
 
 
-def test_why_a_child_is_sent_away_is_noted(cluster: Cluster) -> None:
+def test_the_reason_for_refusing_a_child_is_logged(cluster: Cluster) -> None:
     host = cluster.processes[1].host
     host.step(LinkFrameReceived(cluster.now_us, 77, (ChildHello(1, "one:1", ()),)))
     turn = host.begin_turn(cluster.now_us)

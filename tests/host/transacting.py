@@ -75,7 +75,10 @@ class TransactingCluster(Cluster):
         return self.read(*keys, consistency=Consistency.SNAPSHOT, **options)
 
     def lose(self, *kinds, to=None):
-        """From now on, lose the messages with such items (to shard ``to``); without kinds, none."""
+        """Drop all later messages with an item of one of ``kinds``, or only those to shard ``to`` if it is given.
+
+        A call without ``kinds`` ends the losses.
+        """
 
         def loses(source, target, message):
             if not isinstance(message, TransactionMessage) or to not in (None, message.shard):
