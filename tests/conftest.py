@@ -1,4 +1,4 @@
-"""What every test needs of the process it runs in."""
+"""Process-wide setup for all tests: Hypothesis, SIGINT and the garbage collector."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ import signal
 
 from hypothesis import HealthCheck, settings
 
-# The same examples in each run, however busy the machine is.
+# Hypothesis must generate the same examples in each run, and must not fail because the machine is busy.
 settings.register_profile("seeded", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("seeded")
 
-# A shell that starts a run in the background makes it ignore interrupts, and every program the tests start would
-# inherit that: those that are to be interrupted would never end.
+# A shell starts background jobs with SIGINT ignored, and child processes would inherit that. A test that interrupts a
+# child would then wait forever.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_collection_finish():
-    """Modules and thousands of collected tests live to the end: no collection of garbage need look at them again."""
+    """Exempt the modules and the thousands of collected tests from garbage collection, since they live until exit."""
     gc.freeze()

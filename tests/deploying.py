@@ -45,7 +45,7 @@ def settings(text):
 
 
 def environment_file(host):
-    """host-1.env as an operator edits it for another machine."""
+    """Return the variables of host-1.env, edited for ``host`` as an operator would edit them."""
     text = re.sub(r"(host|machine)-1", rf"\1-{host}", (EXAMPLES / "host-1.env").read_text())
     return settings(re.sub(r"(LISTEN|HTTP)=10.0.0.1", rf"\1=10.0.0.{host}", text))
 
@@ -88,7 +88,7 @@ class Site:
         return process
 
     def probe(self, host, path="/readyz", port=7480):
-        """Like the kubelet, without a client certificate."""
+        """Returns whether an HTTPS probe of the host succeeds. Like the kubelet, it sends no client certificate."""
         context = ssl.create_default_context(cafile=self.pki / "ops" / "ca.crt")
         context.check_hostname = False
         with closing(HTTPSConnection("127.0.0.1", self.ports[host, port], context=context, timeout=5)) as connection:

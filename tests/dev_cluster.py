@@ -1,4 +1,4 @@
-"""A real local cluster for tests: ``shardraft dev`` as a process, and what its ready file says."""
+"""A real local cluster for tests: runs ``shardraft dev`` as a child process, and reads its ready file."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ STOP_SECONDS_MAX = 30.0
 
 
 def runs(pid: int) -> bool:
-    """Whether a process runs; one that has ended and is not yet collected by its parent does not."""
+    """Returns whether the process is running. A zombie does not count as running."""
     try:
         status = Path(f"/proc/{pid}/stat").read_text()
     except (FileNotFoundError, ProcessLookupError):
@@ -28,14 +28,18 @@ def runs(pid: int) -> bool:
 
 
 class DevCluster:
-    """One run of ``shardraft dev``. ``places`` is the ready file; ``environment`` finds the cluster by itself."""
+    """One run of ``shardraft dev``.
+
+    ``ready_info`` is the parsed ready file, and ``environment`` points ``SHARDRAFT_ENDPOINT`` at the cluster.
+    """
 
     def __init__(self, directory: Path, *arguments: str) -> None:
         self.directory = directory
         self.data_dir = directory / "data"
         self.ready_file = directory / "ready.json"
         self.output = directory / "dev.log"
-        # A supervisor that was killed left it; the next one removes it, but not before it has been started.
+        # A killed supervisor leaves its ready file behind. The new supervisor would remove that file too late for
+        # ``wait_until_ready``.
         self.ready_file.unlink(missing_ok=True)
         places = ["--data-dir", str(self.data_dir), "--ready-file", str(self.ready_file)]
         command = [*SHARDRAFT, "dev", *places, *arguments]
@@ -43,7 +47,10 @@ class DevCluster:
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
 
     def wait_until_ready(self, *, within_seconds: float = 60.0) -> None:
-        """Returns when the ready file is there; fails with the output when the process ends instead."""
+        """Wait until the ready file exists.
+
+        Fails with the supervisor's output if it exits first or the wait times out.
+        """
 
         def ready_or_dead() -> bool:
             return self.ready_file.exists() or self.process.poll() is not None
@@ -55,7 +62,7 @@ class DevCluster:
         assert self.process.poll() is None, self.output.read_text()
 
     def story(self) -> str:
-        """What the cluster said of itself, for the message of a failed test."""
+        """Return the supervisor's output, the cluster's status and the end of each log, for a failure message."""
         layout = json.loads((self.data_dir / "cluster.json").read_text())
         endpoints = ",".join(host["endpoint"] for host in layout["hosts"])
         status = subprocess.run(
@@ -88,7 +95,7 @@ class DevCluster:
         )
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Ask it to stop; the exit code."""
+        """Send the supervisor a signal if it is still running, wait for it to exit, and return its exit code."""
         if self.process.poll() is None:
             self.process.send_signal(number)
         return self.process.wait(STOP_SECONDS_MAX)
@@ -96,7 +103,7 @@ class DevCluster:
 
 @contextmanager
 def dev_cluster(directory: Path, *arguments: str) -> Iterator[DevCluster]:
-    """A cluster that is ready, and stopped at the end whatever happens."""
+    """Start a cluster, wait until it is ready, and stop it on exit, even after an error."""
     cluster = DevCluster(directory, *arguments)
     try:
         cluster.wait_until_ready()

@@ -1,4 +1,4 @@
-"""Waiting for other processes: ask again until it is so, within a bound. The only place where tests sleep."""
+"""Polling with a timeout, for tests that wait for other processes. Tests must use this module instead of sleeping."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ POLL_SECONDS = 0.02
 
 
 def eventually(ask: Callable[[], Found], *, within_seconds: float = 30.0) -> Found:
-    """What ``ask`` returns once that is true; fails with its last answer when that takes too long."""
+    """Call ``check`` until its result is truthy, and return that result. Fails with the last result on a timeout."""
     deadline = time.monotonic() + within_seconds
     while not (found := ask()):
         assert time.monotonic() < deadline, f"still {found!r} after {within_seconds} s"
@@ -22,7 +22,7 @@ def eventually(ask: Callable[[], Found], *, within_seconds: float = 30.0) -> Fou
 
 
 async def eventually_async(ask: Callable[[], Awaitable[Found]], *, within_seconds: float = 30.0) -> Found:
-    """``eventually`` for an asynchronous question, on either event loop."""
+    """Like ``eventually``, for an async function. Works on both asyncio and trio."""
     deadline = time.monotonic() + within_seconds
     while not (found := await ask()):
         assert time.monotonic() < deadline, f"still {found!r} after {within_seconds} s"

@@ -48,7 +48,7 @@ def user(tmp_path, cache):
 
 
 class NewUser:
-    """An empty environment, and a folder with a fresh clone in ``checkout``."""
+    """A new user's setup: an empty virtual environment, and a fresh clone of the repository in ``checkout``."""
 
     def __init__(self, folder: Path, cache: str) -> None:
         self.folder = folder
@@ -75,7 +75,7 @@ class NewUser:
             self.run(f"pip install --upgrade git+{self.checkout.as_uri()}")
 
     def follow_the_readme(self, build: str, cwd: Path) -> str:
-        """Run it on free ports, without the commands that never end. Returns the log of a host."""
+        """Run the README's code blocks on free ports, except commands that never exit. Returns the log of host 1."""
         port = next(first for first in range(17_400, 19_000, 10) if all(map(port_is_free, range(first, first + 10))))
         (_, start), *blocks = FENCED.findall(README.replace("7400", str(port)).replace("7480", str(port + 9)))
         self.run("mkdir -p docs; echo text > docs/guide.md; echo picture > logo.png", cwd=cwd)
@@ -127,7 +127,7 @@ def test_the_first_commands_and_the_demo(user, source, build):
     user.use_the_pytest_plugin()
 
 
-def test_each_kind_of_install_replaces_the_one_before(user):
+def test_each_kind_of_install_replaces_the_previous_one(user):
     def version_after(command):
         return user.run(f"{command}; shardraft --version").splitlines()[-1].removeprefix("shardraft ")
 
@@ -154,7 +154,7 @@ def test_the_lowest_dependency_versions_without_linux_calls(user):
     user.use_the_pytest_plugin()
 
 
-def test_the_client_alone(user: NewUser, tmp_path: Path) -> None:
+def test_the_client_wheel_works_without_the_server_dependencies(user: NewUser, tmp_path: Path) -> None:
     installed = user.run(f"pip install --quiet {make_wheel(ROOT, tmp_path).name}; pip list").split()
     assert {"lmdb", "rich", "click", "trio"}.isdisjoint(installed)
     program = next(text for language, text in FENCED.findall(README) if language == "python" and "open_router" in text)

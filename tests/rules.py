@@ -1,4 +1,4 @@
-"""The house rules as functions of source text; each returns what is wrong, in words, or nothing."""
+"""Checks of the project's coding rules on source text. Each check returns a list of violations, empty if none."""
 
 from __future__ import annotations
 
@@ -49,15 +49,15 @@ ROOMS: dict[str, frozenset[str]] = {
     ROUTER_CORE: KEYS | {"requests"},
     ROUTER_FACES: KEYS | {"requests", "placement", "admin", ROUTER_CORE, "wire", "tls", "tunnel", "platform"},
 }
-"""Who may import whom. A room may always import itself and the version in ``shardraft`` itself."""
+"""The packages that each package may import, besides itself and ``ALWAYS_IMPORTABLE``."""
 
 OF_ALL_ROOMS = frozenset(
     {"shardraft", "shardraft.__version__", "shardraft.build", "shardraft.why_plain", "shardraft._import_lazily"}
 )
-"""What every room may know of the top package."""
+"""The names of the top-level package that every package may import."""
 
 PURE = CORE | {"sim", ROUTER_CORE}
-"""Rooms without clock, entropy, threads, logging or I/O."""
+"""The packages that must use no clock, entropy, threads, logging or I/O."""
 
 # fmt: off
 IMPURE_MODULES = frozenset({
@@ -74,7 +74,7 @@ FUNCTION_LINES_MAX = 60
 
 @attrs.frozen(slots=True)
 class Module:
-    """One source file of the product: its dotted name, its room, its text."""
+    """One source file of the product, with its dotted module name and its text."""
 
     name: str
     text: str
@@ -95,7 +95,7 @@ def _parse(text: str) -> ast.Module:
 
 
 def room_of(name: str) -> str:
-    """The room that a dotted module name of ours belongs to; "" for the top package itself."""
+    """Return the key in ``ALLOWED_IMPORTS`` for one of our dotted module names, or "" for ``shardraft`` itself."""
     parts = name.split(".")
     if parts[0] == "shardraft_router":
         return ROUTER_CORE if parts[1:2] == ["core"] else ROUTER_FACES
@@ -103,7 +103,7 @@ def room_of(name: str) -> str:
 
 
 def product() -> list[Module]:
-    """Every module of both packages."""
+    """Return every module of ``shardraft`` and ``shardraft_router``."""
     found = []
     for base, package in ((ROOT, "shardraft"), (ROOT / "router", "shardraft_router")):
         for path in sorted((base / package).rglob("*.py")):
@@ -114,7 +114,7 @@ def product() -> list[Module]:
 
 
 def imports_of(module: Module) -> Iterator[tuple[int, str]]:
-    """Line and dotted name of everything that ``module`` imports, wherever in it that stands."""
+    """Yield the line and dotted name of everything that ``module`` imports, including imports inside functions."""
     for node in ast.walk(module.tree):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
@@ -129,7 +129,7 @@ def imports_of(module: Module) -> Iterator[tuple[int, str]]:
 
 
 def upward_imports(module: Module) -> list[str]:
-    """Imports that do not point down (docs/architecture.md, "Packages")."""
+    """Return the imports of ``module`` that violate the layering (docs/architecture.md, "Packages")."""
     if module.name in ("shardraft.__main__", "shardraft"):
         return []
     allowed = ROOMS[module.room] | {module.room}
@@ -142,7 +142,7 @@ def upward_imports(module: Module) -> list[str]:
 
 
 def impurities(module: Module) -> list[str]:
-    """What a pure room must not contain: clock, entropy, threads, logging, I/O, anything async."""
+    """Return each use of a clock, entropy, threads, logging, I/O or async code, which a pure package must not have."""
     problems = []
     imports = [node for node in ast.walk(module.tree) if isinstance(node, ast.Import)]
     has_random = any(alias.name == "random" for node in imports for alias in node.names)
@@ -170,8 +170,9 @@ def _is_global_random(node: ast.AST) -> bool:
 
 
 def reachable(start: str, modules: dict[str, Module]) -> dict[str, str]:
-    """Every module that importing ``start`` loads, and by whom: those of ours are walked, others are named.
+    """Map every module that importing ``start`` loads to the module that imports it.
 
+    Only the imports of the given ``modules`` are followed. Any other module is listed by its top-level name only.
     Imports under ``if TYPE_CHECKING`` load nothing and are left out.
     """
     found = {start: ""}
@@ -202,7 +203,7 @@ def _loaded_by(module: Module) -> list[str]:
 
 
 def too_long(name: str, text: str) -> list[tuple[str, int]]:
-    """The file and functions above the limits, as (name, lines of code)."""
+    """Return (name, lines of code) for the file and for each of its functions, if they exceed their length limit."""
     code = _code_lines(text)
     problems = [(name, len(code))] if len(code) > FILE_LINES_MAX else []
     for scope, node in _functions(_parse(text)):
@@ -232,7 +233,10 @@ def _functions(tree: ast.AST, scope: str = "") -> Iterator[tuple[str, ast.Functi
 
 
 def sleeps(name: str, text: str) -> list[str]:
-    """Calls of anything named ``sleep``: a test that sleeps is slow on a fast machine and wrong on a slow one."""
+    """Return the location of each ``sleep`` or ``sleep_until`` call.
+
+    A test that sleeps wastes time on a fast machine, and fails on a slow one.
+    """
     return [
         f"{name}:{node.lineno}"
         for node in ast.walk(_parse(text))

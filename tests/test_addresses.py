@@ -1,4 +1,4 @@
-"""What counts as the address of a process, wherever one comes in."""
+"""Which strings ``Endpoint.of`` accepts as the address of a process."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_an_endpoint_without_a_host_is_refused(host: str) -> None:
         "::1%a%b",
     ],
 )
-def test_what_no_resolver_takes_is_refused_in_one_short_line(host: str) -> None:
+def test_an_invalid_host_is_refused_with_a_short_one_line_error(host: str) -> None:
     with pytest.raises(ValueError, match=r"not of the form HOST:PORT.* is not a host name or an address") as refused:
         Endpoint.of(f"{host}:7400")
     assert str(refused.value).isprintable()
@@ -107,7 +107,7 @@ def test_what_no_resolver_takes_is_refused_in_one_short_line(host: str) -> None:
     assert not is_endpoint(f"{host}:7400")
 
 
-def test_an_ipv6_address_alone_is_no_endpoint() -> None:
-    """Its last part would pass for a port."""
+def test_an_ipv6_address_without_a_port_is_refused() -> None:
+    """The last group of the address could be mistaken for a port."""
     with pytest.raises(ValueError, match="::1 is not of the form HOST:PORT"):
         Endpoint.of("::1")

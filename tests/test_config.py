@@ -1,4 +1,4 @@
-"""Limits that only make sense together are refused in a sentence when they do not."""
+"""Limits that contradict each other are refused, with an error that explains the constraint."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_a_session_outlives_every_call_that_may_be_sent_again(name: str, deadlin
 
 
 @pytest.mark.parametrize(("name", "most"), [("key_bytes_max", 500), ("batch_operations_max", 65_535)])
-def test_what_could_not_be_stored_is_no_limit(name: str, most: int) -> None:
+def test_a_limit_above_what_can_be_stored_is_refused(name: str, most: int) -> None:
     Limits(**{name: most})
     with pytest.raises(ValueError, match=f"^{name} must be at most {most}: "):
         Limits(**{name: most + 1})
@@ -56,7 +56,7 @@ MIB = 1 << 20
         ),
     ],
 )
-def test_limits_that_would_close_connections_again_and_again_are_refused(
+def test_limits_that_would_repeatedly_close_connections_are_refused(
     fits: dict[str, int], too_much: dict[str, int], said: str
 ) -> None:
     HostConfig(limits=Limits(**fits))
@@ -64,7 +64,7 @@ def test_limits_that_would_close_connections_again_and_again_are_refused(
         HostConfig(limits=Limits(**too_much))
 
 
-def test_a_learner_waits_for_more_than_one_heartbeat() -> None:
+def test_the_silence_timeout_of_a_learner_must_cover_two_heartbeats() -> None:
     HostConfig(limits=Limits(silence_ms_max=800), raft=RaftConfig(heartbeat_ms=400, election_timeout_ms=2_000))
     with pytest.raises(ValueError, match="silence_ms_max must be at least 800: "):
         HostConfig(limits=Limits(silence_ms_max=799), raft=RaftConfig(heartbeat_ms=400, election_timeout_ms=2_000))

@@ -1,4 +1,4 @@
-"""The README, the manual and the examples work: every code block is run, unless ``NOT_RUN`` says why not."""
+"""The README, the manual and the examples work. Every code block is run, unless ``NOT_RUN`` gives a reason not to."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ BIN = Path(sys.executable).parent
 
 @attrs.frozen
 class Block:
-    """One fenced block of the README or of a page; one without a language is a drawing, and "text" is output."""
+    """One fenced block of the README or the manual. A block without a language is a diagram, and "text" is output."""
 
     language: str
     text: str
@@ -63,7 +63,7 @@ class Block:
 
     @property
     def is_server(self) -> bool:
-        """Whether it starts a process that stays: those of the sections about machines."""
+        """Whether the block starts a long-running host or learner, as in the manual's sections about machines."""
         return self.text.startswith(("shardraft host ", "shardraft learner "))
 
 
@@ -71,7 +71,7 @@ FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 BLOCKS = [
     Block(language, text)
     for page in (README, *PAGES.values())
-    if page is not TUTORIAL  # It kills a host, so it gets its own cluster.
+    if page is not TUTORIAL  # The tutorial kills a host, so it gets its own cluster.
     for language, text in FENCED.findall(page)
 ]
 
@@ -92,7 +92,7 @@ def sources() -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
-    """The cluster of the README's first minutes: fresh, because it says which revision a first write has."""
+    """The cluster for the README's examples. It must be new, because the README shows the first write's revision."""
     with dev_cluster(tmp_path_factory.mktemp("readme")) as running:
         yield running
 
@@ -125,14 +125,14 @@ def run(block: Block, cluster: DevCluster, directory: Path) -> subprocess.Comple
     return ran
 
 
-def test_every_block_is_run_or_excused() -> None:
+def test_every_block_is_run_or_listed_with_a_reason() -> None:
     assert {block.language for block in BLOCKS} == {"sh", "python", "toml", ""}
     assert set(NOT_RUN) <= {block.first_line for block in BLOCKS}
 
 
 @pytest.mark.slow
 def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, desk: Path) -> None:
-    """In order, the README first, because a block may use what an earlier one stored."""
+    """The blocks run in order, starting with the README, because a block may use what an earlier block stored."""
     said = []
     for block in BLOCKS:
         if block.is_server or block.first_line in NOT_RUN or block.language not in ("sh", "python"):
@@ -176,21 +176,21 @@ def test_the_index_lists_every_page_once() -> None:
     assert sorted(f"{name}.md" for name in [*listed, "index"]) == sorted(PAGES)
 
 
-def test_the_example_of_a_configuration_is_one(tmp_path: Path) -> None:
+def test_the_example_configuration_is_valid(tmp_path: Path) -> None:
     (example,) = [block.text for block in BLOCKS if block.language == "toml"]
     (tmp_path / "shardraft.toml").write_text(example)
     assert read_config(tmp_path / "shardraft.toml") != HostConfig()
 
 
 class Machines:
-    """The machines of the docs, 10.0.0.1 and so on, each played by a port of loopback and a directory."""
+    """The manual's machines (10.0.0.1 and so on), each simulated by a loopback port and a directory."""
 
     def __init__(self, directory: Path, ports: Iterator[int]) -> None:
         self.directory = directory
         self.ports = {number: next(ports) for number in range(1, 7)}
 
     def on_loopback(self, text: str, number: int) -> list[str]:
-        """The words of a command of machine ``number``, with addresses and directory of this machine."""
+        """Return the arguments of a command for machine ``number``, with local addresses and directories."""
         text = text.replace(" certificates/", f" {self.directory}/certificates/")
         text = text.replace("/var/lib/shardraft", str(self.directory / str(number)))
         text = re.sub(r"10\.0\.0\.(\d):7400", lambda found: f"{LOOPBACK}:{self.ports[int(found[1])]}", text)
@@ -202,7 +202,7 @@ class Machines:
 
 @contextmanager
 def process(arguments: list[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """A process that stays until the end of the body, and then stops gracefully."""
+    """Run ``shardraft`` with ``arguments`` during the ``with`` block, then stop it and check that it exits cleanly."""
     with open(log, "wb") as output:
         running = subprocess.Popen([*SHARDRAFT, *arguments], stdin=subprocess.DEVNULL, stdout=output, stderr=output)
     try:
@@ -213,7 +213,7 @@ def process(arguments: list[str], log: Path) -> Iterator[subprocess.Popen[bytes]
 
 
 @pytest.mark.slow
-def test_three_machines_make_a_cluster_two_more_follow_it_and_one_joins(tmp_path: Path) -> None:
+def test_the_documented_commands_start_three_hosts_and_two_learners_and_replace_a_host(tmp_path: Path) -> None:
     machines = Machines(tmp_path, free_ports(()))
     servers = [block.text for block in BLOCKS if block.is_server and block.text in OPERATING]
     assert len(servers) == 6
@@ -286,7 +286,7 @@ def test_every_link_and_file_that_the_docs_name_exists() -> None:
 
 
 def anchor_of(heading: str) -> str:
-    """What a heading is linked by, as code hosts make it."""
+    """Return the anchor that sites such as GitHub generate for a heading."""
     return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
 
 
@@ -305,7 +305,11 @@ def test_every_module_and_name_in_the_docs_exists() -> None:
 
 
 def names_of_the_code() -> set[str]:
-    """Modules by each end of their dotted name, what they define, also behind their names, and all other words."""
+    """Return the names that the manual may mention.
+
+    These are every suffix of each dotted module name, qualified names of classes, functions and methods, and every word
+    in the source.
+    """
     known = {"replaces_code"}  # A marker of the tests.
     for module in product():
         known.update(re.findall(r"\w+", module.text))
@@ -320,7 +324,7 @@ def names_of_the_code() -> set[str]:
     return known
 
 
-def test_every_rule_that_the_code_cites_stands_in_the_docs() -> None:
+def test_every_heading_that_the_code_cites_exists_in_the_docs() -> None:
     """A citation has the form ``docs/PAGE.md, "HEADING"``."""
     headings = {name: set(HEADING.findall(text)) for name, text in PAGES.items()}
     found = 0

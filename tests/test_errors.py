@@ -1,4 +1,4 @@
-"""Errors travel: a program hands them from a worker process to its parent, and copies them."""
+"""Every error can be pickled and copied, so that an application can pass it from a worker process to its parent."""
 
 from __future__ import annotations
 
@@ -50,10 +50,10 @@ def test_an_error_survives_being_pickled_and_copied(kind: type[Exception], again
 
 
 def shown(error: Exception) -> dict[str, str]:
-    """All that an error knows; errors within it compare by what they show."""
+    """Return the ``repr`` of each attribute of an error, because nested errors compare only by identity."""
     return {name: repr(value) for name, value in vars(error).items()}
 
 
-def test_every_error_is_tried() -> None:
+def test_the_error_classes_are_discovered() -> None:
     assert len(CLASSES) > 20
     assert errors.ShardraftError in CLASSES

@@ -1,4 +1,4 @@
-"""The rules of the house, each checked on the whole tree and shown to fail on a bad sample.
+"""The project's coding rules. Each is checked on the whole tree, and shown to fail on a bad sample.
 
 See docs/architecture.md, "Packages".
 """
@@ -22,7 +22,7 @@ TEXTS = {
 }
 
 TOO_LONG: dict[str, str] = {}
-"""The exceptions: a file, or file:function, that may be longer than the limits, and why."""
+"""The files and functions (``file:function``) that may exceed the length limits, each with the reason."""
 
 MAY_SLEEP = {
     "tests/eventually.py": "waits for other processes, whose progress nothing here can be woken by",
@@ -32,7 +32,7 @@ MAY_SLEEP = {
 
 @pytest.fixture(scope="module", autouse=True)
 def syntax_trees():
-    """Kept for later tests, their million objects would slow down each collection of garbage."""
+    """Free the cached syntax trees afterwards. Their million objects would slow garbage collection in later tests."""
     yield
     rules._parse.cache_clear()
 
@@ -58,11 +58,11 @@ def test_an_import_that_points_up_or_sideways_is_found(name: str, text: str) -> 
     assert len(rules.upward_imports(Module(name, text))) >= 1
 
 
-def test_every_room_is_in_the_table() -> None:
+def test_every_package_is_in_the_import_table() -> None:
     assert {module.room for module in PRODUCT} - {"", "__main__"} <= set(rules.ROOMS)
 
 
-def test_the_table_of_rooms_has_no_cycle() -> None:
+def test_no_two_packages_may_import_each_other() -> None:
     for room, below in rules.ROOMS.items():
         for other in below - {room}:
             assert room not in rules.ROOMS[other] - {other}, f"{room} and {other} may import each other"
@@ -103,7 +103,7 @@ def test_the_simulator_reaches_no_trio_lmdb_or_capnp() -> None:
         assert forbidden & set(rules.reachable(start, MODULES)) == set(), start
 
 
-def test_an_import_is_followed_through_others() -> None:
+def test_imports_are_followed_transitively() -> None:
     modules = {
         "shardraft": Module("shardraft", "", True),
         "shardraft.sim": Module("shardraft.sim", "from shardraft.host import host", True),
@@ -113,7 +113,7 @@ def test_an_import_is_followed_through_others() -> None:
     assert rules.reachable("shardraft.sim", modules)["trio"] == "shardraft.host.host"
 
 
-def test_the_router_reaches_only_the_rooms_that_a_client_needs() -> None:
+def test_the_router_reaches_only_the_packages_that_a_client_needs() -> None:
     starts = [module.name for module in PRODUCT if module.room in ("router", "router.core")]
     reached = {name for start in starts for name in rules.reachable(start, MODULES)}
     assert "shardraft_router.core.core" in reached
@@ -163,7 +163,7 @@ def test_the_router_is_importable_where_lmdb_is_not_installed() -> None:
     assert (ran.returncode, ran.stderr) == (0, "")
 
 
-def test_blocking_a_module_that_way_does_block_it() -> None:
+def test_setting_a_module_to_none_in_sys_modules_blocks_its_import() -> None:
     ran = run_python("-c", "import sys; sys.modules['lmdb'] = None; import lmdb")
     assert "ModuleNotFoundError" in ran.stderr
 

@@ -1,4 +1,4 @@
-"""The wheel holds both packages, their types and the schemas, and works where the source tree is not."""
+"""The wheel contains both packages, their type markers and the schemas, and works without the source tree."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_the_installed_packages_find_their_schemas(installed: Path) -> None:
         "import shardraft, shardraft_router; from shardraft_router import open_router; import shardraft.server.app; "
         "print(shardraft.__file__, shardraft_router.__file__)"
     )
-    # Isolated from the environment, and with the wheel before the source tree that an editable install adds.
+    # ``-I`` ignores the environment. The wheel must precede the source tree that an editable install adds to the path.
     program = f"import sys; sys.path.insert(0, {str(installed)!r}); sys.path.remove({str(ROOT)!r}); {code}"
     ran = subprocess.run(
         [sys.executable, "-I", "-c", program], cwd=installed, capture_output=True, text=True, timeout=60, check=False
@@ -60,7 +60,7 @@ def test_the_installed_packages_find_their_schemas(installed: Path) -> None:
     assert all(path.startswith(str(installed)) for path in ran.stdout.split())
 
 
-def test_a_program_in_the_checkout_does_not_mix_it_with_the_install(installed: Path) -> None:
+def test_a_program_run_in_the_checkout_does_not_mix_it_with_the_installed_packages(installed: Path) -> None:
     program = "from shardraft_router import endpoints; import shardraft; print(endpoints.__file__, shardraft.__file__)"
     output = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, env={"PYTHONPATH": str(installed)})
     assert output.decode() == f"{ROOT}/router/shardraft_router/endpoints.py {ROOT}/shardraft/__init__.py\n"

@@ -1,4 +1,4 @@
-"""The cluster for tests, and what a program meets when its cluster is configured, short of hosts, or gone."""
+"""``shardraft.testing``, and what an application sees when its cluster has custom limits or loses hosts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.eventually import eventually
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-def test_a_cluster_outlives_its_leader_and_leaves_nothing(backend: str) -> None:
+def test_a_cluster_survives_the_loss_of_its_leader_and_cleans_up_on_exit(backend: str) -> None:
     async def main() -> None:
         async with shardraft.testing.cluster() as running, shardraft.open_router(running.endpoints) as router:
             pids = running.pids
@@ -52,7 +52,7 @@ def test_a_cluster_starts_again_if_a_port_is_taken_before_its_host_listens(monke
     assert len(layouts) == 2
 
 
-def test_both_kinds_have_the_same_names() -> None:
+def test_the_async_and_blocking_clusters_have_the_same_public_names() -> None:
     assert {name for name in set(dir(AsyncCluster)) ^ set(dir(BlockingCluster)) if name[0] != "_"} == set()
 
 
@@ -66,12 +66,12 @@ def test_both_kinds_have_the_same_names() -> None:
         ({"config": {"heartbeat_ms": 10}}, r"belongs in \[raft\]"),
     ],
 )
-def test_a_cluster_that_cannot_be_is_refused(arguments: dict[str, Any], said: str) -> None:
+def test_invalid_cluster_arguments_are_refused(arguments: dict[str, Any], said: str) -> None:
     with pytest.raises(InvalidArgument, match=said), cluster(**arguments):
         pass
 
 
-def test_with_too_few_hosts_calls_are_both_unavailable_and_late(request: pytest.FixtureRequest) -> None:
+def test_without_a_majority_an_error_is_both_unavailable_and_deadline_exceeded(request: pytest.FixtureRequest) -> None:
     running = request.getfixturevalue("shardraft_cluster")
     with open_router() as router:
         router.put(b"key", b"value")
@@ -87,7 +87,7 @@ def test_with_too_few_hosts_calls_are_both_unavailable_and_late(request: pytest.
         running.kill_leader()
 
 
-def test_a_raised_limit_of_values_holds_from_a_clients_first_call() -> None:
+def test_an_increased_value_size_limit_applies_from_the_first_call_of_a_client() -> None:
     value = os.urandom(5 << 20)
     with cluster(learners=1, config={"limits": {"value_bytes_max": len(value)}}) as running:
         for name, *arguments in (("put", b"a", value), ("put_many", {b"b": value}), ("batch", [Put(b"c", value)])):

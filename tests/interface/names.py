@@ -50,7 +50,7 @@ PUBLIC_MODULES = {
     "shardraft_router": None,
     "shardraft_router.blocking": None,
 }
-"""The public names of each module; None stands for ``__all__``, or for every class that the module defines."""
+"""The public names of each module. None stands for ``__all__``, or else for everything that the module defines."""
 
 JSON_COMMANDS = (
     "put k v --token", "get k", "scan k", "delete k --token", "status", "tree", "hosts", "shards", "plan",

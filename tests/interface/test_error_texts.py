@@ -1,4 +1,4 @@
-"""Each refusal of another cluster is recognized by ``is_cluster_mismatch``, on which ``recover`` depends."""
+"""``is_cluster_mismatch`` recognizes every error that refuses another cluster. ``recover`` depends on that."""
 
 import pytest
 
@@ -23,5 +23,5 @@ def test_a_different_founding_id_is_a_mismatch():
 
 
 @pytest.mark.parametrize("text", ["connection refused", "host 2 is empty and has not joined the cluster yet"])
-def test_other_connection_errors_are_no_mismatch(text):
+def test_other_connection_errors_are_not_a_mismatch(text):
     assert not is_cluster_mismatch(text)

@@ -1,4 +1,4 @@
-"""The names that 0.2.0 used for settings, classes and modules lead to the current ones."""
+"""The names that 0.2.0 used for settings, classes and modules still work, as aliases of the current names."""
 
 import pickle
 from pathlib import Path
@@ -39,7 +39,7 @@ def test_a_former_setting_works_in_a_file_as_an_argument_and_as_an_attribute(tmp
         ("[planner]\nlook_ms = '3s'", "write look_ms = 3_000"),
     ],
 )
-def test_a_mistake_with_a_former_setting_is_explained(tmp_path, text, error):
+def test_the_misuse_of_a_former_setting_gets_an_explanatory_error(tmp_path, text, error):
     path = tmp_path / "config.toml"
     path.write_text(text)
     with pytest.raises(InvalidArgument, match=error):

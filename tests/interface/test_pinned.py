@@ -1,4 +1,7 @@
-"""No name that users depend on disappears. Many derive from class and attribute names, which a rename would change."""
+"""Every pinned public name still exists.
+
+Many of these names derive from class and attribute names, so an internal rename could change them by accident.
+"""
 
 import pytest
 
