@@ -6,13 +6,32 @@
         revision = await router.put(b"key", b"value")
         value = await router.get(b"key")
 
-What this package does: offers the operations of a cluster as plain calls (``router``, ``scan``),
-keeps one connection per host (``async_driver``), and drives the pure ``core``, which holds all of the
-client's logic. What it never does: cache values, write anything to disk, or retry
-what might apply twice. ``shardraft_router.blocking`` has the same names without ``await``.
+This package offers the operations of a cluster as plain calls, and keeps one connection per host. It never caches
+values implicitly, and never retries a write in a way that could apply it twice.
 
-Names are loaded when they are first used, so that ``shardraft_router.core`` can be imported where
-neither anyio nor pycapnp is installed.
+- ``router``: ``Router``, with all operations on keys.
+- ``shared_router``: ``open_router``, and routers that several event loops can use.
+- ``values``: the writes of a batch, and the read policies.
+- ``conditions``: the conditions of a write.
+- ``readings``: the results of reads.
+- ``scan``: scans, and deleting a prefix.
+- ``watch``: streams of changes.
+- ``transaction``: transactions and their retry loop.
+- ``lock``: locks and elections.
+- ``registration``: keys that the router keeps renewing.
+- ``replica``: in-memory replicas of a prefix.
+- ``machine``: replicated instances of a program's own class.
+- ``bucket``, ``bucket_values``: typed views of a prefix, and their codecs and results.
+- ``admin``: cluster administration.
+- ``endpoints``: parses endpoints, and finds the default cluster and certificates.
+- ``environment``: lets the pytest fixture redirect routers to its own cluster.
+- ``core``: the client's logic, as pure state machines.
+- ``runtime``: runs the core on an event loop.
+- ``blocking``: the same API without ``await``.
+- ``adapters``: backends for Django, ``limits`` and ``py-key-value``.
+
+Start with ``router``. Names are loaded when they are first used, so that ``shardraft_router.core`` can be imported
+where neither anyio nor pycapnp is installed.
 """
 
 from __future__ import annotations
@@ -190,10 +209,13 @@ __all__ = [
 _MODULES: Final = {
     "shardraft.errors": (
         "Conflict DeadlineExceeded InvalidArgument Overloaded PartialWrite SessionExpired ShardraftError TooLarge "
-        "NotYet TooStale Unavailable LeaseLost LockHeld Compacted SnapshotFailed SnapshotRefused NotLeader PermissionDenied "
-        "ProtocolError StaleDisk StorageError Unimplemented UnknownRequest Unreachable WrongShard CopyFailed CopyRefused"
+        "NotYet TooStale Unavailable LeaseLost LockHeld Compacted SnapshotFailed SnapshotRefused NotLeader "
+        "PermissionDenied ProtocolError StaleDisk StorageError Unimplemented UnknownRequest Unreachable WrongShard "
+        "CopyFailed CopyRefused"
     ),
-    "shardraft.requests": "ChangeMembersReply LearnerAddress CompactReply StatusReply TransferReply LearnerPlace SnapshotReply",
+    "shardraft.requests": (
+        "ChangeMembersReply LearnerAddress CompactReply StatusReply TransferReply LearnerPlace SnapshotReply"
+    ),
     "shardraft_router.admin": "Admin",
     "shardraft_router.shared_router": "open_router",
     "shardraft_router.registration": "Registration",
@@ -221,10 +243,11 @@ _MODULE_OF: Final = {name: home for home, names in _MODULES.items() for name in 
 
 
 def _matching_path() -> list[str]:
-    """Where to find the submodules that match the ``shardraft`` package that Python imported.
+    """Return the search path for submodules that match the ``shardraft`` package that Python imported.
 
-    A program started in a checkout gets ``shardraft`` from there, but this package from the install. Compiled modules
-    cannot run on the checkout's plain ones, so in that case both packages come from the checkout.
+    A program that is started in a checkout imports ``shardraft`` from there, but this package from the installation.
+    The installed compiled modules cannot run on the checkout's uncompiled modules, so in that case both packages come
+    from the checkout.
     """
     in_checkout = Path(shardraft.__file__).parents[1] / "router" / __name__
     is_installed = (Path(__file__).parents[1] / "shardraft").is_dir()

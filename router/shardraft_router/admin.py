@@ -39,13 +39,16 @@ _ID_MAX = 2**32 - 1
 
 
 def _check_number(name: str, value: object, lowest: int = 0, highest: int = _ID_MAX) -> None:
-    """Refuses what a request cannot encode, and ids that are text, which would match no host or shard."""
+    """Raise ``InvalidArgument`` unless ``value`` is an int in the range that a request can encode.
+
+    An id that is given as text is rejected too, because it would match no host or shard.
+    """
     if not isinstance(value, int) or not lowest <= value <= highest:
         raise InvalidArgument(f"{name} must be an int from {lowest} to {highest}, not {value!r}")
 
 
 def _check_ids(**ids: object) -> None:
-    """None stands for an optional argument that was left out."""
+    """Check each host or shard id, skipping None, which stands for an omitted argument."""
     for name, value in ids.items():
         if value is not None:
             _check_number(name, value)
@@ -121,7 +124,7 @@ class Admin:
         return await self._run(operations.change_members(shard, add, remove), timeout_seconds)
 
     async def shard_of(self, key: Key, *, timeout_seconds: float | None = None) -> ShardId:
-        """The shard that holds ``key``, by the map that this router knows."""
+        """Return the shard that holds ``key``, according to this router's shard map."""
         key = encode_key(key)
         check_key(key, self._driver.limits)
         shard_map = await self._map(self._driver.begin(timeout_seconds))
@@ -286,7 +289,7 @@ class Admin:
     ) -> tuple[ShardChange, ...]:
         """Move the replicas of ``host``, which may be dead, to the host ``by``. Otherwise like ``add_host``."""
         _check_number("host", host, lowest=1)
-        _check_number("by", by, lowest=1)  # 0 means "no host" below, which would only remove the old one.
+        _check_number("by", by, lowest=1)  # 0 means "no host", so the old host would be removed without a replacement.
         _check_ids(shard=shard)
         procedure = change_hosts(
             MemberChange(by, host), shard=shard, address=address, within_seconds=within_seconds, on_progress=on_progress

@@ -30,7 +30,7 @@ class Bucket(Generic[Value]):
         return f"<Bucket {self._encoding.prefix!r} of {self._router!r}>"
 
     def raw_key(self, key: str) -> bytes:
-        """The router's key for ``key``."""
+        """Return the full key that the router uses for ``key``: the bucket's prefix, followed by ``key``."""
         return self._encoding.raw_key(key)
 
     async def get(self, key: str, *, timeout_seconds: float | None = None) -> Value | None:
@@ -153,7 +153,7 @@ class Bucket(Generic[Value]):
         policy: ReadPolicy = LINEARIZABLE,
         timeout_seconds: float | None = None,
     ) -> BucketPage[Value]:
-        """One page of an ordered scan. Its ``cursor`` gets the next."""
+        """Return one page of an ordered scan. Pass its ``cursor`` to get the next page."""
         keys = self._encoding.selection(prefix, start, end)
         raw = await self._router.scan_page(
             **keys, limit=limit, cursor=cursor, policy=policy, timeout_seconds=timeout_seconds
@@ -171,7 +171,7 @@ class Bucket(Generic[Value]):
         timeout_seconds: float | None = None,
         outage_seconds_max: float | None = 60,
     ) -> BucketWatch[Value]:
-        """The changes from the moment the watch is entered, or from ``token``."""
+        """Watch the bucket's keys for changes, from the moment the watch is entered or from ``token``."""
         keys = self._encoding.selection(prefix, start, end, key)
         raw = self._router.watch(
             **keys, token=token, timeout_seconds=timeout_seconds, outage_seconds_max=outage_seconds_max
@@ -188,7 +188,7 @@ class Bucket(Generic[Value]):
         timeout_seconds: float | None = None,
         outage_seconds_max: float | None = 60,
     ) -> BucketWatch[Value]:
-        """The current keys, as changes, and then every later change."""
+        """Like ``watch``, but first yields the current keys as changes."""
         keys = self._encoding.selection(prefix, start, end, key)
         raw = self._router.follow(**keys, timeout_seconds=timeout_seconds, outage_seconds_max=outage_seconds_max)
         return BucketWatch(raw, self._encoding)
@@ -252,7 +252,7 @@ class BucketScan(Generic[Value]):
         return self._raw.age_seconds
 
     def items(self) -> AsyncIterator[BucketItem[Value]]:
-        """The same keys with their revisions and remaining TTLs."""
+        """Iterate over ``BucketItem`` objects, which also have the revision and remaining TTL."""
         return _BucketItems(self._raw.items(), self._encoding)
 
     async def aclose(self) -> None:
@@ -267,7 +267,7 @@ class BucketScan(Generic[Value]):
 
 
 class _BucketItems(AsyncIterator[BucketItem[Value]]):
-    """Not an async generator, because trio warns when a loop over one is left early."""
+    """The iterator of ``BucketScan.items``. With an async generator, trio would warn when a loop is left early."""
 
     def __init__(self, raw: ScanItems, encoding: BucketEncoding[Value]) -> None:
         self._raw = raw
@@ -304,7 +304,7 @@ class BucketWatch(Generic[Value]):
 
     @property
     def token(self) -> str:
-        """Resumes after the last change that was yielded or taken."""
+        """A token that resumes the watch after the last change that was yielded or taken."""
         return self._raw.token
 
     async def aclose(self) -> None:

@@ -71,7 +71,7 @@ class BucketPage(Generic[Value]):
 
 
 class BucketChange(Generic[Value]):
-    """A decoded ``Change``. ``deleted`` tells a deletion or an expiry from a stored null."""
+    """A decoded ``Change``. ``deleted`` distinguishes a deletion or an expiry from a stored null."""
 
     def __init__(self, encoding: BucketEncoding[Value], raw: Change) -> None:
         self._encoding = encoding
@@ -82,12 +82,15 @@ class BucketChange(Generic[Value]):
 
     @cached_property
     def value(self) -> Value | None:
-        """Decoded on first use, so that one bad value neither ends a watch nor loses other changes."""
+        """The new value, or None if the key was deleted.
+
+        It is decoded on first use, so that one invalid value neither ends the watch nor loses other changes.
+        """
         return self._encoding.decode_optional(self.raw.key, self.raw.value)
 
     @property
     def token(self) -> str:
-        """Resumes a watch of the same keys right after this change."""
+        """A token that resumes a watch of the same keys right after this change."""
         return self.raw.token
 
     def __repr__(self) -> str:
@@ -120,7 +123,7 @@ class BucketEncoding(Generic[Value]):
         return [self.raw_key(key) for key in keys]
 
     def selection(self, prefix: str, start: str | None, end: str | None, key: str | None = None) -> dict[str, Any]:
-        """The arguments that select the same keys in the router's scan or watch."""
+        """Return the keyword arguments that select the same keys in the router's scan or watch."""
         bounds = {"prefix": prefix if key is None else prefix or None, "start": start, "end": end or None, "key": key}
         return {name: self.raw_key(bound) for name, bound in bounds.items() if bound is not None}
 
@@ -132,7 +135,7 @@ class BucketEncoding(Generic[Value]):
         try:
             return self._codec.decode(value)
         except Exception as error:
-            # A note keeps the type of the error, which the program may want to catch.
+            # ``add_note`` preserves the type of the error, which the program may want to catch.
             error.add_note(f"while decoding the value of key {raw_key!r}: was it written with another codec?")
             raise
 

@@ -11,7 +11,7 @@ from shardraft.kv.commands import ABSENT, ANY_REVISION
 
 
 class HasRevision(Protocol):
-    """What ``if_unchanged`` takes: a reading, or an item of ``get_many`` or of a scan."""
+    """The type of ``if_unchanged``: a reading, or an item of ``get_many`` or of a scan."""
 
     @property
     def revision(self) -> int | None:
@@ -23,7 +23,10 @@ class UnconditionalWriteWarning(UserWarning):
 
 
 class _Unconditional(int):
-    """Compared by identity. It is an int with a ``revision`` so that it fits the types of both arguments."""
+    """The type of the sentinel ``UNCONDITIONAL``, which is compared by identity.
+
+    It is an int with a ``revision``, so that it is a valid default for both ``if_revision`` and ``if_unchanged``.
+    """
 
     revision = None
 
@@ -54,7 +57,10 @@ def warn_if_unconditional(if_revision: int | None, if_absent: bool, if_unchanged
 
 
 def condition_of(key: bytes, if_revision: int | None, if_absent: bool, if_unchanged: HasRevision) -> int:
-    """The condition as it is sent. Revision 0 means absent."""
+    """Validate a write's conditions, and return the expected revision to send.
+
+    ``ABSENT`` (0) means that the key must not exist, and ``ANY_REVISION`` that there is no condition.
+    """
     if if_revision is UNCONDITIONAL:
         if_revision = None
     if if_unchanged is not UNCONDITIONAL:

@@ -1,4 +1,4 @@
-"""Where a cluster listens, as people write it."""
+"""Parses the endpoints that users give, and finds the default cluster and certificates."""
 
 from __future__ import annotations
 
@@ -21,22 +21,28 @@ CERTIFICATES_VARIABLE: Final = "SHARDRAFT_CERTIFICATES"
 Certificates: TypeAlias = str | os.PathLike[str] | Literal[False] | None
 
 is_collecting_tests = False
-"""Set by the pytest plugin while test modules are imported: their global routers may get a cluster from the fixture."""
+"""Set by the pytest plugin while it imports test modules, whose global routers may get a cluster from the fixture."""
 
 
 def find_credentials(given: Certificates = None, *, for_http: bool = False) -> Credentials | None:
-    """From the folder that is given, else from that of ``SHARDRAFT_CERTIFICATES``. None without one, or for False."""
+    """Load the TLS credentials from the directory ``given``, by default from ``SHARDRAFT_CERTIFICATES``.
+
+    Returns None if neither names a directory, or if ``given`` is False.
+    """
     if given is None:
         given = os.environ.get(CERTIFICATES_VARIABLE) or False
     if given is False:
         return None
-    from shardraft.tls.credentials import Credentials  # Every command imports this module, also for --help.
+    from shardraft.tls.credentials import Credentials  # Imported late: every command imports this module, even --help.
 
     return Credentials(Path(os.path.expanduser(given)), for_http=for_http)
 
 
 def find_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
-    """Those that are given, else those of ``SHARDRAFT_ENDPOINT``, else the hosts of ``shardraft dev``."""
+    """Return the endpoints in ``given``, else in ``SHARDRAFT_ENDPOINT``, else those of ``shardraft dev``.
+
+    Raises ``InvalidArgument`` if there are none.
+    """
     if given is not None:
         return parse_endpoints(given)
     if named := os.environ.get("SHARDRAFT_ENDPOINT", "").split():
@@ -52,7 +58,7 @@ def find_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
 
 
 def default_data_dir() -> Path | None:
-    """Where ``shardraft dev`` keeps its cluster unless told otherwise; None for a user without a home directory."""
+    """Return the default data directory of ``shardraft dev``; None for a user without a home directory."""
     base = os.environ.get("XDG_DATA_HOME")
     try:
         return (Path(base) if base else Path.home() / ".local" / "share") / "shardraft" / "dev"
@@ -71,9 +77,10 @@ def local_endpoints() -> tuple[str, ...]:
 
 
 def parse_endpoints(given: str | Sequence[str]) -> tuple[str, ...]:
-    """``"shardraft://h1:7001,h2:7001"``, ``"h1:7001,h2:7001"``, ``"https://kv.example.org"`` or a sequence of these.
+    """Parse ``"shardraft://h1:7001,h2:7001"``, ``"h1:7001,h2:7001"``, ``"https://kv.example.org"`` or a list of these.
 
-    Raises ``InvalidArgument`` with what is wrong, TypeError for anything but text.
+    Returns the normalized endpoints without duplicates. Raises ``InvalidArgument`` for a malformed endpoint, and
+    ``TypeError`` for an endpoint that is not a str.
     """
     texts = [given] if isinstance(given, str) else list(given)
     parts: list[str] = []
@@ -93,7 +100,7 @@ def parse_endpoints(given: str | Sequence[str]) -> tuple[str, ...]:
 
 
 def parse_endpoint(text: str) -> Endpoint:
-    """One "HOST:PORT". Raises ``InvalidArgument`` with what is wrong."""
+    """Parse one "HOST:PORT". Raises ``InvalidArgument`` if it is malformed."""
     try:
         return Endpoint.of(text)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""Routers that take their cluster from the environment, and how the pytest fixture points them at its own.
+"""Tracks the routers that take their endpoints from the environment, so that the pytest fixture can redirect them.
 
 A router reads the environment once. Only ``switch_routers`` moves it to another cluster.
 """
@@ -18,7 +18,7 @@ from shardraft_router.runtime.driver import Settings
 
 
 class Resettable(Protocol):
-    """A router that can start over."""
+    """A router that can be reconnected with different settings."""
 
     @property
     def settings(self) -> Settings: ...
@@ -30,7 +30,7 @@ class Resettable(Protocol):
 _ROUTERS: Final[weakref.WeakKeyDictionary[Resettable, Certificates]] = weakref.WeakKeyDictionary()
 """The routers that were opened without endpoints, with their ``certificates`` argument."""
 _BLOCKED: Final[dict[str, frozenset[str]]] = {}
-"""Endpoints that those routers must not connect to at present, by the reason for it."""
+"""The endpoints that tracked routers must not connect to at present, keyed by the error message to raise."""
 
 
 def initial_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
@@ -44,7 +44,10 @@ def initial_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
 
 
 def with_endpoints(settings: Settings) -> Settings:
-    """Settings to connect with. Raises ``InvalidArgument`` if the router has no cluster, or a blocked one."""
+    """Return ``settings`` with the endpoints filled in from the environment, if it has none.
+
+    Raises ``InvalidArgument`` if no cluster is found, or if its endpoints are blocked.
+    """
     if reason := blocked_reason(settings):
         raise InvalidArgument(reason)
     return settings if settings.endpoints else attrs.evolve(settings, endpoints=find_endpoints(None))
@@ -93,7 +96,7 @@ def unblock(reason: str) -> None:
 
 
 def blocked_reason(settings: Settings) -> str | None:
-    """Why the router that has these settings must not connect now, or None if it may."""
+    """Return the reason why the router with these settings must not connect now, or None if it may."""
     if _BLOCKED and any(router.settings is settings for router in list(_ROUTERS)):
         endpoints = settings.endpoints or _environment_endpoints()
         for reason, blocked in list(_BLOCKED.items()):

@@ -1,4 +1,4 @@
-"""A lock in the hands of a program; ``core.locks.claims`` has the rules."""
+"""``Lease``, the public API of locks and elections. The protocol is in ``core.locks.claims``."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ if TYPE_CHECKING:
     from shardraft_router.runtime.driver import Driver, LeaseScope
 
 _ENTERED: Final[ContextVar[tuple[weakref.ref[Lease], ...]]] = ContextVar("shardraft leases", default=())
-"""The leases in whose body the running code is, or was started. Weak, so that an abandoned lease is collected."""
+"""The leases whose ``async with`` body encloses the running code, or enclosed the start of its task.
+
+The references are weak, so that an abandoned lease is garbage-collected.
+"""
 
 
 class Lease:
@@ -35,7 +38,8 @@ class Lease:
     It is renewed in the background. If the lease is lost, the body of ``async with`` is cancelled at its next await,
     and leaving it raises ``LeaseLost`` even if the body swallowed the cancellation.
 
-    Plain router calls know of the loss only inside that body. ``put``, ``batch`` and ``transact`` are safe anywhere.
+    Plain router calls check for a lost lease only inside that body. The lease's own ``put``, ``batch`` and ``transact``
+    are safe anywhere.
     """
 
     _claim: Claim | None = None
@@ -61,7 +65,7 @@ class Lease:
         self._process = os.getpid()
         self._changed = driver.signal()
         self._scope: LeaseScope | None = None
-        """Set while the body runs."""
+        """The scope that interrupts the ``async with`` body; None outside the body."""
         self._is_released = False
 
     def __del__(self) -> None:
@@ -75,7 +79,7 @@ class Lease:
         state = f"held for {left:.1f} s more" if (left := self.seconds_left) else "no longer held"
         return f"<Lease {self._lock!r}, fencing {self.fencing}, {state}>"
 
-    # --- in the body
+    # --- while the lock is held
 
     @property
     def fencing(self) -> int:
@@ -94,10 +98,10 @@ class Lease:
         return (claim.until_us - now) / 1e6 if claim.holds(now) and self._process == os.getpid() else 0.0
 
     def check(self) -> None:
-        """Raise ``LeaseLost`` unless the lock is held now. It asks no host, and any thread may call it."""
+        """Raise ``LeaseLost`` unless the lock is held now. This sends no request, and any thread may call it."""
         claim = self._acquired()
         if self._is_released or not claim.holds(now_us()) or self._process != os.getpid():
-            raise self._loss(claim)  # Not through a variable, which would keep the error alive in its own traceback.
+            raise self._loss(claim)  # A local variable would keep the error alive through its own traceback.
 
     def _loss(self, claim: Claim) -> ShardraftError:
         if self._process != os.getpid():
@@ -121,7 +125,7 @@ class Lease:
         ttl_seconds: float | None = None,
         timeout_seconds: float | None = None,
     ) -> int:
-        """As ``Router.put``, but never applied once somebody else has the lock."""
+        """Like ``Router.put``, but raises ``LeaseLost`` instead of writing once another client holds the lock."""
         write = Put(
             key, value, if_unchanged=if_unchanged, if_revision=if_revision, if_absent=if_absent, ttl_seconds=ttl_seconds
         )
@@ -130,7 +134,7 @@ class Lease:
     async def batch(
         self, writes: Sequence[Put | Delete | Keep], *, timeout_seconds: float | None = None
     ) -> tuple[int, ...]:
-        """As ``Router.batch``, but never applied once somebody else has the lock: that raises ``LeaseLost``."""
+        """Like ``Router.batch``, but raises ``LeaseLost`` instead of writing once another client holds the lock."""
         self.check()
         operations = [operation_of(write) for write in writes]
         claim, dispatcher = self._acquired(), self._driver.dispatcher
@@ -147,7 +151,7 @@ class Lease:
     async def transact(
         self, function: Callable[[Transaction], Awaitable[Result]], *, timeout_seconds: float | None = None
     ) -> Result:
-        """As ``Router.transact``, but never committed once somebody else has the lock: that raises ``LeaseLost``."""
+        """Like ``Router.transact``, but raises ``LeaseLost`` instead of committing once another client has the lock."""
         self.check()
         claim = self._acquired()
 
@@ -164,7 +168,7 @@ class Lease:
             raise RuntimeError("this lock is not acquired: use it in a with block, or call acquire() first")
         return self._claim
 
-    # --- taking and releasing
+    # --- acquiring and releasing
 
     async def acquire(self) -> Lease:
         """Wait for the lock, and return this lease. Raises ``LockHeld`` after the lock's ``wait_seconds``.
@@ -214,15 +218,15 @@ class Lease:
     def _loss_at_release(self, claim: Claim) -> ShardraftError | None:
         if self._is_released or claim.holds(now_us()):
             return None
-        if not claim.is_ended:  # The core has not noticed yet, and after the release it never will.
+        if not claim.is_ended:  # The core has not detected the loss yet, and will not after the release.
             self._driver.log(logging.WARNING, "%s", str(claim.loss()))
         return claim.error or claim.loss()
 
     async def acquire_detached(self) -> tuple[bytes, int]:
         """Acquire the lock for a holder in another process, and return its ``key`` and ``fencing``.
 
-        Nothing renews it. The holder calls ``keep`` with that revision, counts its lease from before each such call,
-        and deletes the key to release.
+        The router does not renew it. The holder renews it by calling ``keep`` with that revision, measures each TTL
+        from before that call, and deletes the key to release the lock.
         """
         claim = await self._acquire()
         claim.detach()
@@ -267,7 +271,10 @@ class Lease:
         return claim
 
     async def _release(self, claim: Claim) -> None:
-        """Wait a little for the release, even when cancelled. It goes on in the background, or the key expires."""
+        """Release the lock, and wait up to ``release_ms_max`` for that, even if the caller is cancelled.
+
+        After that the release continues in the background, or the key expires.
+        """
         driver = self._driver
         if not driver.can_call():
             self._release_soon()
@@ -282,13 +289,13 @@ class Lease:
                 pass
 
     def _release_soon(self) -> None:
-        """Release from where the core must not be touched: another event loop, or a finalizer."""
+        """Schedule the release from a context that must not use the core: another event loop, or a finalizer."""
         if self._claim is not None and self._claim.is_acquired and not self._is_released:
             self._is_released = True
             self._driver.call_soon(self._claim.release)
 
     def _abandon(self) -> None:
-        """Let the lock expire instead of releasing it: whoever dropped the lease may still be doing the work."""
+        """Stop renewing a garbage-collected lease. It is not released, because its owner may still be working."""
         # A generator that was collected together with its lease may have released it since.
         if self._claim is not None and not self._is_released:
             message = "the lease of the lock %r was garbage-collected without release(); the lock will expire"
@@ -322,13 +329,16 @@ class _ClaimObserver:
 
 
 def _entered() -> list[Lease]:
-    """A lease that was left in another context is still in ``_ENTERED`` here."""
+    """Return the leases whose body is still running.
+
+    ``_ENTERED`` may also list leases that another context has left.
+    """
     leases = [reference() for reference in _ENTERED.get()]
     return [lease for lease in leases if lease is not None and lease._scope is not None and not lease._is_released]
 
 
 def _check_entered() -> None:
-    """No call begins in the body of a lost lease, although the timer that cancels it may not have run yet."""
+    """Raise ``LeaseLost`` if the caller is in the body of a lost lease, whose cancellation may not have arrived yet."""
     if _ENTERED.get():
         for lease in _entered():
             if lease._process == os.getpid():
@@ -336,5 +346,5 @@ def _check_entered() -> None:
 
 
 def _says_only_lost(error: BaseException) -> bool:
-    """Whether tasks of the body found the lease lost, and nothing else went wrong."""
+    """Returns whether ``error`` is an exception group that contains only ``LeaseLost`` errors."""
     return isinstance(error, BaseExceptionGroup) and error.split(LeaseLost)[1] is None

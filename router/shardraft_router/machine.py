@@ -25,9 +25,10 @@ CommandArguments = TypeVarTuple("CommandArguments")
 
 
 class Machine(Generic[State]):
-    """This process's copy of a replicated object: ``async with router.machine("stock", Stock) as stock``.
+    """This process's local copy of a replicated object: ``async with router.machine("stock", Stock) as stock``.
 
-    Every copy applies the same commands, once, in one order. A copy that cannot raises ``Diverged`` or ``Outdated``.
+    Every copy applies the same commands, exactly once and in the same order. A copy that cannot do so raises
+    ``Diverged`` or ``Outdated``.
     """
 
     def __init__(
@@ -109,7 +110,10 @@ class Machine(Generic[State]):
         *,
         timeout_seconds: float | None = None,
     ) -> Result:
-        """Return a copy of ``function(state)``, on a state as fresh as ``policy`` requires. It must not modify it."""
+        """Return a copy of ``function(state)``, on a state as fresh as ``policy`` requires.
+
+        ``function`` must not modify the state.
+        """
         driver, local = self._driver, self._local
         self._check_open()
         self._definition.check_query(function)

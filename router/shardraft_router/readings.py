@@ -1,4 +1,4 @@
-"""What a read gives its caller. Compiled, since one is made for each read."""
+"""Builds the results of reads. This module is compiled, because it runs for every read."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from shardraft_router.runtime.dispatcher import now_us
 SERVED_LOCALLY: Final = "local"
 """The ``served_by`` of an answer from an in-memory replica."""
 _TICKS_PER_SECOND_MIN: Final = 1e6 - RouterLimits().rho_ppm
-"""What this clock shows in a true second if it runs as slowly as it may (docs/protocol.md, "Clocks")."""
+"""The microseconds that the local clock counts per real second at its slowest (docs/protocol.md, "Clocks")."""
 
 
 @attrs.frozen(slots=True)
@@ -55,7 +55,7 @@ class Reading:
 
 
 def reading_of(call: ReadCall, key: bytes) -> Reading:
-    """The answer of a call that read one key and is done without error."""
+    """Return the ``Reading`` of a single-key read that has completed successfully."""
     age_seconds: float | None = None
     if call.age_us is not None:
         age_seconds = (call.age_us + now_us() - call.completed_us) / _TICKS_PER_SECOND_MIN
@@ -65,19 +65,26 @@ def reading_of(call: ReadCall, key: bytes) -> Reading:
 
 
 def items_of(group: ReadGroup) -> dict[bytes, Item]:
-    """The answer of a call that read many keys and is done without error."""
+    """Return the items that exist, from a multi-key read that has completed successfully."""
     found, age_seconds = group.found(), age_since(group.as_of_us)
     revisions = dict(zip(group.keys, group.revisions(), strict=True))
     return {key: Item(key, value, revisions[key], age_seconds) for key, value in found.items()}
 
 
 def age_since(as_of_us: int) -> float | None:
-    """How old answers are now at most; None if there were none, or one had no proof."""
+    """Return an upper bound, in seconds, on the age of data that was current at ``as_of_us``.
+
+    Returns None if nothing was read (``NEVER_US``), or if a reply had no freshness proof (``UNPROVED_US``).
+    """
     return (now_us() - as_of_us) / _TICKS_PER_SECOND_MIN if UNPROVED_US < as_of_us < NEVER_US else None
 
 
 def read_locally(local: LocalReplica, key: bytes, freshness: Freshness, at_us: int) -> Reading | None:
-    """None if the data in memory cannot answer, or another thread was changing it."""
+    """Read ``key`` from an in-memory replica.
+
+    Returns None if the replica cannot serve the key with this ``freshness``, or another thread was updating the
+    replica.
+    """
     version = local.version
     shard = local.shard_for(key, freshness, at_us)
     if shard is None or version & 1 or local.is_closed:
@@ -88,7 +95,10 @@ def read_locally(local: LocalReplica, key: bytes, freshness: Freshness, at_us: i
 
 
 def direct_reading(local: LocalReplica | None, key: bytes, freshness: Freshness | None) -> Reading | None:
-    """A replica's reading, or None if that needs the driver. ``freshness`` is None for the replica's own policy."""
+    """Read ``key`` from an in-memory replica without entering the driver. Returns None if the driver is needed.
+
+    ``freshness`` is None for the replica's own policy.
+    """
     if local is None:
         return None
     now = now_us()
@@ -98,9 +108,12 @@ def direct_reading(local: LocalReplica | None, key: bytes, freshness: Freshness 
 
 
 def direct_value(local: LocalReplica | None, key: bytes) -> bytes | Literal[False] | None:
-    """A replica's value under its own policy, or False if that needs the driver. Any thread may call this."""
+    """Return the value of ``key`` from an in-memory replica, under the replica's own policy.
+
+    Returns None if the key is absent, and False if the read must go through the driver. Any thread may call this.
+    """
     if local is not None:
-        values = local.store.values  # Before the check, because another thread may close the replica after it.
+        values = local.store.values  # Fetched before the check, after which another thread may close the replica.
         if 1000 * now_us() < local.direct_until_ns:
             value = values.get(key)
             if value is not None or local.covers(key):

@@ -42,12 +42,15 @@ class Registration:
 
     @property
     def is_registered(self) -> bool:
-        """Whether the last renewal found the key, and its TTL has not run out since. It asks no host."""
+        """Whether the last renewal found the key, and its TTL has not run out since. This sends no request."""
         renewal = self._renewal
         return renewal is not None and not renewal.is_stopped and now_us() < renewal.until_us
 
     async def start(self) -> Registration:
-        """Write the key, replacing any value, and renew it until this or the router is closed. Returns itself."""
+        """Write the key, replacing any value, and return this registration.
+
+        The key is renewed until the registration or the router is closed.
+        """
         if self._renewal is not None:
             raise RuntimeError("a Registration starts once; call router.register again for another")
         driver, key, value, sent_us = self._driver, self._key, self._value, now_us()

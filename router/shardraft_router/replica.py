@@ -181,7 +181,11 @@ class Replica:
 
 
 def _age_to_maintain(age_seconds_max: float, policy: ReadPolicy) -> int:
-    """In microseconds. A default policy with a tighter bound makes the replica poll more often."""
+    """Return the age bound that the replica must maintain, in microseconds.
+
+    This is the lower of ``age_seconds_max`` and the default policy's bound. A lower bound makes the replica poll more
+    often.
+    """
     demands = [consistency_of(each) for each in (Bounded(age_seconds_max), policy)]
     age_us = min(each.age_us_max for each in demands if isinstance(each, Demand) and each.age_us_max is not None)
     if age_us < REPLICA_AGE_US_MIN:

@@ -1,4 +1,4 @@
-"""The operations of a cluster, as calls of a program."""
+"""``Router``, the async client API for a cluster's keys and values."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from shardraft_router.values import (
 from shardraft_router.watch import Watch, watched_keys
 
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE
-"""This module is not compiled, and Python looks an enum's member up at five times the cost of a constant."""
+"""Cached because this module is not compiled, and looking up an enum member costs five times as much as a constant."""
 
 
 class Router:
@@ -306,12 +306,12 @@ class Router:
         policy: ReadPolicy = LINEARIZABLE,
         timeout_seconds: float | None = None,
     ) -> Scan:
-        """Keys that begin with ``prefix`` and lie in [``start``, ``end``), with their values, at most ``limit``.
+        """Iterate over up to ``limit`` keys that begin with ``prefix`` and are in [``start``, ``end``), with values.
 
-        ``ordered``: in the order of the keys. A small prefix, or a ``limit`` of up to 1,024, takes one request per
-        shard. Otherwise, with hash partitioning, ordering more than 8,192 keys takes a request for each slot (1,024);
-        ``ordered=False`` streams shard by shard and is what to use for an export. A prefix with a whole ``{tag}``
-        lies in one slot and is cheap either way.
+        With ``ordered``, keys are yielded in key order. A small prefix, or a ``limit`` of up to 1,024, takes one
+        request per shard. Otherwise, with hash partitioning, ordering more than 8,192 keys takes a request for each of
+        the 1,024 slots. ``ordered=False`` streams shard by shard, and is the right choice for an export. A prefix with
+        a complete ``{tag}`` maps to one slot, and is cheap either way.
         """
         prefix, start, end = encode_range(prefix, start, end)
         check_scan(prefix, start, end, limit)
@@ -431,13 +431,13 @@ class Router:
     def causal(self, token: str | bytes | None = None) -> Causal:
         """Return a read policy with read-your-writes and monotonic reads for this router, on any replica.
 
-        Given the ``token`` of another causal policy, from any process, reads also see everything that one had seen. See
-        docs/reads.md.
+        Given the ``token`` of another causal policy, from any process, reads also see everything that the other policy
+        had seen. See docs/reads.md.
         """
         return Causal(self._core, token)
 
     def prefer(self, endpoint: str | None) -> None:
-        """Send reads that need no leader to the learner or host at "HOST:PORT", and to others only where it fails."""
+        """Send reads that need no leader to the learner or host at "HOST:PORT", and to others only if it fails."""
         self._core.prefer(None if endpoint is None else parse_endpoints([endpoint])[0])
 
     def open_replica(
@@ -572,7 +572,7 @@ class Router:
         return self._core.limits.value_bytes_max
 
     async def _learn_limits(self, values: Sequence[object], deadline_us: int) -> None:
-        """Only a host can say whether a value above the usual limit is too large."""
+        """Wait for the shard map if a value exceeds the default size limit, because the cluster may allow more."""
         self._knows_limits = self._core.shard_map is not None
         usual = self._core.limits.value_bytes_max
         if not self._knows_limits and any(isinstance(value, bytes) and len(value) > usual for value in values):
@@ -589,7 +589,7 @@ def _error_of(call: Call) -> ShardraftError:
 
 
 def _partial_write(group: WriteGroup) -> PartialWrite:
-    """What became of each put, where not all were written."""
+    """Build the error for a ``put_many`` in which some puts failed, with the outcome of each key."""
     written: dict[bytes, int] = {}
     not_applied: dict[bytes, ShardraftError] = {}
     unknown: dict[bytes, ShardraftError] = {}

@@ -1,4 +1,4 @@
-"""A scan in the hands of its consumer."""
+"""``Scan``, the public iterator over a key range, and the operations built on scans. The logic is in ``core.scans``."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Scan:
         raise StopAsyncIteration
 
     async def _next_rows(self) -> list[Row]:
-        """Empty at the end."""
+        """Wait for the next page, and return its rows; an empty list at the end of the scan."""
         if self._is_reading:
             raise RuntimeError("another task is already waiting for this scan's next entry")
         self._is_reading = True
@@ -89,7 +89,7 @@ class Scan:
             self._cursor = self._plan(await self._shard_map(deadline_us))
         while (call := self._cursor.step(deadline_us)) is not None:
             await driver.wait(call)
-        driver.dispatcher.flush_soon()  # The next pages were asked for already.
+        driver.dispatcher.flush_soon()  # Send the prefetch requests that the cursor has queued.
         rows = self._cursor.take_rows()
         self._closed = not rows
         return rows
@@ -136,7 +136,10 @@ class ScanItems:
 
 
 async def first_page(scan: Scan, limit: int) -> ScanPage:
-    """Up to ``limit`` items of an ordered scan, which must yield one more if there is one."""
+    """Return up to ``limit`` items of an ordered scan, with a cursor if more follow.
+
+    The scan's own limit must be ``limit + 1``, so that a further item can be detected.
+    """
     items: list[ScanItem] = []
     size_bytes = 0
     async with scan:

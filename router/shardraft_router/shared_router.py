@@ -91,7 +91,7 @@ class LoopDrivers:
 
 
 class _BoundRouter(Router):
-    """What ``async with`` returns: a router of one event loop."""
+    """The router that ``async with`` returns, which is bound to one event loop's driver."""
 
     def __init__(self, drivers: LoopDrivers) -> None:
         super().__init__(drivers.current())

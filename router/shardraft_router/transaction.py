@@ -1,4 +1,4 @@
-"""A transaction in the hands of the function that it runs."""
+"""``Transaction``, the object that a transaction's function receives, and the loop that retries that function."""
 
 from __future__ import annotations
 
@@ -75,7 +75,10 @@ class Transaction:
         )
 
     async def _require(self, key: bytes, revision: int) -> bool:
-        """Commit only if ``key`` is at ``revision``. False if it is not; only a retry spends a read to find out."""
+        """Make the commit conditional on ``key`` being at ``revision``. Returns False if it is known not to be.
+
+        The first attempt assumes the revision. Only a retry reads the key to check it.
+        """
         if self._run.attempts > 1:
             await self._perform(self._run.read(self._workspace, [key]))
         self._workspace.note_read(key, b"", revision)
@@ -104,7 +107,7 @@ class Transaction:
             _ENCLOSING.set(enclosing)
 
     async def _commit(self) -> bool:
-        """False when the function must run again."""
+        """Try to commit. Returns False after a conflict, in which case the function must run again."""
         guards = self._may_guard_other_reads()
         if not self._workspace.writes and len(self._workspace.reads) <= 1 and not guards:
             return True  # A single read is consistent by itself.
@@ -112,9 +115,10 @@ class Transaction:
         return self._run.committed
 
     def _may_guard_other_reads(self) -> bool:
-        """Whether the function may have read outside the transaction, relying on its keys to stay unchanged.
+        """Returns whether the function may have read outside the transaction, relying on its keys staying unchanged.
 
-        It can do so through any router, task or thread, so every later call of the process counts.
+        Such a read can use any router, task or thread, so this is True if the process has started any call since the
+        transaction's first read.
         """
         return bool(self._workspace.reads) and self._calls_at_first_read != calls_started()
 
@@ -148,7 +152,9 @@ async def transact(
                 if await transaction._commit():
                     return result
             await _wait_for(run.prepare_retry(), driver, signal)
-            driver.dispatcher.flush_soon()  # The driver must learn when the turn ends, even if nothing is sent.
+            # The driver must set a timer for the end of the next attempt's turn in the key queues, even if nothing is
+            # sent.
+            driver.dispatcher.flush_soon()
     finally:
         run.leave_queues()
         if driver.core.transactions.exchange.requests and not driver.dispatcher.closed:

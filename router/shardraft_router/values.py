@@ -1,4 +1,4 @@
-"""What callers give and get: writes of a batch, read policies, readings."""
+"""The writes of a batch and the read policies, and their conversion to the core's types."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class _Write:
 
 @attrs.frozen(slots=True, init=False)
 class Put:
-    """One write of a batch, as ``Router.put``. With ``keep_ttl`` the key expires when it would have, if at all."""
+    """One write of a batch, as in ``Router.put``. With ``keep_ttl`` the key keeps its remaining TTL, if it has one."""
 
     key: bytes
     value: bytes
@@ -84,7 +84,7 @@ class Delete(_Write):
 
 @attrs.frozen(slots=True)
 class Keep(_Write):
-    """A condition of a batch on a key that it does not write. With ``ttl_seconds`` it renews, as ``Router.keep``."""
+    """A condition of a batch on a key that it does not write. With ``ttl_seconds`` it also renews the key's TTL."""
 
     key: bytes = attrs.field(converter=_key_of)
     if_unchanged: HasRevision = attrs.field(default=UNCONDITIONAL, kw_only=True)
@@ -148,11 +148,11 @@ class Causal:
 
 
 LINEARIZABLE: Final = Linearizable()
-"""The policy of a read that names none."""
+"""The default read policy."""
 ReadPolicy: TypeAlias = Linearizable | Stale | Bounded | AtLeast | Causal
 _PLAIN: Final[dict[type, Consistency]] = {Linearizable: Consistency.LINEARIZABLE, Stale: Consistency.STALE}
 _AGE_SECONDS_MAX: Final = 1e9
-"""A higher bound, infinity too, travels as this: any proof will do."""
+"""A higher age bound, including infinity, is sent as this value, which any freshness proof satisfies."""
 
 
 @attrs.frozen(slots=True)
@@ -164,14 +164,17 @@ class HostUnreachable:
 
 
 def consistency_of(policy: ReadPolicy, core: RouterCore | None = None) -> Freshness:
-    """What ``policy`` asks of ``core``; InvalidArgument for a bad bound or token, TypeError for what is no policy."""
+    """Convert a read policy to the freshness requirement that ``core`` uses.
+
+    Raises ``InvalidArgument`` for an invalid bound or token, and ``TypeError`` if ``policy`` is not a read policy.
+    """
     consistency = _PLAIN.get(type(policy))
     if consistency is not None:
         return consistency
     if isinstance(policy, Bounded):
         return _bounded(policy.age_seconds_max)
     if isinstance(policy, Causal):
-        # To another router it is as good as its token.
+        # A causal policy that belongs to another router is converted through its token.
         return policy._demand if policy._core is core else decode_token(policy.token, is_causal=True)
     if isinstance(policy, AtLeast):
         return decode_token(_text_of(policy.token))
@@ -201,7 +204,7 @@ def _text_of(token: str | bytes) -> str:
 
 
 def operation_of(write: Put | Delete | Keep) -> tuple[int, bytes, bytes, int]:
-    """(kind, key, value, condition) of one write of a batch."""
+    """Validate one write of a batch, and return it as (kind, key, value, condition)."""
     if isinstance(write, Put):
         condition = ANY_REVISION
         if write.if_revision is not None or write.if_absent or write.if_unchanged is not UNCONDITIONAL:

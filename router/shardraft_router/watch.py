@@ -1,4 +1,4 @@
-"""A watch in the hands of its consumer."""
+"""``Watch``, the public stream of changes. The logic is in ``core.watches``."""
 
 from __future__ import annotations
 
@@ -97,11 +97,17 @@ class Watch:
 
     @property
     def token(self) -> str:
-        """Resumes after the last change that was yielded or taken. It also advances while only other keys change."""
+        """A token that resumes the watch after the last change that was yielded or taken.
+
+        It also advances while only other keys change.
+        """
         return self._entered().token
 
     def take(self) -> list[Change]:
-        """The changes that are ready, without waiting. Right after entering ``follow`` they include the whole state."""
+        """Return the changes that are ready, without waiting.
+
+        Right after entering ``follow``, these include all keys.
+        """
         watcher = self._entered()
         if watcher.error is not None and not watcher.backlog:
             raise watcher.error
@@ -117,7 +123,7 @@ class Watch:
         return change
 
     async def next(self, timeout_seconds: float | None = None) -> Change | None:
-        """The next change; None when there is none within ``timeout_seconds``, or the watch was closed."""
+        """Return the next change, or None if none arrives within ``timeout_seconds`` or the watch is closed."""
         watcher = self._entered()
         deadline_us = None if timeout_seconds is None else now_us() + round(min(timeout_seconds * 1e6, NEVER_US))
         while not self._is_closed:
@@ -130,7 +136,7 @@ class Watch:
         return None
 
     async def _wait(self, deadline_us: int | None) -> bool:
-        self._driver.begin(None)  # Raises in another event loop or a forked process, where nothing would ever come.
+        self._driver.begin(None)  # Raises in another event loop or a forked process, where no change would arrive.
         if self._is_waiting:
             raise RuntimeError("another task is already waiting for this watch's next change")
         self._is_waiting = True
@@ -154,7 +160,7 @@ class Watch:
 
 
 def watched_keys(driver: Driver, key: Key | None, prefix: Key, start: Key | None, end: Key | None) -> KeyRange:
-    """The user keys that the arguments of a watch name."""
+    """Validate the arguments of a watch, and return the range of user keys that they select."""
     prefix, start, end = encode_range(prefix, start, end)
     if key is None:
         return wanted_range(prefix, start, end)
