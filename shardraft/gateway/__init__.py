@@ -1,8 +1,26 @@
-"""The HTTP gateway: keys, watches, locks, health and metrics, as an ASGI app that is a client of the router.
+"""The HTTP gateway: an ASGI app that serves keys, watches, locks, health and metrics through a router.
 
-``routes`` is the table of all that it answers, ``app`` takes a request through the checks to its route, and
-``serving`` runs the app on uvicorn. It never runs inside a host's process, so a slow caller cannot delay a turn, and
-it never keeps anything between requests: any gateway can answer the next one.
+The gateway must never run inside a host's process, so that a slow caller cannot delay a turn. It keeps no per-caller
+state between requests, so any gateway can serve the next request.
+
+Start with ``routes``, then read ``app``.
+
+- ``routes``: the route table.
+- ``app``: ``Gateway``, which routes, admits and limits each request.
+- ``exchange``: the request and response classes, and errors as problem documents.
+- ``admission``: authorization, and the checks against cross-site requests.
+- ``parameters``: parsing of query parameters and headers.
+- ``unsupported``: rejection of headers and bodies that a route would ignore.
+- ``limits``: the limits, and the usage that counts against them.
+- ``keys``, ``batches``, ``locks``, ``watches``, ``monitoring``: the route handlers.
+- ``ranges``: byte ranges of a value.
+- ``metrics``: the Prometheus metrics.
+- ``openapi``: the OpenAPI document.
+- ``serving``: the gateway's own server, on uvicorn.
+- ``https``: TLS for that server.
+- ``upgraded``: WebSockets for that server.
+- ``tunnel``: the WebSocket tunnel to hosts and learners.
+- ``ui``: the status page.
 """
 
 from __future__ import annotations

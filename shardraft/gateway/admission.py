@@ -1,4 +1,4 @@
-"""Who may ask: the one check that every request passes before its handler runs (docs/http.md, "Browsers")."""
+"""The admission check that every request passes before its handler runs (docs/http.md, "Browsers")."""
 
 from __future__ import annotations
 
@@ -28,17 +28,18 @@ _RIGHTS: Final = {
 }
 _WITHOUT_CERTIFICATE: Final = ("/healthz", "/readyz")
 TLS_SESSION: Final = "shardraft.tls"
-"""Where the gateway's own server puts a connection's ``TlsSession`` in the scope."""
+"""The ASGI scope key under which the gateway's own server stores a connection's ``TlsSession``."""
 
 
 class AdmissionPolicy:
-    """Keeps out the web pages of others, which reach even loopback through their visitors' browsers.
+    """Rejects requests from other sites' web pages, which can reach even loopback through a visitor's browser.
 
-    A page gets at a server either by pointing its own name at the server's address, which shows in ``Host``, or by
-    sending there directly, which shows in ``Origin``, ``Sec-Fetch-Site`` or the content type of a form. An address
-    cannot be pointed anywhere, so only names need to be allowed.
+    A page can reach a server in two ways. DNS rebinding, which points the page's own name at the server's address,
+    shows in ``Host``. A direct cross-site request shows in ``Origin``, ``Sec-Fetch-Site`` or the content type of a
+    form. An IP address cannot be rebound, so only names need an allow-list.
 
-    With ``credentials`` a caller may do what its certificate allows. Hosts cannot check that: they see the gateway's.
+    With ``credentials``, this class also checks each request against the caller's certificate. Hosts cannot do that,
+    because they see only the gateway's certificate.
     """
 
     def __init__(self, allowed_hosts: Iterable[str], credentials: Credentials | None, takes_plain: bool) -> None:
@@ -64,12 +65,12 @@ class AdmissionPolicy:
         host = headers.get(b"host", b"").lower()
         self._check_host(host)
         if route.path in ("/ui", "/ui/") and headers.get(b"sec-fetch-dest") == b"document":
-            return  # A link to the status page: the site that has the link cannot read the response.
+            return  # Following a link to the status page is safe: the linking site cannot read the response.
         origin = headers.get(b"origin")
         is_own = origin is None or origin.lower() in (b"http://" + host, b"https://" + host)
         if not is_own or headers.get(b"sec-fetch-site", b"none") not in (b"none", b"same-origin"):
             raise PermissionDenied("requests from the web pages of other sites are refused")
-        # A form can only GET and POST, and "curl -X PUT -d" calls whatever it sends a form.
+        # HTML forms can only GET and POST. PUT is exempt, because "curl -X PUT -d" labels every body as a form.
         if request.method == "POST" and headers.get(b"content-type", b"").lower().startswith(_FORMS):
             if route.touches is Touches.BODY:
                 raise Problem(415, "form", "forms are refused: send the body with Content-Type: application/json")

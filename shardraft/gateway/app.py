@@ -1,4 +1,4 @@
-"""The ASGI app: its life, and the way of a request through route, admission and limits to its answer."""
+"""The ASGI app: startup and shutdown, and the routing, admission and limiting of each request."""
 
 from __future__ import annotations
 
@@ -170,7 +170,7 @@ class Gateway:
             self.usage.leave(time.monotonic() - began, is_stream=route.is_stream)
 
     async def _stream(self, request: HttpRequest, route: HttpRoute) -> HttpResponse | None:
-        """Run a handler until it ends, its caller leaves or the gateway stops."""
+        """Run a streaming handler until it returns, the caller disconnects or the gateway stops."""
         outcome: HttpResponse | Exception | None = None
         if self._is_stopping:
             return None
@@ -185,7 +185,7 @@ class Gateway:
             try:
                 outcome = await route.handle(request)
             except (ShardraftError, Problem) as error:
-                outcome = error  # Raised in here, it would leave inside a group.
+                outcome = error  # If raised here, the task group would wrap it in an ExceptionGroup.
             finally:
                 self._streams.remove(tasks.cancel_scope)
                 tasks.cancel_scope.cancel()
@@ -195,11 +195,14 @@ class Gateway:
 
 
 def _path_of(scope: Scope) -> bytes:
-    """The path below the mount point as it was sent: decoded, %FE and %FF would be the same character."""
+    """Return the path below the mount point, still percent-encoded.
+
+    The server's decoded path is lossy: %FE and %FF become the same character.
+    """
     path: bytes = (scope.get("raw_path") or quote(scope["path"]).encode()).partition(b"?")[0]
     if not scope.get("root_path"):
         return path
-    # A proxy may have taken off the beginning of the root already.
+    # A proxy may already have stripped the leading segments of the root path.
     root, parts = scope["root_path"].strip("/").split("/"), path.split(b"/")[1:]
     for length in range(len(root), 0, -1):
         if [unquote(part) for part in parts[:length]] == root[-length:]:

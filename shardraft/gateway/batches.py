@@ -15,7 +15,7 @@ from shardraft.gateway.unsupported import check_digests
 from shardraft_router import Delete, Keep, Put
 
 BODY_BYTES_MAX: Final = 2 * CLIENT_BATCH_BYTES_MAX
-"""Enough for the largest batch in base64."""
+"""Large enough for the largest batch encoded in base64."""
 
 _OPTIONS: Final = {
     "if_revision": p.IF_REVISION.syntax,
@@ -48,7 +48,7 @@ async def write_batch(request: HttpRequest) -> HttpResponse:
 
 
 def parse_batch(body: bytes) -> list[Put | Delete | Keep]:
-    """Raises ``InvalidArgument`` or ``TooLarge``."""
+    """Parse the JSON body of a batch request. Raises ``InvalidArgument`` or ``TooLarge``."""
     try:
         document = json.loads(body, object_pairs_hook=_unique_fields)
     except InvalidArgument:

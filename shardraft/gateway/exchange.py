@@ -1,4 +1,4 @@
-"""One request and its answer, on ASGI: bodies within their limits, and errors as problem documents (RFC 9457)."""
+"""Requests and responses on ASGI: reading bodies within limits, and errors as problem documents (RFC 9457)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ OCTETS: Final = "application/octet-stream"
 EVENTS: Final = "text/event-stream"
 TEXT: Final = "text/plain; charset=utf-8"
 
-# A value must not be run as a script or shown as a page, and no cache may make a read older than it says.
+# Sent with every response. A browser must not run or render a stored value, and a cache must not make a read staler
+# than the response reports.
 _ALWAYS: Final = (
     (b"cache-control", b"no-store"),
     (b"x-content-type-options", b"nosniff"),
@@ -45,7 +46,10 @@ _STATUS_OF: Final = {
     ErrorCode.TOO_LARGE: 413,
     ErrorCode.UNIMPLEMENTED: 501,
 }
-"""Any other error is the cluster's: 503 where nothing was applied, and 504 where that is unknown."""
+"""HTTP statuses by error code.
+
+Other errors are cluster failures: 503 if nothing was applied, 504 if that is unknown.
+"""
 
 
 @attrs.frozen(slots=True)
@@ -61,7 +65,9 @@ def json_response(value: object, headers: Headers = ()) -> HttpResponse:
 
 
 def text_field(name: str, data: bytes) -> dict[str, Any]:
-    """Bytes in JSON, as in an export: text under ``name`` where they are UTF-8, else under ``name_base64``."""
+    """Encode bytes as a JSON field, as exports do: under ``name`` if they are valid UTF-8, else under
+    ``name_base64``.
+    """
     try:
         return {name: data.decode()}
     except UnicodeDecodeError:
@@ -69,7 +75,10 @@ def text_field(name: str, data: bytes) -> dict[str, Any]:
 
 
 class Problem(Exception):
-    """A refusal. ``code`` is for programs, ``detail`` for people, and ``members`` are added to the document."""
+    """An HTTP error response, as a problem document.
+
+    ``code`` is for programs and ``detail`` is for people. ``members`` are additional fields of the document.
+    """
 
     def __init__(self, status: int, code: str, detail: str, headers: Headers = (), **members: object) -> None:
         super().__init__(detail)
@@ -99,15 +108,16 @@ class Problem(Exception):
 
 
 class CallerLeft(Exception):
-    """The connection ended before the request did: there is nothing to do, and nobody to tell."""
+    """The caller disconnected before its request was complete, so no response is sent."""
 
 
 @attrs.frozen(slots=True)
 class Backend:
-    """What all requests of a gateway share. ``near`` is the host or learner that it stands for, if any."""
+    """The state that all requests of a gateway share."""
 
     router: Router
     near: str | None
+    """The endpoint of the host or learner that the gateway represents, or None if it represents the whole cluster."""
     limits: GatewayLimits
     usage: Usage
     listings: anyio.Semaphore
@@ -115,7 +125,7 @@ class Backend:
 
 
 class HttpRequest:
-    """``key`` and ``arguments`` are filled in once the route is known; ``root`` is where the app is mounted."""
+    """One HTTP request, with the methods that send its response."""
 
     def __init__(self, backend: Backend, scope: Scope, receive: Receive, send: Send) -> None:
         self.backend = backend
@@ -123,11 +133,14 @@ class HttpRequest:
         self.scope = scope
         self.method: str = scope["method"]
         self.root: str = scope.get("root_path", "")
+        """The path at which the app is mounted."""
         self.headers: dict[bytes, bytes] = {}
         for name, value in scope["headers"]:
             self.headers[name] = self.headers[name] + b", " + value if name in self.headers else value
         self.key = b""
+        """The key, prefix or lock name that the request addresses. Set by ``HttpRoute.bind``."""
         self.arguments: dict[str, Any] = {}
+        """The parsed query parameters and headers, by name. Set by ``HttpRoute.bind``."""
         self.authorize: Callable[[Sequence[bytes]], None]
         """Raises ``PermissionDenied`` unless the caller may use these keys. Set only for ``Touches.BODY``."""
         self.caller: Principal | None = None
@@ -142,14 +155,18 @@ class HttpRequest:
         return self.arguments.get("timeout")
 
     def hold(self, size: int) -> None:
-        """This request keeps ``size`` bytes in memory from now on. Raises ``Overloaded``."""
+        """Record that this request keeps ``size`` bytes in memory, replacing the previous amount.
+
+        Sizes up to ``PIECE_BYTES`` are not counted. Raises ``Overloaded`` if the gateway would exceed
+        ``held_bytes_max``.
+        """
         size = size if size > PIECE_BYTES else 0
         if size != self._held_bytes:
             self.backend.usage.hold(size - self._held_bytes)
             self._held_bytes = size
 
     async def body(self, bytes_max: int) -> bytes:
-        """The whole body; one that announces too much is refused before any of it is asked for."""
+        """Read the complete body. A Content-Length above ``bytes_max`` is rejected before any of the body is read."""
         announced = self.headers.get(b"content-length", b"")
         if re.fullmatch(rb"\d{1,20}", announced) and int(announced) > bytes_max:
             raise TooLarge(f"a body of {int(announced)} bytes is above the limit of {bytes_max}")
@@ -174,7 +191,7 @@ class HttpRequest:
         raise Problem(408, "request_timeout", f"the body did not arrive in time; {len(body)} bytes of it came")
 
     async def until_caller_leaves(self) -> None:
-        """Sending does not tell: it returns silently once the caller is gone."""
+        """Wait until the caller disconnects. ASGI's ``send`` cannot detect that: it silently discards the data."""
         while (await self._receive())["type"] != "http.disconnect":
             pass
 
@@ -189,7 +206,10 @@ class HttpRequest:
         await self._send({"type": "http.response.start", "status": status, "headers": headers})
 
     async def write(self, data: bytes, *, is_last: bool = False) -> None:
-        """In pieces, so that what a slow reader has not taken stays here, where it is counted."""
+        """Send ``data`` in pieces.
+
+        Data that a slow caller has not read then stays in this request, where it counts against ``held_bytes_max``.
+        """
         for start in range(0, len(data) or 1, PIECE_BYTES):
             end = start + PIECE_BYTES
             more = end < len(data) or not is_last

@@ -1,6 +1,6 @@
-"""TLS between a socket and the HTTP protocol.
+"""The TLS layer between a socket and the HTTP protocol.
 
-asyncio's own cannot share a port with plain text, and drops a failed handshake without a word to either side.
+asyncio's TLS cannot share a port with plain text, and reports a failed handshake to neither side.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import TlsSession, begins_tls
 
 LOGGED_PER_MINUTE_MAX: Final = 30
-"""Further refusals are told to their callers only."""
+"""Refusals beyond this rate are reported to the caller, but not logged."""
 
 
 class RefusalLog:
-    """Writes down who was kept out and why."""
+    """A rate-limited log of refused callers and the reasons."""
 
     def __init__(self) -> None:
         self._minute = self._count = 0
@@ -32,7 +32,7 @@ class RefusalLog:
 
 
 class TlsTransport:
-    """Stands in for ``transport``. ``session`` stays None for a caller that begins in plain text."""
+    """Wraps an asyncio transport in TLS. ``session`` stays None if the caller starts in plain text."""
 
     def __init__(self, transport: asyncio.Transport, credentials: Credentials) -> None:
         self.session: TlsSession | None = None
@@ -44,7 +44,7 @@ class TlsTransport:
         return getattr(self._transport, name)
 
     def open(self, data: bytes) -> bytes:
-        """The plain text in what arrived. Raises ``ProtocolError``."""
+        """Decrypt received bytes and return the plain text. Raises ``ProtocolError``."""
         if not self._has_begun and begins_tls(data):
             self.session = TlsSession(self._credentials, accepts=True)
         self._has_begun = True

@@ -1,4 +1,4 @@
-"""Requests that read and write keys."""
+"""The handlers that read and write keys."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def get_key(request: HttpRequest) -> HttpResponse:
 
 @asynccontextmanager
 async def listing_slot(request: HttpRequest) -> AsyncIterator[None]:
-    """Limits how many pages of keys are in memory at once. Raises ``Overloaded``."""
+    """Acquire a listing slot, to limit how many pages of keys are in memory. Raises ``Overloaded`` on timeout."""
     listings = request.backend.listings
     with anyio.move_on_after(request.timeout_seconds or _TURN_SECONDS_MAX) as waiting:
         await listings.acquire()
@@ -131,7 +131,7 @@ async def add_to_counter(request: HttpRequest) -> HttpResponse:
 
 
 def _policy(request: HttpRequest) -> ReadPolicy:
-    """The cheapest policy that meets all that the request demands."""
+    """Return the cheapest read policy that meets all freshness requirements of the request."""
     arguments = request.arguments
     demands = arguments.keys() & {"max_age", "at_least"}
     if arguments.get("policy") != "linearizable":
@@ -141,7 +141,7 @@ def _policy(request: HttpRequest) -> ReadPolicy:
             return AtLeast(arguments["at_least"])
         if not demands and "policy" in arguments:
             return Stale()
-    # No age at all is linearizable too, and the replica beside this gateway can answer it.
+    # A maximum age of 0 is linearizable too, and lets the replica that this gateway represents serve the read.
     return Linearizable() if request.backend.near is None else Bounded(0)
 
 
@@ -150,7 +150,10 @@ def _is_guarded(request: HttpRequest) -> bool:
 
 
 def _existence_check(key: bytes) -> Keep:
-    """Renewing an absent key fails the batch. The write that follows in the batch replaces this TTL."""
+    """Return an operation that fails its batch if ``key`` is absent.
+
+    The operation sets a TTL, which the write that follows it in the batch replaces.
+    """
     return Keep(key, ttl_seconds=1)
 
 
@@ -163,7 +166,7 @@ def _token_header(request: HttpRequest) -> tuple[bytes, bytes]:
 
 
 def _condition(request: HttpRequest) -> int:
-    """The revision that the key must be at, 0 for absent, however it was said."""
+    """Return the revision that the query and headers require of the key: 0 for absent, or ``UNCONDITIONAL``."""
     arguments = request.arguments
     revisions: set[int] = {arguments[name] for name in ("if_revision", "If-Match") if arguments.get(name, "*") != "*"}
     if arguments.get("if_absent") or "If-None-Match" in arguments:

@@ -1,4 +1,4 @@
-"""Every limit of a gateway, and the count of what its callers take up (docs/http.md, "Limits")."""
+"""The limits of a gateway, and the usage that counts against them (docs/http.md, "Limits")."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from shardraft.config import check_numbers
 from shardraft.errors import Overloaded
 
 PIECE_BYTES: Final = 16 << 10
-"""So much of a body any request may hold, whatever the others do: large values never crowd out small ones."""
+"""The size of one write to a caller.
+
+Bodies up to this size do not count against ``held_bytes_max``, so large values never crowd out small values.
+"""
 DURATION_BOUNDS_SECONDS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 
 
@@ -22,17 +25,17 @@ class GatewayLimits:
     requests_max: int = 1024
     """Requests in flight, not counting probes; further ones get 503."""
     streams_max: int = 4096
-    """Watches, and callers that wait for a lock; more get 503."""
+    """Open watches and requests that wait for a lock; further ones get 503."""
     tunnels_max: int = 2048
     """Tunnel connections, of which a client needs one for each host or learner that it uses; more get 503."""
     held_bytes_max: int = 64 << 20
-    """Large bodies that are being received or sent, together; a further one gets 503."""
+    """The total size of the large bodies that are being received or sent; a request that would exceed it gets 503."""
     body_silence_ms_max: int = 5_000
-    """A body of which nothing arrives for this long gets 408."""
+    """A request gets 408 if no part of its body arrives for this long."""
     body_ms_max: int = 60_000
     """A body that takes longer than this in total gets 408."""
     listings_max: int = 16
-    """Pages of keys that are being read; further ones wait, and get 503 when their timeout passes."""
+    """Concurrent list requests; further ones wait, and get 503 when their timeout passes."""
     lag_ms_max: int = 1_000
     """A watch whose client has not read for this long is paused until it does."""
     heartbeat_ms: int = 25_000
@@ -41,22 +44,22 @@ class GatewayLimits:
     connections_max: int = 8192
     """Open connections; a further one replaces the connection that has been idle longest."""
     head_bytes_max: int = 32 << 10
-    """The request line and headers; more gets 431."""
+    """The size of the request line and headers; a larger request gets 431."""
     head_ms_max: int = 5_000
-    """From the first byte of a request to the end of its headers; then 408."""
+    """The time from the first byte of a request to the end of its headers; a slower request gets 408."""
     idle_ms_max: int = 120_000
-    """A connection without a request is closed after this long, which is longer than most proxies keep theirs."""
+    """An idle connection is closed after this long. The default exceeds the idle timeout of most proxies."""
     unread_ms_max: int = 30_000
     """A client that stops reading for this long is disconnected."""
     pipelined_max: int = 16
-    """Requests that wait behind another on one connection; it is closed after the answer to the last of them."""
+    """Pipelined requests queued on one connection. If more arrive, the connection closes after the queued requests."""
 
     def __attrs_post_init__(self) -> None:
         check_numbers(self)
 
 
 class Usage:
-    """What callers take up now, and how they were answered so far."""
+    """The gateway's current resource usage, and its cumulative error and latency counters."""
 
     def __init__(self, limits: GatewayLimits) -> None:
         self._limits = limits
@@ -69,7 +72,7 @@ class Usage:
         self.durations = [0] * (len(DURATION_BOUNDS_SECONDS) + 1)
 
     def enter(self, *, is_stream: bool) -> None:
-        """A request begins. Raises ``Overloaded``."""
+        """Count a request that starts. Raises ``Overloaded`` if the limit of requests or streams is reached."""
         if is_stream:
             if self.streams >= self._limits.streams_max:
                 raise Overloaded(f"this gateway has {self.streams} watches and waiters, which is its limit")
@@ -88,7 +91,7 @@ class Usage:
             self.durations[bisect_left(DURATION_BOUNDS_SECONDS, seconds)] += 1
 
     def hold(self, more_bytes: int) -> None:
-        """Raises ``Overloaded``; a negative number gives bytes back."""
+        """Add ``more_bytes``, which may be negative, to the held bytes. Raises ``Overloaded`` above the limit."""
         if self.held_bytes + more_bytes > self._limits.held_bytes_max:
             raise Overloaded("this gateway has reached its memory limit for large values (held_bytes_max): try again")
         self.held_bytes += more_bytes

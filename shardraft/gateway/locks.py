@@ -1,6 +1,7 @@
-"""Locks for callers that hold no connection: taken, renewed and released by separate requests, at any gateway.
+"""The lock handlers. A lock is acquired, renewed and released by separate requests, at any gateway.
 
-They are the locks of ``Router.lock``. A holder is known by its fencing number, and nobody renews for it.
+These are the same locks as those of ``Router.lock``. A holder is identified by its fencing number, and must renew the
+lock itself.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_
 from shardraft_router import Delete, Keep, Put
 
 _RENEW_AFTER_TTL_SHARE: Final = 0.01
-"""A lock acquired within this share of its TTL is still fresh, and a renewal would only cost a round trip."""
+"""A lock that was acquired within this fraction of its TTL is not renewed: that would only cost a round trip."""
 _NOT_HELD: Final = "the lock is not held under this fencing number: it has expired, or was released"
 
 
 async def acquire_lock(request: HttpRequest) -> HttpResponse:
-    """A caller that leaves while it waits gives up its place in the line."""
+    """Acquire a lock. A caller that disconnects while it waits is removed from the lock's queue."""
     arguments, router, timeout = request.arguments, request.router, request.timeout_seconds
     ttl, wait = arguments.get("ttl", 10), arguments.get("wait", 0)
     lease = router.lock(
@@ -77,7 +78,8 @@ async def apply_batch(request: HttpRequest, writes: Sequence[Put | Delete | Keep
         guard = Keep(key, if_revision=fencing)
         return (await request.router.batch([guard, *writes], timeout_seconds=request.timeout_seconds))[1:]
     except Conflict:
-        await _key_of_holder(request, lock)  # Which of the two conditions it was.
+        # Raises lease_lost if the guard failed, rather than a write's own condition.
+        await _key_of_holder(request, lock)
         raise
 
 

@@ -1,4 +1,4 @@
-"""Status replies and the gateway's own counts in Prometheus' format. The only labels are ``host`` and ``shard``."""
+"""Renders status replies and the gateway's counters in Prometheus' format. The labels are ``host`` and ``shard``."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ COUNTERS: Final = {
     "transactions_aborted_total": "Cross-shard transactions that this host aborted for the client to retry.",
     "outdated_backup": "1 for a day after an older version took a backup, which may contain partial transactions.",
 }
-"""What the named counters of a status reply mean (``host.counters``)."""
+"""The help text of each named counter in a status reply (``host.counters``)."""
 TLS_GAUGES: Final = {
     "certificate_end_timestamp_seconds": "When the certificate of this process expires.",
     "certificate_warning": "1 if the certificate expires soon or failed to reload.",
@@ -123,7 +123,7 @@ _SYNC_BUCKET: Final = "log_sync_us_le_"
 
 
 def render(own: ClusterView, cluster: ClusterView, backend: Backend) -> bytes:
-    """``own`` has the processes that the gateway represents, and ``cluster`` all voter hosts."""
+    """Render all metrics. ``own`` has the processes that the gateway represents, and ``cluster`` all voter hosts."""
     registry = CollectorRegistry()
     families = [*_of_cluster(cluster), *_of_processes(own.processes, len(own.unreachable)), _syncs(own.processes)]
     registry.register(_Scrape([*families, *_of_gateway(backend)]))
@@ -140,7 +140,7 @@ class _Scrape(Collector):
 
 
 def _family(name: str, text: str, samples: dict[tuple[int, ...], float | None]) -> Metric:
-    """``samples`` are keyed by nothing, by host, or by host and shard."""
+    """Build a metric family. The keys of ``samples`` are ``()``, ``(host,)`` or ``(host, shard)``; None is skipped."""
     kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
     family = kind(f"shardraft_{name}", text, labels=["host", "shard"])
     for labels, value in samples.items():

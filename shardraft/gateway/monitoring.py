@@ -1,4 +1,4 @@
-"""Requests about the cluster and the gateway itself: probes, metrics, the status and the read tree."""
+"""The handlers that report on the cluster and the gateway: probes, metrics, the status and the read tree."""
 
 from __future__ import annotations
 
@@ -14,16 +14,22 @@ from shardraft.requests import StatusReply
 from shardraft.types import NO_HOST
 
 PROBE_SECONDS_MAX: Final = 2.0
-"""A process that does not tell its status within this long is reported as down."""
+"""A process that does not report its status within this time is considered down."""
 
 
 async def health(request: HttpRequest) -> HttpResponse:
-    """Asks nobody: to restart a host that is busy, or still reads its log, only makes things worse."""
+    """Serve the liveness probe.
+
+    The probe contacts no host, because restarting a host that is busy or still reading its log only makes things worse.
+    """
     return HttpResponse(200, TEXT, b"ok\n")
 
 
 async def readiness(request: HttpRequest) -> HttpResponse:
-    """A shard without a majority is only mentioned: it must not take every gateway out of service."""
+    """Serve the readiness probe. It fails if none of the processes that this gateway represents is ready.
+
+    A shard without a majority is reported but does not fail the probe: that would take every gateway out of service.
+    """
     view = await _own_view(request.backend)
     replies = view.processes
     if not replies:
@@ -118,7 +124,7 @@ def _plain(_owner: object, _field: object, value: object) -> object:
 
 
 async def _own_view(backend: Backend, *, prove_ages: bool = False) -> ClusterView:
-    """The process that this gateway represents, or the whole cluster if it represents none."""
+    """Return a view of the process that this gateway represents, or of the whole cluster if it represents none."""
     if backend.near is None:
         return await backend.router.admin.view(prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX)
     answer = await backend.router.status_of(backend.near, prove_ages=prove_ages, timeout_seconds=PROBE_SECONDS_MAX)

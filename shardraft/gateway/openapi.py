@@ -1,4 +1,4 @@
-"""The OpenAPI document: the shapes of all answers, put together with the table of routes."""
+"""Builds the OpenAPI document from the response schemas and the route table."""
 
 from __future__ import annotations
 
@@ -166,7 +166,7 @@ _PROBLEMS: Final = {
 
 
 def document_of(routes: Sequence[HttpRoute], root: str) -> Json:
-    """The document of an app that is mounted at ``root``."""
+    """Return the OpenAPI document for an app that is mounted at ``root``."""
     paths: dict[str, Json] = {}
     for route in routes:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)

@@ -1,4 +1,4 @@
-"""What a request may say in its query and headers: how each is read, and how the OpenAPI document describes it."""
+"""The query parameters and headers of requests: their parsing, and their descriptions in the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ _SHOWN_BYTES_MAX: Final = 60
 
 @attrs.frozen(slots=True)
 class Syntax:
-    """Text that matches ``pattern`` is given to ``convert``, and the result lies within the bounds of ``schema``."""
+    """The syntax of a parameter's value.
+
+    The text must match ``pattern``, and the result of ``convert`` must be within the bounds of ``schema``. ``expected``
+    describes the syntax in error messages.
+    """
 
     expected: str
     pattern: bytes
@@ -135,7 +139,7 @@ IF_RANGE: Final = Parameter("If-Range", _BYTES, "Return the whole value unless i
 
 
 def shown(text: bytes) -> str:
-    """What a caller sent, short enough to be sent back."""
+    """Quote and truncate a caller's input for use in an error message."""
     return repr(text[:_SHOWN_BYTES_MAX])[1:] + ("..." if len(text) > _SHOWN_BYTES_MAX else "")
 
 
@@ -148,7 +152,10 @@ def unquote(text: bytes) -> bytes:
 
 
 def read_query(query: bytes, known: Mapping[str, Parameter]) -> dict[str, Any]:
-    """The values by name. An unknown name is refused: a misspelt condition must not become a plain write."""
+    """Parse a query string into values by name.
+
+    An unknown name is rejected, because a misspelt condition must not become an unconditional write.
+    """
     values: dict[str, Any] = {}
     for pair in filter(None, query.split(b"&")):
         raw_name, has_value, text = pair.replace(b"+", b" ").partition(b"=")

@@ -6,7 +6,7 @@ from shardraft.gateway.exchange import OCTETS, Headers, HttpRequest, HttpRespons
 
 
 def value_response(request: HttpRequest, value: bytes, revision: int, headers: Headers) -> HttpResponse:
-    """The value, or the part of it that ``Range`` selects."""
+    """Return a response with the whole value, or with the part that the ``Range`` header selects."""
     etag, size = b'"%d"' % revision, len(value)
     if "Range" not in request.arguments or request.arguments.get("If-Range", etag) != etag:
         return HttpResponse(200, OCTETS, value, headers)

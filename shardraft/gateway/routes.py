@@ -1,4 +1,4 @@
-"""The table of all that a gateway answers. Requests are dispatched, checked and documented from it alone."""
+"""The route table. Dispatch, admission and the OpenAPI document are all derived from it."""
 
 from __future__ import annotations
 
@@ -18,17 +18,20 @@ from shardraft.gateway.ui import handlers as ui
 
 
 class Access(Enum):
-    """What a caller must be allowed to do."""
+    """The permission that a route requires."""
 
     PROBE = "probe"
-    """It shows no key or value, and is answered under any name and any load. With TLS, metrics are for readers."""
+    """A probe exposes no keys or values, and bypasses the Host check and the load limits.
+
+    With TLS, ``/metrics`` still requires the right to read.
+    """
     READ = "read"
     WRITE = "write"
     ADMINISTER = "administer"
 
 
 class Touches(Enum):
-    """Which keys a request touches; ``HttpRequest.key`` names them before its handler runs."""
+    """The keys that a route accesses. ``HttpRequest.key`` is set accordingly before the handler runs."""
 
     NOTHING = "nothing"
     KEY = "key"
@@ -40,22 +43,25 @@ class Touches(Enum):
 
 @attrs.frozen(slots=False)
 class HttpRoute:
-    """``answer`` is a name in ``openapi.ANSWERS``. A handler that returns None has sent its answer itself.
-
-    A stream may last, so it counts against a limit of its own and ends when its caller leaves or the gateway stops.
-    Anything else runs to its end: a caller that leaves does not cancel its write.
-    """
+    """One method and path, with its handler and its documentation."""
 
     method: str
     path: str
     access: Access
     touches: Touches
     handle: Callable[[HttpRequest], Awaitable[HttpResponse | None]]
+    """The handler. It returns None if it has sent the response itself."""
     summary: str
     answer: str
+    """The name of the successful response in ``openapi.RESPONSES``."""
     parameters: tuple[p.Parameter, ...] = ()
     takes_value: bool = False
     is_stream: bool = False
+    """Whether the request may be long-lived.
+
+    Such a request counts against ``streams_max``, and is cancelled when the caller disconnects or the gateway stops.
+    Any other request runs to completion, so a disconnect does not cancel a write.
+    """
 
     @cached_property
     def _in_query(self) -> dict[str, p.Parameter]:
@@ -143,7 +149,7 @@ ROUTES: Final = (
     HttpRoute("GET", "/", Access.READ, Touches.NOTHING, index,
               "The list of routes", "Document"),
 )
-# The status page is no interface for programs, so the OpenAPI document omits it.
+# The status page is not an API, so the OpenAPI document omits it.
 UI_ROUTES: Final = (
     HttpRoute("GET", "/ui", Access.READ, Touches.NOTHING, ui.redirect, "Redirect to the status page", "Text"),
     HttpRoute("GET", "/ui/", Access.READ, Touches.NOTHING, ui.page, "The status page", "Text"),
@@ -161,11 +167,11 @@ _BY_STEM: Final = {
 
 
 def find_route(method: str, path: bytes, query: bytes) -> tuple[HttpRoute, bytes]:
-    """The route, and the end of ``path`` that names its key. Raises a ``Problem``: 404 or 405."""
+    """Return the route, and the suffix of ``path`` that names the key. Raises a 404 or 405 ``Problem``."""
     parts = path.split(b"/", 3)
     tail = parts[3] if len(parts) == 4 else b""
     stem = path.removesuffix(tail)
-    # Where the query names the keys, a slash at the end of the path makes no difference.
+    # If the query names the key or prefix, a trailing slash in the path is optional.
     if not tail and b"&key=" in b"&" + query:
         stem = stem.removesuffix(b"/") + b"/"
     elif not tail and b"&prefix=" in b"&" + query:

@@ -1,7 +1,8 @@
-"""The gateway's own server: uvicorn, with the limits on connections that it lacks.
+"""The gateway's own server: uvicorn, extended with limits on connections.
 
-Left alone, uvicorn takes in headers and pipelined requests without end, waits for ever for half a request, and does
-not stop while a stream is open. ``BoundedProtocol`` rests on its internals, so its version is bounded.
+Plain uvicorn accepts unlimited headers and pipelined requests, waits forever for an incomplete request, and does not
+stop while a stream is open. ``BoundedProtocol`` depends on uvicorn's internals, so the range of uvicorn versions is
+restricted.
 """
 
 from __future__ import annotations
@@ -31,27 +32,27 @@ if TYPE_CHECKING:
     from shardraft.gateway.upgraded import UpgradedConnection
 
 STOP_SECONDS_MAX: Final = 3
-"""Requests that are under way when the gateway is told to stop get this long."""
+"""How long a stopping gateway waits for requests in flight."""
 _LINGER_SECONDS: Final = 1.0
 _TICKS_PER_POLL: Final = 50
-"""uvicorn ticks ten times a second; so often certificates are looked at."""
+"""The interval at which certificates are reloaded and checked, in uvicorn ticks (ten per second)."""
 _TICKS_PER_PING: Final = 150
 _ROOT: Final = re.compile(rb"(?:/[\w~-][\w.~-]*)+")
 _ACCEPTED_AT_ONCE: Final = 64
 _OTHER_FILES_MAX: Final = 128 + 4 * _ACCEPTED_AT_ONCE
-"""The router's connections, and those of callers that are accepted and not counted yet."""
+"""File descriptors reserved for the router's connections, and for accepted connections that are not counted yet."""
 _HEADER_OVERHEAD_BYTES: Final = 32
-"""Each header counts for this much more than its text, as in HTTP/2: many tiny ones cost memory too."""
+"""Added to the size of each header, as in HTTP/2, because many tiny headers cost memory too."""
 _UNSENT_BYTES_MAX: Final = 64 << 10
-"""The kernel would otherwise keep megabytes for each reader that is stuck."""
+"""The limit on unsent data in a socket. The kernel would otherwise buffer megabytes for each stalled reader."""
 
 
 class _EnoughRequests(Exception):
-    """Stops the parser at the first pipelined request that is not taken."""
+    """Stops the parser at the first request beyond ``pipelined_max``."""
 
 
 class _Lingering:
-    """The transport as an answer sees it: closing it goes through the protocol."""
+    """The transport that uvicorn's response code uses. Its ``close`` calls the protocol's lingering close."""
 
     def __init__(self, transport: asyncio.Transport, close: Callable[[], None]) -> None:
         self.write = transport.write
@@ -60,7 +61,7 @@ class _Lingering:
 
 
 class BoundedProtocol(HttpToolsProtocol):
-    """One connection. ``idle`` is shared by all: those with no request under way, the longest idle first."""
+    """One HTTP connection, with limits on request heads, pipelining, idle time and unread responses."""
 
     def __init__(
         self, limits: GatewayLimits, connections_max: int, idle: dict[BoundedProtocol, None], **uvicorns: Any
@@ -69,6 +70,7 @@ class BoundedProtocol(HttpToolsProtocol):
         self._limits = limits
         self._connections_max = connections_max
         self._idle = idle
+        """The connections with no request in flight, longest idle first. All connections share this dict."""
         self._active: RequestResponseCycle | None = None
         self._head_timer: asyncio.TimerHandle | None = None
         self._unread_timer: asyncio.TimerHandle | None = None
@@ -77,7 +79,7 @@ class BoundedProtocol(HttpToolsProtocol):
         self._unparsed_bytes = 0
         self._wants_keep_alive = False
         self._is_deaf = False
-        """No further request is taken; what arrives is dropped."""
+        """Whether the connection accepts no further requests, and discards incoming data."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -98,7 +100,7 @@ class BoundedProtocol(HttpToolsProtocol):
         self._idle.pop(self, None)
         if self.upgraded is not None:
             self.upgraded.close()
-        self._abandon_request()  # uvicorn tells only the last of pipelined requests.
+        self._abandon_request()  # uvicorn notifies only the last pipelined request of the disconnect.
         self._unset_keepalive_if_required()
         self._stop_head_timer()
         self.resume_writing()
@@ -132,8 +134,8 @@ class BoundedProtocol(HttpToolsProtocol):
             except httptools.HttpParserUpgrade as upgrade:
                 if self._get_upgrade() == b"websocket" and self._active is None and TUNNEL_PATH.search(self.url):
                     return self._upgrade(data[upgrade.args[0] :])
-                # Java and "curl --http2" offer HTTP/2, and the parser then skips the body: an empty value would be
-                # stored. So the request is parsed again without the offer.
+                # Java and "curl --http2" offer an upgrade to HTTP/2. The parser then skips the body, so an empty value
+                # would be stored. Parse the request again without the Upgrade header.
                 method = self.parser.get_method()
                 lines = [b"%s: %s\r\n" % header for header in self.headers if header[0] != b"upgrade"]
                 if len(lines) == len(self.headers):
@@ -187,7 +189,7 @@ class BoundedProtocol(HttpToolsProtocol):
         self._stop_head_timer()
         super().on_headers_complete()
         self.cycle.transport = cast("asyncio.Transport", _Lingering(self.transport, self._close))
-        # An answer that does not wait for the body ends the connection, or the rest would have to be read.
+        # Keep-alive is off until the body is complete: after an early response, the rest would have to be read.
         self._wants_keep_alive, self.cycle.keep_alive = self.cycle.keep_alive, False
 
     def on_body(self, body: bytes) -> None:
@@ -209,7 +211,7 @@ class BoundedProtocol(HttpToolsProtocol):
         self._idle[self] = None
         super().on_response_complete()
         if self._active is None and self.scope is not self.cycle.scope and not self._is_deaf:
-            self._start_head_timer()  # Part of the next request has come already.
+            self._start_head_timer()  # Part of the next request has already arrived.
 
     def shutdown(self) -> None:
         self._wants_keep_alive = False
@@ -242,7 +244,11 @@ class BoundedProtocol(HttpToolsProtocol):
             self._active.message_event.set()
 
     def _refuse(self, problem: Problem) -> None:
-        """End the connection, with ``problem`` unless it would be taken for the answer to an earlier request."""
+        """Send ``problem`` and close the connection.
+
+        If the caller would mistake ``problem`` for the response to an earlier request, it is not sent, and the
+        connection closes after the pending responses.
+        """
         self._is_deaf = True
         active = self._active
         if active is not None and (active.response_started or not active.more_body):
@@ -255,7 +261,10 @@ class BoundedProtocol(HttpToolsProtocol):
         self._close()
 
     def _close(self) -> None:
-        """Read on for a moment: closing with unread bytes resets the connection, and the answer may be lost."""
+        """Half-close the connection, and discard incoming data for ``_LINGER_SECONDS`` before closing it.
+
+        Closing a socket with unread data resets the connection, and the caller may then lose the response.
+        """
         self._is_deaf = True
         self._stop_head_timer()
         self.pipeline.clear()
@@ -269,7 +278,7 @@ class BoundedProtocol(HttpToolsProtocol):
 
 
 class TlsProtocol(BoundedProtocol):
-    """The same with TLS. A handshake counts as part of the first request's head, and so has its deadline."""
+    """A ``BoundedProtocol`` with TLS. The handshake counts against ``head_ms_max`` of the first request."""
 
     def __init__(self, policy: AdmissionPolicy, *bounds: Any, **uvicorns: Any) -> None:
         super().__init__(*bounds, **uvicorns)
@@ -302,14 +311,14 @@ class TlsProtocol(BoundedProtocol):
 
 
 class GatewayServer(uvicorn.Server):
-    """Serves ``gateway`` on the sockets given to ``run``, until a signal comes or ``should_exit`` is set."""
+    """Serves ``gateway`` on the sockets given to ``run``, until a signal arrives or ``should_exit`` is set."""
 
     def __init__(self, gateway: Gateway) -> None:
         limits = gateway.limits
         kind: Any = BoundedProtocol if gateway.policy.credentials is None else partial(TlsProtocol, gateway.policy)
         tunnels_max = 0 if gateway.tunnel is None else limits.tunnels_max
         protocol: Any = partial(kind, limits, _fit_open_files(limits.connections_max, tunnels_max), {})
-        # Loop and protocols are named, since uvicorn otherwise takes whatever else is installed.
+        # The loop and the protocols are explicit, because uvicorn's defaults depend on which packages are installed.
         config = uvicorn.Config(
             gateway,
             loop="asyncio",
@@ -331,7 +340,8 @@ class GatewayServer(uvicorn.Server):
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
         for listener in sockets or ():
-            listener.listen(socket.SOMAXCONN)  # asyncio has one number for the queue and for how many it accepts.
+            # asyncio uses ``backlog`` both for the listen queue and for the accept batch. Enlarge only the queue.
+            listener.listen(socket.SOMAXCONN)
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             set_tcp_option(listener, "TCP_NOTSENT_LOWAT", _UNSENT_BYTES_MAX)
             set_tcp_option(listener, "TCP_USER_TIMEOUT", self._gateway.limits.unread_ms_max)
@@ -354,7 +364,7 @@ class GatewayServer(uvicorn.Server):
 
 
 def _fit_open_files(connections_max: int, tunnels_max: int) -> int:
-    """Raise the limit on open files as far as needed and allowed; how many connections fit below it."""
+    """Raise the limit on open files as far as needed and allowed. Returns how many connections fit within it."""
     wanted = connections_max + tunnels_max + _OTHER_FILES_MAX  # Each tunnel has a second socket.
     soft = raise_open_files_limit(wanted)
     if soft >= wanted:

@@ -26,7 +26,7 @@ from shardraft_router.runtime.members import hosts_require_tls, member_addresses
 
 LOOKUP_SECONDS_MAX: Final = 1.0
 DIAL_SECONDS_MAX: Final = 1.5
-"""Both are below the time after which a client gives up, so that it learns the reason."""
+"""The lookup and dial timeouts are shorter than a client's own timeout, so that the client receives the error."""
 LOOKUP_INTERVAL_SECONDS: Final = 0.25
 """Requests for unknown addresses cause at most one query to the cluster in this time."""
 _CANDIDATES_MAX: Final = 8
@@ -41,7 +41,7 @@ def tunnel_refusal(status: int, detail: str) -> Problem:
 
 
 async def refuse_websocket(scope: Scope, send: Send, problem: Problem) -> None:
-    """Answer the handshake with ``problem``, or with a bare 403 if the server cannot send a response."""
+    """Reject the handshake with ``problem``, or with a bare 403 if the ASGI server cannot send a response body."""
     if "websocket.http.response" not in (scope.get("extensions") or ()):
         await send({"type": "websocket.close"})
         return
@@ -52,7 +52,10 @@ async def refuse_websocket(scope: Scope, send: Send, problem: Problem) -> None:
 
 
 class Tunnel:
-    """With ``requires_tls`` only TLS passes, so a member checks the certificate of every caller."""
+    """Relays WebSockets to hosts and learners.
+
+    With ``requires_tls``, only TLS traffic is relayed, so the member checks the certificate of every caller.
+    """
 
     def __init__(self, allowed: Iterable[str], limits: GatewayLimits, *, requires_tls: bool) -> None:
         self.connections = 0
@@ -65,9 +68,9 @@ class Tunnel:
         self._lookup_lock: RunVar[anyio.Lock | None] = RunVar("shardraft tunnel", None)
 
     def add_configured(self, endpoints: Iterable[str]) -> None:
-        """Addresses that the operator gave as members. They count as being on the allow-list.
+        """Add member addresses that the operator configured. They are implicitly on the allow-list.
 
-        They also stand in for the member list until a host answers, so that hosts can found a cluster through here.
+        They also replace the member list until a host replies, so that hosts can found a cluster through the tunnel.
         """
         self._configured = list(dict.fromkeys([*self._configured, *filter(is_endpoint, endpoints)]))
 
@@ -83,7 +86,7 @@ class Tunnel:
         self.connections += 1
         try:
             async with await _dial(await self._candidates(router, target)) as member:
-                with suppress(OSError):  # Some servers raise it once the caller is gone.
+                with suppress(OSError):  # Some ASGI servers raise OSError once the caller has disconnected.
                     await send({"type": "websocket.accept"})
                     await self._relay(member, receive, send)
         finally:
@@ -153,7 +156,7 @@ class Tunnel:
             if data is None:
                 return "only binary messages are allowed"
             if expects_tls and not begins_tls(data):
-                return _TLS_REQUIRED  # A host that is being moved to TLS would grant it every right.
+                return _TLS_REQUIRED  # A host that is migrating to TLS would grant a plain-text caller every right.
             expects_tls = False
             with anyio.move_on_after(self._limits.unread_ms_max / 1000) as sending:
                 await member.send(data)

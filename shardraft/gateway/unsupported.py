@@ -41,7 +41,7 @@ def check_headers(request: HttpRequest, supported: Container[bytes]) -> None:
 
 
 def _selects_full_response(name: bytes, headers: Mapping[bytes, bytes]) -> bool:
-    """Whether the header, evaluated on a read, asks for no change to the response. Browsers and caches send such."""
+    """Returns whether the header leaves the response to a read unchanged. Browsers and caches send such headers."""
     value = headers[name]
     if name == b"if-modified-since":
         # If-None-Match takes precedence in HTTP. Scripts send 0 or an ancient date to bypass caches.
@@ -72,7 +72,10 @@ def unexpected_body() -> Problem:
 
 
 async def check_no_streamed_body(request: HttpRequest) -> None:
-    """A body of unknown length has to be read, because some clients send an empty one with every POST."""
+    """Reject a non-empty body of unknown length.
+
+    The body has to be read first, because some clients send an empty chunked body with every POST.
+    """
     if b"transfer-encoding" in request.headers or request.scope.get("http_version", "1.1") not in ("1.0", "1.1"):
         try:
             await request.body(0)

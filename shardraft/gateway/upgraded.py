@@ -1,6 +1,7 @@
 """A WebSocket on the gateway's own server, presented to the app as ASGI.
 
-uvicorn's WebSocket protocols would replace ours on the transport, and with it TLS and the limits on connections.
+uvicorn's WebSocket protocols would replace ``BoundedProtocol`` on the transport, which would remove TLS and the limits
+on connections.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ from shardraft.tunnel.websocket import ServerWebSocket
 
 
 class UpgradedConnection:
-    """``request`` is the HTTP head that asks for the upgrade. Raises ``Problem`` if the handshake is invalid."""
+    """A connection that was upgraded to a WebSocket.
+
+    ``request`` is the HTTP head of the upgrade request. Raises ``Problem`` if the handshake is invalid.
+    """
 
     def __init__(self, request: bytes, transport: asyncio.Transport, flow: FlowControl) -> None:
         self._transport = transport
@@ -46,7 +50,7 @@ class UpgradedConnection:
     def data_received(self, data: bytes) -> None:
         if not data or self._is_closed:
             return
-        if not self._is_accepted:  # A client must wait for the response.
+        if not self._is_accepted:  # A client must wait for the handshake response before it sends data.
             self.close()
             return
         try:

@@ -1,4 +1,4 @@
-"""A watch as server-sent events. The id of each event is a token that resumes after it, at any gateway."""
+"""Watches as server-sent events. Each event's id is a token that resumes the watch after that event, at any gateway."""
 
 from __future__ import annotations
 
@@ -25,12 +25,16 @@ async def watch_prefix(request: HttpRequest) -> None:
 
 
 class _EventStream:
-    """A reader that lags has its watch closed and opened again at its token, so no changes pile up for it."""
+    """Streams one watch to a caller.
+
+    If the caller reads too slowly, the watch is closed and later reopened at its token, so changes do not accumulate in
+    memory.
+    """
 
     def __init__(self, request: HttpRequest) -> None:
         self._request = request
         self._limits = request.backend.limits
-        # A browser that reconnects repeats the URL, so the header is the later of the two.
+        # A reconnecting browser repeats the original URL, so the header is more recent than the query parameter.
         self._token: str | None = request.arguments.get("Last-Event-ID") or request.arguments.get("token")
         self._lags = False
 
@@ -75,7 +79,7 @@ class _EventStream:
         await watch.aclose()
 
     async def _send(self, first: Change, watch: Watch) -> None:
-        """Send ``first`` and, up to the size of a piece, what else is ready."""
+        """Send ``first`` and any other changes that are ready, up to about ``PIECE_BYTES``."""
         change: Change | None = first
         events = b""
         while change is not None:

@@ -1,1 +1,10 @@
-"""The status page at ``/ui/`` (docs/status-page.md): its static files, and the data that they fetch."""
+"""The status page at ``/ui/`` (docs/status-page.md): its static files, and the data that they fetch.
+
+Start with ``handlers``.
+
+- ``handlers``: the routes below ``/ui``.
+- ``survey``: the cluster view that all open pages share.
+- ``overview``: the JSON of the overview.
+- ``rates``: throughput, for the charts.
+- ``lock_list``: the list of held locks.
+"""

@@ -1,4 +1,4 @@
-"""The routes below ``/ui``. The key browser needs none: it uses ``/v1/kv`` and ``/v1/watch``."""
+"""The handlers of the routes below ``/ui``. The key browser has none: it uses ``/v1/kv`` and ``/v1/watch``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ _HEADERS: Final = ((b"content-security-policy", _POLICY), (b"referrer-policy", b
 
 @cache
 def _static_files() -> dict[str, HttpResponse]:
-    """Read once, so that no request names a path on disk, and an upgrade in place cannot mix two versions."""
+    """Return the responses for all static files, by file name.
+
+    The files are read once, so that no request names a path on disk, and an in-place upgrade cannot mix two versions.
+    """
     return {
         file.name: HttpResponse(200, f"{media_type}; charset=utf-8", file.read_bytes(), _HEADERS)
         for file in (files("shardraft.gateway.ui") / "static").iterdir()
@@ -33,7 +36,7 @@ def _static_files() -> dict[str, HttpResponse]:
 
 
 async def redirect(request: HttpRequest) -> HttpResponse:
-    """The location is relative, because a proxy may serve the gateway under a path that it does not know."""
+    """Redirect to ``ui/``. The location is relative, because a proxy may add a path prefix unknown to the gateway."""
     return HttpResponse(307, TEXT, b"the status page is at ui/\n", [(b"location", b"ui/")])
 
 

@@ -12,7 +12,7 @@ from shardraft.shards.keyspace import LOCKS, Partitioning
 from shardraft_router import Router, ScanItem, ScanPage
 
 SCANNED_KEYS_MAX: Final = 4096
-"""Per scan. With range partitioning, claims lie among ordinary keys, which count too."""
+"""The key limit of one scan. With range partitioning, claims are stored among ordinary keys, which also count."""
 LOCKS_MAX: Final = 200
 _TIMEOUT_SECONDS: Final = 4.0
 
@@ -38,7 +38,8 @@ async def list_locks(router: Router, partitioning: Partitioning, prefix: bytes) 
         try:
             page = await scan(b"{" + prefix)  # A name without a tag is stored in braces.
         except PermissionDenied:
-            is_complete = False  # With range partitioning, a gateway that has a prefix may not scan there.
+            # With range partitioning, this range may be outside the prefix of the gateway's certificate.
+            is_complete = False
         else:
             queues |= _queues(page, partitioning)
             is_complete &= page.cursor is None

@@ -17,7 +17,10 @@ from shardraft.types import NO_HOST, HostId, ShardId
 
 
 def overview_of(view: ClusterView, rates: Rates, state: ClusterState | None = None) -> dict[str, Any]:
-    """What every reader may see. None stands for unknown. ``state`` adds the findings about splits."""
+    """Return the part of the overview that every reader may see.
+
+    None in the result means unknown. With ``state``, the health verdict includes the findings about splits.
+    """
     return {
         "health": health_of(view, None, state if needs_planner_state(view) else None).as_value(),
         "hosts": _hosts(view),
@@ -28,7 +31,7 @@ def overview_of(view: ClusterView, rates: Rates, state: ClusterState | None = No
 
 
 def placement_of(state: ClusterState) -> dict[str, Any]:
-    """What only administrators may see, as with ``shardraft shards`` and ``shardraft plan``."""
+    """Return the planner's part of the overview. Like ``shardraft plan``, it is only for administrators."""
     answering = {host for host, each in state.hosts.items() if each.answers}
     return {
         "is_on": not state.is_off,
@@ -45,7 +48,7 @@ def placement_of(state: ClusterState) -> dict[str, Any]:
 
 
 def _steps(state: ClusterState) -> list[dict[str, Any]]:
-    """Shards that wait for the same reason share a line."""
+    """Return the planner's steps as lines of text. Shards that wait for the same reason share a line."""
     steps = []
     waiting: dict[str, list[ShardId]] = {}
     for step in plan(state):

@@ -23,7 +23,7 @@ class Rates:
     sync_ms: float | None = None
 
     def totals(self, view: ClusterView) -> dict[str, object]:
-        """One point of the charts. ``partial`` names the totals that lack some shard or process."""
+        """Return one data point for the charts. ``partial`` lists the totals that omit some shard or process."""
         processes = len(view.processes) + len(view.unreachable)
         series = {
             "writes": (self.writes, len(view.shards)),
@@ -38,7 +38,11 @@ class Rates:
 
 
 def rates_between(before: ClusterView, after: ClusterView) -> Rates:
-    """Each process is timed by its own uptime, so a survey that waited for a hung host does not distort the rates."""
+    """Compute the rates between two views.
+
+    Each process's interval is measured by its own uptime, so time spent waiting for a hung host does not distort the
+    rates.
+    """
     earlier = {reply.host: reply for reply in before.processes}
     seconds: dict[HostId, float] = {}
     counts: dict[HostId, dict[str, int]] = {}
@@ -48,7 +52,7 @@ def rates_between(before: ClusterView, after: ClusterView) -> Rates:
             continue
         old, new = dict(previous.counters), dict(reply.counters)
         growth: dict[str, int] = {name: new[name] - old[name] for name in _COUNTERS if name in old and name in new}
-        if len(growth) == len(_COUNTERS) and min(growth.values()) >= 0:  # Counters start again after a restart.
+        if len(growth) == len(_COUNTERS) and min(growth.values()) >= 0:  # A restart resets the counters.
             seconds[reply.host] = (reply.uptime_ms - previous.uptime_ms) / 1000
             counts[reply.host] = growth
     revisions = {shard.shard: shard.revision for shard in before.shards if shard.leader}

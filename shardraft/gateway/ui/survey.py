@@ -1,7 +1,7 @@
-"""One survey of the cluster for all open pages.
+"""Polls the cluster for the status page. All open pages share the result.
 
-There is no background task: the first request that finds the result too old refreshes it, and the others wait for that.
-So nothing runs while no page is open.
+There is no background task, so nothing runs while no page is open. The first request that finds the result too old
+refreshes it, and concurrent requests wait for that refresh.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from shardraft_router import Router
 
 INTERVAL_SECONDS_MIN: Final = 2.0
 REPLICAS_PER_SECOND_MAX: Final = 10_000
-"""Large clusters are surveyed less often, so that decoding their reports leaves the gateway time for its API."""
+"""Large clusters are polled less often, so that decoding their reports leaves the gateway time for its API."""
 HISTORY_SECONDS_MAX: Final = 300
 GAP_SECONDS_MAX: Final = 75
-"""A longer pause is a gap in the charts. Browsers wake a background tab about once a minute."""
+"""A longer pause between polls appears as a gap in the charts. Browsers wake a background tab about once a minute."""
 _TIMEOUT_MARGIN_SECONDS: Final = 3.0
 
 
@@ -49,7 +49,9 @@ class SharedSurvey:
         self._placement: dict[str, Any] = {}
         self._history: deque[tuple[float, dict[str, object]]] = deque()
         self._learners_seen_at: dict[HostId, float] = {}
-        """The cluster forgets a learner once it disconnects, so a crashed one would vanish from the page unnoticed."""
+        """When each learner was last seen. The cluster forgets a disconnected learner, so the page would not show a
+        crash.
+        """
         self._finished_at = float("-inf")
         self._interval_seconds = INTERVAL_SECONDS_MIN
 
@@ -61,7 +63,7 @@ class SharedSurvey:
         return self._view
 
     async def document(self, *, with_placement: bool) -> dict[str, Any]:
-        """All that the overview shows. Times are ages, because the browser's clock may differ from ours."""
+        """Return the JSON of the overview. Times are given as ages, because the browser's clock may differ."""
         await self.view()
         return {
             **self._overview,
@@ -88,7 +90,7 @@ class SharedSurvey:
                 tasks.start_soon(self._refresh_placement)
                 view = await self._router.admin.view(prove_ages=True, timeout_seconds=self._timeout_seconds)
         except ExceptionGroup as group:
-            raise group.exceptions[0] from None  # The gateway turns only plain errors into responses.
+            raise group.exceptions[0] from None  # ``Gateway`` cannot turn an exception group into a response.
         rates = rates_between(self._view, view) if is_consecutive else Rates()
         self._view, self._overview = view, overview_of(view, rates, self._state)
         replicas = sum(len(shard.hosts) + len(self._overview["learners"]) for shard in view.shards)
