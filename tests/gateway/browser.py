@@ -46,7 +46,7 @@ def browser():
 
 @contextmanager
 def page_of(browser, base, **options):
-    """A tab that fails the test on a script error, a policy violation or a request outside ``base``."""
+    """Open a tab that fails the test on a script error, a policy violation or a request outside ``base``."""
     problems = []
     with browser.new_context(base_url=base, viewport=VIEWPORT, **options) as context:
         page = context.new_page()
@@ -61,7 +61,7 @@ def page_of(browser, base, **options):
 
 
 def audit(page, name):
-    """Runs axe and takes a screenshot in both themes."""
+    """Run the axe accessibility check and take a screenshot, in both themes."""
     for theme in ("dark", "light"):
         page.emulate_media(color_scheme=theme)
         expect(page.locator("html")).to_have_attribute("data-theme", theme)
@@ -80,7 +80,7 @@ def tab_to(page, target):
     pytest.fail(f"the keyboard does not reach {target}")
 
 
-def test_the_page_follows_failures(browser, tmp_path):
+def test_the_page_shows_host_and_learner_failures(browser, tmp_path):
     with (
         dev_cluster(tmp_path, "--no-restart", f"--http=127.0.0.1:{next(free_ports(()))}") as cluster,
         page_of(browser, f"http://{cluster.places['http']}/") as page,
@@ -147,7 +147,7 @@ async def lifespan(gateway):
         yield
 
 
-def test_keys_and_locks_by_keyboard_under_a_sub_path(browser, cluster):
+def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
     gateway = Gateway(cluster.endpoints)
     with blocking.open_router(cluster.endpoints) as router, mounted(gateway) as base, page_of(browser, base) as page:
         router.put_many({b"many/%02d" % n: b"" for n in range(60)} | {b"a&b/\xff": b"\0\xfe", "a&b/\u202ex": b"1\n2"})
@@ -183,7 +183,8 @@ def test_keys_and_locks_by_keyboard_under_a_sub_path(browser, cluster):
             page.get_by_role("link", name="Download").press("Enter")
         assert download.value.path().read_text() == MARKUP
         page.keyboard.press("Escape")
-        page.clock.pause_at(time.time() + 600)  # On any machine, the burst then falls into one second of the page.
+        # Freeze the page's clock, so that the burst falls within one second on any machine.
+        page.clock.pause_at(time.time() + 600)
         router.put_many({b"a&b/bulk/%d" % n: b"" for n in range(1001)})
         expect(page.locator("#changes")).to_contain_text("too many changes")
         page.clock.resume()
@@ -205,7 +206,7 @@ def test_keys_and_locks_by_keyboard_under_a_sub_path(browser, cluster):
         expect(page.locator("html")).to_have_attribute("data-theme", "dark")
 
 
-def test_a_cluster_that_never_answered(browser):
+def test_the_page_shows_an_unreachable_cluster_as_unavailable(browser):
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         gateway = Gateway(f"127.0.0.1:{unused.getsockname()[1]}")
@@ -228,7 +229,7 @@ def document_of(cluster):
         return pool.submit(trio.run, survey_for_a_minute).result()
 
 
-def test_1000_shards_and_200_learners(browser, call):
+def test_the_page_handles_1000_shards_and_200_learners(browser, call):
     cluster = ReportedCluster(hosts=12, shards=1000, learners=200)
     cluster.down, cluster.lagging = {7}, {333}
     documents = [document_of(cluster)]
@@ -255,7 +256,7 @@ def test_1000_shards_and_200_learners(browser, call):
 
 
 @pytest.mark.parametrize("role", ["read", "admin"])
-def test_a_tls_cluster(browser, role):
+def test_with_tls_the_page_shows_only_what_the_certificate_allows(browser, role):
     with testing.cluster(hosts=1, shards=2, tls=True) as cluster:
         with blocking.open_router(cluster.endpoints, certificates=cluster.certificates) as router:
             router.put_many({b"shop/a": b"1", b"bank/a": b"2"})

@@ -1,4 +1,4 @@
-"""A gateway on a thread of the test's process, and ways to call one: by the standard library, or byte by byte."""
+"""Runs a gateway in a thread of the test process, and calls it with ``http.client`` or over a raw socket."""
 
 from __future__ import annotations
 
@@ -50,7 +50,9 @@ class Caller:
                 yield response
 
     def connect(self, sent: bytes = b"") -> socket.socket:
-        """A connection that takes little before its reader has to read."""
+        """Open a raw connection and send ``sent``. Its receive buffer is small, so that not reading causes
+        backpressure.
+        """
         connection = socket.socket()
         connection.settimeout(PATIENCE_SECONDS)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16 << 10)

@@ -1,4 +1,4 @@
-"""Foreign programs judge the gateway: ``make test-openapi`` and ``make test-metrics``."""
+"""Checks the gateway with external tools: ``make test-openapi`` and ``make test-metrics``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def program(name: str, source: str) -> str:
     return found
 
 
-def test_promtool_is_content(call: Caller, tmp_path: Path) -> None:
+def test_promtool_accepts_the_metrics_and_the_dashboard_queries(call: Caller, tmp_path: Path) -> None:
     promtool = program("promtool", "Debian's package prometheus")
     subprocess.run([promtool, "check", "metrics"], input=call("GET", "/metrics").body, check=True)
     dashboard = (ROOT / "examples/grafana-dashboard.json").read_text().replace("$__rate_interval", "1m")
@@ -70,7 +70,7 @@ def test_the_openapi_document_is_valid(call: Caller) -> None:
     subprocess.run([validator, "-"], input=call("GET", "/openapi.json").body, check=True)
 
 
-def test_schemathesis_finds_nothing(call: Caller, tmp_path: Path) -> None:
+def test_schemathesis_finds_no_failures(call: Caller, tmp_path: Path) -> None:
     command = [program("schemathesis", "pip install --group openapi")]
     command += ["--config-file", str(Path(__file__).with_name("schemathesis.toml"))]
     subprocess.run([*command, "run", f"http://127.0.0.1:{call.port}/openapi.json"], cwd=tmp_path, check=True)

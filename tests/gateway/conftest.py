@@ -1,4 +1,4 @@
-"""One real cluster with two tiers of learners for all tests of the gateway; a test that kills hosts makes its own."""
+"""A real cluster with two tiers of learners, shared by the gateway tests. A test that kills hosts starts its own."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Constructed host reports, for clusters that are too large to start. The real view, verdict and planner read them."""
+"""Synthetic status replies and host reports, for clusters that are too large to start in a test.
+
+The real cluster view, health verdict and planner process them.
+"""
 
 import math
 import random
@@ -18,7 +21,7 @@ INDEX = 100_000
 
 
 class ReportedCluster:
-    """Stands in for a router's ``admin``. Tests advance ``seconds``, and put ids into ``down`` and ``lagging``."""
+    """A fake router with an ``admin``. Tests advance ``seconds``, and add host ids to ``down`` and ``lagging``."""
 
     def __init__(self, hosts=3, shards=4, learners=0):
         self.admin = self
@@ -95,5 +98,5 @@ class ReportedCluster:
 
 
 def writes_per_second(shard):
-    """Most shards are quiet and a few are hot."""
+    """Return the shard's synthetic write rate. Most shards are quiet and a few are hot."""
     return 3 + round(400 * abs(math.sin(shard**2)) ** 60)

@@ -96,7 +96,7 @@ def test_the_body_and_its_headers_are_checked(call):
     assert call("POST", "/v1/batch", valid.encode("utf-8-sig"), content_type=f"{JSON}; charset=UTF-8").status == 200
 
 
-def test_limits(call):
+def test_an_oversized_batch_is_rejected(call):
     checks = [{"op": "check", "key": f"none/{n}", "if_absent": True} for n in range(CLIENT_OPERATIONS_MAX + 1)]
     assert batch(call, *checks[1:]).status == 200
     batch(call, *checks).problem(413)

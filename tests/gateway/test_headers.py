@@ -1,4 +1,4 @@
-"""The gateway applies all of a request or refuses it."""
+"""The gateway either honours every header and the body of a request, or rejects the request."""
 
 import base64
 import hashlib

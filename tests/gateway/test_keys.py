@@ -1,4 +1,4 @@
-"""Keys over HTTP, and who is kept out."""
+"""Reading and writing keys over HTTP, and the admission checks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_a_key_is_put_read_and_deleted(call: Caller) -> None:
     assert call("GET", "/v1/kv/a/b").problem(404)["code"] == "not_found"
 
 
-def test_each_of_the_256_bytes_in_a_key_comes_back_as_it_was_sent(call: Caller) -> None:
+def test_every_byte_value_in_a_key_round_trips(call: Caller) -> None:
     for byte in range(256):
         assert call("PUT", f"/v1/kv/byte%{byte:02X}", bytes([byte])).status == 200
     for byte in range(256):
@@ -40,7 +40,7 @@ def test_each_of_the_256_bytes_in_a_key_comes_back_as_it_was_sent(call: Caller) 
     assert (len(pages), items[65]["value"], "value" in items[100]) == (3, "A", False)
 
 
-def test_listings_wait_for_their_turn(cluster: BlockingCluster) -> None:
+def test_listings_above_the_limit_wait_for_a_slot(cluster: BlockingCluster) -> None:
     with served(Gateway(cluster.endpoints, limits=GatewayLimits(listings_max=1))) as call:
         assert call("GET", "/v1/kv?cursor=x").status == 400
         for connection in [call.connect(head("GET", "/v1/kv?prefix=none")) for _ in range(5)]:
@@ -54,7 +54,7 @@ def test_a_learner_answers_every_policy_at_its_own_tier(cluster: BlockingCluster
         with served(Gateway(cluster.endpoints, near=cluster.endpoint_of(node["id"]))) as near:
             token = near("PUT", "/v1/kv/tiers", value).headers["shardraft-token"]
             for query in ("", f"at_least={token}", "max_age=30", "policy=stale", f"max_age=9&at_least={token}"):
-                # A learner that is slow to answer is passed over, as it may be on a busy machine.
+                # The router skips a learner that replies slowly, which can happen on a busy machine, so retry.
                 def is_own(query: str = query, tier: int = node["tier"], value: bytes = value) -> bool:
                     read = near("GET", f"/v1/kv/tiers?{query}")
                     assert read.body == value
@@ -64,7 +64,7 @@ def test_a_learner_answers_every_policy_at_its_own_tier(cluster: BlockingCluster
             assert float(near("GET", "/v1/kv?prefix=tiers&max_age=30").headers["shardraft-age"]) > 0
 
 
-def test_a_key_expires_unless_it_is_kept(call: Caller) -> None:
+def test_a_key_expires_after_the_ttl_that_keep_sets(call: Caller) -> None:
     call("PUT", "/v1/kv/brief?ttl=1000", b"v")
     assert 900 < call("GET", "/v1/kv?prefix=brief").json["items"][0]["ttl_seconds"] < 1001
     assert call("POST", "/v1/keep/brief?ttl=1&if_revision=999999").status == 412
@@ -73,7 +73,7 @@ def test_a_key_expires_unless_it_is_kept(call: Caller) -> None:
     assert call("POST", "/v1/keep/brief?ttl=5").status == 404
 
 
-def test_a_counter_counts_and_no_form_does(call: Caller) -> None:
+def test_add_updates_a_counter_and_rejects_forms_and_bodies(call: Caller) -> None:
     assert call("POST", "/v1/add/hits").json == {"value": 1}
     for kind in ("application/x-www-form-urlencoded", "multipart/form-data; boundary=x", "Text/Plain"):
         assert call("POST", "/v1/add/hits", content_type=kind).problem(415)["code"] == "form"
@@ -82,12 +82,12 @@ def test_a_counter_counts_and_no_form_does(call: Caller) -> None:
 
 
 @pytest.mark.parametrize("value", [b"", bytes(range(256)) * 4096], ids=["empty", "largest"])
-def test_a_key_that_clients_rewrite_goes_by_the_query(call: Caller, value: bytes) -> None:
+def test_a_key_that_clients_rewrite_in_paths_can_be_given_in_the_query(call: Caller, value: bytes) -> None:
     assert call("PUT", "/v1/kv/?key=..", value).status == 200
     assert call("GET", "/v1/kv/%2E%2E").body == value
 
 
-def test_conditions_hold_in_the_query_and_in_headers(call: Caller) -> None:
+def test_conditions_work_in_the_query_and_in_headers(call: Caller) -> None:
     first = call("PUT", "/v1/kv/cas?if_absent", b"1")
     for refused in (
         call("PUT", "/v1/kv/cas?if_absent=true", b"2"),
@@ -118,7 +118,7 @@ def test_conditions_hold_in_the_query_and_in_headers(call: Caller) -> None:
         ("/v1/status", 405, "GET"),
     ],
 )
-def test_a_bad_request_is_told_what_is_wrong(call: Caller, path: str, status: int, said: str) -> None:
+def test_a_bad_request_gets_an_error_that_names_the_problem(call: Caller, path: str, status: int, said: str) -> None:
     assert said in call("PUT", path, b"v").problem(status)["detail"]
     assert call("GET", "/v1/kv/bad").status == 404
 
@@ -135,7 +135,7 @@ def test_a_bad_request_is_told_what_is_wrong(call: Caller, path: str, status: in
         {"sec_fetch_site": "same-site"},
     ],
 )
-def test_a_foreign_page_gets_only_the_probes(call: Caller, headers: dict[str, str]) -> None:
+def test_a_cross_site_request_can_reach_only_the_probes(call: Caller, headers: dict[str, str]) -> None:
     for route in ROUTES:
         query = "&".join(f"{each.name}=5" for each in route.parameters if each.is_required)
         answer = call(route.method, f"{route.path}?{query}".replace("{", "").replace("}", ""), **headers)
@@ -144,14 +144,14 @@ def test_a_foreign_page_gets_only_the_probes(call: Caller, headers: dict[str, st
 
 
 @pytest.mark.parametrize("host", ["localhost:7480", "[::1]:7480", "127.0.0.1", "store.EXAMPLE.:8080"])
-def test_addresses_and_allowed_names_get_in(call: Caller, host: str) -> None:
+def test_addresses_and_allowed_names_are_accepted_as_host(call: Caller, host: str) -> None:
     assert call("PUT", "/v1/kv/own", host=host, origin=f"http://{host}", sec_fetch_site="same-origin").status == 200
 
 
-def test_only_probes_do_without_a_host(call: Caller) -> None:
+def test_only_probes_need_no_host_header(call: Caller) -> None:
     assert "Host" in call.raw(b"GET /v1/kv/k HTTP/1.0\r\n\r\n").problem(400)["detail"]
     assert call.raw(b"GET /healthz HTTP/1.0\r\n\r\n").status == 200
 
 
-def test_no_get_writes() -> None:
+def test_exactly_the_get_routes_are_read_only() -> None:
     assert all((route.method == "GET") == (route.access in (Access.READ, Access.PROBE)) for route in ROUTES)

@@ -36,7 +36,7 @@ def limited(cluster: BlockingCluster, **limits: int) -> Gateway:
 
 
 @pytest.mark.parametrize("kind", REFUSED)
-def test_a_bad_request_is_refused_and_its_connection_ended(call: Caller, kind: str) -> None:
+def test_a_bad_request_is_rejected_and_its_connection_closed(call: Caller, kind: str) -> None:
     sent, status = REFUSED[kind]
     with call.connect(sent) as connection:
         assert answer_on(connection).problem(status)["applied"] == "no"
@@ -54,12 +54,12 @@ def test_a_bad_request_is_refused_and_its_connection_ended(call: Caller, kind: s
         ("body_ms_max", HALF_A_BODY),
     ],
 )
-def test_half_a_request_times_out(cluster: BlockingCluster, limit: str, sent: bytes) -> None:
+def test_an_incomplete_request_times_out(cluster: BlockingCluster, limit: str, sent: bytes) -> None:
     with served(limited(cluster, **{"body_silence_ms_max": 600_000, limit: 20})) as call, call.connect(sent) as waiting:
         assert b"HTTP/1.1 408 " in rest_of(waiting)
 
 
-def test_a_caller_that_leaves_writes_all_or_nothing(call: Caller) -> None:
+def test_a_put_whose_caller_disconnects_is_applied_only_if_its_body_is_complete(call: Caller) -> None:
     call.connect(HALF_A_BODY).close()
     call.connect(head("PUT", "/v1/kv/left", "Content-Length: 5") + b"whole").close()
     eventually(lambda: call("GET", "/v1/kv/left").body == b"whole")
@@ -74,18 +74,18 @@ def test_an_offer_of_http2_does_not_lose_the_body(call: Caller) -> None:
         assert answer_on(connection).body == b"bean"
 
 
-def test_only_so_many_pipelined_requests_are_taken(call: Caller) -> None:
+def test_pipelined_requests_are_limited(call: Caller) -> None:
     with call.connect(head("GET", "/healthz") * 30) as connection:
         answers = rest_of(connection)
     assert answers.count(b"HTTP/1.1 200") == answers.count(b"HTTP/1.1 ") == GatewayLimits().pipelined_max + 1
 
 
-def test_a_connection_that_says_nothing_is_closed(cluster: BlockingCluster) -> None:
+def test_an_idle_connection_is_closed(cluster: BlockingCluster) -> None:
     with served(limited(cluster, idle_ms_max=1000)) as call, call.connect() as connection:
         assert rest_of(connection) == b""
 
 
-def test_idle_connections_make_room_for_a_probe(cluster: BlockingCluster) -> None:
+def test_a_new_connection_at_the_limit_evicts_the_longest_idle_one(cluster: BlockingCluster) -> None:
     with served(limited(cluster, connections_max=3)) as call, ExitStack() as stack:
         oldest, *_ = [stack.enter_context(call.connect()) for _ in range(3)]
         assert call("GET", "/healthz").status == 200
@@ -103,7 +103,7 @@ def test_a_busy_gateway_refuses_requests_and_stays_healthy(cluster: BlockingClus
         eventually(lambda: call("GET", "/v1/kv/refused").status == 404)
 
 
-def test_slow_readers_hold_only_so_much_and_small_values_pass(cluster: BlockingCluster) -> None:
+def test_slow_readers_are_limited_by_held_bytes_and_do_not_block_small_values(cluster: BlockingCluster) -> None:
     gateway = limited(cluster, held_bytes_max=MIB)
     with served(gateway) as call:
         assert call("PUT", "/v1/kv/large", bytes(MIB)).status == 200
@@ -116,7 +116,7 @@ def test_slow_readers_hold_only_so_much_and_small_values_pass(cluster: BlockingC
         eventually(lambda: gateway.usage.held_bytes == 0)
 
 
-def test_a_reader_that_is_stuck_is_cut_off(cluster: BlockingCluster, call: Caller) -> None:
+def test_a_stalled_reader_is_disconnected(cluster: BlockingCluster, call: Caller) -> None:
     call("PUT", "/v1/kv/large", bytes(MIB))
     gateway = limited(cluster, unread_ms_max=300)
     with served(gateway) as impatient, impatient.connect(head("GET", "/v1/kv/large")):

@@ -18,7 +18,7 @@ from tests.rules import ROOT
 
 
 def scraped(call: Caller) -> dict[str, float]:
-    """Each metric, summed over its labels."""
+    """Scrape ``/metrics``, and return each metric summed over its labels."""
     sums: dict[str, float] = {}
     for family in text_string_to_metric_families(call("GET", "/metrics").body.decode()):
         for sample in family.samples:
@@ -41,7 +41,7 @@ def test_status_and_tree_show_every_process(call: Caller) -> None:
     assert named == set(COUNTERS), "each counter of a host has its text for /metrics"
 
 
-def test_metrics_count_what_happens(call: Caller) -> None:
+def test_metrics_count_reads_writes_and_errors(call: Caller) -> None:
     def complete() -> dict[str, float]:
         return eventually(lambda: not (found := scraped(call))["shardraft_processes_unreachable"] and found)
 
@@ -54,7 +54,7 @@ def test_metrics_count_what_happens(call: Caller) -> None:
     assert before["shardraft_raft_elections_won_total"] >= 2
 
 
-def test_a_learner_that_nobody_reads_proves_its_age_for_a_scrape() -> None:
+def test_a_scrape_refreshes_the_age_of_a_learner_without_readers() -> None:
     with testing.cluster(hosts=1, shards=1, learners=(1,)) as cluster:
         learner = cluster.endpoint_of(max(cluster.pids))
         with served(Gateway(learner, near=learner)) as call:
@@ -67,7 +67,7 @@ def test_a_learner_that_nobody_reads_proves_its_age_for_a_scrape() -> None:
             eventually(is_younger)
 
 
-def test_a_sync_counts_in_every_bucket_that_it_fits() -> None:
+def test_sync_duration_buckets_are_cumulative() -> None:
     counters = Counters()
     for took_us in (125, 126, 10**9):
         counters.synced(took_us)
@@ -75,7 +75,7 @@ def test_a_sync_counts_in_every_bucket_that_it_fits() -> None:
     assert [named[f"log_sync_us_{end}"] for end in ("le_125", "le_250", "le_16384000", "count")] == [1, 2, 2, 3]
 
 
-def test_without_a_majority_a_gateway_stays_ready_and_says_so() -> None:
+def test_without_a_majority_a_gateway_stays_ready_and_reports_the_shards() -> None:
     with (
         testing.cluster(hosts=3, shards=1) as cluster,
         served(Gateway(cluster.endpoints, near=cluster.endpoint_of(1))) as call,

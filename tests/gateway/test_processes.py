@@ -45,7 +45,7 @@ def child_of(parent: int) -> int:
     return child
 
 
-def test_a_gateway_lives_and_dies_with_its_host(tmp_path: Path) -> None:
+def test_a_host_restarts_its_gateway_and_stops_it_on_exit(tmp_path: Path) -> None:
     ports = free_ports(())
     place, call = f"127.0.0.1:{next(ports)}", Caller(next(ports))
     command = f"host --id 1 --listen {place} --peer 1={place} --shards 1 --http 127.0.0.1:{call.port}".split()
@@ -65,7 +65,7 @@ def test_a_gateway_lives_and_dies_with_its_host(tmp_path: Path) -> None:
         assert status_of(call, "/healthz") is None
 
 
-def test_a_learner_that_still_starts_is_healthy_and_not_ready(tmp_path: Path) -> None:
+def test_a_starting_learner_is_healthy_but_not_ready(tmp_path: Path) -> None:
     ports = free_ports(())
     call = Caller(next(ports))
     with socket.create_server(("127.0.0.1", 0)) as silent:

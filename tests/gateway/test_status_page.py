@@ -95,7 +95,7 @@ class Surveyed(ReportedCluster):
 
 
 @pytest.mark.anyio
-async def test_pages_share_one_survey_and_none_runs_without_them():
+async def test_pages_share_one_poll_and_no_task_runs_in_the_background():
     cluster, tasks_before = Surveyed(), len(anyio.get_running_tasks())
     assert not cluster.calls
     async with anyio.create_task_group() as tasks:
@@ -138,7 +138,7 @@ async def test_the_page_suggests_reshaping_and_does_not_invent_loads():
 
 
 @pytest.mark.trio
-async def test_the_verdict_has_the_findings_about_splits_while_the_planner_reports():
+async def test_the_verdict_has_split_findings_only_while_host_reports_are_available():
     cluster = Surveyed(shards=1)
     report, reply = cluster._report, cluster._reply
     cluster._report = lambda host, shard: attrs.evolve(report(host, shard), size_bytes=1 << 30)
@@ -149,7 +149,7 @@ async def test_the_verdict_has_the_findings_about_splits_while_the_planner_repor
 
 
 @pytest.mark.trio
-async def test_what_a_lost_quorum_hides_is_unknown():
+async def test_rates_and_lags_are_unknown_without_a_quorum():
     cluster = Surveyed(learners=1)
     await cluster.after(0)
     cluster.down, cluster.survey_error = {2, 3}, Unavailable("no answer")
@@ -171,5 +171,5 @@ async def test_a_learner_that_disconnects_is_remembered_for_a_while():
 
 
 @pytest.mark.trio
-async def test_a_large_cluster_is_surveyed_less_often():
+async def test_a_large_cluster_is_polled_less_often():
     assert (await Surveyed(shards=300, learners=97).after(0))["interval_seconds"] == 3

@@ -20,14 +20,14 @@ from tests.rules import ROOT
 
 
 def next_event(stream: HTTPResponse) -> dict[str, Any]:
-    """Heartbeats are passed over."""
+    """Read the next event that has data, skipping id-only heartbeats."""
     while True:
         fields = dict(line.decode().rstrip("\n").split(": ", 1) for line in iter(stream.readline, b"\n"))
         if "data" in fields:
             return fields | json.loads(fields["data"])
 
 
-def test_a_watch_tells_each_change_and_resumes_at_another_gateway(cluster: BlockingCluster, call: Caller) -> None:
+def test_a_watch_sends_each_change_and_resumes_at_another_gateway(cluster: BlockingCluster, call: Caller) -> None:
     with call.open("GET", "/v1/watch/seen") as stream:
         assert (stream.headers["content-type"], next_event(stream)["event"]) == ("text/event-stream", "ready")
         call("PUT", "/v1/kv/seen-not", b"")
@@ -46,7 +46,7 @@ def test_a_watch_tells_each_change_and_resumes_at_another_gateway(cluster: Block
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
-def test_the_three_lines_of_the_readme_put_get_and_watch(call: Caller) -> None:
+def test_the_curl_commands_of_the_readme_put_get_and_watch(call: Caller) -> None:
     lines = re.findall(r"^curl .*", (ROOT / "README.md").read_text().replace(":7480", f":{call.port}"), re.MULTILINE)
     put, get, watch = ([*shlex.split(line, comments=True), "--max-time", "60"] for line in lines)
     with subprocess.Popen(watch, stdout=subprocess.PIPE) as watching:
@@ -81,7 +81,7 @@ def test_streams_are_limited_and_end_with_their_caller_or_the_gateway(cluster: B
         assert stream.read().startswith(b"event: ready"), "ended in good order, or this raises"
 
 
-def test_a_lock_passes_on_and_its_former_holder_is_refused(call: Caller) -> None:
+def test_a_lock_passes_to_the_waiter_and_its_former_holder_is_rejected(call: Caller) -> None:
     first = call("POST", "/v1/locks/job?ttl=600&holder=one").json["fencing"]
     guarded = f"/v1/kv/%7Bjob%7D/state?lock=job&fencing={first}"
     assert call("POST", "/v1/locks/job").problem(409)["code"] == "lock_held"
@@ -105,7 +105,7 @@ def test_a_lock_passes_on_and_its_former_holder_is_refused(call: Caller) -> None
     assert call("GET", "/v1/locks/job").status == 404
 
 
-def test_a_waiter_that_leaves_gives_up_its_place(call: Caller) -> None:
+def test_a_waiter_that_disconnects_leaves_the_lock_queue(call: Caller) -> None:
     call("POST", "/v1/locks/line?ttl=600")
     with call.connect(head("POST", "/v1/locks/line?ttl=600&wait=600")):
         eventually(lambda: call("GET", "/v1/locks/line").json["waiting"] == 1)
