@@ -1,1 +1,19 @@
-"""Cluster administration as pure code, shared by the commands, the router, the gateway and the simulator."""
+"""Cluster administration as pure code, shared by the commands, the router, the gateway and the simulator.
+
+This package must never do I/O or read a clock: a procedure yields effects, and a driver performs them.
+
+Start with ``procedure``, then read ``operations``.
+
+- ``procedure``: the effects, and helpers that yield them.
+- ``operations``: short operations, such as a leadership transfer.
+- ``members``: adding, removing and replacing hosts.
+- ``splits``: splitting a shard.
+- ``checks``: safety checks before a drain or maintenance.
+- ``inventory``: finding and downloading replicas without a leader.
+- ``backup``: taking a backup.
+- ``cut``: choosing snapshots that agree on transactions.
+- ``recover``: forced recovery of shards that lost their majority.
+- ``recover_splits``: the shard map that a recovery continues with.
+- ``view``: the cluster view, built from status replies.
+- ``health``: the health verdict.
+"""

@@ -20,7 +20,10 @@ from shardraft.types import NO_HOST, HostId, Index, ShardId
 Result_co = TypeVar("Result_co", covariant=True)
 
 PAUSES_MS: Final = (2_000, 2_000, 4_000, 4_000, 8_000, PAUSE_MS_MAX)
-"""How long each attempt may pause transactions. Slow disks need the longer pauses. After the last, the backup fails."""
+"""How long each attempt may pause transactions.
+
+Slow disks need the longer pauses. If the last attempt fails, the backup fails.
+"""
 STALE_WARNING: Final = "warning: a stale backup may contain only part of a cross-shard transaction"
 
 _RETRY_US: Final = 200_000
@@ -36,7 +39,7 @@ class BackupSink(Protocol[Result_co]):
     def write(self, chunk: bytes) -> None: ...
 
     def commit_shard(self) -> None:
-        """The chunks written since the last commit form a complete snapshot."""
+        """Mark the chunks written since the last commit as a complete snapshot."""
 
     def discard_shard(self) -> None:
         """Drop the chunks written since the last commit, because their source failed."""
@@ -44,7 +47,7 @@ class BackupSink(Protocol[Result_co]):
     def finish(self) -> Result_co: ...
 
     def close(self) -> None:
-        """Release resources and discard an unfinished backup. Whoever runs the procedure calls this."""
+        """Release resources and discard an unfinished backup. The caller of the procedure must call this."""
 
 
 def back_up(
@@ -56,7 +59,10 @@ def back_up(
     on_progress: OnProgress = None,
     founding_id: Callable[[], bytes] = bytes,
 ) -> Procedure[Result]:
-    """Each shard is retried for one timeout after its first failure, to ride out an election or a move."""
+    """Back up every shard into ``sink``, and return the result of ``sink.finish``.
+
+    Each shard is retried for one timeout after its first failure, to outlast an election or a replica move.
+    """
     found = yield from take_inventory(endpoints)
     if found.outdated and not found.holdings:
         raise Unimplemented("the hosts run a version without backups: upgrade one, or use shardraft export")
@@ -76,13 +82,14 @@ class _Restart(Exception):
 
 
 class _RangeMoved(_Restart):
-    """A snapshot has another range than the map at the start of the file."""
+    """A snapshot's key range differs from its range in the shard map at the start of the backup file."""
 
 
 class _Backup:
-    """Until a cluster has run a transaction, any snapshots fit together, so nothing is paused or pinned.
+    """One backup, over all its attempts.
 
-    Splits are held off until all snapshots are pinned or saved. One that happens anyway costs an attempt.
+    Until a cluster has run a cross-shard transaction, any set of snapshots is consistent, so nothing is paused or
+    pinned. Splits are blocked until all snapshots are pinned or saved. If a split happens anyway, a new attempt starts.
     """
 
     def __init__(
@@ -109,7 +116,8 @@ class _Backup:
         for pause_ms in PAUSES_MS:
             if reason:
                 yield from report(self._on_progress, f"starting again: {reason}")
-                yield from hold_splits(self._found, is_held=True)  # First, so that the new map stays current.
+                # Before the refresh, so that the new map stays current.
+                yield from hold_splits(self._found, is_held=True)
                 yield from self._refresh()
             try:
                 yield from self._attempt(pause_ms)
@@ -136,7 +144,7 @@ class _Backup:
         self._shards = shard_map.shards
         yield from invoke(self._begin, shard_map)
         if self._needs_cut:
-            # Do not pause anybody while a shard has no leader.
+            # Wait until every shard has a leader, so that transactions are not paused for an attempt that must fail.
             yield from self._retry(lambda: read_indexes(self._found, self._shards))
             try:
                 self._cut = yield from pin_cut(self._found, pause_ms, self._failures)
@@ -147,7 +155,10 @@ class _Backup:
             yield from self._retry(partial(self._save_shard, shard))
 
     def _check_map(self) -> Procedure[None]:
-        """A replica that got past a split by a snapshot is ahead of its host's map for a moment."""
+        """Raise ``Unavailable`` if a replica's range shows a split that the shard map lacks.
+
+        A replica that installed a snapshot from after a split is briefly ahead of its host's map.
+        """
         yield from ()
         for each in self._found.filled_holdings:
             shard = self._found.shard_map.shard_by_id(each.shard)
@@ -155,7 +166,7 @@ class _Backup:
                 raise Unavailable(f"shard {each.shard} was split, and no reachable host has the new shard map yet")
 
     def _release(self) -> Procedure[None]:
-        """The router, and so its connections, may outlive this procedure."""
+        """Release the hold on splits and the pinned snapshots. The router's connections may outlive this procedure."""
         yield from hold_splits(self._found, is_held=False)
         if self._needs_cut or self._found.shard_map.may_split:
             yield from notify(self._found, self._found.nodes, PinRequest(0))
@@ -177,7 +188,7 @@ class _Backup:
             yield from self._refresh()
 
     def _sources(self, shard: Shard) -> Procedure[tuple[Index, list[Node]]]:
-        """The index that the snapshot must reach, and the processes to ask for it, best first."""
+        """Return the index that the snapshot must reach, and the processes to fetch it from, best first."""
         replicas = [each for each in self._found.filled_holdings if each.shard == shard.shard]
         leader = pinned_on = NO_HOST
         if self._stale:
@@ -234,7 +245,11 @@ class _Backup:
             yield from hold_splits(self._found, is_held=True)
 
     def _check(self, place: Shard, snapshot: RecoveryReply) -> None:
-        """A later snapshot can stand in for a pinned one, unless a split or transaction has touched the shard since."""
+        """Raise ``_Restart`` if ``snapshot`` does not belong in this backup.
+
+        A later snapshot can replace the pinned snapshot, unless a split or a transaction has changed the shard in
+        between.
+        """
         shard = place.shard
         if snapshot.end not in (None, place.key_range.end):
             raise _RangeMoved(f"shard {shard} was split")
@@ -248,7 +263,11 @@ class _Backup:
 
 
 def _held_map(found: Inventory) -> ShardMap:
-    """The map without the splits of which a half is unreachable, where a replica from before the split is not."""
+    """Return the shard map for a stale backup.
+
+    A split is undone in this map if one of its halves has no reachable replica, but a replica from before the split is
+    reachable.
+    """
     shard_map, holdings = found.shard_map, found.filled_holdings
     kept: tuple[Split, ...] = ()
     unsplit: set[ShardId] = set()

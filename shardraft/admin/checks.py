@@ -25,7 +25,7 @@ def check_planner_is_on(state: ClusterState) -> None:
 
 
 def check_drain(state: ClusterState, host: HostId) -> None:
-    """The planner must be able to move all replicas off ``host``."""
+    """Check that the planner can move all replicas off ``host``."""
     if find_host(state, host).drain or not shards_on(state, host):
         return
     check_planner_is_on(state)
@@ -39,9 +39,9 @@ def check_drain(state: ClusterState, host: HostId) -> None:
 
 
 def check_maintenance(state: ClusterState, host: HostId) -> None:
-    """Every shard must keep its quorum without ``host`` and the hosts that are already down or in maintenance."""
+    """Check that every shard keeps its quorum without ``host`` and the hosts that are down or in maintenance."""
     if not find_host(state, host).answers:
-        return  # It is already down, so marking it costs no vote.
+        return  # The host is already down, so its maintenance cannot cost a quorum.
     absent = {host, *(other for other, each in state.hosts.items() if each.away_ms or not each.answers)}
     for shard in shards_on(state, host):
         left = {*shard.voters} - absent - {*shard.stopped}

@@ -39,7 +39,10 @@ class CutPoint:
 
 
 def pin_cut(found: Inventory, pause_ms: int, failures: Counter[HostId]) -> Procedure[dict[ShardId, CutPoint]]:
-    """Make one attempt. Prefers the hosts with the fewest ``failures``, and counts new ones there."""
+    """Make one attempt to pin a cut, and return each shard's cut point. Raises ``Unavailable`` if it fails.
+
+    Hosts with the fewest ``failures`` are preferred as sources. A failed pin increments the host's count.
+    """
     deadline_us = (yield from now()) + 1000 * pause_ms
     yield from notify(found, found.hosts, PauseRequest(0, pause_ms))
     try:
@@ -64,7 +67,11 @@ def notify(found: Inventory, hosts: Iterable[HostId], request: PauseRequest | Pi
 
 
 def _drain(found: Inventory, deadline_us: int) -> Procedure[list[ReplicaInfo]]:
-    """Wait for two equal rounds without open transactions: one round can miss a step that is still being committed."""
+    """Wait until no transaction is open, and return each leader's state.
+
+    Two consecutive rounds must agree, because one round can miss a step that is still being committed. After the
+    deadline, one round without open transactions is enough.
+    """
     previous = None
     while True:
         states = yield from _read_states(found)
@@ -82,7 +89,7 @@ def _drain(found: Inventory, deadline_us: int) -> Procedure[list[ReplicaInfo]]:
 def _choose_sources(
     found: Inventory, states: Sequence[ReplicaInfo], failures: Counter[HostId]
 ) -> dict[ShardId, CutPoint]:
-    """Spread the snapshots over followers that are caught up."""
+    """Choose the host that pins each shard's snapshot, spreading the load over followers that are caught up."""
     replicas: dict[ShardId, list[ReplicaInfo]] = {}
     for each in found.filled_holdings:
         replicas.setdefault(each.shard, []).append(each)
@@ -107,7 +114,11 @@ def _choose_sources(
 
 
 def _pin(found: Inventory, cut: dict[ShardId, CutPoint], failures: Counter[HostId]) -> Procedure[None]:
-    """The host limits the wait. With a deadline, the router would take a slow flush for a dead connection."""
+    """Pin the snapshots of ``cut`` on their hosts.
+
+    The requests have no deadline, because the router would mistake a slow flush for a dead connection. The host limits
+    the wait itself.
+    """
     hosts = sorted({point.pinned_on for point in cut.values()})
     sent = []
     for host in hosts:
@@ -124,7 +135,10 @@ def _pin(found: Inventory, cut: dict[ShardId, CutPoint], failures: Counter[HostI
 
 
 def _read_states(found: Inventory) -> Procedure[list[ReplicaInfo]]:
-    """Every shard's state, in map order. A host that has served a linearizable read is at least that recent."""
+    """Return the state of every shard's leader, in map order.
+
+    Each state is fetched after a linearizable read at the same host, so it is at least as recent as that read.
+    """
     leaders = yield from read_indexes(found, found.shard_map.shards)
     endpoints = sorted({found.nodes[host].endpoint for host, _ in leaders.values()})
     outcomes = yield from ask_all(endpoints, InventoryRequest(0))
@@ -140,7 +154,7 @@ def _read_states(found: Inventory) -> Procedure[list[ReplicaInfo]]:
 
 
 def read_indexes(found: Inventory, shards: Sequence[Shard]) -> Procedure[dict[ShardId, tuple[HostId, Index]]]:
-    """Each shard's leader, and the index of a linearizable read there, which covers every acknowledged write."""
+    """Return each shard's leader, and the index of a linearizable read there, which covers all acknowledged writes."""
     candidates = {shard.shard: found.outdated for shard in shards}
     for each in found.filled_holdings:
         if each.replica and each.shard in candidates:

@@ -88,7 +88,7 @@ class Health:
 
 
 def health_of(view: ClusterView, can_stop: HostId | None = None, state: ClusterState | None = None) -> Health:
-    """Judge the cluster and, if ``can_stop`` is given, whether that host can be stopped now.
+    """Return the cluster's health and, if ``can_stop`` is given, whether that host can be stopped now.
 
     The findings about splits come from ``state``; see ``needs_planner_state``.
     """
@@ -102,7 +102,7 @@ def health_of(view: ClusterView, can_stop: HostId | None = None, state: ClusterS
         findings = [*_leaderless(view.shards), *_unreachable(view), *_replicas(view), *_stale_learners(view)]
     findings += [finding for reply in view.processes for finding in _of_process(reply)]
     findings += [*conflict_findings(view), *domain_warnings(view)]
-    # A conflict is the cause of unreachable hosts and missing replicas, so it comes before them.
+    # A founding conflict causes unreachable hosts and missing replicas, so the sort below lists it before them.
     findings += _stuck_transactions(view)
     if state is not None and not view.address_problem:
         findings += [*_stuck_split(view, state), *_dominant_shard(state)]
@@ -112,20 +112,22 @@ def health_of(view: ClusterView, can_stop: HostId | None = None, state: ClusterS
 
 
 def needs_planner_state(view: ClusterView) -> bool:
-    """Whether there can be a finding about splits. If not, a health check saves a round of requests."""
+    """Returns whether a finding about splits is possible. If not, a health check can skip the host reports."""
     if view.shard_map is None or view.level.in_use < SPLITS_LEVEL:
         return False
     return not view.all_led or not view.shard_map.is_reshaping
 
 
 def check_stop(view: ClusterView, host: HostId) -> StopCheck:
-    """Whether ``host`` can be stopped now. Whatever is unknown counts against it."""
+    """Check whether ``host`` can be stopped now. Missing information makes the result unsafe."""
     findings = tuple(_obstacles(view, host))
     return StopCheck(host, not findings, findings)
 
 
 def conflict_findings(view: ClusterView) -> list[Finding]:
-    """At most one finding, for all processes that keep working although they have met another cluster."""
+    """Return at most one finding, for all processes that keep running despite a founding conflict with another
+    cluster.
+    """
     replies = [reply for reply in view.processes if reply.readiness.conflict and reply.readiness.code != _CONFLICT]
     hosts = [reply.host for reply in replies]
     return [_finding("degraded", _CONFLICT, reply.readiness.conflict, hosts) for reply in replies[:1]]
@@ -150,7 +152,7 @@ def _finding(
 
 
 def _grouped(pairs: Iterable[tuple[Iterable[HostId], ShardView]]) -> list[tuple[tuple[HostId, ...], list[ShardId]]]:
-    """Shards grouped by the hosts at fault, so that a thousand shards do not make a thousand findings."""
+    """Group shards by the hosts at fault, so that a thousand shards do not produce a thousand findings."""
     groups: dict[tuple[HostId, ...], list[ShardId]] = {}
     for hosts, shard in pairs:
         groups.setdefault(tuple(sorted(hosts)), []).append(shard.shard)
@@ -219,7 +221,10 @@ def _stale_learners(view: ClusterView) -> Iterator[Finding]:
 
 
 def _stuck_transactions(view: ClusterView) -> Iterator[Finding]:
-    """One finding per awaited shard. Leaderless shards come first, since the others probably wait for them in turn."""
+    """Yield one finding per shard that stuck transactions wait for.
+
+    Leaderless shards come first, because they are the likely root cause.
+    """
     leaders = {shard.shard: shard.leader for shard in view.shards}
     waits: dict[ShardId, dict[ShardId, StuckTransactions]] = {}
     for reply in view.hosts:
@@ -236,7 +241,10 @@ def _stuck_transactions(view: ClusterView) -> Iterator[Finding]:
 
 
 def _stuck_split(view: ClusterView, state: ClusterState) -> Iterator[Finding]:
-    """The coordinator finishes or cancels a split within seconds, unless one of its two shards has no leader."""
+    """Yield findings for splits that cannot finish because one of the two shards has no leader.
+
+    The placement coordinator finishes or cancels any other split within seconds.
+    """
     leaderless = {shard.shard for shard in view.shards if shard.leader == NO_HOST}
     if state.unfinished_split in leaderless:
         reason = f"the split of shard {state.unfinished_split} waits for that shard's leader, and blocks further splits"

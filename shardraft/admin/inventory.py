@@ -1,4 +1,4 @@
-"""Finds and downloads replicas for backup and recovery. Talks to each process directly, as there may be no leader."""
+"""Finds and downloads replicas for backup and recovery. Contacts each process directly, as there may be no leader."""
 
 from __future__ import annotations
 
@@ -78,12 +78,12 @@ class Inventory:
 
     @property
     def filled_holdings(self) -> list[ReplicaInfo]:
-        """The replicas that can make a snapshot."""
+        """The replicas that can create a snapshot, which excludes those that still await their state after a split."""
         return [each for each in self.holdings if not each.awaits_split_state]
 
 
 def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
-    """Query the endpoints and every process that they know of. Raises ``Unavailable`` if none is reachable."""
+    """Query the endpoints and every process that they report. Raises ``Unavailable`` if none is reachable."""
     nodes: dict[HostId, Node] = {}
     shard_map: ShardMap | None = None
     queue = list(dict.fromkeys(endpoints))
@@ -96,7 +96,7 @@ def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
             try:
                 node = _node_of(endpoint, outcomes)
             except Unavailable as error:
-                # The router keeps whichever cluster answers first. That race must not decide what gets recovered.
+                # The router binds to the first cluster that replies. That race must not decide which is recovered.
                 if endpoint in endpoints and isinstance(outcomes[0], Unavailable) and is_cluster_mismatch(str(error)):
                     raise Conflict(f"the endpoints belong to different clusters: correct them ({error})") from error
                 failures.append(str(error))

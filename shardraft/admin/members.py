@@ -55,7 +55,7 @@ class MemberChange:
         return has_joined and self.remove not in shard.voters and not shard.is_changing and shard.is_settled
 
     def in_progress(self) -> str:
-        """Describes a change that was only requested, and may still be refused."""
+        """Describe the change as in progress: it has been requested, and may still be refused."""
         if self.add and self.remove:
             return f"replacing host {self.remove} with host {self.add}"
         return f"adding host {self.add}" if self.add else f"removing host {self.remove}"
@@ -118,7 +118,7 @@ def change_hosts(
 
 
 def _view() -> Procedure[ClusterView]:
-    """Fetches fresh shard maps first, because the router's own may not list a host that has just joined."""
+    """Return the cluster view. Fetches new shard maps first, as the router's may lack a host that has just joined."""
     deadline_us = yield from new_deadline()
     shard_map = yield from known_map(deadline_us)
     replies = yield from ask_all([each.endpoint for each in shard_map.hosts], MapRequest(0), deadline_us)
@@ -170,7 +170,7 @@ def _forget(host: HostId, on_progress: OnProgress) -> Procedure[None]:
             missed = yield from operations.set_address(host, "")
             break
         except ShardraftError as error:
-            # Followers refuse until they learn that the change is committed, shortly after their leader.
+            # A follower refuses until it learns that the change is committed, which is shortly after the leader does.
             if not attempts_left:
                 yield from report(on_progress, f"host {host} is still in some hosts' shard maps: {line_of(error)}")
                 return
@@ -182,17 +182,18 @@ def _forget(host: HostId, on_progress: OnProgress) -> Procedure[None]:
 
 @attrs.define(slots=True)
 class _Task:
-    """A shard being changed. ``refusal`` is set while its request waits for a move by the planner to end."""
+    """The membership change of one shard, while it is in progress."""
 
     shard: ShardId
     change: MemberChange
     started_us: int
     refusal: ShardraftError | None = None
+    """The leader's refusal of the last request. Set while the task waits for a move by the planner to finish."""
     step: str = ""
 
 
 class _Rollout:
-    """Changes several shards at a time. They share one status poll, so polling does not grow with their number."""
+    """Applies a change to several shards at a time. They share one status poll, so polling does not grow with them."""
 
     def __init__(
         self,
@@ -225,7 +226,7 @@ class _Rollout:
                 yield from self._guarded(task, self._request(task, may_retry=self._is_planner_on))
             views = {each.shard: each for each in (yield from _view()).shards}
             if self._is_for_all_shards:
-                # A shard that is split before its turn passes its old voters on to the new shard.
+                # A shard that is split before it is changed passes its old voters on to the new shard.
                 new = [each for each in views.values() if each.shard not in seen and each.voters]
                 seen.update(each.shard for each in new)
                 queue.extend(each.shard for each in new if self._change.applies_to(each))
@@ -259,7 +260,10 @@ class _Rollout:
             task.refusal = error
 
     def _retry(self, task: _Task, shard: ShardView | None) -> Procedure[None]:
-        """Wait for the planner's move. If that already added the new host, another one replaces the old host."""
+        """Repeat a request that was refused during a move by the planner.
+
+        If the planner has already added the new host to this shard, another usable host replaces the old host.
+        """
         assert task.refusal is not None
         if shard is None or any(each.host not in self._usable for each in shard.staging):
             raise task.refusal

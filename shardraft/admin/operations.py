@@ -65,7 +65,10 @@ def compact(shard: ShardId, host: HostId) -> Procedure[CompactReply]:
 
 
 def set_address(host: HostId, address: str) -> Procedure[dict[str, ShardraftError]]:
-    """An empty address removes the host from the shard map. Returns the endpoints that could not be told."""
+    """Set the address of ``host`` on every host, and return the errors of the unreachable endpoints.
+
+    An empty address removes ``host`` from the shard map.
+    """
     deadline_us = yield from new_deadline()
     shard_map = yield from known_map(deadline_us)
     request = AddressRequest(0, host, address)
@@ -81,7 +84,7 @@ def set_address(host: HostId, address: str) -> Procedure[dict[str, ShardraftErro
 
 
 def hold_level(level: int) -> Procedure[dict[str, ShardraftError]]:
-    """Returns the endpoints that could not be told."""
+    """Hold the feature level at ``level`` on every host, and return the errors of the endpoints that failed."""
     deadline_us = yield from new_deadline()
     missed = {}
     for host in (yield from known_map(deadline_us)).hosts:
@@ -110,7 +113,10 @@ def host_reports() -> Procedure[tuple[HostReport, ...]]:
 def set_mark(
     kind: MarkKind, host: HostId, value: int, check: Callable[[ClusterState, HostId], None] | None = None
 ) -> Procedure[None]:
-    """Store a mark on every reachable host, unless ``check`` raises. The coordinator updates the others later."""
+    """Store a mark on every reachable host, unless ``check`` raises.
+
+    The placement coordinator updates the unreachable hosts later.
+    """
     deadline_us = yield from new_deadline()
     replies = yield from host_reports()
     if check is not None:
@@ -135,7 +141,7 @@ def unknown_shard(shard: ShardId) -> InvalidArgument:
 
 
 def ask_leader(shard: ShardId, request: ClientRequest, shard_map: ShardMap | None = None) -> Procedure[ClientReply]:
-    """Ask the leader of ``shard``, which is looked for in ``shard_map`` or else in the driver's map."""
+    """Send a request to the leader of ``shard``, with retries. Uses ``shard_map``, or by default the driver's map."""
     deadline_us = yield from new_deadline()
     shard_map = shard_map or (yield from known_map(deadline_us))
     if shard_map.shard_by_id(shard) is None:
@@ -197,7 +203,7 @@ def _back_off(error: ShardraftError, deadline_us: int, cause: ShardraftError, ap
 
 
 def _most_informative(outcomes: Sequence[Outcome]) -> ShardraftError:
-    """A refusal explains more than a connection error."""
+    """Return the error to report for failed requests. A refusal is preferred, as it explains more than a timeout."""
     errors = [outcome for outcome in outcomes if isinstance(outcome, ShardraftError)]
     if any(isinstance(error, Unimplemented) for error in errors):
         return Conflict("the planner is inactive until all hosts are upgraded (see shardraft status)")

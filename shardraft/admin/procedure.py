@@ -1,7 +1,8 @@
 """The building blocks of administrative procedures.
 
 A procedure is a generator. It yields *effects* and is resumed with their results, so it never touches a socket, a file
-or a clock. ``shardraft_router.runtime.procedures`` runs procedures against a real cluster, ``sim.operators.procedures`` in the simulator.
+or a clock. ``shardraft_router.runtime.procedures`` runs procedures against a real cluster, and
+``sim.operators.procedures`` runs them in the simulator.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ class Send:
     """Start a request without waiting for its reply. The driver assigns the request id.
 
     Without a deadline, the request may take as long as the host keeps responding to probes, and the connection stays
-    open until the procedure ends. With ``changes``, a lost reply makes the outcome unknown.
+    open until the procedure ends. ``changes`` marks a request that modifies state, whose outcome is unknown if the
+    reply is lost.
     """
 
     endpoint: str
@@ -39,32 +41,32 @@ class Send:
 
 @attrs.frozen(slots=True)
 class Receive:
-    """Wait for requests that were started earlier. Results in a list with one ``Outcome`` for each."""
+    """Wait for requests that were started earlier. The result is a list with one ``Outcome`` per request."""
 
     sent: Sequence[Send]
 
 
 @attrs.frozen(slots=True)
 class Sleep:
-    """Wait for this long, which may be 0. Results in the monotonic time in microseconds."""
+    """Wait for ``duration_us``, which may be 0. The result is the monotonic time in microseconds."""
 
     duration_us: int
 
 
 class GetDeadline:
-    """Results in the deadline for an operation that starts now, based on the caller's timeout."""
+    """Get the deadline for an operation that starts now, based on the caller's timeout."""
 
 
 @attrs.frozen(slots=True)
 class GetMap:
-    """Results in the shard map that the driver knows, or raises if it has none by the deadline."""
+    """Get the driver's shard map. The driver raises an error if it has no map by the deadline."""
 
     deadline_us: int
 
 
 @attrs.frozen(slots=True)
 class Invoke:
-    """Call a function supplied by the caller, which may block. Results in its return value or exception."""
+    """Call a caller-supplied function, which may block. The procedure receives its return value or exception."""
 
     function: Callable[[], object]
 

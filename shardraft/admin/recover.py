@@ -101,7 +101,10 @@ def recover(
     on_progress: OnProgress = None,
     founding_id: Callable[[], bytes] = bytes,
 ) -> Procedure[RecoveryPlan]:
-    """Without ``lost``, only return the plan. If shards fail, the others continue and the first error is raised."""
+    """Force-recover the shards that have no quorum. If ``lost`` is empty, only return the plan.
+
+    If some shards fail, the others continue, and the first error is raised at the end.
+    """
     before = yield from settled_inventory(endpoints)
     if backup is not None and not may_match(backup.founding_id, founding_id()):
         raise InvalidArgument(_FOREIGN_BACKUP)
@@ -154,7 +157,7 @@ def _host_endpoints(found: Inventory) -> list[str]:
 
 
 def _check_lost(found: Inventory, plan: RecoveryPlan, lost: Sequence[HostId], allow_empty: bool) -> None:
-    """The operator must have named exactly the unreachable hosts."""
+    """Check that ``lost`` names exactly the unreachable hosts, and that no shard is recovered empty unless allowed."""
     for host in lost:
         if host in found.nodes:
             node = found.nodes[host]
@@ -173,9 +176,9 @@ def _check_lost(found: Inventory, plan: RecoveryPlan, lost: Sequence[HostId], al
 
 
 def _retry_window_ms(found: Inventory, lost: Sequence[HostId]) -> Procedure[int]:
-    """How much longer a client may resend a transaction that the lost hosts coordinated.
+    """Return how much longer a client may resend a transaction that the lost hosts coordinated.
 
-    A recovered coordinator may have no trace of it, and would apply it a second time in the other shards.
+    A recovered coordinator may have no record of the transaction, and would apply it a second time in the other shards.
     """
     if not any(each.transaction_index for each in found.holdings):
         return 0
@@ -188,14 +191,20 @@ def _retry_window_ms(found: Inventory, lost: Sequence[HostId]) -> Procedure[int]
 
 
 def _fence(found: Inventory, lost: Sequence[HostId]) -> Procedure[None]:
-    """Fencing cannot be undone, so first make sure that no survivor is still connected to a lost host."""
+    """Fence the lost hosts on every surviving host.
+
+    Fencing cannot be undone, so a trial round first checks that no survivor is still connected to a lost host.
+    """
     for is_trial in (True, False):
         for outcome in (yield from ask_all(_host_endpoints(found), FenceRequest(0, tuple(lost), is_trial))):
             expect(outcome, RecoveryReply)
 
 
 def _mark_lost(found: Inventory, lost: Sequence[HostId]) -> Procedure[bool]:
-    """Tell the planner not to wait for the fenced hosts. False if no host accepted that, as at feature level 0."""
+    """Mark the fenced hosts as lost, so that the planner does not wait for them.
+
+    Returns whether any host accepted the marks. None does at feature level 0.
+    """
     nodes = [found.nodes[host] for host in found.hosts]
     version = 1 + max([mark.version for node in nodes for mark in node.map_reply.shard_map.marks], default=0)
     marks = tuple(Mark(MarkKind.DRAIN, host, version, DRAIN_LOST) for host in lost)
@@ -260,7 +269,10 @@ def _recover_shard(
 
 
 def _replay(endpoint: str, ancestor: ShardId, child: ShardId) -> Procedure[Index]:
-    """Without a leader, a voter never applies the end of its log, which may have acknowledged writes for ``child``."""
+    """Make the voter at ``endpoint`` apply its log of ``ancestor`` as far as is safe, and return the index.
+
+    Without a leader, a voter never applies the end of its log, which may contain acknowledged writes for ``child``.
+    """
     deadline_us = yield from new_deadline()
     while not (index := (yield from ask(endpoint, ReplayRequest(0, ancestor, child), RecoveryReply)).index):
         if (yield from now()) >= deadline_us:
@@ -284,7 +296,8 @@ def plan_recovery(found: Inventory, backup: SavedBackup | None, wall_us: int) ->
             healthy.append(shard.shard)
             continue
         step = _plan_shard(shard.shard, held, _ancestor_of(shard, shard_map, holdings), found, wall_us)
-        # Replaying and recovering an ancestor narrow it from the top, so those that need it go first, in that order.
+        # Replaying or recovering an ancestor shrinks its key range from the upper end. So the shards that need its data
+        # are recovered first, highest range first.
         steps.insert(0 if step.request.staged_shard else len(steps), step)
     return RecoveryPlan(tuple(steps), tuple(healthy), tuple(found.unreachable_hosts))
 
@@ -305,7 +318,10 @@ def _holdings_of(found: Inventory, backup: SavedBackup | None) -> list[ReplicaIn
 
 
 def _ancestor_of(shard: Shard, shard_map: ShardMap, holdings: Sequence[ReplicaInfo]) -> ReplicaInfo | None:
-    """The newest replica from before the split that made ``shard``; None if the shard itself has data left."""
+    """Return the newest replica from before the split that created ``shard``.
+
+    Returns None if the shard itself has data left, or if no such replica exists.
+    """
     for candidate in [shard.shard, *shard_map.ancestors_of(shard.shard)]:
         held = [each for each in holdings if each.shard == candidate and each.last_index]
         covering = [each for each in held if each.covers(shard.key_range)]
@@ -315,7 +331,7 @@ def _ancestor_of(shard: Shard, shard_map: ShardMap, holdings: Sequence[ReplicaIn
 
 
 def can_elect(holdings: Sequence[ReplicaInfo]) -> bool:
-    """Whether these replicas of a shard can elect a leader without any others."""
+    """Returns whether these replicas of a shard can elect a leader without any others."""
     lineage = max([each.lineage for each in holdings if each.replica], default=0)
     return any(each.may_stand and each.lineage == lineage and _wins(each, holdings) for each in holdings)
 
@@ -332,7 +348,7 @@ def _wins(candidate: ReplicaInfo, holdings: Sequence[ReplicaInfo]) -> bool:
 
 
 def _preference(holding: ReplicaInfo) -> tuple[tuple[int, int, int], bool, bool, int]:
-    """The newest data wins. Among equals, prefer a voter, which needs no snapshot transfer."""
+    """Return the sort key of a recovery source: the newest data, then a voter, which needs no snapshot transfer."""
     return holding.rank, holding.replica != NO_REPLICA, holding.host != NO_HOST, -holding.host
 
 

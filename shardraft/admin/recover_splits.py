@@ -1,7 +1,7 @@
 """Chooses the shard map that a forced recovery continues with (docs/protocol.md, "Lineage").
 
-A split stays if any survivor or the backup knows that it happened. One that only the lost hosts carried out is undone:
-its parent gets the whole range back. Every shard is then recovered with the range that it has in that map.
+A split is preserved if any survivor or the backup has a record of it. A split that only the lost hosts carried out is
+undone: the parent gets its whole range back. Every shard is then recovered with its range in the resulting map.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ POLL_US: Final = 50_000
 
 
 def settled_inventory(endpoints: Sequence[str], serving: Sequence[ShardId] = ()) -> Procedure[Inventory]:
-    """An inventory in which no split is half done: none that is committed, and none at all in ``serving`` shards."""
+    """Take inventories until no committed split is unfinished, and no ``serving`` shard has a split in its log.
+
+    Raises ``Unavailable`` if that takes longer than one timeout.
+    """
     deadline_us = 0
     while True:
         found = yield from take_inventory(endpoints)
@@ -44,10 +47,10 @@ def settled_inventory(endpoints: Sequence[str], serving: Sequence[ShardId] = ())
 
 
 def final_inventory(before: Inventory, serving: Sequence[ShardId]) -> Procedure[Inventory]:
-    """The inventory to recover from, taken while splits are held.
+    """Return the inventory to recover from. The caller must have put a hold on splits.
 
-    A host forgets the hold when it restarts. So a recorded split of a ``serving`` shard is ended first: carried out
-    after the inventory, it would give keys to a shard that the new map does not have.
+    A host loses the hold when it restarts, so a recorded split of a ``serving`` shard is finished or cancelled first.
+    If it ran after the inventory, it would give keys to a shard that the new map does not have.
     """
     replies: list[HostReport] = []
     if before.shard_map.may_split:
@@ -71,7 +74,7 @@ def _is_splitting(holding: ReplicaInfo, shard_map: ShardMap, serving: Sequence[S
 
 
 def recovered_map(found: Inventory, backup_map: ShardMap | None, holdings: Sequence[ReplicaInfo]) -> ShardMap:
-    """The newest ranges, at an epoch above all that the lost hosts may have told routers and learners."""
+    """Return the map with the newest ranges, at an epoch above any that the lost hosts may have announced."""
     known = found.shard_map
     newest = known if backup_map is None or backup_map.epoch <= known.epoch else backup_map
     level = max(node.map_reply.feature_level for node in found.nodes.values())
@@ -81,14 +84,18 @@ def recovered_map(found: Inventory, backup_map: ShardMap | None, holdings: Seque
     for shard in shard_map.shards:
         best = max([each for each in holdings if each.shard == shard.shard], key=lambda each: each.rank, default=None)
         if best is not None and best.end and not best.covers(shard.key_range):
-            # A snapshot took it past a split that no map has. The keys that it gave up need a shard.
+            # The replica installed a snapshot from after a split that no map records. Add a shard for the keys that it
+            # no longer covers.
             split = Split(shard_map.epoch + 1, shard.shard, shard_map.next_shard, best.end)
             shard_map = shard_map.with_splits((*shard_map.splits, split))
     return shard_map
 
 
 def tell_ranges(found: Inventory, shard_map: ShardMap) -> Procedure[None]:
-    """Give every host these ranges, with the members that it knows: newer ones could make it delete a replica."""
+    """Send the ranges of ``shard_map`` to every host that has an older epoch.
+
+    Each host keeps the memberships of its own map, because newer memberships could make it delete a replica.
+    """
     for host in found.hosts:
         node = found.nodes[host]
         own = node.map_reply.shard_map

@@ -37,7 +37,7 @@ MEASURE_US_MAX: Final = 900_000_000
 _POLL_US: Final = 50_000
 _RETRY_US: Final = 250_000
 _RETRY_CANCELLED_US: Final = 1_000_000
-"""Each attempt holds the shard's new transactions back for a moment, so attempts must not follow each other closely."""
+"""The pause after a cancelled split. Each attempt briefly blocks the shard's new transactions."""
 
 
 @attrs.frozen(slots=True)
@@ -52,7 +52,7 @@ class ShardSplit:
     """The boundary under range partitioning: the lowest possible key of the new shard."""
     epoch: int
     already_done: bool = False
-    """The split had happened before the call, which changed nothing."""
+    """Whether the split had already happened before the call, in which case the call changed nothing."""
 
     @property
     def boundary_in_words(self) -> str:
@@ -61,15 +61,15 @@ class ShardSplit:
 
 @attrs.frozen(slots=True)
 class Reshaping:
-    """Whether shards may be split. ``silent_learners`` is filled only by the call that switches it on."""
+    """Whether shards may be split. ``silent_learners`` is filled only by the call that turns reshaping on."""
 
     on: bool
     silent_learners: tuple[HostId, ...] = ()
-    """Learners that are unreachable or have no parent, and so may not hear of the change or of splits."""
+    """Learners that are unreachable or have no parent, and so may not receive this change or later splits."""
 
 
 def reshape(on: bool | None) -> Procedure[bool]:
-    """Set the switch unless ``on`` is None, and return its state."""
+    """Turn reshaping on or off, and return its state. If ``on`` is None, only return the state."""
     if on is None:
         return map_of((yield from host_reports())).is_reshaping
     if on:
@@ -79,7 +79,10 @@ def reshape(on: bool | None) -> Procedure[bool]:
 
 
 def silent_learners(view: ClusterView) -> tuple[HostId, ...]:
-    """A learner that was lost before its ancestors last started is not known to anyone, and so is not among them."""
+    """Return the learners that are unreachable, diverged or without a parent.
+
+    A learner that was lost before its ancestors last started is unknown to the cluster, and is not included.
+    """
     attached = {edge.child for edge in view.edges}
     silent = {host for reply in view.processes for host in reply.former_learners} - attached
     silent.update(each.host for each in view.unreachable if each.is_learner)
@@ -94,7 +97,7 @@ def split(shard: ShardId, key: bytes | None = None, on_progress: OnProgress = No
     shard_map, pending = map_of(replies), unfinished_split(replies)
     boundary = None if key is None else _boundary_at(shard_map, key)
     if boundary is None and pending is not None and pending.parent == shard:
-        boundary = pending.boundary  # Most likely this repeats an interrupted call, which must not split twice.
+        boundary = pending.boundary  # This is most likely a retry of an interrupted call, which must not split twice.
     earlier_epoch = shard_map.epoch
     deadline_us = yield from new_deadline()
     while (done := _find_split(shard_map, shard, boundary)) is None:
@@ -103,7 +106,7 @@ def split(shard: ShardId, key: bytes | None = None, on_progress: OnProgress = No
                 raise Conflict(f"shard {shard} was not split, because other splits keep coming first: try again later")
             yield from _finish_pending(replies, request, on_progress)
         elif boundary is None or (key is None and shard_map.shard_of(boundary).shard != shard):
-            # In the second case, another split has moved the middle that was found to a new shard.
+            # If the boundary is set, another split has moved it into a new shard, so the middle must be found again.
             _check_splittable(shard_map, shard)
             boundary = yield from _middle_of(shard_map, shard, on_progress)
             deadline_us = yield from new_deadline()
@@ -118,7 +121,10 @@ def split(shard: ShardId, key: bytes | None = None, on_progress: OnProgress = No
 
 
 def _check_level() -> Procedure[None]:
-    """Wait if the level is about to rise, as it is in a cluster's first moments."""
+    """Raise ``Conflict`` unless the feature level allows splits.
+
+    Waits if the level is about to rise, as it does just after a cluster is founded.
+    """
     deadline_us = yield from new_deadline()
     endpoints = [each.endpoint for each in (yield from known_map(deadline_us)).hosts]
     while True:
@@ -127,7 +133,8 @@ def _check_level() -> Procedure[None]:
         level = view_of(replies).level
         if not replies or level.in_use >= SPLITS_LEVEL:
             return  # Without a reply, the next step reports why the hosts are unreachable.
-        # An unreachable host may be starting. One that replies and is awaited is outdated or held, which lasts.
+        # An unreachable host may just be starting. A reachable host that blocks the level runs an older version or is
+        # held, and waiting does not fix that.
         is_lasting = level.known < SPLITS_LEVEL or any(reply.host in dict(level.awaited) for reply in replies)
         if is_lasting or (yield from now()) + 2 * _POLL_US >= deadline_us:
             raise Conflict(
@@ -145,7 +152,7 @@ def _boundary_at(shard_map: ShardMap, key: bytes) -> bytes:
 
 
 def _find_split(shard_map: ShardMap, shard: ShardId, boundary: bytes | None) -> Split | None:
-    """The split at ``boundary``, if it divided ``shard`` or a shard that came from it."""
+    """Return the split at ``boundary`` if it divided ``shard`` or one of its descendants, else None."""
     found = next((each for each in shard_map.splits if each.boundary == boundary), None)
     return found if found is not None and shard in shard_map.ancestors_of(found.child) else None
 
@@ -180,7 +187,11 @@ def _check_boundary(shard_map: ShardMap, parent: Shard, boundary: bytes) -> None
 
 
 def _middle_of(shard_map: ShardMap, shard: ShardId, on_progress: OnProgress) -> Procedure[bytes]:
-    """The leader reads every key, which may take longer than the caller's timeout. A repeated request joins in."""
+    """Return the boundary that divides ``shard`` in half.
+
+    The leader reads every key, which may take longer than the caller's timeout. A repeated request joins the
+    measurement in progress.
+    """
     yield from report(on_progress, f"looking for the middle of shard {shard}")
     until_us = (yield from now()) + MEASURE_US_MAX
     while True:
@@ -204,7 +215,11 @@ def _is_led(replies: Sequence[HostReport], shard: ShardId) -> bool:
 def _try_to_split(
     replies: Sequence[HostReport], shard: ShardId, boundary: bytes, deadline_us: int, on_progress: OnProgress
 ) -> Procedure[None]:
-    """Record the split and finish it. Until the deadline, an obstacle such as a backup or a transaction is no error."""
+    """Make one attempt to record and finish the split.
+
+    A conflict, such as a backup or an open transaction, is raised only at the deadline. Before that, this function
+    pauses and returns, so that the caller retries.
+    """
     shard_map, request = map_of(replies), starting_request(replies, shard, boundary, ATTEMPT_MS)
     intended = _result(shard_map, decode_splits(request.intent)[-1])
     try:
@@ -233,7 +248,7 @@ def _finish_pending(replies: Sequence[HostReport], request: SplitRequest, on_pro
 
 
 def _finish(replies: Sequence[HostReport], request: SplitRequest) -> Procedure[None]:
-    """Have the parent carry out a recorded split. Raises ``Conflict`` if it cancels the split instead."""
+    """Make the parent's leader carry out a recorded split. Raises ``Conflict`` if it cancels the split instead."""
     shard_map = map_to_tell(replies)
     try:
         yield from ask_leader(request.shard, request, shard_map)
@@ -244,7 +259,8 @@ def _finish(replies: Sequence[HostReport], request: SplitRequest) -> Procedure[N
             applied="unknown",
             shard=request.shard,
         ) from error
-    # Hosts without a replica of the parent would send clients to it until the coordinator's next round.
+    # Hosts without a replica of the parent would keep redirecting clients to the parent until the placement
+    # coordinator's next round.
     yield from _tell_hosts(replies, shard_map.with_splits(decode_splits(request.intent)))
 
 
@@ -254,13 +270,13 @@ def _reachable(replies: Sequence[HostReport]) -> list[str]:
 
 
 def _tell_hosts(replies: Sequence[HostReport], shard_map: ShardMap) -> Procedure[None]:
-    """Errors are ignored, because the coordinator updates any host that is missed."""
+    """Send the map to all reachable hosts. Errors are ignored: the placement coordinator updates any missed host."""
     deadline_us = yield from new_deadline()
     yield from ask_all(_reachable(replies), PushMapRequest(0, shard_map), deadline_us)
 
 
 def _await_leader(replies: Sequence[HostReport], shard: ShardId, on_progress: OnProgress) -> Procedure[None]:
-    """The split is final by now, so a missing leader is reported but is not an error."""
+    """Wait until the new shard has a leader. The split is already final, so a timeout is only reported as progress."""
     deadline_us = yield from new_deadline()
     endpoints = _reachable(replies)
     while not _is_led(replies, shard):

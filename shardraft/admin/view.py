@@ -14,7 +14,7 @@ from shardraft.types import NO_HOST, HostId, Index, Membership, ReplicaId, Shard
 IN_SYNC_LAG_ENTRIES_MAX: Final = 1_000
 """A follower that lacks more committed entries than this is not in sync."""
 IN_SYNC_SILENCE_MS_MAX: Final = 3_000
-"""Nor is one that its leader has not heard from for longer than this."""
+"""A follower that its leader has not heard from for longer than this is not in sync."""
 
 
 @attrs.frozen(slots=True)
@@ -32,9 +32,9 @@ class Unreachable:
 
 @attrs.frozen(slots=True)
 class StagingView:
-    """A host whose replica catches up before it votes; ``lag_entries`` is None while no leader tells it.
+    """A replica that is catching up to become a voter.
 
-    ``copying``: it is sent a full copy of the state.
+    ``lag_entries`` is None if no leader reports the lag. ``copying`` is true while the replica receives a snapshot.
     """
 
     host: HostId
@@ -44,11 +44,15 @@ class StagingView:
 
 @attrs.frozen(slots=True)
 class ShardView:
-    """One shard: ``leader`` is NO_HOST when no reachable host leads it; indexes are the leader's then 0.
+    """The state of one shard, as reported by its leader.
 
-    ``behind`` says of each follower, by host, how many committed entries it has not applied. The last four
-    are hosts: who votes, who votes in the configuration that is being left (a joint one), who catches up, and who
-    goes when they have.
+    If no reachable host leads the shard, ``leader`` is NO_HOST, and the indexes, ``revision`` and ``log_bytes`` are 0.
+
+    - ``behind``: each follower's host, with the number of committed entries that it has not applied.
+    - ``voters``: the hosts of the voters.
+    - ``voters_outgoing``: the hosts of the old voters, in a joint configuration.
+    - ``staging``: the replicas that are catching up to become voters.
+    - ``leaving``: the hosts that are removed once the staging replicas have caught up.
     """
 
     shard: ShardId
@@ -64,11 +68,11 @@ class ShardView:
     staging: tuple[StagingView, ...] = ()
     leaving: tuple[HostId, ...] = ()
     is_settled: bool = True
-    """The configuration is committed, as far as the reporting replica knows."""
+    """Whether the configuration is committed, according to the reporting replica."""
     missing: tuple[HostId, ...] = ()
     """Voters without a working replica: unreachable, diverged or empty."""
     stalled: tuple[HostId, ...] = ()
-    """Voters that cannot acknowledge writes, because they need a snapshot or the leader does not hear them."""
+    """Voters that cannot acknowledge writes, because they need a snapshot or do not respond to the leader."""
     in_sync: tuple[HostId, ...] = ()
     """The leader and the voters that keep up with it."""
     majority_domain: str = ""
@@ -81,29 +85,29 @@ class ShardView:
 
     @property
     def follower_lags(self) -> dict[HostId, int | None]:
-        """The lag of every replica but the leader; None where it is unknown."""
+        """The lag of every replica except the leader, by host. None means unknown."""
         behind = dict(self.behind)
         return {host: behind.get(host) for host in sorted({*self.hosts, *behind} - {self.leader})}
 
     def is_quorum(self, hosts: Set[HostId]) -> bool:
-        """Whether these hosts alone can commit."""
+        """Returns whether these hosts alone form a quorum."""
         halves = (self.voters, self.voters_outgoing or self.voters)
         return all(2 * len(hosts & set(half)) > len(half) for half in halves)
 
     @property
     def hosts(self) -> set[HostId]:
-        """Every host that has a part in it."""
+        """The hosts of all voting and staging replicas."""
         return {*self.voters, *self.voters_outgoing, *(each.host for each in self.staging)}
 
     @property
     def is_changing(self) -> bool:
-        """Whether a change of its voters is under way."""
+        """Whether a membership change is in progress."""
         return bool(self.voters_outgoing or self.staging)
 
 
 @attrs.frozen(slots=True)
 class LearnerView:
-    """One learner; ``lag_entries`` is None while a shard's leader is unknown or a shard is not followed at all."""
+    """One learner. ``lag_entries`` is None if some shard has no known leader, or the learner lacks some shard."""
 
     host: HostId
     tier: int
@@ -114,9 +118,10 @@ class LearnerView:
 
 @attrs.frozen(slots=True)
 class Edge:
-    """The ``shards`` that ``child`` has from ``parent``; None stands for what is not there, or not known.
+    """One link of the read tree: the ``shards`` that ``child`` receives from ``parent``.
 
-    ``lag_entries``: committed at the leaders, and not applied at the child. ``age_seconds``: that of its oldest shard.
+    ``lag_entries`` counts the committed entries that the child has not applied. ``age_seconds`` is the age of the
+    child's stalest shard on this link. None means absent or unknown.
     """
 
     parent: HostId | None
@@ -131,7 +136,11 @@ class Edge:
 
 @attrs.frozen(slots=True)
 class LevelView:
-    """The feature level in use, the highest that any voter host knows, and which hosts keep it from rising, and why."""
+    """The cluster's feature level.
+
+    ``in_use`` is the current level, and ``known`` is the highest that any voter host supports. ``awaited`` lists the
+    hosts that prevent the level from rising, each with the reason.
+    """
 
     in_use: int = 0
     known: int = 0
@@ -140,7 +149,7 @@ class LevelView:
 
 @attrs.frozen(slots=True)
 class ClusterView:
-    """A cluster as its reachable processes see it, about now."""
+    """The state of a cluster, as reported by its reachable processes at about the same time."""
 
     hosts: tuple[StatusReply, ...]
     shards: tuple[ShardView, ...]
@@ -151,7 +160,7 @@ class ClusterView:
     """The replies of the hosts, followed by those of the learners."""
     unreachable: tuple[Unreachable, ...] = ()
     address_problem: str = ""
-    """Set if the observer reaches the endpoint it was given, but no address that the cluster advertises."""
+    """Describes the problem if the given endpoint is reachable but no advertised address is; otherwise empty."""
     shard_map: ShardMap | None = None
 
     def unreachable_as_value(self) -> list[dict[str, str]]:
@@ -159,7 +168,7 @@ class ClusterView:
         return [{"endpoint": each.endpoint, "reason": each.reason} for each in self.unreachable]
 
     def lag_of(self, reply: StatusReply) -> int | None:
-        """The committed entries that a host or learner has not applied; None if a leader is unknown."""
+        """Return how many committed entries a host or learner has not applied, or None if that is unknown."""
         return _process_lag(reply, self.shards)
 
     @property
@@ -193,7 +202,7 @@ def view_of(
 
 
 def is_mid_split(view: ClusterView) -> bool:
-    """Whether the latest split's new shard lags behind its parent, as it does for a moment after every split."""
+    """Returns whether the latest split's new shard lags behind its parent, as it briefly does after every split."""
     if view.shard_map is None:
         return False
     if any(view.shard_map.shard_by_id(shard.shard) is None for shard in view.shards):
@@ -227,7 +236,7 @@ def _level_view(hosts: Sequence[StatusReply]) -> LevelView:
 
 
 def level_in_words(level: LevelView) -> str:
-    """The feature level in one line."""
+    """Describe the feature level in one line."""
     line = f"feature level {level.in_use} is in use"
     if level.in_use == level.known:
         return line
@@ -236,7 +245,7 @@ def level_in_words(level: LevelView) -> str:
 
 
 def change_of(shard: ShardView) -> str:
-    """The membership change in progress, in words; empty when there is none."""
+    """Describe the membership change in progress. Returns an empty string if there is none."""
     if shard.voters_outgoing:
         return f"joint: {_numbers(shard.voters_outgoing)} -> {_numbers(shard.voters)}"
     parts = [f"staging {staging_in_words(each)}" for each in shard.staging]
@@ -246,7 +255,7 @@ def change_of(shard: ShardView) -> str:
 
 
 def staging_in_words(staging: StagingView) -> str:
-    """A host that is catching up, and how far it is."""
+    """Describe a staging replica: its host and its lag."""
     if staging.copying:
         return f"{staging.host} (receiving a snapshot)"
     lag = "lag unknown" if staging.lag_entries is None else f"{staging.lag_entries:,} behind"
@@ -258,7 +267,7 @@ def _numbers(hosts: Sequence[HostId]) -> str:
 
 
 def _shard_view(number: ShardId, replicas: dict[HostId, ShardStatus], mapped: Shard | None) -> ShardView:
-    # A deposed leader may not know it yet, and its commit index would understate every lag.
+    # Ignore a leader of an older term: it may not know that it was deposed, and would understate every lag.
     led_term = max((each.term for each in replicas.values() if each.leader or each.role == "leader"), default=0)
     for host, status in replicas.items():
         if status.role == "leader" and status.term == led_term:
@@ -300,7 +309,7 @@ def _led_view(leader: HostId, replicas: dict[HostId, ShardStatus]) -> ShardView:
 
 
 def _with_members(view: ShardView, membership: Membership, replicas: dict[HostId, ShardStatus]) -> ShardView:
-    """``view`` with that configuration, its replicas named by their hosts."""
+    """Return ``view`` with the members of ``membership``, each identified by its host."""
     leader = replicas.get(view.leader)
     followers = {follower.replica: follower for follower in leader.followers} if leader else {}
 
@@ -323,12 +332,18 @@ def _with_members(view: ShardView, membership: Membership, replicas: dict[HostId
 
 
 def _works(replica: ShardStatus | None) -> bool:
-    """A replica in term 0 has never heard from its group, as on a host whose volume was emptied."""
+    """Returns whether the replica exists, has not stopped, and has had contact with its group.
+
+    A replica in term 0 has had no contact, as on a host whose volume was emptied.
+    """
     return replica is not None and replica.role != "stopped" and replica.term > 0
 
 
 def _majority_domain(shard: ShardView, domains: dict[HostId, str]) -> str:
-    """A shard with a single voter is exempt, because no placement could help it."""
+    """Return the failure domain that holds a majority of the voters, or an empty string if there is none.
+
+    A shard with a single voter is exempt, because no placement could help it.
+    """
     held = [domains.get(host, "") for host in shard.voters]
     return next((domain for domain in held if 2 * held.count(domain) > len(held) > 1), "")
 
@@ -355,13 +370,13 @@ def _process_lag(reply: StatusReply, shards: Sequence[ShardView]) -> int | None:
 
 
 def _age_seconds(replicas: Sequence[ShardStatus]) -> float | None:
-    """The age of the oldest replica, if each has proved one."""
+    """Return the age of the stalest replica, or None unless every replica has a freshness proof."""
     ages_us = [replica.age_us for replica in replicas if replica.age_us is not None]
     return max(ages_us) / 1e6 if ages_us and len(ages_us) == len(replicas) else None
 
 
 def _edges(replies: Sequence[StatusReply], commits: dict[ShardId, Index]) -> list[Edge]:
-    """The tree as the learners see it; of one that did not answer, what its parent says."""
+    """Return the edges of the read tree. Each learner reports its own; the parent reports an unreachable learner's."""
     endpoints = {child.host: child.endpoint or None for reply in replies for child in reply.children}
     answered = {reply.host for reply in replies}
     edges = []
@@ -374,7 +389,7 @@ def _edges(replies: Sequence[StatusReply], commits: dict[ShardId, Index]) -> lis
         if reply.tier:
             fed: dict[HostId, list[ShardStatus]] = {} if reply.shards else {reply.parent: []}
             for shard in reply.shards:
-                # An older version has one parent for all its shards, and says nothing of each.
+                # An older version has one parent for all its shards, and does not report a parent per shard.
                 fed.setdefault(shard.parent if shard.following else reply.parent, []).append(shard)
             edges += [_edge(parent, reply, endpoints.get(reply.host), fed[parent], commits) for parent in fed]
     return sorted(edges, key=lambda edge: (edge.tier, edge.child, edge.shards))
