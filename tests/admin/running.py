@@ -2,6 +2,6 @@
 
 
 def run_procedure(router, procedure):
-    """``router`` is a blocking router."""
+    """Run ``procedure`` on the blocking router ``router``, and return its result."""
     driver, admin = router.admin._find()
     return driver.run(admin._run, procedure, None)

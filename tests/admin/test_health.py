@@ -20,7 +20,7 @@ COMMIT = 5_000
 
 
 def cluster(membership=THREE, **third):
-    """Host 1 leads; ``third`` changes what it knows of replica 3."""
+    """Return the status replies of a shard that host 1 leads. ``third`` overrides the leader's status of replica 3."""
     followers = [FollowerStatus(each.replica, COMMIT, 0, copying=False) for each in membership.members[1:]]
     followers = tuple(attrs.evolve(each, **third) if each.replica == 3 else each for each in followers)
     follower = attrs.evolve(shard(1, "follower", commit=COMMIT, applied=COMMIT, membership=membership), leader=1)
@@ -41,18 +41,18 @@ def stoppable(view):
     return [host for host in range(1, 10) if check_stop(view, host).safe]
 
 
-def test_any_host_of_a_healthy_cluster_can_stop_but_no_unknown_one():
+def test_any_host_of_a_healthy_cluster_can_stop_but_an_unknown_host_cannot():
     view = view_of(cluster(match_index=COMMIT - IN_SYNC_LAG_ENTRIES_MAX, silent_ms=IN_SYNC_SILENCE_MS_MAX))
     assert (judged(view), stoppable(view)) == (["healthy"], [1, 2, 3])
 
 
-def test_a_dead_voter_has_an_unknown_lag_and_protects_the_others():
+def test_a_dead_voter_has_an_unknown_lag_and_the_other_voters_cannot_stop():
     view = view_of(cluster()[:2], None, [Unreachable(3, "h:3", "refused")])
     assert (judged(view), stoppable(view)) == (["degraded", "host-unreachable", "replicas-missing"], [3])
     assert view.shards[0].follower_lags == {2: 0, 3: None}
 
 
-def test_nobody_is_told_to_start_a_fenced_host():
+def test_the_remedy_does_not_suggest_starting_a_fenced_host():
     shard_map = attrs.evolve(ReportedCluster(shards=1)._map(), marks=(Mark(MarkKind.DRAIN, 3, 1, DRAIN_LOST),))
     down = [Unreachable(host, f"h:{host}", "refused") for host in (2, 3)]
     findings = health_of(view_of(cluster()[:1], shard_map, down)).findings
@@ -69,7 +69,7 @@ def test_nobody_is_told_to_start_a_fenced_host():
         {"match_index": COMMIT - IN_SYNC_LAG_ENTRIES_MAX - 1},
     ],
 )
-def test_a_voter_that_is_behind_does_not_count(third):
+def test_a_lagging_voter_does_not_count_toward_the_remaining_quorum(third):
     view = view_of(cluster(**third))
     assert (judged(view), stoppable(view)) == (["degraded", "replicas-behind"], [3])
 
@@ -84,7 +84,7 @@ def test_a_leader_whose_only_follower_has_a_stalled_disk_has_no_quorum():
     assert judged(view)[:2] == ["unavailable", "no-quorum"]
 
 
-def test_behind_a_forwarded_port_no_quorum_is_blamed_and_no_recovery_advised():
+def test_unreachable_advertised_addresses_are_not_reported_as_a_lost_quorum():
     view = view_of(cluster()[1:2], None, [Unreachable(1, "h:1", "refused"), Unreachable(3, "h:3", "refused")])
     health = health_of(attrs.evolve(view, address_problem="only h:9 answers"), 2)
     assert [each.code for each in health.findings] == ["addresses-unreachable"]
@@ -119,13 +119,13 @@ def test_a_shard_with_no_reachable_replica_comes_from_the_map():
     assert (lost["leader"], lost["term"], lost["commit_index"], view.all_led) == (None, None, None, False)
 
 
-def test_a_deposed_leader_does_not_stand_in_for_its_unreachable_successor():
+def test_a_deposed_leader_is_not_reported_when_its_successor_is_unreachable():
     second = ready(process(2, attrs.evolve(shard(1, "follower", term=4), leader=3)))
     view = view_of([cluster()[0], second])
     assert (judged(view), stoppable(view), view.lag_of(second)) == (["unavailable", "no-leader"], [], None)
 
 
-def test_without_a_voter_nothing_is_known():
+def test_without_a_reachable_voter_the_cluster_is_reported_unreachable():
     view = view_of([process(101, shard(1, "learner"), tier=1)])
     assert (judged(view), stoppable(view)) == (["unavailable", "cluster-unreachable"], [])
     assert view.learners[0].lag_entries is None
@@ -146,7 +146,7 @@ def test_a_majority_in_one_of_several_domains_is_a_warning(domains, warns):
         ({"counters": (("certificate_warning", 1),)}, ["healthy", "certificate"], [1, 2, 3]),
     ],
 )
-def test_what_a_host_reports_about_itself(change, expected, can_stop):
+def test_the_readiness_disk_and_certificate_of_a_host_become_findings(change, expected, can_stop):
     *others, third = cluster()
     view = view_of([*others, attrs.evolve(third, **change)])
     assert (judged(view), stoppable(view)) == (expected, can_stop)
@@ -156,7 +156,7 @@ def test_what_a_host_reports_about_itself(change, expected, can_stop):
     ("age", "verdict"),
     [(LEARNER_AGE_SECONDS_MAX, "healthy"), (LEARNER_AGE_SECONDS_MAX + 1, "degraded"), (None, "degraded")],
 )
-def test_a_learner_that_lags_must_prove_its_age(age, verdict):
+def test_a_lagging_learner_is_stale_if_its_age_is_too_high_or_unknown(age, verdict):
     learner = process(101, attrs.evolve(shard(1, "learner"), age_us=age and age * 10**6), tier=1, parent=1)
     health = health_of(view_of([*cluster(), ready(learner)]), 101)
     assert (health.verdict, health.can_stop.safe) == (verdict, True)

@@ -39,7 +39,7 @@ def key_in(slot):
 
 
 def record(admin, shard, slot):
-    """What a command leaves behind if it is interrupted after its first step."""
+    """Record a split without finishing it, like a command that is interrupted after its first step."""
     request = starting_request(admin.run(operations.host_reports()), shard, slot.to_bytes(2, "big"), 1_000)
     admin.run(operations.ask_leader(1, request))
 
@@ -55,7 +55,7 @@ def findings(admin):
     return {each.code: each for each in health_of(view, None, state if needs_planner_state(view) else None).findings}
 
 
-def test_a_split_at_a_key_can_be_repeated_and_every_host_hears_of_it():
+def test_a_split_at_a_key_is_idempotent_and_reaches_every_host():
     cluster, admin = started(spares=1)
     first = admin.run(split(1, key_in(300)))
     assert (first.shard, first.new_shard, first.slot, first.already_done) == (1, 2, 300, False)
@@ -86,7 +86,7 @@ def test_a_bad_request_names_the_remedy_and_changes_nothing(monkeypatch):
     assert len(cluster.world.shard_map.shards) == 2
 
 
-def test_nothing_is_allowed_below_the_feature_level():
+def test_split_and_reshape_are_refused_below_their_feature_level():
     cluster, admin = started()
     for host in (1, 2, 3):
         cluster.host(host).levels.in_use = cluster.host(host).levels.hold = 1
@@ -95,7 +95,7 @@ def test_nothing_is_allowed_below_the_feature_level():
             admin.run(procedure)
 
 
-def test_a_host_that_is_still_starting_is_waited_for():
+def test_reshape_waits_for_a_host_that_is_still_starting():
     cluster = Cluster(splits=True)
     cluster.crash(3)
     for host in (1, 2):
@@ -143,7 +143,7 @@ def test_a_new_shard_that_does_not_start_is_reported():
     assert findings(admin) == {}
 
 
-def test_the_search_for_the_middle_is_given_up_in_the_end(monkeypatch):
+def test_the_search_for_the_middle_eventually_times_out(monkeypatch):
     def never_answered(shard, request, shard_map):
         assert isinstance(request, MeasureRequest)
         yield splits.Sleep(10_000_000)
@@ -177,7 +177,7 @@ def test_a_member_change_includes_a_shard_that_is_created_meanwhile():
     assert [(each.shard, each.voters) for each in results] == [(1, (1, 2, 3, 4)), (2, (1, 2, 3, 4))]
 
 
-def test_a_split_is_tried_again_while_transactions_are_open_until_the_timeout():
+def test_a_split_is_retried_until_the_timeout_while_transactions_are_open():
     cluster, admin = started(shards=2)
     client, leader = cluster.client(), cluster.host(cluster.leader(1)).voters[1]
     writes = [(PUT, key_in(slot), b"new", ANY_REVISION) for slot in (400, 600)]

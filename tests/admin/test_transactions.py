@@ -24,7 +24,7 @@ from tests.sim.cluster import Cluster
 
 
 class Story:
-    """Each transaction writes its number to one key in each of two shards. Shard 1 coordinates."""
+    """A cluster of two shards. Each transaction writes its number to one key in each, and shard 1 coordinates."""
 
     def __init__(self, **options):
         self.cluster = Cluster(shards=2, **options)
@@ -53,14 +53,14 @@ class Story:
         assert call.error is None
 
     def step_until(self, condition):
-        """In steps that are shorter than a commit."""
+        """Run the cluster until ``condition`` holds, in steps that are shorter than a commit."""
         assert any(self.cluster.run(seconds=0.0001) or condition() for _ in range(20_000))
 
     def keep_transacting(self, call=None):
         self.world.agenda.after(2_000, self.keep_transacting, self.start() if call is None or call.done else call)
 
     def back_up(self, after_first_shard=lambda: None, *, stale=False):
-        """The saved value of each key."""
+        """Take a backup, and return the saved values of each shard."""
 
         def on_progress(event):
             self.messages.append(event.message)
@@ -105,7 +105,7 @@ class Sink:
 
 
 def flush(story):
-    """A snapshot that is not pinned then has the latest transaction."""
+    """Flush every host's state, so that an unpinned snapshot would include the latest transaction."""
     story.cluster.run(seconds=0.1)
     for process in story.world.voters():
         if process.is_up:
@@ -124,7 +124,7 @@ def test_transactions_continue_during_the_download_and_stay_out_of_the_backup(mo
     assert (story.restarts, story.sources()) == (0, [])
 
 
-def test_a_backup_starts_again_at_the_first_transaction_of_a_cluster():
+def test_a_backup_restarts_when_the_cluster_runs_its_first_transaction():
     story = Story()
     assert (story.back_up(story.transact), story.restarts) == ([[b"0"], [b"0"]], 1)
 
@@ -154,7 +154,7 @@ def test_a_pin_waits_for_a_slow_flush_but_not_for_ever(flush_us, restarts):
     assert (story.back_up(), story.restarts) == ([[b"0"], [b"0"]], restarts)
 
 
-def test_a_backup_fails_rather_than_trust_its_pause(monkeypatch):
+def test_a_backup_fails_if_transactions_continue_despite_the_pause(monkeypatch):
     story, pin = Story(), cut._pin
     story.transact()
     monkeypatch.setattr(backup, "PAUSES_MS", [200] * len(PAUSES_MS))
@@ -192,7 +192,7 @@ def test_stale_and_outdated_backups_cause_warnings():
 
 
 def with_one_shard_at_risk(shard):
-    """The other shard lives on host 1 alone, so it survives the loss of hosts 2 and 3."""
+    """Return a scenario in which only ``shard`` needs hosts 2 and 3. The other shard's only voter is on host 1."""
     story = Story()
     for host in (2, 3):
         story.cluster.change_members(remove=host, shard=3 - shard)
@@ -260,7 +260,7 @@ def test_recovery_frees_all_keys_and_applies_nothing_twice(shard, is_answered, r
     story.transact()
 
 
-def test_the_progress_of_a_backup_counts_shards_whatever_their_ids():
+def test_backup_progress_numbers_shards_by_position_not_by_id():
     story = Story(splits=True)
     story.cluster.split(1, (100).to_bytes(2, "big"))
     story.cluster.settle()

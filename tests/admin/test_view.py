@@ -1,4 +1,4 @@
-"""What ``status`` and the readiness of ``dev`` make of the answers of single processes."""
+"""The cluster view that ``status`` and the readiness check of ``dev`` build from the status replies of processes."""
 
 from __future__ import annotations
 
@@ -78,25 +78,25 @@ def replaced(reply: StatusReply) -> list[StatusReply]:
     return [reply if reply.host == each.host else each for each in HEALTHY]
 
 
-def test_leaders_terms_and_indexes_are_the_leaders_own() -> None:
+def test_terms_and_indexes_come_from_the_leader() -> None:
     first, second = view_of(HEALTHY).shards
     assert (first.leader, second.leader) == (1, 2)
     assert (first.term, first.commit_index, first.applied_index, first.revision) == (3, 10, 10, 7)
 
 
-def test_of_two_leaders_the_one_of_the_higher_term_leads() -> None:
+def test_the_leader_with_the_higher_term_is_reported() -> None:
     deposed = process(3, shard(1, "leader", term=2), shard(2, "follower"))
     assert view_of(replaced(deposed)).shards[0].leader == 1
 
 
-def test_a_follower_and_a_learner_are_as_far_behind_as_they_have_not_applied() -> None:
+def test_lag_counts_the_committed_entries_that_are_not_applied() -> None:
     slow = process(3, shard(1, "follower", applied=4), shard(2, "follower"))
     assert view_of(replaced(slow)).shards[0].behind == ((2, 0), (3, 6))
     lagging = process(101, shard(1, "learner", applied=7), shard(2, "learner", applied=9), tier=1, parent=1)
     assert [learner.lag_entries for learner in view_of(replaced(lagging)).learners] == [4, 0]
 
 
-def test_a_learner_ahead_of_the_leaders_answer_does_not_lag() -> None:
+def test_a_learner_ahead_of_the_leaders_reply_has_no_lag() -> None:
     ahead = process(101, shard(1, "learner", applied=12), shard(2, "learner"), tier=1, parent=1)
     assert view_of(replaced(ahead)).learners[0].lag_entries == 0
 
@@ -113,15 +113,15 @@ def test_a_learner_that_does_not_follow_every_shard_has_an_unknown_lag() -> None
     assert view_of(replaced(partial)).learners[1].lag_entries is None
 
 
-def test_a_cluster_of_nothing_is_not_led() -> None:
+def test_an_empty_view_is_not_all_led() -> None:
     assert not view_of([]).all_led
 
 
-def test_a_cluster_works_when_all_lead_and_all_follow() -> None:
+def test_a_cluster_works_when_all_shards_have_leaders_and_no_replica_lags() -> None:
     assert all_work(LAYOUT, HEALTHY)
 
 
-def test_a_cluster_does_not_work_yet_while_anything_is_missing() -> None:
+def test_a_cluster_does_not_work_while_a_process_or_leader_is_missing_or_lags() -> None:
     for missing in HEALTHY:
         assert not all_work(LAYOUT, [reply for reply in HEALTHY if reply is not missing])
     assert not all_work(LAYOUT, replaced(process(1, shard(1, "follower"), shard(2, "follower"))))
@@ -130,7 +130,7 @@ def test_a_cluster_does_not_work_yet_while_anything_is_missing() -> None:
     assert not all_work(LAYOUT, replaced(behind))
 
 
-def test_the_json_has_shards_learners_and_who_is_silent() -> None:
+def test_the_json_has_shards_learners_and_unreachable_processes() -> None:
     silent = [Unreachable(4, "h:4", "connection refused")]
     value = as_value(view_of(HEALTHY, None, silent))
     assert [host["leads"] for host in value["hosts"]] == [1, 1, 0]
@@ -157,7 +157,7 @@ def change(*statuses: ShardStatus) -> str:
     return change_of(view_of([process(host, each) for host, each in enumerate(statuses, start=1)]).shards[0])
 
 
-def test_a_change_of_voters_is_told_with_how_far_the_new_ones_are() -> None:
+def test_a_membership_change_is_described_with_the_lag_of_staging_replicas() -> None:
     far = FollowerStatus(replica=4, match_index=3, silent_ms=5, copying=False)
     copied = FollowerStatus(replica=4, match_index=0, silent_ms=5, copying=True)
     assert change(shard(1, "leader")) == ""
@@ -167,21 +167,21 @@ def test_a_change_of_voters_is_told_with_how_far_the_new_ones_are() -> None:
     assert change(shard(1, "leader", membership=JOINT)) == "joint: 1 2 3 -> 1 2 9"
 
 
-def test_without_a_leader_the_latest_configuration_that_anybody_knows_is_told() -> None:
+def test_without_a_leader_the_latest_known_configuration_is_shown() -> None:
     old, new = shard(1, "follower", membership=THREE, index=4), shard(1, "follower", membership=STAGING, index=8)
     for statuses in ((old, new), (new, old)):
         assert change(*statuses) == "staging 9 (lag unknown), then 3 leaves"
 
 
-def test_the_json_tells_a_change_by_hosts() -> None:
+def test_the_json_describes_a_membership_change_by_host_ids() -> None:
     far = FollowerStatus(replica=4, match_index=3, silent_ms=5, copying=False)
     (told,) = as_value(view_of([process(1, shard(1, "leader", membership=STAGING, followers=(far,)))]))["shards"]
     assert (told["voters"], told["leaving"]) == ([1, 2, 3], [3])
     assert told["staging"] == [{"id": 9, "lag_entries": 7, "copying": False}]
 
 
-def test_the_status_says_who_keeps_the_feature_level_from_rising() -> None:
-    """Host 2 runs the program of before, host 3 is held, and host 4 says nothing."""
+def test_the_status_names_the_hosts_that_block_the_feature_level() -> None:
+    """Host 2 runs an older version, host 3 is held at level 0, and host 4 is unreachable."""
     new = LevelStatus(known=1, awaited=(2, 3, 4))
     replies = [
         attrs.evolve(HEALTHY[0], level=new),
@@ -206,7 +206,7 @@ def test_the_status_says_who_keeps_the_feature_level_from_rising() -> None:
     assert level_in_words(view_of(risen).level) == "feature level 1 is in use"
 
 
-def test_the_status_says_how_much_room_hosts_have_and_what_they_refuse() -> None:
+def test_the_status_shows_free_disk_space_and_refused_writes() -> None:
     reason = "its disk has 100 MiB left, and 256 MiB are needed"
     low = attrs.evolve(process(3), room=DiskStatus(100 << 20, Refused.PUTS, reason))
     view = view_of([process(1), attrs.evolve(process(2), room=DiskStatus(7 << 30)), low])
