@@ -1,5 +1,12 @@
-"""Where replicas and leaders should be, and how they get there.
+"""Decides which hosts hold each shard's replicas and leader, and when to split a shard.
 
-``state`` puts together what hosts report, ``planner`` is a pure function from that to a few steps, and
-``coordinator`` turns these into requests and remembers what did not work.
+This package must never do I/O or read a clock: it turns host reports into requests, and the caller sends them.
+
+Start with ``state``, then read ``planner``.
+
+- ``state``: the cluster state, assembled from host reports.
+- ``planner``: a pure function from that state to the next few steps.
+- ``reshaping``: which shard to split next.
+- ``splits``: the requests that start and finish a split.
+- ``coordinator``: turns steps into requests, and tracks stalled and failed moves.
 """

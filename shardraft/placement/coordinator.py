@@ -1,7 +1,7 @@
 """Turns host reports into the requests that carry out the plan (docs/protocol.md, "The placement coordinator").
 
-It remembers only how far changes had come and which hosts failed. Losing that costs time and nothing else, so it is
-neither stored nor handed over.
+The coordinator's only state is the progress of membership changes and the recent failures of hosts. Losing that state
+only delays work, so it is neither persisted nor handed over to the next coordinator.
 """
 
 from __future__ import annotations
@@ -23,15 +23,18 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, Index, ShardId
 
 ANSWER_MS_MAX: Final = 2_000
-"""A host that takes longer to answer the coordinator is left out of this round."""
+"""A host that takes longer than this to reply to the coordinator is left out of the round."""
 _INSTALLED_BYTES_PER_MS: Final = 2_000
-"""Nothing shows progress while a snapshot is made or installed: large shards get the time that a slow disk needs."""
+"""The assumed speed of a slow disk.
+
+Creating or installing a snapshot shows no progress, so a move's timeout grows with the shard's size at this rate.
+"""
 _MOVES: Final = (Action.CHANGE, Action.GIVE_UP, Action.LEAD)
 
 
 @attrs.frozen(slots=True)
 class Move:
-    """A step, and the request for it that goes to the host ``leader``."""
+    """A planned step, and the request to send to the host ``leader`` to carry it out."""
 
     step: Step
     leader: HostId
@@ -40,24 +43,30 @@ class Move:
 
 @attrs.frozen(slots=True)
 class Decision:
-    """First ``shard_map`` is told to the hosts ``behind``, then ``moves`` are asked for. No answer is needed.
+    """The outcome of one round.
 
-    The next round is due after ``pause_ms``. ``waits`` are for the log.
+    The caller first sends ``shard_map`` to the hosts in ``behind``, and then sends the requests. It may ignore the
+    replies.
     """
 
     shard_map: ShardMap
     pause_ms: int
+    """The time until the next round."""
     behind: tuple[HostId, ...] = ()
     moves: tuple[Move, ...] = ()
     waits: tuple[Step, ...] = ()
+    """The steps that have to wait, for the log."""
     splits: tuple[tuple[HostId, RecordSplitRequest | SplitRequest], ...] = ()
-    """Steps of a split, each with the leader to ask."""
+    """The requests that advance a split, each with the leader to send it to."""
     new_split: Step | None = None
     """The planned split that ``splits`` starts, for the log."""
 
 
 class Coordinator:
-    """Each voter host has one; it decides something only while its host leads the lowest shard that has a leader."""
+    """The placement coordinator.
+
+    Every voter host has one, but it acts only while its host leads the lowest shard that has a leader.
+    """
 
     def __init__(self, host: HostId, config: PlannerConfig) -> None:
         self._host = host
@@ -66,23 +75,30 @@ class Coordinator:
             config.poll_ms, min(config.idle_poll_ms, config.dead_after_ms // 4, config.load_window_ms)
         )
         self._progress: dict[tuple[ShardId, Index, HostId], tuple[tuple[Index, int], int]] = {}
-        """How far each staging replica got at best, and when."""
+        """For each staging replica: its best progress so far (match index, snapshot chunks), and when it
+        reached that.
+        """
         self._failed: dict[HostId, tuple[int, int]] = {}
-        """How often in a row a host failed, and when last. Replaced whole: ``decide`` may run in another thread."""
+        """For each host: the number of consecutive failed moves to it, and the time of the last.
+
+        The dict is replaced rather than modified, because ``decide`` may run in another thread.
+        """
         self._targets: dict[ShardId, HostId] = {}
-        """Who was asked to lead, where the outcome is not known yet."""
+        """The target of each requested leadership transfer whose outcome is not known yet."""
         self._passed_over: dict[HostId, tuple[int, int]] = {}
-        """For how many milliseconds a host that did not take over is not asked again, and until when."""
+        """For each target of a failed leadership transfer: its backoff in ms, and the time in us when the
+        backoff ends.
+        """
 
     def setbacks(self, now_us: int) -> tuple[FailedMove, ...]:
-        """The failures that still count. They go into this host's report, so the next coordinator knows them too."""
+        """Return the failed moves that have not expired. The host report includes them, for the next coordinator."""
         every = [
             FailedMove(host, times, max(0, now_us - at_us) // 1000) for host, (times, at_us) in self._failed.items()
         ]
         return tuple(each for each in every if each.ago_ms < 2 * self._config.target_backoff_ms << DOUBLINGS_MAX)
 
     def decide(self, replies: Sequence[HostReport], now_us: int) -> Decision:
-        """What to do about the host reports of one round, of which there is at least one."""
+        """Decide what to do, given the host reports of one round. There must be at least one report."""
         replies = sorted(replies, key=lambda reply: (reply.host != self._host, reply.host))
         state, shard_map = state_of(replies), map_to_tell(replies)
         if state.steward != self._host:
@@ -111,7 +127,10 @@ class Coordinator:
         return Decision(shard_map, pause_ms, behind, moves, waits, splits, new_split)
 
     def _with_stalls(self, state: ClusterState, now_us: int) -> ClusterState:
-        """Only what goes beyond the best so far is progress: a snapshot may begin again and again."""
+        """Return ``state`` with each shard's stalled staging replicas filled in.
+
+        Only exceeding the best progress so far resets the timeout, because a snapshot transfer may restart repeatedly.
+        """
         before, self._progress = self._progress, {}
         shards = []
         for shard in state.shards:
@@ -123,7 +142,8 @@ class Coordinator:
                 self._progress[key] = (reached, now_us) if reached > best else (best, since_us)
                 if reached <= best and now_us - since_us >= timeout_us:
                     stalled.append(host)
-            # One that has everything makes no progress either, while it waits for another.
+            # A replica that has caught up also shows no progress while it waits for another staging replica. Treat it
+            # as stalled only if all are stalled and none of them is behind or unreachable.
             to_blame = [
                 host for host in stalled if shard.staging[host][0] < shard.commit_index or not state.hosts[host].answers
             ]
@@ -133,7 +153,10 @@ class Coordinator:
         return attrs.evolve(state, shards=tuple(shards))
 
     def _with_failed_transfers(self, state: ClusterState, now_us: int) -> ClusterState:
-        """A transfer in vain keeps writes waiting for an election timeout, so it is tried less and less often."""
+        """Record the outcomes of leadership transfers, and return ``state`` with each host's remaining backoff.
+
+        A failed transfer blocks writes for an election timeout, so its target is retried with exponential backoff.
+        """
         config = self._config
         over = [each for each in state.shards if each.leader and self._targets.get(each.shard, each.heir) != each.heir]
         for shard in over:
@@ -156,7 +179,7 @@ class Coordinator:
                 self._failed = {**self._failed, host: (state.hosts[host].failures + 1, now_us)}
 
     def _pause_ms(self, state: ClusterState) -> int:
-        """Until something may be different that this host would not notice by itself."""
+        """Return the time until the next round: the earliest change that this host would not notice without polling."""
         config = self._config
         if any(shard.is_measuring or (shard.leader and shard.is_changing) for shard in state.shards):
             return config.poll_ms
@@ -170,7 +193,8 @@ class Coordinator:
                 ends_ms.append(config.settle_ms - host.uptime_ms)
             else:
                 ends_ms += [config.suspect_after_ms - host.silent_ms, config.dead_after_ms - host.silent_ms]
-                ends_ms.append(max(host.silent_ms, 4 * config.poll_ms))  # It may be starting: ask less and less often.
+                # The host may be starting: poll it with a growing interval.
+                ends_ms.append(max(host.silent_ms, 4 * config.poll_ms))
         return max(config.poll_ms, min(end_ms for end_ms in ends_ms if end_ms > 0))
 
 
@@ -183,7 +207,7 @@ def _move(step: Step, shard: ShardState) -> Move:
 
 
 def _is_behind(reply: HostReport, shard_map: ShardMap) -> bool:
-    """Whether the host lacks something that its own replicas will not bring it."""
+    """Returns whether the host's shard map lacks something that the host cannot learn from its own replicas."""
     own = reply.shard_map
     if own.epoch < shard_map.epoch:
         return True

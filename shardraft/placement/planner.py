@@ -1,7 +1,7 @@
 """The planner: a pure function from the state of a cluster to the next few steps, each with its reason.
 
-The most urgent comes first: changes that hang, lost replicas, the number of voters, drains, disk space,
-failure domains, balanced replicas, the leaders, and last splits. docs/shards.md has the rules.
+The priorities, highest first, are: stalled changes, lost replicas, the number of voters, drains, disk space, failure
+domains, replica balance, leader balance, and splits. docs/shards.md has the rules.
 """
 
 from __future__ import annotations
@@ -19,17 +19,20 @@ from shardraft.shards.splits import SHARDS_MAX, SPLITS_LEVEL
 from shardraft.types import NO_HOST, HostId, ShardId
 
 VOTERS: Final = 3
-"""What a shard with fewer grows to."""
+"""A shard with fewer voters than this is grown to this number."""
 UNEVEN: Final = 2
-"""Hosts that differ by less are even: a move would only swap their parts."""
+"""The smallest difference in replica or leader counts that is rebalanced.
+
+With a difference of 1, a move would only reverse the imbalance.
+"""
 TRANSFERS_MAX: Final = 16
-"""No further chain of transfers is begun in a plan that has so many; they follow in the next."""
+"""A plan with this many leadership transfers starts no further chain of transfers. The next plan continues."""
 RELIEF_PERCENT_MIN: Final = 10
-"""Leaders are swapped for load only if that takes at least this much off the busiest host."""
+"""Leaders are swapped for load only if that reduces the busiest host's load by at least this percentage."""
 _SWAP_CANDIDATES_MAX: Final = 16
-"""Only so many of a host's busiest or idlest shards are considered for a swap."""
+"""How many of a host's busiest or least busy shards are considered for a swap."""
 _FREE_SHARE: Final = 5
-"""A host takes more while a fifth of its disk stays free."""
+"""A host accepts replicas while a fifth of its disk stays free, or ``free_bytes_min`` if that is less."""
 
 _Chain: TypeAlias = list[tuple[ShardState, HostId]]
 
@@ -44,9 +47,10 @@ class Action(Enum):
 
 @attrs.frozen(slots=True)
 class Step:
-    """``add`` are the hosts that get a replica or the leadership, ``remove`` those that lose it, or wait to.
+    """One step of a plan.
 
-    ``shard`` is 0 where a wait concerns no single one.
+    ``add`` lists the hosts that get a replica or the leadership. ``remove`` lists the hosts that lose it, or are
+    waiting to. ``shard`` is 0 for a wait that concerns no particular shard.
     """
 
     action: Action
@@ -57,7 +61,10 @@ class Step:
 
 
 def plan(state: ClusterState) -> list[Step]:
-    """What to do now, and what has to wait; nothing where all is as it should be. No shard gets two things to do."""
+    """Return the steps to take now, and the steps that have to wait.
+
+    The list is empty if the cluster needs no change. No shard gets more than one action.
+    """
     draft = _Draft(state)
     _Replicas(draft).plan()
     _Leaders(draft).plan()
@@ -66,12 +73,12 @@ def plan(state: ClusterState) -> list[Step]:
 
 
 def hosts_needed(state: ClusterState) -> int:
-    """How many live hosts a drain must leave."""
+    """Return how many live hosts a drain must leave."""
     return min(VOTERS, max(len(shard.voters) for shard in state.shards))
 
 
 def admitted_drains(state: ClusterState) -> set[HostId]:
-    """The hosts that are being emptied: one after the other, the oldest drain first, while enough others live."""
+    """Return the hosts whose drain may proceed. Drains are admitted oldest first, while enough live hosts remain."""
     staying = {host for host in state.hosts if not state.is_dead(host)}
     going = set()
     for _, host in sorted((each.drain, each.host) for each in state.hosts.values() if each.drain):
@@ -82,19 +89,22 @@ def admitted_drains(state: ClusterState) -> set[HostId]:
 
 
 class _Draft:
-    """The steps so far, and who holds what once they and all changes in progress are done."""
+    """A plan under construction, with the placement that results from its steps and from all changes in progress."""
 
     def __init__(self, state: ClusterState) -> None:
         self.state = state
         self.steps: list[Step] = []
         self.going = admitted_drains(state)
         self.staying = [host for host in state.hosts if host not in self.going and not state.is_dead(host)]
+        """The hosts that are neither draining nor dead."""
         self.well = [host for host in self.staying if state.hosts[host].answers and not state.hosts[host].away_ms]
+        """The staying hosts that are reachable and not in maintenance."""
         self.starting = [host for host in self.well if state.hosts[host].uptime_ms < state.config.settle_ms]
         self.free_bytes = {host: each.free_bytes for host, each in state.hosts.items()}
         self.holds: Counter[HostId] = Counter()
         self.held_bytes: Counter[HostId] = Counter()
         self.snapshots: Counter[HostId] = Counter()
+        """The number of snapshot transfers that each host sends or receives."""
         for shard in state.shards:
             for host in shard.hosts - shard.staging.keys():
                 self.holds[host] += 1
@@ -114,7 +124,10 @@ class _Draft:
         self.steps.append(Step(Action.WAIT, shard, (), (host,) if host else (), reason))
 
     def is_splitting(self, shard: ShardState) -> bool:
-        """Its leader would refuse a change of voters, or cancel the split for it."""
+        """Returns whether the shard is being split.
+
+        Its leader would refuse a membership change, or cancel the split.
+        """
         return shard.is_splitting or shard.shard == self.state.unfinished_split
 
     def _reserve_bytes(self, host: HostId) -> int:
@@ -124,24 +137,30 @@ class _Draft:
         return self.free_bytes[host] - size_bytes >= self._reserve_bytes(host)
 
     def is_short(self, host: HostId) -> bool:
-        """Between this and ``has_space`` a host neither takes nor gives, so that nothing goes back and forth."""
+        """Returns whether the host is so low on disk space that replicas must move off it.
+
+        The threshold is half that of ``has_space``. Between the two, a host neither gains nor sheds replicas for its
+        disk space, so replicas do not move back and forth.
+        """
         return self.state.hosts[host].answers and self.free_bytes[host] < self._reserve_bytes(host) // 2
 
     def follows(self, shard: ShardState, host: HostId) -> bool:
-        """Whether the replica on ``host`` takes part in its group."""
+        """Returns whether the replica on ``host`` is running, reachable and in contact with its leader."""
         is_heard = shard.silent_ms.get(host, 0) <= self.state.config.suspect_after_ms
         has_replica = host not in shard.stopped and host not in shard.unreported
         return is_heard and self.state.hosts[host].answers and has_replica
 
 
 class _Replicas:
-    """Plans changes of voters. ``_open`` are the shards that may still get one."""
+    """Plans membership changes."""
 
     def __init__(self, draft: _Draft) -> None:
         state = self._state = draft.state
         self._draft = draft
         self._ready = [host for host in draft.well if host not in draft.starting and not state.hosts[host].avoided_ms]
+        """The hosts that may receive a new replica."""
         self._open = {shard.shard: shard for shard in state.shards if shard.leader and not shard.is_changing}
+        """The shards that can still get a membership change in this plan."""
 
     def plan(self) -> None:
         self._explain_hosts()
@@ -182,7 +201,10 @@ class _Replicas:
                 draft.wait(0, host, f"host {host} has too little disk space for replicas (free_bytes_min)")
 
     def _watch(self, shard: ShardState) -> None:
-        """A shard has one change at a time, so one that hangs must end."""
+        """Abort the shard's membership change if it has stalled, or record why the shard waits.
+
+        A shard can have only one change at a time, so a stalled change would block all others.
+        """
         draft = self._draft
         hung = shard.stalled or [host for host in shard.staging if self._why_lost(shard, host)]
         if not shard.leader:
@@ -197,15 +219,16 @@ class _Replicas:
         elif draft.is_splitting(shard):
             self._postpone(shard, NO_HOST, "it is being split")
 
-    # The rules.
+    # The rules, in order of priority.
 
     def _shrink(self, shard: ShardState) -> None:
-        """More than three voters stay as many, until a drain leaves too few hosts for them."""
+        """Reduce the number of voters if it is above three and a drain leaves too few hosts for them."""
         draft = self._draft
         if len(shard.voters) <= max(VOTERS, len(draft.staying)) or draft.going.isdisjoint(shard.voters):
             return
         stay = [host for host in shard.voters if host not in draft.going and draft.follows(shard, host)]
-        count = (len(draft.staying) - 1) | 1  # An even number survives no more than the odd one below.
+        # Round down to an odd number: an even number tolerates no additional failure.
+        count = (len(draft.staying) - 1) | 1
         while len(stay) > count:
             stay.remove(max(stay, key=lambda host: (self._domains(_but(stay, host)), draft.holds[host], host)))
         if len(stay) == count:
@@ -240,7 +263,10 @@ class _Replicas:
             self._postpone(shard, lost, f"{reason}, and no other host is ready and has enough disk space")
 
     def _can_recreate(self, shard: ShardState, host: HostId) -> bool:
-        """Beside a stopped replica the two others are both needed already, so it costs nothing to remove it first."""
+        """Returns whether a stopped replica can be removed and later recreated on the same host.
+
+        With one of three replicas stopped, the quorum already needs both others, so removing it first adds no risk.
+        """
         is_overdue = host in shard.stopped and self._is_unheard(shard, host)
         return is_overdue and len(shard.voters) == VOTERS and host in self._ready and self._fits(shard, host)
 
@@ -253,20 +279,24 @@ class _Replicas:
             self._move(shard, host, f"host {host} is low on disk space")
 
     def _grow(self, shard: ShardState) -> None:
-        """One voter becomes three in one change: with two, either death would stop the shard."""
+        """Grow the shard to three voters in one change. With two voters, the loss of either would stop the shard."""
         add: list[HostId] = []
         while len(shard.voters) + len(add) < VOTERS:
             target = self._target(shard, [*shard.voters, *add], self._ready)
             if not target:
                 if len(shard.voters) + len(add) + len({*self._draft.starting} - shard.hosts) >= VOTERS:
-                    del self._open[shard.shard]  # Moving it now would be in vain.
+                    # The shard can grow once the starting hosts settle, so do not move it now.
+                    del self._open[shard.shard]
                 return
             add.append(target)
         if add:
             self._change(shard, add, (), f"there are hosts for {VOTERS} voters")
 
     def _keep_together(self, shard: ShardState) -> None:
-        """A new shard answers watches from its parent's history, which only the hosts of both halves have."""
+        """Postpone moves of a shard that was recently split.
+
+        The new shard serves watches from its parent's history, which exists only on hosts that hold both halves.
+        """
         if shard.together_ms:
             reason = f"after a split, both halves stay on the same hosts for {in_words(shard.together_ms)}"
             self._postpone(shard, NO_HOST, reason)
@@ -280,10 +310,10 @@ class _Replicas:
                 return
 
     def _even_out(self) -> bool:
-        """Plan the move between the hosts that differ most; False when there is none."""
+        """Plan one move between the hosts whose replica counts differ most. Returns whether a move was planned."""
         holds, held_bytes = self._draft.holds, self._draft.held_bytes
         most = max(holds.values())
-        # Hosts that join together are filled together: else replicas would go to the first, and on from there.
+        # Wait for all new hosts to settle. Otherwise replicas would move to the first of them, and then move again.
         if any(not holds[host] for host in self._draft.starting):
             return False
         targets = [host for host in self._ready if not self._is_busy(host) and holds[host] < most]
@@ -310,10 +340,13 @@ class _Replicas:
             self._change(self._open[number], (target,), (host,), reason)
         return bool(moves)
 
-    # What the rules share.
+    # Helpers for the rules.
 
     def _move(self, shard: ShardState, host: HostId, reason: str) -> None:
-        """Replace a voter that works. That can wait: for the other voters, and for a host in a better domain."""
+        """Plan to replace the working voter on ``host``.
+
+        This is not urgent, so it waits for absent voters, and for a host in a better failure domain to become ready.
+        """
         stay = _but(shard.voters, host)
         target, best = self._target(shard, stay, self._ready), self._target(shard, stay, self._draft.well)
         if absent := self._absent(shard):
@@ -338,7 +371,10 @@ class _Replicas:
         del self._open[shard.shard]
 
     def _target(self, shard: ShardState, stay: Sequence[HostId], among: Sequence[HostId]) -> HostId:
-        """The best host to join ``stay``: in another domain, then free to take a snapshot, then the emptiest."""
+        """Return the best host of ``among`` to join the voters ``stay``, or NO_HOST if none has space.
+
+        Prefers a new failure domain, then spare capacity for a snapshot transfer, then the fewest replicas.
+        """
         return min(
             (host for host in among if host not in shard.voters and host not in stay and self._fits(shard, host)),
             key=lambda host: (-self._domains([*stay, host]), self._is_busy(host), self._draft.holds[host], host),
@@ -346,7 +382,9 @@ class _Replicas:
         )
 
     def _source(self, shard: ShardState) -> HostId:
-        """Who is likely to send a snapshot; the leader decides."""
+        """Return the host that will probably send the snapshot, or NO_HOST if none is free. The leader makes the
+        choice.
+        """
         able = [host for host in shard.voters if self._draft.follows(shard, host) and not self._is_busy(host)]
         return min(able, key=self._draft.snapshots.__getitem__, default=NO_HOST)
 
@@ -364,15 +402,21 @@ class _Replicas:
 
 
 class _Leaders:
-    """Plans transfers: away from hosts that they burden, then until their numbers are even, then by load."""
+    """Plans leadership transfers.
+
+    Leaders first move off hosts that are draining, in maintenance or low on disk space. Then leader counts are
+    balanced, and last the load.
+    """
 
     def __init__(self, draft: _Draft) -> None:
         self._draft = draft
         self._changed = {step.shard for step in draft.steps if step.action is not Action.WAIT}
         self._able = {host for host in draft.well if host not in draft.starting and draft.has_space(host)}
+        """The hosts that may become the target of a transfer."""
         self._able -= {host for host, each in draft.state.hosts.items() if each.passed_over_ms}
         self._leads = Counter(shard.heir or shard.leader for shard in draft.state.shards)
         self._open: dict[HostId, list[ShardState]] = {host: [] for host in draft.state.hosts}
+        """For each host, the shards that it leads and that can still be transferred in this plan."""
         self._transfers = 0
         for shard in draft.state.shards:
             if draft.is_splitting(shard):
@@ -388,7 +432,7 @@ class _Leaders:
                     host,
                     "drained" if host in draft.going else "in maintenance" if each.away_ms else "low on disk space",
                 )
-        # What a restart or a move upsets is put right once, when it is over.
+        # Do not rebalance during a restart or a replica move. Rebalance once, after it has finished.
         silent = [state.hosts[host] for host in draft.staying if not state.hosts[host].answers and draft.holds[host]]
         if state.manual_ms or self._changed or any(each.silent_ms <= state.config.suspect_after_ms for each in silent):
             return
@@ -419,7 +463,10 @@ class _Leaders:
         return False
 
     def _swap(self, loads: Counter[HostId]) -> bool:
-        """Trade a busy leader of the busiest host for an idle one. Counts stay even, so no other rule undoes it."""
+        """Swap a busy shard of the busiest host for a less busy shard of another host. Returns whether it did.
+
+        Leader counts stay balanced, so no other rule undoes the swap.
+        """
         host = max(self._open, key=loads.__getitem__)
         if loads[host] < self._draft.state.config.busy_operations_per_second:
             return False
@@ -445,19 +492,26 @@ class _Leaders:
         return True
 
     def _returns(self, giver: HostId, taker: HostId) -> list[ShardState | None]:
-        """What ``giver`` can give in return. It may give nothing if it leads fewer shards."""
+        """Return the shards whose leadership ``giver`` can transfer to ``taker`` in a swap, least busy first.
+
+        The list includes None, a one-way transfer, if ``giver`` leads fewer shards than ``taker``.
+        """
         shards = sorted([shard for shard in self._open[giver] if taker in self._targets(shard)], key=_load_of)
         nothing = [None] if self._leads[giver] < self._leads[taker] else []
         return [*nothing, *shards[:_SWAP_CANDIDATES_MAX]]
 
     def _chain_from(self, first: HostId) -> _Chain:
-        """The fewest transfers that pass one leadership on to a host with too few: the two may share no shard."""
+        """Return the shortest chain of transfers that moves one leadership from ``first`` to a host with too few.
+
+        A chain is needed because the two hosts may have no shard in common. Returns an empty list if there is no chain.
+        """
         chains: dict[HostId, _Chain] = {first: []}
         queue = [first]
         for host in queue:
             if self._leads[first] - self._leads[host] >= UNEVEN:
                 return chains[host]
-            for shard in reversed(self._open[host]):  # The lowest last: the coordinator would move with it.
+            # Try the lowest shard last, because the placement coordinator moves with its leader.
+            for shard in reversed(self._open[host]):
                 for target in self._targets(shard):
                     if target not in chains:
                         chains[target] = [*chains[host], (shard, target)]
@@ -481,7 +535,7 @@ def _load_of(shard: ShardState | None) -> int:
 
 
 def _plan_split(draft: _Draft) -> None:
-    """Start the most urgent split that is possible, and explain why the others wait."""
+    """Plan the most urgent split that is possible, and record why the other splits wait."""
     state = draft.state
     if not state.is_reshaping:
         return
@@ -536,13 +590,13 @@ def _named(hosts: Iterable[HostId]) -> str:
 
 
 def in_words(time_ms: int) -> str:
-    """A time, rounded up to a unit that a person would use."""
+    """Format a duration, rounded up to whole seconds, minutes or hours."""
     unit, unit_ms = ("s", 1000) if time_ms < 120_000 else ("min", 60_000) if time_ms < 7_200_000 else ("h", 3_600_000)
     return f"{-(-time_ms // unit_ms)} {unit}"
 
 
 def describe(step: Step) -> str:
-    """A step in one line."""
+    """Describe a step in one line."""
     add, remove = _named(step.add), _named(step.remove)
     if step.action is Action.WAIT:
         return f"shard {step.shard} waits: {step.reason}" if step.shard else step.reason

@@ -9,14 +9,17 @@ from shardraft.placement.state import ClusterState, ShardState
 from shardraft.types import HostId
 
 FAIR_SHARE_PERCENT_MAX: Final = 125
-"""A shard is too busy above this much of the mean load of a host. The margin keeps noise from splitting even shards."""
+"""A shard is too busy if its load exceeds this percentage of the mean load per host.
+
+The margin prevents noise from splitting evenly loaded shards.
+"""
 DOMINANT_PERCENT_MIN: Final = 67
 DOMINANT_BYTES_MIN: Final = 1 << 20
-"""A shard holds most of the data if it has this share of it, and at least this much."""
+"""A shard is dominant if it holds at least ``DOMINANT_PERCENT_MIN`` of the data, and at least this many bytes."""
 
 
 def host_loads(state: ClusterState) -> Counter[HostId] | None:
-    """Operations per second at each host's leaders; None while that of any shard is unknown."""
+    """Return each host's operations per second as a leader, or None if the load of any shard is unknown."""
     loads: Counter[HostId] = Counter()
     for shard in state.shards:
         if shard.operations_per_second is None:
@@ -26,12 +29,15 @@ def host_loads(state: ClusterState) -> Counter[HostId] | None:
 
 
 def split_boundary(shard: ShardState) -> bytes:
-    """Where the planner would split it. Size comes before load."""
+    """Return the boundary at which the planner would split the shard. A split for size takes precedence over load."""
     return shard.middle or shard.load_boundary
 
 
 def reasons_to_split(state: ClusterState, hosts: int) -> list[tuple[ShardState, str]]:
-    """The shards that are too large or too busy, the most urgent first. ``hosts`` is how many could share the load."""
+    """Return the shards that are too large or too busy, each with the reason, most urgent first.
+
+    ``hosts`` is the number of hosts that could share the load.
+    """
     config = state.config
     large = [shard for shard in state.shards if shard.measured_bytes >= config.split_bytes]
     limit = size_in_words(config.split_bytes)
@@ -52,9 +58,10 @@ def reasons_to_split(state: ClusterState, hosts: int) -> list[tuple[ShardState, 
 
 
 def dominant_shard(state: ClusterState) -> ShardState | None:
-    """The shard that holds most of the data while reshaping is off, if there is one.
+    """Return the shard that holds most of the data while reshaping is off, or None.
 
-    The only shard of a cluster counts once it is large enough to be split. Nothing is said while a size is unknown.
+    A cluster's only shard qualifies once it is large enough to be split. Returns None if any shard has no leader,
+    because its size is then unknown.
     """
     if state.is_reshaping or not all(shard.leader for shard in state.shards):
         return None
@@ -66,7 +73,7 @@ def dominant_shard(state: ClusterState) -> ShardState | None:
 
 
 def reshape_advice(state: ClusterState) -> str:
-    """The suggestion for a ``dominant_shard``; empty if there is none."""
+    """Return the advice to turn reshaping on if there is a ``dominant_shard``, else an empty string."""
     shard = dominant_shard(state)
     if shard is None:
         return ""

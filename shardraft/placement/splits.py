@@ -1,6 +1,6 @@
 """The requests that start a split and finish it, derived from host reports (docs/protocol.md, "Splits").
 
-The coordinator and ``shardraft split`` both use them, so either finishes what the other has started.
+The placement coordinator and ``shardraft split`` both use them, so either can finish a split that the other started.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from shardraft.types import ShardId
 
 
 def unfinished_split(replies: Sequence[HostReport]) -> Split | None:
-    """The split that the register has stored and that its parent has neither carried out nor cancelled."""
+    """Return the split that is recorded in the register shard but neither carried out nor cancelled, or None."""
     intent = latest_intent(replies)
     if not intent or map_of(replies).epoch >= intent[-1].epoch:
         return None
@@ -25,7 +25,7 @@ def unfinished_split(replies: Sequence[HostReport]) -> Split | None:
 
 
 def finishing_request(replies: Sequence[HostReport], timeout_ms: int) -> SplitRequest | None:
-    """What to ask the parent's leader while a split is unfinished."""
+    """Return the request that makes the parent's leader finish the unfinished split, or None if there is none."""
     split = unfinished_split(replies)
     return None if split is None else SplitRequest(1, split.parent, timeout_ms, encode_splits(latest_intent(replies)))
 
@@ -33,9 +33,10 @@ def finishing_request(replies: Sequence[HostReport], timeout_ms: int) -> SplitRe
 def starting_request(
     replies: Sequence[HostReport], shard: ShardId, boundary: bytes, timeout_ms: int
 ) -> RecordSplitRequest:
-    """What to ask the register's leader, so that ``shard`` is split at the routing key ``boundary``.
+    """Return the request that records, in the register shard, a split of ``shard`` at the routing key ``boundary``.
 
-    No split may be unfinished. Raises ``InvalidArgument`` for an unknown shard, a bad boundary or too many shards.
+    There must be no unfinished split. Raises ``InvalidArgument`` for an unknown shard, a bad boundary or too many
+    shards.
     """
     assert unfinished_split(replies) is None, "splits happen one at a time"
     shard_map, intent = map_of(replies), latest_intent(replies)

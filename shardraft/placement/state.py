@@ -1,4 +1,4 @@
-"""The cluster as the planner sees it, put together from the reports of the hosts that answered."""
+"""The planner's input: the state of the cluster, assembled from the reports of the reachable hosts."""
 
 from __future__ import annotations
 
@@ -16,17 +16,20 @@ from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, Index, Revision, ShardId
 
 DOUBLINGS_MAX: Final = 3
-"""How often the time doubles for which a host that fails again and again gets no replicas."""
+"""The maximum number of times that the backoff doubles for a host that repeatedly fails to take a replica."""
 
 _Reports: TypeAlias = dict[HostId, ReplicaReport]
 
 
 @attrs.frozen(slots=True, kw_only=True)
 class HostState:
-    """One voter host. Of one that does not answer neither disk space nor uptime is known.
+    """The state of one voter host.
 
-    ``drain`` orders the drains, and is 0 without one. The other times are what remains: of maintenance, of getting no
-    replicas (``avoided_ms``), and of getting no leaders, which only the coordinator knows (``passed_over_ms``).
+    - ``answers``: whether the host sent a report. If not, its disk space and uptime are unknown.
+    - ``drain``: orders the drains, oldest first; 0 if the host is not being drained.
+    - ``away_ms``: the remaining maintenance time.
+    - ``avoided_ms``: how much longer the host gets no replicas, after a failed move.
+    - ``passed_over_ms``: how much longer it gets no leaders, after a failed transfer. Only the coordinator sets this.
     """
 
     host: HostId
@@ -43,16 +46,22 @@ class HostState:
     avoided_ms: int = 0
     passed_over_ms: int = 0
     is_lost: bool = False
-    """Fenced by ``recover``, so there is no point in waiting for it."""
+    """Whether ``recover`` has fenced the host, so that the planner need not wait for it."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
 class ShardState:
-    """One shard, as its leader sees it; without one, as the map has it. Replicas are named by their hosts.
+    """The state of one shard, from its leader's report or, without a leader, from the shard map.
 
-    ``staging`` has the progress of each new replica: its log index and its snapshot chunks. ``stalled`` lists those
-    that timed out. ``is_committed`` is false between the steps of a change, which the leader completes by itself.
-    The fields from ``is_splitting`` on are explained at ``ReplicaReport``.
+    Replicas are identified by their hosts.
+
+    - ``heir``: the target of a leadership transfer in progress.
+    - ``is_committed``: false between the steps of a membership change, which the leader completes by itself.
+    - ``staging``: the progress of each new replica, as its match index and its number of snapshot chunks.
+    - ``sources``: the replicas that are sending a snapshot.
+    - ``stalled``: the staging replicas that have timed out.
+
+    ``ReplicaReport`` documents the fields from ``is_splitting`` on.
     """
 
     shard: ShardId
@@ -83,7 +92,7 @@ class ShardState:
 
     @property
     def hosts(self) -> set[HostId]:
-        """Every host that has a part in it."""
+        """The hosts of all voting, staging and leaving replicas."""
         return {*self.voters, *self.staging, *self.leaving}
 
     @property
@@ -93,7 +102,10 @@ class ShardState:
 
 @attrs.frozen(slots=True, kw_only=True)
 class ClusterState:
-    """Hosts and shards, ascending by id. ``manual_ms``: for so long yet an operator's own changes are left alone."""
+    """The state of all hosts and shards, in ascending order of id.
+
+    ``manual_ms`` is how much longer rebalancing stays paused after an operator's manual change.
+    """
 
     hosts: dict[HostId, HostState]
     shards: tuple[ShardState, ...]
@@ -108,7 +120,7 @@ class ClusterState:
 
     @property
     def steward(self) -> HostId:
-        """Who leads the lowest shard that has a leader."""
+        """The placement coordinator: the host that leads the lowest shard that has a leader, or NO_HOST."""
         return next((shard.leader for shard in self.shards if shard.leader), NO_HOST)
 
     def is_dead(self, host: HostId) -> bool:
@@ -117,7 +129,7 @@ class ClusterState:
 
 
 def state_of(replies: Sequence[HostReport]) -> ClusterState:
-    """The cluster by the reports of at least one host. The configuration is the coordinator's."""
+    """Build the cluster state from at least one host report. The planner settings are the coordinator's."""
     shard_map = map_of(replies)
     reports: dict[ShardId, _Reports] = {shard.shard: {} for shard in shard_map.shards}
     for reply in replies:
@@ -166,13 +178,13 @@ def _host(place: HostAddress, replies: Sequence[HostReport], shard_map: ShardMap
 
 
 def _silence_ms(host: HostId, replies: Sequence[HostReport]) -> int:
-    """How long nobody has heard ``host``; if none ever has, how long the oldest process runs."""
+    """Return the time since any host last heard from ``host``, or the longest uptime if none ever has."""
     heard = [hearing.silent_ms for reply in replies for hearing in reply.heard if hearing.host == host]
     return min(heard) if heard else max(reply.uptime_ms for reply in replies)
 
 
 def _shard(known: Shard, reports: _Reports) -> ShardState:
-    # A deposed leader that does not know it yet is of an older term.
+    # A deposed leader may still report that it leads, so choose the highest term.
     _, leader = max(((report.term, host) for host, report in reports.items() if report.leads), default=(0, NO_HOST))
     led = reports.get(leader)
     membership = led.membership if led else known.membership
@@ -201,7 +213,7 @@ def _shard(known: Shard, reports: _Reports) -> ShardState:
 
 
 def _with_splits(shard: ShardState, reports: _Reports, shard_map: ShardMap) -> ShardState:
-    """Add what decides about splits."""
+    """Return ``shard`` with the fields that decisions about splits need, from its leader's report."""
     known, led = shard_map.shard_by_id(shard.shard), reports.get(shard.leader)
     if known is None or led is None:
         return shard
@@ -209,7 +221,7 @@ def _with_splits(shard: ShardState, reports: _Reports, shard_map: ShardMap) -> S
         boundary if is_inside(boundary, known.key_range, shard_map.partitioning, shard_map.slots) else b""
         for boundary in (led.middle, led.load_boundary)
     ]
-    # The reports are from different moments, so the leader's may be from before a split that others know of.
+    # The reports are taken at different times, so the leader's may predate a split that other hosts report.
     is_outdated = bool(shard_map.splits) and led.end != known.key_range.end
     return attrs.evolve(
         shard,
