@@ -1,4 +1,4 @@
-"""The planner's rules, one at a time (docs/shards.md). The simulator has them all at once."""
+"""The planner's rules, one at a time (docs/shards.md). The simulator tests them in combination."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ DEAD = {"answers": False, "silent_ms": 600_001}
 
 
 def cluster(count: int, shards: str, hosts: dict[int, Any] | None = None, **first: Any) -> ClusterState:
-    """``shards`` has a word of voters for each, the leader first; ``first`` is what else there is to say of shard 1."""
+    """Build a cluster state with ``count`` hosts.
+
+    ``shards`` has one word per shard, whose digits are the hosts of its voters, leader first. ``hosts`` overrides
+    fields of hosts, and ``first`` overrides fields of shard 1.
+    """
     usual = {"uptime_ms": 10**6, "disk_bytes": 1000, "free_bytes": 500}
     made = [
         ShardState(shard=number, voters=tuple(sorted(map(int, word))), leader=int(word[0]), size_bytes=30)
@@ -92,23 +96,23 @@ def test_a_rejoining_host_is_not_asked_to_lead_shards_that_it_has_lost() -> None
     assert [step for step in steps if step.action is Action.LEAD and step.add == (3,)] == []
 
 
-def test_only_so_much_moves_at_once() -> None:
+def test_a_plan_limits_replica_moves_and_leadership_transfers() -> None:
     assert len(deeds(cluster(4, "123 " * 30))) == PlannerConfig().moves_max
     assert len(deeds(cluster(3, "123 " * 30))) == TRANSFERS_MAX
 
 
-def test_after_an_operators_change_only_repairs_go_on() -> None:
+def test_after_an_operators_change_only_repairs_are_planned() -> None:
     assert deeds(attrs.evolve(cluster(4, "123 " * 4, stopped=(3,)), manual_ms=1)) == MOVE
 
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 4, 8, 32])
-def test_a_new_cluster_of_five_is_even(shards: int) -> None:
+def test_a_new_cluster_of_five_hosts_is_balanced(shards: int) -> None:
     places = tuple(HostAddress(host, f"h{host}:1") for host in range(1, 6))
     first = ShardMap.bootstrap(bytes(16), places, shards, voters_max=3).shards
     assert plan(cluster(5, " ".join("".join(str(one.host) for one in of.membership.members) for of in first))) == []
 
 
-def test_the_newest_mark_counts_and_the_oldest_are_forgotten() -> None:
+def test_the_newest_mark_wins_and_the_oldest_marks_are_dropped() -> None:
     marks = [Mark(MarkKind.AWAY, 1, 2, 50), Mark(MarkKind.AWAY, 1, 2, 70), Mark(MarkKind.AWAY, 1, 1, 0)]
     assert newest(marks) == newest(reversed(marks)) == (marks[0],)
     many = tuple(Mark(MarkKind.DRAIN, host, host, 1) for host in range(MARKS_MAX + 1))

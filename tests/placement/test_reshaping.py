@@ -40,7 +40,7 @@ def waits(state):
     return "\n".join(describe(step) for step in plan(state) if step.action is Action.WAIT)
 
 
-def test_a_shard_is_split_from_split_bytes_on():
+def test_a_shard_is_split_once_it_reaches_split_bytes():
     assert list(map(describe, plan(reshaping(cluster(3, "123", **LARGE))))) == [
         "shard 1: split (it holds 512 MiB, and split_bytes is 512 MiB)"
     ]
@@ -73,12 +73,12 @@ OBSTACLES = {
 
 
 @pytest.mark.parametrize("reason", OBSTACLES)
-def test_a_split_waits_and_says_why(reason):
+def test_a_blocked_split_waits_with_a_reason(reason):
     assert deeds(OBSTACLES[reason]) == []
     assert reason in waits(OBSTACLES[reason])
 
 
-def test_the_last_allowed_shard_is_made():
+def test_a_split_may_reach_the_maximum_number_of_shards():
     assert deeds(reshaping(cluster(1, "1 " * (SHARDS_MAX - 1), **LARGE))) == SPLIT
 
 
@@ -102,7 +102,7 @@ def test_a_shard_is_split_for_load_only_well_above_a_fair_share():
     assert deeds(loaded(state, most + 1, BUSY, 2 * BUSY - most - 1)) == SPLIT
 
 
-def test_unknown_load_is_not_taken_for_none():
+def test_unknown_load_is_not_treated_as_zero():
     assert deeds(reshaping(loaded(cluster(3, "123 213 312", load_boundary=b"m"), BUSY, None, 0))) == []
     assert deeds(loaded(cluster(3, "123 123 213 213 312 312"), BUSY, BUSY, 0, 0, 0, None)) == []
 
@@ -116,7 +116,7 @@ def test_the_halves_of_a_split_are_not_moved_for_balance():
 
 
 @pytest.mark.parametrize("host", [DEAD, {"drain": 1}])
-def test_but_they_are_repaired_and_drained(host):
+def test_the_halves_of_a_split_are_still_repaired_and_drained(host):
     assert deeds(cluster(4, "123", {3: host}, together_ms=1)) == MOVE
 
 
@@ -126,11 +126,11 @@ def test_a_busy_leader_is_swapped_for_an_idle_one_and_that_is_stable():
     assert deeds(loaded(cluster(3, "213 123 213 123 312 312"), BUSY, BUSY, 100, 0, BUSY, 0)) == []
 
 
-def test_a_host_with_fewer_leaders_gives_none_in_return():
+def test_a_swap_to_a_host_with_fewer_leaders_is_one_way():
     assert deeds(loaded(cluster(3, "123 123 213 312"), BUSY, BUSY, 1, BUSY)) == ["shard 1: let host 2 lead"]
 
 
-def test_leaders_are_swapped_only_for_enough_relief_of_a_busy_host():
+def test_leaders_are_swapped_only_if_that_relieves_a_busy_host_enough():
     state, least = cluster(3, "123 123 213 213 312 312"), BUSY * RELIEF_PERCENT_MIN // 100
     assert deeds(loaded(state, BUSY - least, least, 0, 0, 0, 0))
     assert deeds(loaded(state, BUSY - least + 1, least - 1, 0, 0, 0, 0)) == []
@@ -153,6 +153,6 @@ def test_reshaping_is_suggested_when_one_shard_holds_most_of_the_data():
 @pytest.mark.parametrize(
     "sizes", [(DOMINANT_PERCENT_MIN << 20, 100 - DOMINANT_PERCENT_MIN << 20), (DOMINANT_BYTES_MIN, 0), (LIMIT,)]
 )
-def test_the_limits_of_the_suggestion(sizes):
+def test_the_size_thresholds_of_a_dominant_shard(sizes):
     assert dominant_shard(sized(*sizes)) is not None
     assert dominant_shard(sized(sizes[0] - 1, *sizes[1:])) is None
