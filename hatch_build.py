@@ -21,7 +21,10 @@ from compiling.toolchain import error_of
 
 
 def wheel_version() -> str:
-    """The wheel of ``make wheel`` has its own version, so that pip installs it over a plain build of its sources."""
+    """Return the wheel's version.
+
+    A wheel from ``make wheel`` gets a suffix, so that pip installs it over a plain build of the same sources.
+    """
     return source_version(Path(__file__).parent) + (".compiled" if must_compile() else "")
 
 
@@ -47,7 +50,10 @@ class CompilingHook(BuildHookInterface):  # type: ignore[type-arg]  # Hatchling'
         self._temporary.cleanup()
 
     def _compile(self, build_data: dict[str, Any]) -> str:
-        """Returns why it failed. It runs in a child process, so that even running out of memory allows a fallback."""
+        """Compile the modules and add them to the wheel. Returns the error, or an empty string on success.
+
+        Compilation runs in a child process, so that the build can fall back to plain Python even if memory runs out.
+        """
         cache = Path(os.environ.get("SHARDRAFT_BUILD_CACHE") or self._temporary.name).absolute()
         tree = cache / "compiled"
         program = "import sys; sys.path.insert(0, sys.argv.pop(1)); from compiling.__main__ import main; main()"

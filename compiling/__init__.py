@@ -1,10 +1,24 @@
-"""Compiles the pure rooms and `wire` with mypyc, for wheels and for the benchmark.
+"""Compiles the pure packages and ``wire`` with mypyc, for wheels and for the benchmark.
 
 See docs/architecture.md, "The compiled core".
 
-    python -m compiling build/compiled      # both packages as a wheel lays them out, with compiled modules
+    python -m compiling build/compiled      # both packages in a wheel's layout, with compiled modules
 
-What this room does: it copies the packages, writes values in a form that mypyc makes native classes of, and
-compiles the rooms of ``rooms.ROOMS``. What it never does: touch the source tree, or change what the
-program does; tests/compiling compares the decisions of both.
+This package copies the sources, rewrites attrs classes so that mypyc can make them native, and compiles the modules in
+``modules.COMPILED_PATHS``. It must never modify the source tree or change behaviour; tests/compiling compares the
+compiled code with the source.
+
+Start with ``tree``.
+
+- ``tree``: builds a compiled tree, and checks whether it is up to date.
+- ``modules``: the list of compiled modules.
+- ``values``: rewrites attrs classes as plain classes.
+- ``described``: run-time support for the rewritten classes.
+- ``names``: rewrites name lookups in hot code.
+- ``compiler``: runs mypyc and the C compiler.
+- ``toolchain``: finds and checks the C compiler.
+- ``metadata``: build options and the version string.
+- ``backend``: the build backend.
+- ``client``: builds the client-only wheel.
+- ``__main__``: the command line.
 """

@@ -20,7 +20,7 @@ def main() -> None:
     parser.add_argument("--scratch", type=Path, default=ROOT / "build" / "compiling", help="kept for the next run")
     parser.add_argument("--for-wheel", action="store_true", help="leave the simulator as plain Python")
     given = parser.parse_args()
-    gc.set_threshold(200_000)  # Syntax trees are millions of objects without cycles.
+    gc.set_threshold(200_000)  # Collect rarely: the syntax trees are millions of objects without cycles.
     begun = time.perf_counter()
     if reason := why_unusable():
         parser.error(f"{reason} (on Debian: apt-get install gcc python3-dev)")

@@ -1,4 +1,4 @@
-"""``python -m compiling.client DIR``: the wheel ``shardraft-client``, with what a router imports and nothing else."""
+"""``python -m compiling.client DIR`` builds the wheel ``shardraft-client``, with only the modules a router imports."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from compiling.metadata import BUILD_INFO, build_info, source_version
 from compiling.modules import PACKAGES, SCHEMA
 
 NEEDED: Final = ("anyio", "attrs", "pycapnp", "websockets")
-"""Of the project's dependencies. trio is imported only in a program that runs it."""
+"""The project's dependencies that the client needs. The router imports trio only in an application that runs trio."""
 FOR_TRIO: Final = ("anyio", "outcome", "trio")
-"""The extra ``shardraft-client[trio]``."""
+"""The dependencies of the extra ``shardraft-client[trio]``."""
 _SHARED: Final = ("requires-python", "license", "license-files", "keywords")
 
 
@@ -53,7 +53,8 @@ def make_wheel(root: Path, into: Path) -> Path:
 
 
 def _imported_files(root: Path) -> set[Path]:
-    found = {root / "shardraft" / "__init__.py"}  # Not followed: it names ``testing`` for type checkers.
+    # Its imports are not followed, because it imports ``testing`` for type checkers.
+    found = {root / "shardraft" / "__init__.py"}
     waiting = list((root / PACKAGES["shardraft_router"]).rglob("*.py"))
     while waiting:
         path = waiting.pop()

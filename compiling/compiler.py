@@ -20,7 +20,7 @@ from mypyc.build import mypycify
 from compiling.toolchain import compiler_command, link_flags
 
 OPTIMIZATION: Final = "1"
-"""The C compiler's level. Level 2 takes two thirds longer to compile and is not measurably faster."""
+"""The C compiler's optimization level. Level 2 takes two thirds longer to compile and is not measurably faster."""
 
 GROUP: Final = "shardraft"
 """The name of the one library that holds all modules, so that calls between them are C calls."""
@@ -76,7 +76,7 @@ def compile_in_place(tree: Path, modules: list[str], in_c: Sequence[str], scratc
 
 
 def _generate_c(tree: Path, modules: list[str], scratch: Path) -> list[Any]:
-    """The library that holds all code, followed by one small shim per module that loads it."""
+    """Run mypyc, and return its extensions: the library with all code, then one shim per module that loads it."""
     scratch.mkdir(parents=True, exist_ok=True)
     config = scratch / "mypy.ini"
     config.write_text(MYPY_CONFIG)
@@ -92,7 +92,10 @@ def _generate_c(tree: Path, modules: list[str], scratch: Path) -> list[Any]:
 
 
 def _common_header(headers: list[Path]) -> str:
-    """Includes ``headers``, and turns optimization off for module-level code, which is huge and runs only once."""
+    """Return the text of a header that includes ``headers``.
+
+    The header also turns optimization off for module-level code, which is huge and runs only once.
+    """
     run_once = re.findall(r"\w+__top_level__(?=\(void\))", "".join(path.read_text() for path in headers))
     lines = [f'#include "{path}"\n' for path in headers]
     return "".join([*lines, *(f'__attribute__((optimize("O0"))) char {name}(void);\n' for name in run_once)])

@@ -1,7 +1,7 @@
-"""What attrs would know of a value that is compiled; copied into a compiled tree as ``shardraft._described``.
+"""Run-time support for attrs classes that ``values`` has rewritten as plain classes.
 
-``attrs.fields``, ``attrs.evolve``, ``attrs.asdict`` and ``attrs.has`` work on such a value as on any other, and so do
-``copy``, ``pickle`` and ``match``.
+This file is copied into a compiled tree as ``shardraft._described``. It makes ``attrs.fields``, ``attrs.evolve``,
+``attrs.asdict``, ``attrs.has``, ``copy``, ``pickle`` and ``match`` work on the rewritten classes.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from typing import Any, Final, TypeAlias
 import attrs
 
 Member: TypeAlias = "tuple[str, Any, Any, bool, bool]"
-"""A field's name, its annotation as text, its default, whether ``__init__`` takes it, and whether by name only."""
+"""A field: its name, its annotation as text, its default, whether ``__init__`` takes it, and if it is keyword-only."""
 
 MADE: Final[Any] = object()
-"""The default of a field that is made anew for each value; ``__init__`` then takes ``None`` for it."""
+"""Marks a field whose default comes from a factory. Its parameter in ``__init__`` defaults to None."""
 
 
 def describe(kind: Any, source: str, namespace: dict[str, Any], is_frozen: bool) -> None:
@@ -36,7 +36,10 @@ def describe(kind: Any, source: str, namespace: dict[str, Any], is_frozen: bool)
 
 
 def _freeze(kind: Any, names: set[str]) -> None:
-    """mypyc 2.2 does not enforce ``Final`` at run time. Compiled code sets fields directly, and bypasses this."""
+    """Make the fields ``names`` read-only once they are set, because mypyc 2.2 does not enforce ``Final`` at run time.
+
+    Compiled code sets fields directly, and bypasses this check.
+    """
 
     def set_once(value: object, name: str, new: object) -> None:
         if name in names and hasattr(value, name):
@@ -47,12 +50,12 @@ def _freeze(kind: Any, names: set[str]) -> None:
 
 
 def represent(value: object, name: str, fields: str) -> str:
-    """The ``repr`` of a value, which is not worth compiling for each class."""
+    """Return the ``repr`` of an instance. All classes share this function, as a ``repr`` is not worth compiling."""
     return f"{name}({', '.join(f'{field}={getattr(value, field)!r}' for field in fields.split())})"
 
 
 def make(kind: Any, arguments: dict[str, Any]) -> Any:
-    """A value from what its ``__init__`` takes: native classes make none without it."""
+    """Construct an instance for ``pickle`` and ``copy``. A native class cannot be instantiated without ``__init__``."""
     return kind(**arguments)
 
 

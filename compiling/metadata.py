@@ -1,4 +1,4 @@
-"""What kind of wheel was asked for, and the version that identifies its sources. Needs only the standard library."""
+"""The requested kind of wheel, and the version that identifies its sources. Needs only the standard library."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _SOURCE_FILES: Final = ("pyproject.toml", "hatch_build.py")
 
 
 def must_compile() -> bool:
-    """Whether to fail rather than fall back to plain Python. Scripts written for 0.1.0 set the second variable."""
+    """Returns whether to fail rather than fall back to plain Python. Scripts for 0.1.0 set the second variable."""
     return _is_set("SHARDRAFT_REQUIRE_COMPILED") or _is_set("HATCH_BUILD_HOOKS_ENABLE")
 
 
 def why_not_compile() -> str:
-    """Why this build should not even try to compile; empty if it should."""
+    """Return the reason not to attempt compilation, or an empty string if there is none."""
     return "SHARDRAFT_PLAIN was set" if _is_set("SHARDRAFT_PLAIN") else why_unusable()
 
 
@@ -40,7 +40,10 @@ def source_digest(root: Path) -> str:
 
 
 def source_version(root: Path) -> str:
-    """The release with a hash of the sources, because pip skips a git URL or wheel whose version is installed."""
+    """Return the release number plus a hash of the sources.
+
+    The hash is needed because pip skips a git URL or wheel whose version is already installed.
+    """
     (release,) = re.findall(r'(?m)^RELEASE = "(.+)"$', (root / "shardraft" / "__init__.py").read_text("utf-8"))
     return f"{release}+s{source_digest(root)[:8]}"  # Without the letter, leading zeros could be normalized away.
 

@@ -1,4 +1,4 @@
-"""What is compiled, and what is not although it lies in a compiled room."""
+"""The lists of modules to compile, and of the exceptions within compiled packages."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Final
 
 PACKAGES: Final = {"shardraft": Path("shardraft"), "shardraft_router": Path("router/shardraft_router")}
-"""Each package and where it lies in the source tree."""
+"""The directory of each top-level package in the source tree."""
 
 SCHEMA: Final = Path("schema")
-"""Where the schemas lie in the source tree; in a wheel they are in ``shardraft/schema``."""
+"""The directory of the schemas in the source tree. In a wheel they are in ``shardraft/schema``."""
 
 ROOMS: Final = (
     "shardraft/types.py",
@@ -37,9 +37,10 @@ ROOMS: Final = (
     "shardraft_router/runtime/dispatcher.py",
     "shardraft_router/readings.py",
 )
-"""The pure rooms, nearly all of whose time is Python that a compiler sees, what makes bytes of their values, what a
-host does between two waits (docs/architecture.md, "The compiled core"), and what each call of a router goes through
-without waiting in it.
+"""The packages and modules to compile (docs/architecture.md, "The compiled core").
+
+They are the pure packages, whose time is nearly all spent in Python code; the encoding of their messages; the code that
+a host runs between two waits; and the non-waiting code on the path of each router call.
 """
 
 WRITTEN_IN_C: Final = (
@@ -47,8 +48,9 @@ WRITTEN_IN_C: Final = (
     "shardraft/storage/log/block_writer.c",
     "shardraft/transport/socket_calls.c",
 )
-"""Modules that need a C compiler; in a source tree Python does it (``octets.functions``, ``storage.log.writers``,
-``transport.at_once``).
+"""Hand-written C modules.
+
+A source tree uses Python equivalents instead (``octets.functions``, ``storage.log.writers``, ``transport.at_once``).
 """
 
 LEFT_AS_THEY_ARE: Final = {
@@ -56,7 +58,10 @@ LEFT_AS_THEY_ARE: Final = {
     "shardraft/sim/workloads/machines.py": "it marks a method as a command, and inherits from a plain class",
     "shardraft_router/core/machines/": "it inspects and runs the program's own classes",
 }
-"""Modules of the compiled rooms that stay Python, and why. A package's ``__init__`` does too: it only names things."""
+"""Modules within ``COMPILED_PATHS`` that are not compiled, each with the reason.
+
+No ``__init__.py`` is compiled either, because those files contain no logic.
+"""
 
 NOT_COMPILED_IN_WHEELS: Final = ("shardraft/sim/",)
 """Hosts and clients never run these, and compiling them would make every install slower."""
@@ -65,7 +70,7 @@ DESCRIBED: Final = Path("shardraft", "_described.py")
 
 
 def generated_files(tree: Path) -> list[Path]:
-    """What a compiled wheel holds beside the Python modules, relative to the compiled ``tree``."""
+    """Return the files that compilation adds to a wheel, relative to the compiled ``tree``."""
     return [DESCRIBED, *(path.relative_to(tree) for path in sorted(tree.rglob("*.so")))]
 
 

@@ -1,9 +1,11 @@
-"""Has compiled code find what it calls most without looking it up by name.
+"""Rewrites modules so that compiled code avoids name lookups in its most frequent calls.
 
-A compiled function asks the dictionary of its module for a function that was imported from a module in C, and the type
-of a ``Struct`` for its methods, each time that it calls them. What a module names as ``Final`` it finds at once. So
-they get such names, and functions use these. A member of an ``IntEnum`` is an object, and comparing with it is a call:
-where only its number matters, the number is written in its place.
+On every call, compiled code looks up a function imported from a C module in the module's dictionary, and a ``Struct``
+method on its type. A module-level ``Final`` name needs no lookup. So ``bind`` gives these functions and methods
+``Final`` aliases, and makes function bodies use them.
+
+Comparing with an ``IntEnum`` member is a call too, so ``bind_members`` replaces the member with its integer where only
+the value matters.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from typing import Final
 import attrs
 
 FUNCTIONS: Final = "shardraft.octets.functions"
-"""The module whose functions are bound; they are in C."""
+"""The module whose functions get ``Final`` aliases. They are implemented in C."""
 _PREFIX: Final = "_bound_"
 _HEAD: Final = "from __future__ import annotations"
 _IMPORT: Final = "from typing import Final"
@@ -23,7 +25,7 @@ _IMPORT: Final = "from typing import Final"
 
 @attrs.frozen(slots=True)
 class _Named:
-    """What a statement of a module names: functions that were imported, or a struct."""
+    """The module-level names that can get an alias: imported C functions, and ``Struct`` constants."""
 
     functions: frozenset[str]
     structs: frozenset[str]
@@ -34,7 +36,7 @@ class _Named:
 
 @attrs.frozen(slots=True)
 class _Use:
-    """Where a function says such a name, or one with an attribute: ``line`` and bytes in it."""
+    """One occurrence of a name or ``name.attribute`` to replace. ``begin`` and ``end`` are byte offsets in ``line``."""
 
     line: int
     begin: int
@@ -51,7 +53,7 @@ class _Use:
 
 
 def bind(text: str) -> str:
-    """The text of a module with these names bound."""
+    """Return the module's source with ``Final`` aliases for the C functions and ``Struct`` attributes that it uses."""
     tree = ast.parse(text)
     functions = {name: _last_line(node) for node in tree.body for name in _functions_of(node)}
     structs = {name: _last_line(node) for node in tree.body for name in _structs_of(node)}
@@ -69,7 +71,7 @@ def bind(text: str) -> str:
 
 
 def members_of(texts: Iterable[str]) -> dict[str, int]:
-    """The number of each member of an ``IntEnum`` in these modules, as ``Class.MEMBER``; none that is ambiguous."""
+    """Return the value of each ``IntEnum`` member in these modules, by ``Class.MEMBER``. Omits ambiguous names."""
     found: dict[str, set[int | None]] = {}
     for node in [node for text in texts for node in ast.parse(text).body if isinstance(node, ast.ClassDef)]:
         has_numbers = any(ast.unparse(base).endswith("IntEnum") for base in node.bases)
@@ -82,7 +84,7 @@ def members_of(texts: Iterable[str]) -> dict[str, int]:
 
 
 def bind_members(text: str, members: Mapping[str, int]) -> str:
-    """The text of a module with numbers in place of the ``members`` that are compared by value."""
+    """Return the module's source with integers in place of the ``members`` that are compared by value."""
     numbers = {}
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Compare) and not any(isinstance(each, ast.Is | ast.IsNot) for each in node.ops):
@@ -111,7 +113,7 @@ def _structs_of(node: ast.stmt) -> Iterator[str]:
 
 
 def _uses_in(node: ast.AST, named: _Named, inside: bool) -> Iterator[_Use]:
-    """Where functions use what is named; not those that give the name another meaning."""
+    """Yield the uses of ``named`` inside functions, except in functions that shadow the name."""
     if isinstance(node, ast.FunctionDef | ast.Lambda):
         inside = True
         named = named.without(frozenset(_names_given_in(node)))

@@ -13,7 +13,7 @@ from pathlib import Path
 
 
 def compiler_command() -> list[str]:
-    """The compiler with the flags that every extension module needs; empty if there is none."""
+    """Return the compiler command with the flags for extension modules, or an empty list if there is no compiler."""
     # A downloaded Python names the compiler of the machine that built it, which may not exist here.
     chosen = os.environ.get("CC", "").strip()
     for candidate in [chosen] if chosen else [sysconfig.get_config_var("CC") or "cc", "cc", "gcc", "clang"]:
@@ -31,7 +31,7 @@ def link_flags() -> list[str]:
 
 
 def why_unusable() -> str:
-    """Why this machine cannot compile shardraft; empty if it can."""
+    """Return why this machine cannot compile shardraft, or an empty string if it can."""
     if sys.platform != "linux":
         return "the compiled build needs Linux"
     if sys.implementation.name != "cpython" or sysconfig.get_config_var("Py_GIL_DISABLED"):
@@ -49,7 +49,7 @@ def why_unusable() -> str:
 
 
 def error_of(command: list[str]) -> str:
-    """Run a command. If it fails, print its output and return the most useful line of it."""
+    """Run a command. If it fails, print its output and return the most useful line; else return an empty string."""
     try:
         done = subprocess.run(
             command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False

@@ -1,4 +1,4 @@
-"""A compiled tree: both packages as a wheel lays them out, from the sources they were made of."""
+"""Builds a compiled tree: both packages in a wheel's layout, with their compiled modules."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from compiling.values import Plain
 
 SUFFIX: Final = ".so"
 STAMP: Final = "made-of"
-"""The file in a tree that says what it was made of."""
+"""The file in a compiled tree that records the Python version, the hash of the sources and the kind of build."""
 
 
 def bring_up_to_date(root: Path, into: Path, scratch: Path, for_wheel: bool = False) -> None:
@@ -36,7 +36,10 @@ def bring_up_to_date(root: Path, into: Path, scratch: Path, for_wheel: bool = Fa
 
 
 def is_up_to_date(root: Path, into: Path, for_wheel: bool = False) -> bool:
-    """Whether this interpreter built ``into`` from the current sources. A complete tree also serves for a wheel."""
+    """Returns whether this interpreter built ``into`` from the current sources.
+
+    A full build also serves for a wheel.
+    """
     stamp = into / STAMP
     return stamp.exists() and stamp.read_text() in (_stamp(root, False), _stamp(root, for_wheel))
 
@@ -54,14 +57,20 @@ def _stamp(root: Path, for_wheel: bool) -> str:
 
 
 def _check_loads(tree: Path) -> None:
-    """A library can link and still not load, for example with another environment's compiler."""
+    """Check that the compiled modules can be imported.
+
+    A library can link and still fail to load, for example if it was built with another environment's compiler.
+    """
     program = "import sys; sys.path.insert(0, sys.argv[1]); import shardraft.types"
     if error := error_of([sys.executable, "-B", "-c", program, str(tree)]):
         raise SystemExit(f"error: the compiled modules cannot be imported: {error}")
 
 
 def _make_tree(root: Path, into: Path, scratch: Path, for_wheel: bool) -> None:
-    """The Python modules beside the compiled ones are those of the source tree, for tracebacks and for readers."""
+    """Rewrite and compile the modules in ``scratch``, and copy the results into ``into``.
+
+    The Python files in ``into`` are the original sources, not the rewritten ones, for tracebacks and for readers.
+    """
     work = scratch / "tree"
     for directory in (work, into):
         shutil.rmtree(directory, ignore_errors=True)

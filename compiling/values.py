@@ -1,8 +1,8 @@
-"""Writes attrs' classes as plain ones, which mypyc makes native classes of.
+"""Rewrites attrs classes as plain classes, which mypyc can compile to native classes.
 
-mypyc leaves a class as an ordinary Python class when a decorator it does not know may change it, and
-``attrs.frozen`` is one. So the same constructor, equality, hash and words are written out. Fields of
-frozen classes become ``Final``, and ``described`` refuses to set them, as attrs does.
+mypyc leaves a class as an ordinary Python class if it has an unknown decorator, such as ``attrs.frozen``. So this
+module removes the decorator and generates the equivalent ``__init__``, ``__eq__``, ``__hash__`` and ``__repr__``.
+Fields of frozen classes become ``Final``, and ``described`` rejects assignments to them, as attrs does.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 import attrs
 
 KINDS: Final = {"attrs.frozen": True, "attrs.define": False}
-"""The decorators that make values, and whether those are frozen."""
+"""The attrs decorators that are rewritten, and whether each makes a frozen class."""
 
 HEAD: Final = "from __future__ import annotations"
 IMPORTS: Final = (
@@ -23,12 +23,12 @@ IMPORTS: Final = (
 
 
 class UnknownForm(Exception):
-    """A class uses attrs in a way that this room has no plain form for."""
+    """A class uses an attrs feature that this module cannot rewrite."""
 
 
 @attrs.frozen(slots=True)
 class Field:
-    """One field; ``default`` and ``factory`` are source text, at most one of them is given."""
+    """One field of an attrs class. ``default`` and ``factory`` are source text, and at most one of them is set."""
 
     name: str
     annotation: str
@@ -45,33 +45,35 @@ class Field:
         return self.name.lstrip("_")
 
     def parameter(self) -> str:
-        """This field in the signature of ``__init__``."""
+        """Return this field's parameter in the signature of ``__init__``."""
         if self.factory is not None:
             return f"{self.argument}: {self.annotation} | None = None"
         return f"{self.argument}: {self.annotation}" + (f" = {self.default}" if self.default is not None else "")
 
     def assignment(self) -> str:
-        """This field in the body of ``__init__``."""
+        """Return this field's assignment in the body of ``__init__``."""
         if self.factory is not None:
             return f"self.{self.name} = {self.argument} if {self.argument} is not None else {self.factory}()"
         return f"self.{self.name} = {self.argument}"
 
     def member(self) -> str:
-        """This field as ``describe`` takes it."""
+        """Return the source of this field's ``described.Member`` tuple."""
         default = "_MADE" if self.factory is not None else self.default
         return f"({self.name!r}, {self.annotation!r}, {default or 'attrs.NOTHING'}, {self.init}, {self.kw_only})"
 
 
 @attrs.frozen(slots=True)
 class Value:
-    """One class; ``inherited`` are the fields of its bases, ``methods`` the names of what it defines itself."""
+    """One attrs class."""
 
     name: str
     is_frozen: bool
     has_eq: bool
     inherited: tuple[Field, ...]
+    """The fields of its base classes."""
     fields: tuple[Field, ...]
     methods: frozenset[str]
+    """The names of the methods that the class defines itself."""
     decorator_lines: tuple[int, int]
     last_line: int
 
@@ -81,18 +83,21 @@ class Value:
 
     @property
     def has_own_init(self) -> bool:
-        """As with attrs, the generated constructor is then named ``__attrs_init__``."""
+        """Whether the class defines ``__init__``.
+
+        As with attrs, the generated constructor is then ``__attrs_init__``.
+        """
         return "__init__" in self.methods
 
     def declarations(self) -> Iterator[tuple[tuple[int, int], str]]:
-        """Where each of its own fields stands, and what stands there instead."""
+        """Yield the line range of each field that is not inherited, with the declaration that replaces it."""
         for field in self.fields:
-            # A field that is set after __init__ is not Final in the eyes of mypy.
+            # mypy does not allow Final for a field that is assigned outside __init__.
             kept = self.is_frozen and field.init and not self.has_own_init
             yield field.lines, f"    {field.name}: " + (f"Final[{field.annotation}]" if kept else field.annotation)
 
     def plain_methods(self) -> list[str]:
-        """The lines that attrs would have made methods of."""
+        """Return the source lines of the methods that attrs would generate."""
         lines = self._init()
         if self.has_eq and "__eq__" not in self.methods:
             lines += self._eq()
@@ -139,13 +144,13 @@ def _method(signature: str, body: Iterable[str]) -> list[str]:
 
 
 class Plain:
-    """Rewrites module after module; bases must come before what inherits from them."""
+    """Rewrites the attrs classes of one module after another. A base class must be rewritten before its subclasses."""
 
     def __init__(self) -> None:
         self._fields: dict[str, tuple[Field, ...]] = {}
 
     def plain(self, text: str) -> str:
-        """A module's text with its values as plain classes. Raises ``UnknownForm``."""
+        """Return the module's source with its attrs classes rewritten as plain classes. Raises ``UnknownForm``."""
         values = [value for node in ast.parse(text).body if (value := self._value(node))]
         if not values:
             return text
@@ -196,7 +201,7 @@ def _fields_of(node: ast.ClassDef, kw_only: bool) -> Iterator[Field]:
 
 
 def _field(part: ast.AnnAssign, name: str, annotation: str, kw_only: bool) -> Field:
-    """One annotated name, with what ``attrs.field`` says of it."""
+    """Parse one annotated assignment, including the options of ``attrs.field``."""
     texts: dict[str, str] = {}
     switches = {"init": True, "eq": True, "repr": True, "kw_only": kw_only}
     if isinstance(part.value, ast.Call) and ast.unparse(part.value.func) == "attrs.field":
