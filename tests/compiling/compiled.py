@@ -1,6 +1,7 @@
-"""The compiled core takes the same decisions as the source it is made of, and a wheel that holds it works.
+"""The compiled core behaves like its Python source, and a compiled wheel works.
 
-``make test-compiled`` runs this file and compiles what changed first; ``make test`` needs no C compiler and does not.
+``make test-compiled`` runs this file, after recompiling what changed. ``make test`` skips it, and so needs no C
+compiler.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ WORLDS = (
     SimulationOptions(seed=2, seconds=6, hosts=5, shards=5, spares=1),
     SimulationOptions(seed=3, seconds=6, shards=2, learners=(1, 2), spares=2),
 )
-"""What is simulated both ways: three hosts, five with members that change, and a tree of learners."""
+"""The worlds that run both compiled and plain: three hosts, five hosts with membership changes, and a read tree."""
 
 HASHES = """
 import json, sys
@@ -87,7 +88,7 @@ UNIT_TESTS = (
 
 
 def run(arguments: Sequence[str], given: str = "") -> subprocess.CompletedProcess[str]:
-    """A Python program that finds the compiled packages before those of the source tree."""
+    """Run Python with the compiled packages ahead of the source tree on the import path."""
     environment = {**os.environ, "PYTHONSAFEPATH": "1", "PYTHONPATH": os.pathsep.join((str(TREE), str(ROOT)))}
     return subprocess.run(
         [sys.executable, *arguments],
@@ -103,7 +104,7 @@ def run(arguments: Sequence[str], given: str = "") -> subprocess.CompletedProces
 
 @pytest.fixture(scope="module", autouse=True)
 def _compiled() -> None:
-    """Compiles what changed; of several processes that want the tree at once, one makes it and the others wait."""
+    """Recompile what changed. If several processes do so at once, one compiles and the others wait."""
     made = subprocess.run(
         [sys.executable, "-m", "compiling", str(TREE)],
         cwd=ROOT,
@@ -116,7 +117,7 @@ def _compiled() -> None:
 
 
 @pytest.mark.slow
-def test_worlds_go_the_same_way_compiled() -> None:
+def test_compiled_and_plain_simulations_have_the_same_trace_hashes() -> None:
     worlds = [
         {"seed": world.seed, "seconds": world.seconds, "hosts": world.hosts, "shards": world.shards}
         | {"learners": world.learners, "spares": world.spares}
@@ -130,12 +131,13 @@ def test_worlds_go_the_same_way_compiled() -> None:
 
 
 @pytest.mark.slow
-def test_the_compiled_rooms_pass_their_tests() -> None:
+def test_the_compiled_packages_pass_their_tests() -> None:
     tests = [f"tests/{room}" for room in UNIT_TESTS]
     options = ["-q", "-o", "pythonpath=", "-p", "no:cacheprovider", "-m", "not replaces_code"]
     ran = run(["-m", "pytest", "-n", "2", *options, *tests])
     assert ran.returncode == 0, ran.stdout[-4000:]
-    # A roster that is compiled takes no group of a test's own, so these tests fail, and what passed above was compiled.
+    # These tests use a fake Raft group, which compiled code rejects. Their failure shows that the run above used the
+    # compiled modules.
     assert (
         run(["-m", "pytest", *options[:-2], "tests/host/test_replica_hosts.py"]).returncode
         == pytest.ExitCode.TESTS_FAILED
@@ -154,12 +156,15 @@ def test_a_frozen_field_outlives_a_comprehension_in_the_same_call(tmp_path: Path
     assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path).split() == [b"used", b"freed"]
 
 
-def test_values_go_from_process_to_process() -> None:
+def test_compiled_attrs_classes_can_be_pickled() -> None:
     assert run(["-c", PICKLED]).stdout == "True\n"
 
 
-def test_no_object_has_its_attributes_where_its_weak_references_are() -> None:
-    """The collector crashes on it. mypyc 2.5 does it to a compiled exception that is derived from one that is not."""
+def test_no_class_has_its_dict_and_weakref_at_the_same_offset() -> None:
+    """Such a class crashes the garbage collector.
+
+    mypyc 2.5 generates this layout for a compiled exception whose base class is not compiled.
+    """
     ran = run(["-c", OVERLAPPING])
     assert ran.stdout == "True []\n", ran.stdout + ran.stderr
 
@@ -188,7 +193,7 @@ def test_a_compiled_wheel_is_for_this_platform_and_works(tmp_path: Path) -> None
 
 
 def _installed(site: Path, *arguments: str) -> str:
-    """What the command says that lies in ``site``, as if it were installed there."""
+    """Run the ``shardraft`` command as if it were installed in ``site``, and return its output."""
     program = f"import sys; sys.path.insert(0, {str(site)!r}); from shardraft.cli.main import main; main()"
     command = [sys.executable, "-I", "-c", program, *arguments]
     ran = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)

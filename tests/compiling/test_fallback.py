@@ -1,4 +1,4 @@
-"""When a wheel is plain Python, and which version it gets. These tests build a tiny copy of the project."""
+"""When a wheel falls back to plain Python, and which version it gets. These tests build a tiny copy of the project."""
 
 import os
 import shutil
@@ -16,7 +16,7 @@ from tests.rules import ROOT
 
 @pytest.fixture
 def project(tmp_path, monkeypatch):
-    """Its compiler passes the probe, and fails on everything else."""
+    """A tiny copy of the project, with a C compiler that passes the probe and fails on everything else."""
     root = tmp_path / "project"
     shutil.copytree(ROOT / "compiling", root / "compiling")
     for name in ("shardraft", "router/shardraft_router", "schema"):
@@ -33,7 +33,8 @@ def project(tmp_path, monkeypatch):
     for name in ("SHARDRAFT_PLAIN", "SHARDRAFT_REQUIRE_COMPILED", "SHARDRAFT_BUILD_CACHE"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.chdir(root)
-    monkeypatch.setattr(sys, "path", [*sys.path])  # The build hook adds this copy, which would hide the real packages.
+    # The build hook adds the copy to sys.path, where it would shadow the real packages.
+    monkeypatch.setattr(sys, "path", [*sys.path])
     return root
 
 
@@ -43,7 +44,7 @@ def build_wheel(**variables):
 
 
 @pytest.mark.slow
-def test_a_failed_compilation_gives_a_plain_wheel_that_knows_why(project, tmp_path):
+def test_a_failed_compilation_gives_a_plain_wheel_that_records_the_reason(project, tmp_path):
     done = build_wheel()
     assert done.returncode == 0, done.stderr
     with zipfile.ZipFile(project / f"dist/shardraft-{source_version(project)}-py3-none-any.whl") as wheel:

@@ -1,4 +1,4 @@
-"""What is compiled, and that it keeps to what compiles rightly."""
+"""The list of compiled modules, and checks that they avoid constructs that mypyc miscompiles."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def tree(tmp_path: Path) -> Path:
 
 
 def bounds_with_effects(text: str) -> list[str]:
-    """Slices whose bounds call something: mypyc 2.4 works out those of a memoryview twice."""
+    """Return the slices whose bounds may have side effects. mypyc 2.4 evaluates a memoryview's slice bounds twice."""
     found = []
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Slice):
@@ -33,9 +33,10 @@ def bounds_with_effects(text: str) -> list[str]:
 
 
 def declared_again(texts: list[str]) -> list[str]:
-    """Attributes that a class declares although a base of it does: mypyc 2.5 tells the collector of them twice.
+    """Return the attributes that a class declares although a base class declares them too.
 
-    What they refer to is then never freed, or while somebody still uses it.
+    mypyc 2.5 reports such an attribute to the garbage collector twice. Its value is then never freed, or is freed while
+    still in use.
     """
     parsed = [ast.parse(text) for text in texts]
     classes = {node.name: node for tree in parsed for node in ast.walk(tree) if isinstance(node, ast.ClassDef)}
@@ -58,28 +59,28 @@ def _declared_in(kind: ast.ClassDef) -> set[str]:
     return named | {target.removeprefix("self.") for target in targets if target.startswith("self.")}
 
 
-def test_every_exception_is_a_module_of_a_compiled_room() -> None:
+def test_every_excluded_module_exists_in_a_compiled_package() -> None:
     for path in LEFT_AS_THEY_ARE:
         package, _, rest = path.partition("/")
         assert (ROOT / PACKAGES[package] / rest).exists()
         assert any(path.startswith(room) for room in ROOMS)
 
 
-def test_what_is_compiled_is_every_other_module_of_the_rooms(tree: Path) -> None:
+def test_compiled_modules_omit_excluded_modules_and_init_files(tree: Path) -> None:
     modules = set(compiled_modules(tree))
     assert {"shardraft/raft/core.py", "shardraft/types.py", "shardraft_router/core/core.py"} <= modules
     assert not modules & LEFT_AS_THEY_ARE.keys()
     assert not any(path.endswith("__init__.py") for path in modules)
 
 
-def test_nothing_that_is_compiled_waits(tree: Path) -> None:
-    """mypyc 2.4 compiles async functions, but a cancellation that ends a task group within one goes further than it."""
+def test_compiled_modules_have_no_async_code(tree: Path) -> None:
+    """mypyc 2.4 compiles async functions, but a cancellation that should end at a task group propagates past it."""
     for path in compiled_modules(tree):
         nodes = ast.walk(ast.parse((tree / path).read_text()))
         assert not any(isinstance(node, ast.AsyncFunctionDef | ast.Await) for node in nodes), path
 
 
-def test_no_bound_of_a_slice_does_anything(tree: Path) -> None:
+def test_no_slice_bound_has_side_effects(tree: Path) -> None:
     modules = compiled_modules(tree)
     assert [found for path in modules for found in bounds_with_effects((tree / path).read_text())] == []
     assert bounds_with_effects("view = view[write(view) :]") == ["view[write(view):]"]

@@ -1,4 +1,4 @@
-"""What compiled functions call most is bound to names of their module, and means what it meant."""
+"""Binding frequent calls to ``Final`` aliases, and replacing enum members with integers, preserve behaviour."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def module_of(text: str) -> Any:
     return module
 
 
-def test_functions_use_bound_names_and_do_what_they_did() -> None:
+def test_functions_use_bound_names_and_behave_the_same() -> None:
     bound = bind(SAMPLE)
     written, rewritten = module_of(SAMPLE), module_of(bound)
     data = bytes(range(16))
@@ -65,13 +65,13 @@ def test_names_are_bound_once_and_only_those_that_functions_use() -> None:
     assert "size = _PAIR.size" in bound, "a class body is run once"
 
 
-def test_a_name_that_a_function_gives_another_meaning_is_left_to_it() -> None:
+def test_a_shadowed_name_is_not_bound() -> None:
     rewritten = module_of(bind(SAMPLE))
     assert rewritten.shadowed(7) == 7
     assert rewritten.local() == 4
 
 
-def test_a_module_without_such_names_stays_as_it_is() -> None:
+def test_a_module_without_bindable_names_is_unchanged() -> None:
     text = '"""Words."""\n\nfrom __future__ import annotations\n\ndef one() -> int:\n    return 1\n'
     assert bind(text) is text
 
@@ -85,5 +85,5 @@ def test_a_member_becomes_its_number_only_where_it_is_compared_by_value() -> Non
     assert bound == kept + "é == 1 or 2 in kinds"
 
 
-def test_a_name_that_two_classes_give_different_meanings_stays() -> None:
+def test_an_ambiguous_member_name_is_not_replaced() -> None:
     assert members_of([KINDS, "class Kind(Enum):\n    PUT = 1\n"]) == {"Kind.DELETE": 2}

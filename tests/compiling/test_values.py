@@ -1,4 +1,4 @@
-"""Values written as plain classes are what attrs would have made of them."""
+"""attrs classes that are rewritten as plain classes behave like the originals."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class OwnInit:
 
 @pytest.fixture(params=["attrs", "plain"])
 def made(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> types.ModuleType:
-    """The sample as a module, as it is written and as it is rewritten: both must pass the same tests."""
+    """The sample as a module, either original or rewritten. Both must pass the same tests."""
     monkeypatch.setitem(sys.modules, "shardraft._described", described)
     module = types.ModuleType("sample")
     monkeypatch.setitem(sys.modules, "sample", module)
@@ -77,7 +77,7 @@ def made(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> typ
     return module
 
 
-def test_values_take_their_arguments_by_place_and_by_name(made: Any) -> None:
+def test_constructors_take_positional_and_keyword_arguments(made: Any) -> None:
     message = made.Message(1, (2,), secret=3)
     assert (message.term, message.entries, message._secret) == (1, (2,), 3)
     assert made.Message(term=1).entries == ()
@@ -107,7 +107,7 @@ def test_only_frozen_values_refuse_changes(made: Any) -> None:
     assert mutable.number == 2
 
 
-def test_values_say_what_they_are(made: Any) -> None:
+def test_repr_and_properties_work(made: Any) -> None:
     assert repr(made.Message(1, (2,))) == "Message(term=1, entries=(2,))"
     assert repr(made.Longer(1)) == "Longer(term=1, entries=(), by_name=1)"
     assert made.Longer(4).doubled == 8
@@ -121,7 +121,7 @@ def test_factories_make_a_new_object_each_time(made: Any) -> None:
     assert first == second
 
 
-def test_what_is_derived_is_derived(made: Any) -> None:
+def test_post_init_sets_a_derived_field(made: Any) -> None:
     assert made.Derived(4).twice == 8
     assert made.Derived(4) == made.Derived(4)
 
@@ -148,7 +148,7 @@ def test_attrs_knows_the_fields(made: Any) -> None:
     assert attrs.asdict(made.ByName(first=1)) == {"first": 1, "second": 2}
 
 
-def test_values_are_matched_by_place(made: Any) -> None:
+def test_values_match_positional_patterns(made: Any) -> None:
     match made.Longer(1, (2,), by_name=3):
         case made.Longer(term, entries):
             assert (term, entries) == (1, (2,))
@@ -165,6 +165,6 @@ def test_values_are_matched_by_place(made: Any) -> None:
         "@attrs.frozen\nclass A:\n    x: int = attrs.field(validator=check)",
     ],
 )
-def test_a_form_without_a_plain_one_is_refused(text: str) -> None:
+def test_an_unsupported_attrs_feature_is_rejected(text: str) -> None:
     with pytest.raises(UnknownForm):
         Plain().plain(f"from __future__ import annotations\n{text}")
