@@ -1,6 +1,26 @@
-"""Measurements: ``python -m bench`` runs shardraft and its peers side by side.
+"""Benchmarks. ``python -m bench`` measures shardraft and comparable systems side by side.
 
-What this package does: starts real clusters, drives them with the same work, checks what it wrote, prints
-and draws what it saw. What it never does: run in CI, take part in the product, print a number without
-saying of which work, which version and which promise on disk.
+The benchmark starts real clusters, runs the same workloads on each, verifies the written data, and prints and plots the
+results. It must never run in CI or be part of the product, and it never prints a result without its workload, version
+and durability guarantee. Start reading at ``__main__``.
+
+- ``__main__``: the command line of the comparison.
+- ``harness``: the plan, the workloads, the measurements and the report.
+- ``systems``: one adapter per measured system.
+- ``proxied_cluster``: a cluster behind nginx, for ``tunnel`` and the tests.
+
+The other modules are separate programs (``python -m bench.NAME``):
+
+- ``first_minutes``: cluster startup time, and the latency of a blocking put.
+- ``gateway``: the cost of idle and stalled connections to the HTTP gateway.
+- ``large_tree``: the cost of large read trees to the voters, in the simulator.
+- ``local_replica``: read latency of ``router.open_replica``.
+- ``machines``: throughput of ``router.machine``.
+- ``profile_puts``: a CPU profile of puts.
+- ``read_tree``: replication delay at each tier of learners.
+- ``replica_reads``: read throughput of a learner under each read policy.
+- ``split_pause``: the write pause during a split.
+- ``tls``: the cost of TLS.
+- ``tunnel``: the cost of connecting through nginx.
+- ``watches``: the cost of watchers to a learner.
 """

@@ -1,8 +1,8 @@
-"""The benchmark: shardraft and whatever of its peers is installed, side by side.
+"""Compares shardraft side by side with the other systems that are installed.
 
     python -m bench [--quick] [--systems shardraft,etcd] [--only puts,gets] [--out bench/out]
 
-Exit code 1 when a row failed, timed out, or read back something else than was written.
+Exits with code 1 if a row failed, timed out, or read back a wrong value.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
 
 
 def usable(systems: dict[str, System], wanted: list[str]) -> tuple[dict[str, System], list[str]]:
-    """The systems that can run here, and a sentence for each that is skipped."""
+    """Return the wanted systems that can run on this machine, and a message for each skipped system."""
     unknown = set(wanted) - set(systems)
     if unknown:
         sys.exit(f"error: there is no system called {', '.join(sorted(unknown))}")
@@ -89,7 +89,7 @@ def usable(systems: dict[str, System], wanted: list[str]) -> tuple[dict[str, Sys
 
 
 def _say(blocks: int, block: Block, outcome: Outcome) -> None:
-    """One line as soon as a row is done, so that a long run shows that it lives."""
+    """Print one line for a finished row, so that a long run shows progress."""
     found = outcome.measurement
     what = f"FAILED: {outcome.failure}" if found is None else "done"
     if found is not None and found.operations and found.seconds:
@@ -99,7 +99,7 @@ def _say(blocks: int, block: Block, outcome: Outcome) -> None:
 
 
 def save(results: Results, path: Path, caption: str, sentences: list[str]) -> str:
-    """Write everything as JSON; the sentence that says so."""
+    """Write the results to ``path`` as JSON, and return a message that names the file."""
     lines = [_line_json(line, results) for line in results]
     path.write_text(json.dumps({"run": caption, "skipped": sentences, "rows": lines}, indent=1) + "\n")
     return f"JSON: {path}"

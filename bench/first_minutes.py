@@ -1,4 +1,4 @@
-"""``python -m bench.first_minutes``: how long clusters take to start, and one blocking put beside etcd's."""
+"""``python -m bench.first_minutes``: cluster startup time, and the latency of a blocking put compared with etcd."""
 
 from __future__ import annotations
 
@@ -41,7 +41,10 @@ def time_starts() -> None:
 
 
 def start_etcd(stack: ExitStack) -> Putting:
-    """A blocking gRPC call straight to the leader: what etcd's Python clients do, without their own layers."""
+    """Start etcd and return a function that puts a key with a blocking gRPC call to the leader.
+
+    etcd's Python clients make the same call, with additional layers on top.
+    """
     import grpc
 
     servers = EtcdServers(Path(stack.enter_context(tempfile.TemporaryDirectory())), Cluster())

@@ -1,7 +1,7 @@
-"""What a crowd of useless callers costs the HTTP gateway: ``python -m bench.gateway``.
+"""The cost of idle and stalled connections to the HTTP gateway: ``python -m bench.gateway``.
 
-Rounds of puts take turns, alone and beside idle connections, quiet watches and readers that never read. CPU time is
-that of the gateway and of its host, from /proc.
+Rounds of puts alternate with and without a crowd of idle connections, watches without changes, and clients that never
+read their response. The CPU time of the gateway and its host is read from /proc.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def peak_mib(pid: int) -> int:
 def cpu_us_per_put(port: int, pids: list[int], puts: int) -> list[float]:
     with ExitStack() as stack:
         writers = [connect(stack, port) for _ in range(WRITERS)]
-        time.sleep(1)  # A crowd's coming and going is not what is measured.
+        time.sleep(1)  # Exclude the cost of opening and closing the crowd's connections.
         before = [cpu_seconds(pid) for pid in pids]
         for wave in range(puts // WRITERS):
             for number, writer in enumerate(writers):

@@ -1,8 +1,8 @@
-"""What large read trees cost the voters, counted in the simulator: the same figures on every machine.
+"""Measures the cost of large read trees to the voters. It runs in the simulator, so results are machine-independent.
 
     python -m bench.large_tree
 
-Ends with code 1 when a leader sends over 5 % more with 1,200 learners than with 24.
+Exits with code 1 if a leader sends over 5 % more frames or bytes with 1,200 learners than with 24.
 """
 
 from __future__ import annotations
@@ -24,17 +24,18 @@ from tests.sim.cluster import Cluster
 
 SECONDS = 4
 STEPS_PER_SECOND = 10
-"""In each there is a write, and a read at every learner."""
+"""Each step has one write, and one read at every learner."""
 BOUND_US = 500_000
 
 
 @attrs.define
 class Sent:
-    """What one host sent to hosts and learners, as it is encoded; and by host, how many copies were begun."""
+    """The encoded frames and bytes that one host sent to hosts and learners."""
 
     frames: int = 0
     octets: int = 0
     copies: Counter[HostId] = attrs.field(factory=Counter)
+    """The number of snapshot transfers started by each process of the cluster."""
 
     def add(self, frame: bytes) -> None:
         self.frames += 1
@@ -42,7 +43,7 @@ class Sent:
 
 
 def count_sent(cluster: Cluster, host: HostId) -> Sent:
-    """Count from now on."""
+    """Install counting hooks in the world, and return the counters of ``host``, which start at zero."""
     sent, world = Sent(), cluster.world
     peer_frame, turn_begun = world.peer_frame, world.turn_begun
 
@@ -67,10 +68,13 @@ def read(learner: Process) -> None:
 
 
 def leader_sends(tiers: tuple[int, ...]) -> Sent:
-    """Each learner is given all of the tier above as its parents, in an order of its own."""
+    """Return the leader's traffic under a steady load of writes and bounded reads.
+
+    Each learner has the whole tier above as candidate parents, in its own order.
+    """
     cluster = Cluster(learners=tiers)
     cluster.write(b"k", b"v")
-    cluster.run(seconds=12)  # The leader hands children over.
+    cluster.run(seconds=12)  # Gives the leader time to move its children to other parents.
     learners = cluster.world.learners()
     assert Counter(cluster.host(each.node).tier for each in learners) == dict(enumerate(tiers, 1))
     sent, random = count_sent(cluster, cluster.elect()), Random(1)
@@ -84,7 +88,10 @@ def leader_sends(tiers: tuple[int, ...]) -> Sent:
 
 
 def cold_start(tiers: tuple[int, ...]) -> tuple[int, int]:
-    """All learners start at once, when the logs are long compacted: the copies that voters and learners send."""
+    """Start all learners at once after the logs were compacted.
+
+    Returns the number of snapshots sent by voters, and the number sent by learners.
+    """
     cluster = Cluster(learners=tiers, config=HostConfig(limits=Limits(log_bytes_max=4_000, flush_age_ms_max=50)))
     cluster.crash(*cluster.learners())
     for number in range(40):
@@ -99,7 +106,7 @@ def cold_start(tiers: tuple[int, ...]) -> tuple[int, int]:
 
 
 def idle_turns() -> list[float]:
-    """Turns a second of a host that feeds, a learner in the middle, and a leaf."""
+    """Return the turns per second in an idle cluster of a feeding host, a tier 1 learner and a tier 2 learner."""
     cluster = Cluster(learners=(1, 1))
     cluster.run(seconds=10)
     processes = [cluster.process(node) for node in (cluster.host(101).tree.parent, 101, 102)]

@@ -1,4 +1,4 @@
-"""Reads from ``router.open_replica`` beside a redis-py ``get`` on loopback: ``python -m bench.local_replica``.
+"""Compares reads from ``router.open_replica`` with a redis-py ``get`` on loopback: ``python -m bench.local_replica``.
 
 Each figure is the median of several rounds of sequential reads of random keys, including the loop around them.
 """

@@ -1,4 +1,4 @@
-"""Commands of ``router.machine`` beside puts and PySyncObj, on three members each: ``python -m bench.machines``."""
+"""Compares ``router.machine`` commands with puts and PySyncObj, on three members: ``python -m bench.machines``."""
 
 from __future__ import annotations
 

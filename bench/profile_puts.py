@@ -1,7 +1,7 @@
-"""Where the CPU time of puts goes: microseconds per put and thread, and what the threads were seen doing.
+"""Profiles puts: CPU microseconds per put for each thread, and the functions in which that time is spent.
 
-Starts a cluster of its own, takes the CPU time of every thread from the kernel, then samples the leader, a follower
-and this client with py-spy. docs/performance.md, "Where a put's time goes" says what was found with it.
+Starts its own cluster, reads each thread's CPU time from the kernel, then samples the leader, a follower and this
+client with py-spy. See "Where a put's time goes" in docs/performance.md for the results.
 
     python -m bench.profile_puts [--shards 1] [--in-flight 256] [--seconds 8] [--out bench/out]
 """
@@ -86,7 +86,7 @@ async def _profile(system: Shardraft, servers: ShardraftServers, options: argpar
 
 
 async def _sample(roles: dict[str, int], put: Operation, options: argparse.Namespace) -> None:
-    """The same load again under py-spy; its raw stacks stay in ``--out`` for a flame graph."""
+    """Repeat the load under py-spy and print the profile. The raw stacks stay in ``--out``, for a flame graph."""
     program = find_program("py-spy")
     assert program is not None, "asked for above"
     paths = {role: options.out / f"puts-{role}.stacks" for role in roles}
@@ -101,7 +101,7 @@ async def _sample(roles: dict[str, int], put: Operation, options: argparse.Names
     for role, path in paths.items():
         for thread, (total, counts) in stacks_by_thread(path.read_text()).items():
             print(f"{role}, {thread}: share of its {total} samples, callees included")
-            # What is in every sample is only how the thread was started.
+            # Skip functions that appear in every sample: they only start the thread.
             telling = [(function, count) for function, count in counts.most_common() if count < total]
             for function, count in telling[:FUNCTIONS_SHOWN]:
                 print(f"  {count / total:6.1%}  {function}")
@@ -116,7 +116,7 @@ def thread_seconds(pid: int) -> dict[int, float]:
 
 
 def thread_names(pid: int) -> dict[int, str]:
-    """What Python calls the threads of a process, and the kernel those that Python does not know."""
+    """Return a process's thread names by thread id: Python's name if there is one, otherwise the kernel's."""
     names = {int(task.name): (task / "comm").read_text().strip() for task in Path(f"/proc/{pid}/task").iterdir()}
     program = find_program("py-spy")
     assert program is not None, "asked for at the start"
@@ -125,7 +125,7 @@ def thread_names(pid: int) -> dict[int, str]:
 
 
 def stacks_by_thread(text: str) -> dict[str, tuple[int, Counter[str]]]:
-    """From py-spy's raw stacks: for each thread its samples, and in how many of them each function was."""
+    """Parse py-spy's raw stacks into each thread's sample count and the number of samples per function."""
     found: dict[str, tuple[int, Counter[str]]] = {}
     for line in text.splitlines():
         stack, _, samples = line.rpartition(" ")

@@ -17,21 +17,21 @@ LEARNER: Final = 101
 
 
 class ProxiedCluster:
-    """Clients must set SSL_CERT_FILE to ``web_ca``. Without ``https``, nginx serves plain HTTP."""
+    """A cluster behind nginx. Clients must set SSL_CERT_FILE to ``web_ca``. Without ``https``, nginx serves HTTP."""
 
     def __init__(self, directory: Path, *, tls: bool, https: bool = True) -> None:
         self.port, self.passthrough_port, *ports = free_ports(10)
         self.addresses = {member: f"{LOOPBACK}:{ports.pop()}" for member in (*HOSTS, LEARNER, 4)}
         self.gateways = {host: f"{LOOPBACK}:{ports.pop()}" for host in HOSTS}
         self.url = f"{'https' if https else 'http'}://{LOOPBACK}:{self.port}/store"
-        # A CA of its own: nginx holds nothing that the cluster trusts.
+        # nginx gets a separate CA, so that it holds no certificate that the cluster trusts.
         self._web = Authority.create(directory / "web", "web").issue("nginx", "read", serves=[LOOPBACK])
         self.web_ca = self._web / "ca.crt"
         self.authority = Authority.create(directory / "pki", "proxied") if tls else None
         self.processes = Processes(directory, {**os.environ, "SSL_CERT_FILE": str(self.web_ca)})
 
     def start_nginx(self) -> None:
-        """Only addresses, paths and the process model differ from the example."""
+        """Start nginx with the example configuration, changing only addresses, paths and the process model."""
         nginx, directory = find_program("nginx"), self.processes.directory
         if nginx is None:
             raise StartError("nginx is not installed: apt-get install nginx libnginx-mod-stream")

@@ -1,12 +1,14 @@
-"""How soon a write shows at each tier of read replicas, beside an etcd learner and chained Redis replicas.
+"""Measures replication delay at each tier of learners, compared with an etcd learner and chained Redis replicas.
 
     python -m bench.read_tree
 
-"Visible" is the time from the acknowledgement of a write to the answer of the first read that sees it; reads follow
-each other without a pause. So it includes one read through that system's Python client, which "read" shows alone.
-"Age" is what a shardraft reading proves when it may be 100 ms old. The load comes from a process of its own. Our
-first tier follows the leader, as those of etcd and Redis do; in the rows "follower" it follows a follower. The systems
-take turns. At the end parents are killed in a tree of twelve learners.
+"Visible" is the time from the acknowledgement of a write to the reply of the first read that returns it. Reads are
+issued back to back, so it includes one read through the system's Python client, which "read" shows separately. "Age" is
+the age that shardraft reports for a read with a bound of 100 ms. A separate process generates the load.
+
+shardraft's first tier replicates from the leader, like the replicas of etcd and Redis; in the "follower" rows it
+replicates from a follower. The systems are measured in alternation. Finally, parents are killed or paused in a tree of
+twelve learners, to measure the recovery time.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ ROUNDS = 5
 
 @attrs.frozen
 class Door:
-    """One process of some system, as a client sees it."""
+    """A client connected to one server process of any of the systems."""
 
     put: Callable[[bytes, bytes], Awaitable[object]]
     get: Callable[[], Awaitable[bytes | None]]
@@ -84,7 +86,7 @@ async def door_to(system: str, endpoint: str) -> AsyncIterator[Door]:
         await client.aclose()
 
 
-# The systems. Each yields where writes go, and then a replica of each tier.
+# Each of these functions starts a system, and yields the endpoint for writes followed by one replica per tier.
 
 
 @asynccontextmanager
@@ -108,7 +110,7 @@ async def etcd_with_learner(directory: Path) -> AsyncIterator[list[str]]:
                 try:
                     await channel.unary_unary(etcd_messages.MEMBER_ADD)(etcd_messages.add_learner_request(peer))
                     break
-                except grpc.aio.AioRpcError:  # etcd takes no member in its first seconds.
+                except grpc.aio.AioRpcError:  # etcd rejects new members during its first seconds.
                     await asyncio.sleep(0.5)
         command = [str(etcd_program()), "--name", "learner", "--data-dir", "learner.data", "--log-level", "error"]
         command += ["--listen-client-urls", client, "--advertise-client-urls", client]
@@ -118,7 +120,7 @@ async def etcd_with_learner(directory: Path) -> AsyncIterator[list[str]]:
         yield [leader, client.removeprefix("http://")]
     finally:
         for name in servers.names:
-            servers.kill(name)  # Asked to end, a leader would look for a successor for seconds.
+            servers.kill(name)  # On SIGTERM, a leader would spend seconds trying to transfer leadership.
 
 
 @asynccontextmanager
@@ -139,11 +141,11 @@ SYSTEMS: dict[str, Callable[[Path], AbstractAsyncContextManager[list[str]]]] = {
 }
 
 
-# From acknowledged to visible.
+# Time from acknowledgement to visibility.
 
 
 def write_steadily(system: str, endpoint: str, rate: int, written: Any) -> None:
-    """Put ``rate`` keys a second, whether the earlier ones are answered or not, and count them in ``written``."""
+    """Put ``rate`` keys per second, with up to 256 in flight, and count the acknowledged puts in ``written``."""
 
     async def put(door: Door, number: int, places: asyncio.Semaphore) -> None:
         await door.put(b"load-%d" % (number % 1_000), VALUE)
@@ -165,7 +167,7 @@ def write_steadily(system: str, endpoint: str, rate: int, written: Any) -> None:
 
 @asynccontextmanager
 async def load(system: str, endpoint: str, rate: int) -> AsyncIterator[Callable[[], float]]:
-    """Yields the call that says how many writes a second were acknowledged."""
+    """Run a background write load, and yield a function that returns the acknowledged writes per second."""
     if not rate:
         yield lambda: 0.0
         return
@@ -186,7 +188,11 @@ async def load(system: str, endpoint: str, rate: int) -> AsyncIterator[Callable[
 
 
 async def probe(writer: Door, replica: Door) -> tuple[float, float, float, float | None]:
-    """Seconds of a write, from there until it is visible, those of a read alone, and the age."""
+    """Write a value and poll ``replica`` until it returns that value.
+
+    Returns, in seconds: the write latency, the delay until the value is visible, the latency of one read, and the age
+    of a bounded read (None for systems other than shardraft).
+    """
     value = os.urandom(16)
     async with asyncio.timeout(WAIT_SECONDS_MAX):
         sent = time.perf_counter()
@@ -243,11 +249,11 @@ async def take_turns(chains: dict[str, tuple[str, list[Door]]], writes: int, sec
         row(system, tier, f"{rates[system]:.0f}", *itertools.starmap(quantile_ms, figures))
 
 
-# Healing.
+# Recovery after the loss of a parent.
 
 
 async def served_at(router: Router, endpoint: str) -> None:
-    """Returns once that learner itself answers a read whose bound no earlier proof meets."""
+    """Wait until the learner at ``endpoint`` itself serves a ``Bounded(0)`` read, which needs a new proof."""
     while True:
         try:
             if (await router.read(KEY, policy=Bounded(0))).served_by == endpoint:

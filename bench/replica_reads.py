@@ -1,7 +1,7 @@
 """Reads per second at a learner under each policy, and their CPU time: ``python -m bench.replica_reads``.
 
-It starts a cluster of the program that it imports. To compare stale reads with another version, run this file with that
-one's tree and its ``router`` folder on PYTHONPATH, and ``--policies stale``.
+The cluster runs the version of shardraft that this script imports. To compare stale reads with another version, put
+that version's checkout and its ``router`` directory on PYTHONPATH, and run this file with ``--policies stale``.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ KEYS = [b"key-%d" % number for number in range(1_000)]
 
 
 def cpu_seconds(pids: list[int]) -> float:
-    """What the main threads of these processes have used."""
+    """Return the total CPU time of the main threads of these processes."""
     return sum(int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) for pid in pids) / 1e9
 
 
 async def read_for(router: Router, policy: ReadPolicy, tasks: int, seconds: float) -> int:
-    """How many reads ``tasks`` complete."""
+    """Read with ``tasks`` concurrent tasks for ``seconds``, and return the number of completed reads."""
     begun = 0
     end = time.monotonic() + seconds
 

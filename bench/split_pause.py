@@ -1,6 +1,6 @@
 """How long a split pauses the writes of its shard: ``python -m bench.split_pause [--keys 100000,1000000]``.
 
-Three hosts hold one shard. Writers put without a break to keys all over it, so the slowest put bounds the pause.
+Three hosts hold one shard. Writers continuously put keys across its range, so the slowest put bounds the pause.
 """
 
 from __future__ import annotations
@@ -26,12 +26,16 @@ AROUND_SECONDS = 2.0
 
 
 class Round(NamedTuple):
-    """Seconds: the slowest put without a split, the search for the middle, the split, the slowest put around both."""
+    """The results of one split, in seconds."""
 
     usual: float
+    """Latency of the slowest put before the split."""
     search: float
+    """Time to find the split point."""
     split: float
+    """Duration of the split itself."""
     pause: float
+    """Latency of the slowest put from the start of the search until ``AROUND_SECONDS`` after the split."""
 
 
 async def measure(router: Router, keys: int) -> Round:
@@ -64,7 +68,7 @@ async def measure(router: Router, keys: int) -> Round:
 
 
 async def run(sizes: list[int], rounds: int) -> bool:
-    """Whether every pause meets the goal."""
+    """Measure and print each shard size. Returns whether every pause was shorter than ``GOAL_SECONDS``."""
     print(f"shardraft {shardraft.__version__}, {shardraft.build()}")
     print("     keys  slowest put before  finding the middle     split  longest pause")
     worst = 0.0

@@ -1,4 +1,4 @@
-"""``python -m bench.tls``: puts with 64 in flight with and without TLS, in turns; then 500 clients at once."""
+"""``python -m bench.tls``: put throughput with and without TLS, then a burst of 500 simultaneous connections."""
 
 from __future__ import annotations
 
@@ -51,9 +51,10 @@ async def campaigns(router: Router) -> int:
 
 
 def rush(endpoint: Endpoint, certificates: Path) -> int:
-    """How many attempts it took until each client was let in; they give up and try again as routers do.
+    """Connect ``CLIENTS`` clients at once, and return the total number of attempts until all were accepted.
 
-    Threads, since the tasks of one busy event loop would move in step and all miss their deadline together.
+    The clients time out and retry as routers do. They are threads, because the tasks of one busy event loop would
+    advance in lockstep and all miss their deadline together.
     """
     context, hello = Credentials(certificates).dialing, encode_hello(Hello(role=Role.CLIENT))
     start = threading.Barrier(CLIENTS)

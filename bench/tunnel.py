@@ -1,6 +1,6 @@
 """``python -m bench.tunnel``: the hosts' CPU time per put through nginx, compared with direct connections.
 
-Two clusters with mutual TLS take turns. In one, the client and all hosts connect through nginx.
+Two clusters with mutual TLS are measured in alternation. In one, the client and all hosts connect through nginx.
 """
 
 from __future__ import annotations

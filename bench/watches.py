@@ -1,4 +1,4 @@
-"""What watchers cost a learner, and how long small lists and counters take: ``python -m bench.watches``."""
+"""The cost of watchers to a learner, and the speed of small scans and counters: ``python -m bench.watches``."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def resident_mb(pid: int) -> float:
 
 
 async def measure_watchers(router: Router, watches: list[Watch], learner: int) -> None:
-    await asyncio.sleep(5)  # Polls are merged by then.
+    await asyncio.sleep(5)  # Wait until the routers have merged their watches' polls.
     before = cpu_ms(learner)
     await asyncio.sleep(IDLE_SECONDS)
     idle, seconds = cpu_ms(learner), []

@@ -1,7 +1,7 @@
-"""One block in a process of its own: start the system, run its rows, report each as a line of JSON, stop it.
+"""Runs one block in its own process: starts the system, runs the rows, and prints each outcome as a line of JSON.
 
-The process leads a group to which all servers and load generators belong; when its standard input ends
-(the run is over, or was killed), the whole group is killed.
+The process leads a process group that contains all servers and load generators. It kills that group when its standard
+input is closed, which happens when the parent has finished or was killed.
 
     python -m bench.harness.block DIRECTORY < block.json
 """
@@ -27,7 +27,10 @@ from bench.systems import find_system
 
 CONNECT_SECONDS_MAX = 60.0
 ROW_SECONDS_EXTRA = 60.0
-"""How much longer than its timed part a row may take, for reading back and per kill; loading has its own."""
+"""Time allowed beyond a row's timed part, for reading back. It is granted once per repetition (``Row.times``).
+
+Loading the records has a separate allowance.
+"""
 
 
 def main() -> int:
@@ -53,7 +56,7 @@ def _die_with_the_run() -> None:
 
 
 class BlockRunner:
-    """Runs the rows of a block in order. After a failed row the later ones run on the same cluster all the same."""
+    """Runs the rows of a block in order. If a row fails, the remaining rows still run on the same cluster."""
 
     def __init__(self, block: Block, system: System) -> None:
         self._block = block
@@ -115,7 +118,7 @@ class BlockRunner:
 
 
 def describe(error: BaseException) -> str:
-    """An error in one line: the first one inside a group, with its kind."""
+    """Format an error as one line, with its type. For an exception group, use the first leaf exception."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     if isinstance(error, TimeoutError) and not str(error):

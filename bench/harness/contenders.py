@@ -28,7 +28,7 @@ class _Hosts(Protocol):
 
 
 async def run_contenders(stage: Stage, row: Row) -> tuple[Load, Usage, int, int]:
-    """The load, its cost, and how many results were checked and how many of them were wrong."""
+    """Run a contention row. Returns the load, its resource usage, and the numbers of checked and wrong results."""
     assert isinstance(stage.servers, _Hosts)
     tag = b"{%s}" % row.key.encode()
     results: list[object] = []

@@ -1,7 +1,7 @@
-"""The longest time without an acknowledged write when the leader is killed, measured again and again.
+"""Kills the leader repeatedly, and measures the longest time without an acknowledged write.
 
-Puts begin every 10 ms whether or not earlier ones were answered, so that a gap does not hide behind a
-client that waits.
+The load is open-loop: a put starts every 10 ms even if earlier puts are unacknowledged, so that a blocked client cannot
+distort the measured gap.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from bench.harness.stage import Stage
 
 PUT_PERIOD_SECONDS = 0.01
 CALM_SECONDS = 0.5
-"""Puts go on undisturbed for so long before each kill, and after the restarted process is back."""
+"""Duration of undisturbed puts before each kill, and after the killed process has rejoined."""
 GAP_SECONDS_MAX = 20.0
 """A row with a longer gap has failed."""
 
 
 class _Puts:
-    """100 puts a second until told to stop; when each was acknowledged."""
+    """Issues 100 puts per second until ``stopping`` is set, and records the time of each acknowledgement."""
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
@@ -58,17 +58,21 @@ class _Puts:
             await anyio.sleep(PUT_PERIOD_SECONDS)
 
     def longest_gap(self, begin: float, end: float) -> float:
-        """The longest time between two acknowledgements, one of which lies between ``begin`` and ``end``."""
+        """Return the longest interval between consecutive acknowledgements that overlaps ``begin`` to ``end``."""
         return longest_gap(self.acknowledged, begin, end)
 
 
 def longest_gap(moments: list[float], begin: float, end: float) -> float:
-    """The longest time between neighbours among ``moments``, of the pairs that touch ``begin`` to ``end``."""
+    """Return the longest interval between consecutive ``moments`` that overlaps ``begin`` to ``end``, or 0."""
     return max((after - before for before, after in pairwise(moments) if after >= begin and before <= end), default=0.0)
 
 
 async def failover(stage: Stage, row: Row) -> tuple[Load, Usage, list[float], int, int]:
-    """Kill the leader ``row.times`` times: the puts, their cost, the gaps in seconds, keys read back, wrong ones."""
+    """Kill the leader ``row.times`` times.
+
+    Returns the load, its resource usage, the gap of each failover in seconds, the number of keys read back, and the
+    number of wrong values.
+    """
     servers = stage.servers
     assert isinstance(servers, Failing), "only systems whose leader can be killed offer this"
     puts, gaps = _Puts(stage), []
@@ -82,11 +86,11 @@ async def failover(stage: Stage, row: Row) -> tuple[Load, Usage, list[float], in
             await anyio.sleep(CALM_SECONDS)
             killed = time.monotonic()
             name = await servers.kill_leader()
-            # Acknowledgements that were on their way are let pass first.
+            # Ignore acknowledgements that were already in flight when the leader was killed.
             await puts.acknowledges_since(killed + CALM_SECONDS)
             await servers.restart(name)
             await anyio.sleep(CALM_SECONDS)
-            # Up to here, since a process that comes back can disturb as much as one that goes.
+            # Include the restart: a rejoining process can disrupt writes as much as a failing one.
             gaps.append(puts.longest_gap(killed, time.monotonic()))
         puts.stopping = True
     usage = meter.end()

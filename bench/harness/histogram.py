@@ -1,4 +1,4 @@
-"""Latencies as hdrhistograms of microseconds: exact to three digits, merged by adding."""
+"""Latency histograms: HdrHistograms of microseconds with three significant digits, encoded as text."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from collections.abc import Iterable
 from hdrh.histogram import HdrHistogram
 
 LATENCY_US_MAX = 60_000_000
-"""Anything slower counts as this slow."""
+"""Higher latencies are clamped to this value."""
 _SIGNIFICANT_DIGITS = 3
 
 
 def fold(latencies_ns: array[int]) -> str:
-    """Put measured nanoseconds into a histogram, and that into text. An operation takes one microsecond at least."""
+    """Return an encoded histogram of latencies in nanoseconds. Values below one microsecond are rounded up."""
     histogram = _empty()
     counts = Counter(min(max(1, nanoseconds // 1000), LATENCY_US_MAX) for nanoseconds in latencies_ns)
     for microseconds, count in counts.items():
@@ -23,7 +23,7 @@ def fold(latencies_ns: array[int]) -> str:
 
 
 def fold_counts(counts: Iterable[tuple[float, int]]) -> str:
-    """The same from (milliseconds, how many) pairs, as other programs report them."""
+    """Return an encoded histogram of (milliseconds, count) pairs, as reported by external load generators."""
     histogram = _empty()
     for milliseconds, count in counts:
         histogram.record_value(min(max(1, round(1000 * milliseconds)), LATENCY_US_MAX), count)
@@ -31,7 +31,7 @@ def fold_counts(counts: Iterable[tuple[float, int]]) -> str:
 
 
 def merge(encoded: Iterable[str]) -> str:
-    """One histogram that holds what all of them hold; empty text holds nothing."""
+    """Return the sum of encoded histograms. The empty string represents an empty histogram."""
     total = _empty()
     for text in encoded:
         if text:
@@ -40,7 +40,7 @@ def merge(encoded: Iterable[str]) -> str:
 
 
 def percentiles_ms(encoded: str, wanted: Iterable[float]) -> tuple[float, ...] | None:
-    """The value in milliseconds below which each of the ``wanted`` percentages lies; None for an empty histogram."""
+    """Return the latency in milliseconds at each ``wanted`` percentile, or None for an empty histogram."""
     if not encoded:
         return None
     histogram = HdrHistogram.decode(encoded.encode())
@@ -50,7 +50,7 @@ def percentiles_ms(encoded: str, wanted: Iterable[float]) -> tuple[float, ...] |
 
 
 def count_of(encoded: str) -> int:
-    """How many latencies a histogram holds."""
+    """Return the number of latencies in an encoded histogram."""
     return int(HdrHistogram.decode(encoded.encode()).get_total_count()) if encoded else 0
 
 

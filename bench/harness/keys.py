@@ -1,4 +1,4 @@
-"""Keys of 16 bytes, values of 256: which value belongs to which key, and whether what came back may be."""
+"""Generates 16-byte keys and 256-byte values, and checks whether a value that was read is valid."""
 
 from __future__ import annotations
 
@@ -11,35 +11,35 @@ KEY_BYTES = 16
 VALUE_BYTES = 256
 _REPEATS = VALUE_BYTES // KEY_BYTES
 _SCATTER = 0x9E3779B97F4A7C15
-"""Odd, so that multiplying by it modulo 2**64 gives every number its own place, far from its neighbours'."""
+"""An odd multiplier: multiplication modulo 2**64 is then a bijection, and it scatters consecutive numbers."""
 _MASK = (1 << 64) - 1
 
 
 def key_of(number: int) -> bytes:
-    """The key with this number. Consecutive numbers lie far apart, so that writes hit pages at random."""
+    """Return the key with this number. Consecutive numbers give distant keys, so that writes hit random pages."""
     return b"%016x" % (number * _SCATTER & _MASK)
 
 
 def value_of(key: bytes) -> bytes:
-    """The one value that a key is written with when it is written once."""
+    """Return the expected value of a key that is written only once."""
     return key * _REPEATS
 
 
 class Keys:
-    """Hands out each number once; every row of a block takes its own from the same source."""
+    """A source of unique keys, shared by all rows of a block."""
 
     def __init__(self) -> None:
         self.next_number = 0
 
     def take(self) -> bytes:
-        """A key that was never given before."""
+        """Return a new key."""
         number = self.next_number
         self.next_number = number + 1
         return key_of(number)
 
 
 def spread(numbers: range, count_max: int) -> list[int]:
-    """At most ``count_max`` of the numbers, evenly over all of them, the first and the last included."""
+    """Return at most ``count_max`` evenly spaced elements of ``numbers``, including the first and the last."""
     if len(numbers) <= count_max:
         return list(numbers)
     return [numbers[index * (len(numbers) - 1) // (count_max - 1)] for index in range(count_max)]
@@ -47,23 +47,24 @@ def spread(numbers: range, count_max: int) -> list[int]:
 
 @attrs.frozen(slots=True)
 class Write:
-    """One write under way: its number, its key, and the number below which every write was acknowledged before it."""
+    """One write that the ``Ledger`` tracks. Writes are numbered in the order in which they start."""
 
     number: int
     key: bytes
     settled_below: int
+    """Every write with a lower number than this was acknowledged before this write started."""
 
     @property
     def value(self) -> bytes:
-        """The write's number and, to tell keys apart, the key."""
+        """The value to write: the write's number followed by the repeated key, so that a read identifies both."""
         return b"%016x" % self.number + self.key * (_REPEATS - 1)
 
 
 class Ledger:
-    """Which values a key that is written again and again may hold.
+    """Tracks which values a read may return for keys that are overwritten repeatedly.
 
-    A write that was acknowledged before another began must never be seen again once that other one is
-    acknowledged. ``floor`` of a key is the number below which its writes are such.
+    If write A was acknowledged before write B of the same key started, no read that starts after B's acknowledgement
+    may return A. A key's *floor* is the write number below which all its writes are superseded in this way.
     """
 
     def __init__(self) -> None:
@@ -79,15 +80,15 @@ class Ledger:
         return Write(number, key, settled_below)
 
     def end(self, write: Write) -> None:
-        """The write is acknowledged."""
+        """Record that ``write`` was acknowledged."""
         del self._in_flight[write.number]
         floors, key = self._floors, write.key
-        # Of writes settled before this one began, none may be seen; this one itself may.
+        # Writes that were acknowledged before this write started must not be read again.
         if write.settled_below > floors.get(key, 0):
             floors[key] = write.settled_below
 
     def floor(self, key: bytes) -> int:
-        """To be asked before a read begins."""
+        """Return the lowest write number that a read of ``key`` may return. Call this before starting the read."""
         return self._floors.get(key, 0)
 
     def keys(self) -> list[bytes]:
@@ -95,7 +96,7 @@ class Ledger:
         return list(self._floors)
 
     def may_hold(self, key: bytes, value: bytes | None, floor: int) -> bool:
-        """Whether a read that began when the key's floor was ``floor`` may return ``value``."""
+        """Returns whether a read that started when the key's floor was ``floor`` may return ``value``."""
         if value is None or len(value) != VALUE_BYTES or value[KEY_BYTES:] != key * (_REPEATS - 1):
             return False
         try:

@@ -1,4 +1,4 @@
-"""Server processes of a block: ports, starting, killing, stopping, and what they said when they fail."""
+"""Manages the server processes of a block: allocates ports, starts and stops processes, and reports failures."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ STOP_SECONDS_MAX = 10.0
 
 
 class StartError(Exception):
-    """A system could not be started or did not come to work; the text says why."""
+    """A system failed to start or to become ready, or one of its processes exited."""
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of the loopback interface on which nobody listens, all different."""
+    """Return ``count`` distinct unused ports on the loopback interface."""
     found: list[int] = []
     while len(found) < count:
         port = random.choice(PORTS)
@@ -38,19 +38,19 @@ def free_ports(count: int) -> list[int]:
 
 
 def find_program(name: str) -> str | None:
-    """Where a program is: beside this interpreter, on PATH, or where Debian puts servers."""
+    """Return a program's path, or None. Searches this interpreter's directory, PATH, /usr/sbin and /sbin."""
     beside = Path(sys.executable).parent / name
     return str(beside) if beside.exists() else shutil.which(name) or shutil.which(name, path="/usr/sbin:/sbin")
 
 
 def output_of(*command: str) -> str:
-    """What a short program prints, for asking it which version it is."""
+    """Run a short command, such as a version query, and return its stdout followed by its stderr."""
     ran = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=30, check=False)
     return ran.stdout + ran.stderr
 
 
 class Processes:
-    """Named server processes with a log file each. They end with the block's process group at the latest."""
+    """Named server processes, each with a log file. Any that remain are killed with the block's process group."""
 
     def __init__(self, directory: Path, environment: Mapping[str, str] | None = None) -> None:
         self.directory = directory
@@ -67,7 +67,7 @@ class Processes:
             )
 
     def kill(self, name: str) -> None:
-        """kill -9, as a crash of the process does."""
+        """Kill a process with SIGKILL, to simulate a crash."""
         self._running[name].send_signal(signal.SIGKILL)
         self._running[name].wait()
 
@@ -89,14 +89,14 @@ class Processes:
         return self.directory / f"{name}.log"
 
     def check(self) -> None:
-        """Raise ``StartError`` with the last words of a process that has ended."""
+        """Raise ``StartError`` if a process has exited. The message includes the last line of its log."""
         for name, process in self._running.items():
             if process.poll() is not None:
                 words = self.log_path(name).read_text(errors="replace").strip().splitlines()
                 raise StartError(f"{name} ended with code {process.returncode}: {words[-1] if words else 'no word'}")
 
     def stop(self) -> None:
-        """Ask all to end, and kill those that take too long."""
+        """Send SIGTERM to all processes, and kill any that does not exit within ``STOP_SECONDS_MAX``."""
         for process in self._running.values():
             process.terminate()
         for process in self._running.values():

@@ -10,12 +10,12 @@ import anyio
 import attrs
 
 Operation = Callable[[], Awaitable[int]]
-"""One call; returns how many operations (keys, entries) it was."""
+"""Makes one call, and returns the number of operations (keys or entries) that the call performed."""
 
 
 @attrs.frozen(slots=True)
 class Load:
-    """What a load did. ``seconds`` ends with the last call, begun within the time but finished after it."""
+    """The result of a load run. ``seconds`` lasts until the final call returns, so it exceeds the requested time."""
 
     operations: int
     seconds: float
@@ -23,7 +23,7 @@ class Load:
 
 
 async def run_load(operation: Operation, in_flight: int, seconds: float) -> Load:
-    """Keep ``in_flight`` calls under way for ``seconds``. The first failing call ends the load with its error."""
+    """Keep ``in_flight`` calls in flight for ``seconds``. The first failing call ends the load with its error."""
     latencies: array[int] = array("q")
     clock = time.perf_counter_ns
     begun = clock()
@@ -38,7 +38,7 @@ async def run_load(operation: Operation, in_flight: int, seconds: float) -> Load
             is_first = False
             done = await operation()
             latencies.append(clock() - start)
-            # Not in one statement with the await, which would add to the sum as it was before the call.
+            # ``operations += await ...`` would read the sum before the call, and lose other tasks' updates.
             operations += done
 
     async with anyio.create_task_group() as tasks:

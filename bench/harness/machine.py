@@ -1,4 +1,4 @@
-"""What a run ran on: without it no number means anything to anybody else."""
+"""Describes the machine that runs the benchmark, because results are meaningless without it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs", "overlay"})
 
 
 def file_system_of(directory: Path) -> str:
-    """The kind of file system that a directory lies on."""
+    """Return the type of the file system that contains ``directory``."""
     path = directory.resolve()
     best = ("", "unknown")
     for line in Path("/proc/mounts").read_text().splitlines():
@@ -24,7 +24,7 @@ def file_system_of(directory: Path) -> str:
 
 
 def sync_ms(directory: Path) -> float:
-    """The median time of appending 4 KiB and making it durable."""
+    """Return the median time to append and sync 4 KiB."""
     path = directory / "sync-probe"
     times = []
     with open(path, "wb", buffering=0) as file:
@@ -38,7 +38,7 @@ def sync_ms(directory: Path) -> float:
 
 
 def describe_machine(directory: Path) -> str:
-    """One sentence: cores, memory, system, file system and how long a sync takes now."""
+    """Return one sentence with the cores, memory, operating system, file system, sync latency and load average."""
     memory_gib = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / (1 << 30)
     kind = file_system_of(directory)
     warning = ", where a sync means nothing" if kind in MEMORY_FILE_SYSTEMS else ""

@@ -1,4 +1,4 @@
-"""The picture of a run: throughput against concurrency, latency percentiles, cost by number of shards."""
+"""Plots the results: throughput by concurrency, latency percentiles, and CPU cost by number of shards."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CURVE_PERCENTAGES = (1, 5, 10, 25, 50, 75, 90, 95, 99, 99.5, 99.9)
 
 
 def draw(results: Results, path: Path, caption: str) -> str:
-    """Write the picture to ``path``; the sentence that says so, or why there is none."""
+    """Save the plots to ``path``. Returns a message that names the file, or says why none was written."""
     if find_spec("matplotlib") is None:
         return "No picture: matplotlib is not installed."
     import matplotlib as mpl
@@ -36,18 +36,18 @@ def draw(results: Results, path: Path, caption: str) -> str:
 
 
 def label_of(line: Line) -> str:
-    """What stands in a legend: version and promise, as beside every number."""
+    """Return the legend label: the version and the durability guarantee, which accompany every result."""
     return f"{line.outcome.version}\n({line.outcome.promise})"
 
 
 def colours_of(results: Results) -> dict[str, str]:
-    """Each system's colour, the same in every part of the picture."""
+    """Assign each system one colour for all subplots."""
     systems = dict.fromkeys(line.outcome.system for line in results)
     return {system: f"C{number % 10}" for number, system in enumerate(systems)}
 
 
 def series(results: Results, kind: str) -> dict[str, list[tuple[int, Line]]]:
-    """Per system, the lines of rows ``kind-N`` with a rate, by N."""
+    """Return each system's (N, line) pairs for the rows named ``kind-N`` that have a rate, sorted by N."""
     found: dict[str, list[tuple[int, Line]]] = {}
     for line in results:
         number = re.fullmatch(rf"{kind}-(\d+)", line.outcome.key)
@@ -90,7 +90,7 @@ def _shards(axes: Any, results: Results, colours: dict[str, str]) -> None:
 
 
 def _legend(figure: Any, parts: list[Any]) -> None:
-    """One legend for all parts, below them, where it hides no line."""
+    """Draw one legend for all subplots, below them so that it hides no data."""
     handles: dict[str, Any] = {}
     for axes in parts:
         axes.grid(visible=True, alpha=0.3)

@@ -1,7 +1,7 @@
-"""Which system runs which rows, in which order: the full plan and the quick one.
+"""The full and the quick plan: which system runs which rows, and in which order.
 
-Systems take turns: a block of rows on one, the same on the next, and in the second round in the opposite order, so that
-a machine that becomes slower or faster meanwhile does so for all alike. Each block has a cluster of its own.
+The systems are interleaved: each runs the same block of rows, and the second round reverses their order. A drift in the
+machine's speed therefore affects all systems equally. Each block gets a new cluster.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ READERS = ("shardraft", "etcd", "redis", "nats", "redis-benchmark", "etcd-h2load
 
 @attrs.frozen(slots=True, kw_only=True)
 class Scale:
-    """What tells a quick run from a full one."""
+    """The parameters in which the quick run differs from the full run."""
 
     seconds: float
     warm_up_seconds: float
@@ -79,13 +79,13 @@ IDLE_SHARDS = 1_000
 SYNC_DELAY_MS = 5.0
 SIMULATED_SHARDS = 2
 SIMULATED_LEARNERS = 2
-"""Of ``shardraft sim`` where nothing else is said."""
+"""The simulated shards and learners match the defaults of ``shardraft sim``."""
 
 
 def make_plan(scale: Scale, systems: dict[str, System], *, kinds: Iterable[str] = ()) -> list[Block]:
-    """All blocks in order. Rows that a system does not offer are left out, and so are blocks without rows.
+    """Return all blocks in order, omitting rows that a system does not support and blocks without rows.
 
-    ``kinds`` picks rows by how their keys begin; none picks all.
+    ``kinds`` selects rows by key prefix; if it is empty, all rows are selected.
     """
     parts = (_puts, _reads, _mixes, _workers, _contenders, _variations, _rest, _simulated)
     wishes = [wish for part in parts for wish in part(scale)]
@@ -119,7 +119,7 @@ def _seconds(row: Row) -> float:
 
 
 def _turns(scale: Scale, names: Sequence[str]) -> list[str]:
-    """The systems round by round, every other round backwards."""
+    """Repeat ``names`` once per round, reversing the order in every second round."""
     return [name for turn in range(scale.rounds) for name in (names if turn % 2 == 0 else names[::-1])]
 
 
@@ -145,7 +145,7 @@ def _puts(scale: Scale) -> list[LayoutOptions]:
     wishes: list[LayoutOptions] = []
     for name in _turns(scale, scale.putters):
         wishes.append((name, Cluster(), rows))
-        if name == "shardraft" and find_program("cc"):  # It makes the slower disk.
+        if name == "shardraft" and find_program("cc"):  # The slow disk is a preloaded library that must be compiled.
             wishes.append((name, Cluster(sync_delay_ms=SYNC_DELAY_MS), slow_rows))
     return wishes
 

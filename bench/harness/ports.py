@@ -1,4 +1,4 @@
-"""What a system must offer to be measured. One small class per system, in ``bench.systems``."""
+"""The interfaces through which the harness drives a system. ``bench.systems`` has the implementations."""
 
 from __future__ import annotations
 
@@ -16,89 +16,89 @@ class Servers(Protocol):
 
     @property
     def pids(self) -> list[int]:
-        """All processes that serve; this one too when the client is a member of the cluster."""
+        """The ids of all server processes, including this process if the client is a member of the cluster."""
 
     def check(self) -> None:
-        """Raise ``StartError`` when a process has ended."""
+        """Raise ``StartError`` if a process has exited."""
 
     def stop(self) -> None: ...
 
 
 class Client(Protocol):
-    """One client in this process. A call that the system does not offer is never made (``System.offers``)."""
+    """A client in this process. The harness makes only the calls that are needed by ``System.offers``."""
 
     async def put(self, key: bytes, value: bytes) -> None:
-        """Write one key; returns once the system's promise on disk holds."""
+        """Write one key, and return once the system has acknowledged it with its durability guarantee."""
 
     async def put_despite_failures(self, key: bytes, value: bytes) -> None:
-        """Write one key, trying again for as long as no server acknowledges it."""
+        """Write one key, retrying until a server acknowledges it."""
 
     async def put_batch(self, items: Sequence[tuple[bytes, bytes]]) -> None:
         """Write many keys with one call, in the way that suits the system best."""
 
     async def put_atomic(self, items: Sequence[tuple[bytes, bytes]]) -> None:
-        """Write many keys, all or nothing."""
+        """Write many keys atomically."""
 
     async def get(self, key: bytes) -> bytes | None:
-        """The strongest read of one key that the system offers."""
+        """Read one key with the strongest consistency that the system offers."""
 
     async def stale_get(self, key: bytes) -> bytes | None:
-        """The cheapest read of one key that may be old."""
+        """Read one key in the cheapest way, which may return a stale value."""
 
     async def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """One call for many keys; used for reading back as well."""
+        """Read many keys with one call. The harness also uses this to verify writes."""
 
     async def scan(self, start: bytes, limit: int) -> list[tuple[bytes, bytes]]:
-        """At most ``limit`` entries in the order of their keys, from ``start``."""
+        """Return at most ``limit`` entries in key order, beginning at ``start``."""
 
     async def scan_all(self) -> list[tuple[bytes, bytes]]:
-        """Every entry, in whatever order is cheapest."""
+        """Return all entries, in whichever order is cheapest."""
 
     async def close(self) -> None: ...
 
 
 class System(Protocol):
-    """A system to be measured, by name."""
+    """The adapter of a system under test."""
 
     name: str
     offers: frozenset[Kind]
     loop: Literal["trio", "asyncio"]
     is_ordered: bool
-    """Whether keys can be scanned in their order, which YCSB E needs."""
+    """Whether keys can be scanned in order, as YCSB E requires."""
     promise: str
-    """What it has done with a write before it acknowledges it, in a few words: stands beside every number."""
+    """The durability guarantee of an acknowledged write, in a few words. It is printed with every result."""
     promise_in_full: str
-    """The same in whole sentences."""
+    """The durability guarantee in full sentences."""
 
     def missing(self) -> str | None:
-        """The sentence with which it is skipped on this machine; None when everything that it needs is here."""
+        """Return the reason why the system cannot run on this machine, or None if all its dependencies exist."""
 
     def version(self) -> str:
-        """Of the server and of the client that drives it."""
+        """Return the versions of the server and of the client library."""
 
     def subject(self, cluster: Cluster) -> str:
-        """What the work is done to, in words: how many members, how many shards."""
+        """Describe the cluster for the report, such as its numbers of members and shards."""
 
     def start(self, directory: Path, cluster: Cluster) -> Servers: ...
 
     async def connect(self, servers: Servers) -> Client:
-        """A client, once the cluster works. Raises ``StartError`` when a process ended."""
+        """Wait until the cluster is ready, and return a client. Raises ``StartError`` if a process has exited."""
 
 
 @runtime_checkable
 class Failing(Protocol):
-    """Servers whose leader can be killed and brought back."""
+    """Servers whose leader can be killed and restarted."""
 
     async def kill_leader(self) -> str:
-        """kill -9 the leader; the name of the process."""
+        """Kill the leader with SIGKILL, and return the name of its process."""
 
     async def restart(self, name: str) -> None:
-        """Start it again, and return when the cluster is whole."""
+        """Restart the named process, and wait until the cluster is healthy."""
 
 
 @attrs.frozen(slots=True)
 class Driven:
-    """What a load generator reported: keys handled, in how many seconds, and their latencies (``histogram.fold``)."""
+    """A load generator's report: the operation count, the duration, and an encoded latency histogram."""
 
     operations: int
     seconds: float
@@ -106,20 +106,20 @@ class Driven:
 
 
 class Driver(Protocol):
-    """A load generator that is a program of its own."""
+    """Runs an external load generator."""
 
     async def prepare(self, row: Row) -> None:
-        """Write what the row reads."""
+        """Write the data that the row reads."""
 
     async def drive(self, row: Row, seconds: float) -> Driven:
-        """Run the program. Raises ``DriverError`` when it fails or its report cannot be read."""
+        """Run the load generator. Raises ``DriverError`` if it fails or its report cannot be parsed."""
 
     async def check(self, row: Row, driven: Sequence[Driven]) -> tuple[int, int]:
-        """Ask the system itself what was done in all runs of the row: how many operations were checked and wrong."""
+        """Verify all runs of the row against the system. Returns the numbers of checked and wrong operations."""
 
 
 class DriverError(Exception):
-    """A load generator failed; the text says how."""
+    """A load generator failed."""
 
 
 @runtime_checkable

@@ -1,4 +1,4 @@
-"""What processes cost, from /proc: CPU seconds, bytes written to the disk, resident memory. Linux only."""
+"""Measures the CPU time, disk writes and resident memory of processes. Linux only, because it reads /proc."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from pathlib import Path
 import attrs
 
 _CPU_CLOCK = 2
-"""CPUCLOCK_SCHED of the kernel's process clocks, which is what clock_getcpuclockid(3) makes."""
+"""The kernel's CPUCLOCK_SCHED, which clock_getcpuclockid(3) puts into the id of a process's CPU clock."""
 _RSS_PERIOD_SECONDS = 1.0
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_seconds(pid: int) -> float:
-    """User and system time of all threads of a process, ended ones too; 0 when the process is gone."""
+    """Return a process's user and system time, including exited threads, or 0 if the process does not exist."""
     try:
         return time.clock_gettime((~pid << 3) | _CPU_CLOCK)
     except OSError:
@@ -39,7 +39,7 @@ def _number(path: Path, field: str) -> int:
     try:
         text = path.read_text()
     except OSError:
-        return 0  # The process is gone, which the row itself notices.
+        return 0  # The process has exited; the row detects that separately.
     for line in text.splitlines():
         if line.startswith(field):
             return int(line.split()[1])
@@ -47,7 +47,7 @@ def _number(path: Path, field: str) -> int:
 
 
 def busy_seconds() -> float:
-    """CPU time of the whole machine since it started, all programs and the kernel, without waiting."""
+    """Return the machine's CPU time since boot, for all processes and the kernel, excluding idle time and iowait."""
     user, nice, system, _idle, _wait, *rest = (
         int(field) for field in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:]
     )
@@ -62,7 +62,7 @@ def own_seconds() -> float:
 
 @attrs.frozen(slots=True)
 class Usage:
-    """What the servers and the client spent between ``Meter.begin`` and ``Meter.end``."""
+    """The resources that the servers and the client used between ``Meter.begin`` and ``Meter.end``."""
 
     seconds: float
     cpu_seconds: float
@@ -83,7 +83,7 @@ class _Reading:
 
 
 class Meter:
-    """Measures the given server processes while work goes on; memory about once a second, on its own thread."""
+    """Measures the resource usage of server processes. A thread samples their memory about once per second."""
 
     def __init__(self, pids: Iterable[int]) -> None:
         self._pids = tuple(pids)

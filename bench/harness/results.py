@@ -1,4 +1,4 @@
-"""Everything measured in a run: rounds of one row put together, rates computed from their sums."""
+"""The results of a run: combines the rounds of each row, and computes rates from their sums."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ PERCENTAGES = (50.0, 99.0, 99.9)
 
 @attrs.frozen(slots=True)
 class Line:
-    """One row of the table: what all rounds of a row on one system gave together.
-
-    ``measurement`` holds their sums, and the highest memory; it is None when any round failed, and ``failure``
-    says how. ``rounds`` are the rates of the single rounds, to see how far they lie apart.
-    """
+    """One line of the table: the combined result of all rounds of one row on one system."""
 
     outcome: Outcome
+    """The first round's outcome, which supplies the labels."""
     measurement: Measurement | None
+    """The sums of all rounds, with the peak memory. None if any round failed."""
     failure: str
+    """The distinct failure messages of the rounds; empty if all succeeded."""
     rounds: tuple[float, ...]
+    """The rate of each round, which shows the variation."""
 
     @property
     def per_second(self) -> float | None:
@@ -37,7 +37,7 @@ class Line:
 
     @property
     def cpu_us_per_operation(self) -> float | None:
-        """None where it means nothing: no operations, or servers that were killed meanwhile."""
+        """The servers' CPU time per operation. None if there were no operations, or if the row killed servers."""
         found = self.measurement
         return 1e6 * found.cpu_seconds / found.operations if found and found.operations and found.cpu_seconds else None
 
@@ -48,13 +48,13 @@ class Line:
 
     @property
     def cores(self) -> float | None:
-        """How much of a core the servers used, all together."""
+        """The servers' combined CPU usage, in cores."""
         found = self.measurement
         return found.cpu_seconds / found.seconds if found and found.cpu_seconds and found.seconds else None
 
 
 class Results:
-    """Lines by row and system."""
+    """The lines of the table, indexed by row key and system name."""
 
     def __init__(self, outcomes: Iterable[Outcome]) -> None:
         grouped: dict[tuple[str, str], list[Outcome]] = {}
@@ -83,7 +83,7 @@ def _join(group: list[Outcome]) -> Line:
 
 
 def add(parts: list[Measurement]) -> Measurement:
-    """Sums, merged histograms, and of memory the highest."""
+    """Combine measurements: sum the counters, merge the histograms, and take the peak memory."""
     seconds = sum(part.seconds for part in parts)
     return Measurement(
         operations=sum(part.operations for part in parts),

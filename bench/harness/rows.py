@@ -1,4 +1,4 @@
-"""The values that a run is made of: rows to measure, blocks of them, and what was measured."""
+"""The data types of a run: rows to measure, blocks of rows, and their results."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import attrs
 
 
 class Kind(StrEnum):
-    """What a row does. Its value is how the row is called in files."""
+    """The type of a row's workload. The values appear in row keys and in JSON."""
 
     PUTS = "puts"
     BATCHES = "batches"
@@ -29,7 +29,7 @@ class Kind(StrEnum):
 
 
 SIMULATED = frozenset({Kind.SIMULATION, Kind.SIMULATED_IDLE})
-"""Rows that are run by a program of their own, which starts no server."""
+"""The kinds of rows that run the simulator in a separate process, and start no servers."""
 
 CONTENDING_ROUTERS = 10
 CONTENTION_MIXES = {
@@ -56,7 +56,7 @@ YCSB_MIXES = {
 
 @attrs.frozen(slots=True, kw_only=True)
 class Cluster:
-    """What a system is started with. ``shards`` and ``sync_delay_ms`` mean something to shardraft only."""
+    """The cluster configuration for a block. ``shards`` and ``sync_delay_ms`` apply only to shardraft."""
 
     members: int = 3
     shards: int = 8
@@ -66,28 +66,28 @@ class Cluster:
 
 @attrs.frozen(slots=True, kw_only=True)
 class Row:
-    """One line to measure.
-
-    ``key`` is the same for every system that runs the same work. ``batch`` is how many keys one call carries,
-    ``records`` how many are written before, ``times`` how often a failover is repeated, or how many seeds are
-    simulated. ``seconds`` is the timed part, ``warm_up_seconds`` the same work before it, or for an idle row the
-    time to come to rest.
-    """
+    """One workload to measure."""
 
     key: str
+    """The row's name, which is the same for every system that runs this workload."""
     kind: Kind
     routers: int = CONTENDING_ROUTERS
     in_flight: int = 1
     batch: int = 1
+    """The number of keys per call."""
     seconds: float = 0.0
+    """The duration of the timed part."""
     warm_up_seconds: float = 0.0
+    """The duration of the untimed load before the timed part. For an idle row, the time allowed to become idle."""
     records: int = 0
+    """The number of keys to write beforehand."""
     mix: str = ""
     times: int = 0
+    """The number of failovers, or of simulated seeds."""
 
     @property
     def unit(self) -> str:
-        """What ``operations`` of its measurement counts."""
+        """The unit of ``Measurement.operations`` for this row."""
         if self.kind in (Kind.BATCHES, Kind.ATOMIC_BATCHES, Kind.PUTS, Kind.FAILOVER):
             return "puts"
         if self.kind is Kind.SCAN:
@@ -100,7 +100,7 @@ class Row:
 
     @property
     def workload(self) -> str:
-        """The work in words; what it is done to is said by ``Block.subject``."""
+        """A description of the workload. ``System.subject`` describes the cluster."""
         many = f"{self.in_flight} in flight"
         work = CONTENTION_MIXES.get(self.mix)
         return {
@@ -128,7 +128,7 @@ class Row:
 
 @attrs.frozen(slots=True, kw_only=True)
 class Block:
-    """Rows that one system runs one after the other, on a cluster that is started for them."""
+    """Rows that one system runs in sequence on a newly started cluster."""
 
     number: int
     system: str
@@ -147,34 +147,36 @@ class Block:
 
 @attrs.frozen(slots=True, kw_only=True)
 class Measurement:
-    """The sums of one row in one round; rates follow from them.
-
-    ``operations`` counts keys (``Row.unit``), ``calls`` what was timed one by one into ``histogram`` (an
-    encoded hdrhistogram of microseconds, empty if there is none). ``cpu_seconds`` and ``disk_bytes`` are of all server
-    processes, ``rss_bytes`` the highest sum of them seen and ``rss_bytes_largest`` the largest one of them.
-    ``others_share`` is how much of the machine programs outside the run took. ``samples`` are single
-    values, such as the gaps of a failover in seconds.
-    """
+    """The totals of one row in one round, from which rates are computed."""
 
     operations: int = 0
+    """The amount of work done, in ``Row.unit``."""
     calls: int = 0
+    """The number of timed calls, each of which is a sample in ``histogram``."""
     seconds: float = 0.0
     histogram: str = ""
+    """An encoded HdrHistogram of latencies in microseconds; empty if none were measured."""
     cpu_seconds: float = 0.0
+    """The total CPU time of the server processes."""
     client_cpu_seconds: float = 0.0
     disk_bytes: int = 0
+    """The total bytes that the server processes wrote to disk."""
     rss_bytes: int = 0
+    """The peak of the servers' combined resident memory."""
     rss_bytes_largest: int = 0
+    """The peak resident memory of the largest server process."""
     others_share: float = 0.0
+    """The fraction of the machine's CPU that processes outside the benchmark used."""
     written: int = 0
     read_back: int = 0
     wrong: int = 0
     samples: tuple[float, ...] = ()
+    """Individual values, such as the gap of each failover in seconds."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
 class Outcome:
-    """What became of one row of one block: a measurement, or the sentence that says why there is none."""
+    """The result of one row in one block: either a measurement or a failure message."""
 
     key: str
     system: str

@@ -1,4 +1,4 @@
-"""Runs the blocks of a plan one after the other, each in its own process, and gathers what they report."""
+"""Runs the blocks of a plan in sequence, each in its own process, and collects their outcomes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from bench.harness.rows import Block, Outcome
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 STOP_SECONDS_MAX = 30.0
-"""For stopping the servers after the last row was reported."""
+"""Time allowed for stopping the servers after the last row was reported."""
 
 
 def run_blocks(
@@ -31,10 +31,11 @@ def run_blocks(
     report: Callable[[Block, Outcome], None],
     command: tuple[str, ...] = (sys.executable, "-m", "bench.harness.block"),
 ) -> list[Outcome]:
-    """Run all blocks; every row of each has an outcome in the result, whatever happened.
+    """Run all blocks, and return an outcome for every row, including the rows that failed.
 
-    A block that takes longer than its own ``seconds_max`` is killed, as is the one that runs when ``seconds_max`` is
-    over, and none begins after that: their rows have failed then. ``report`` is told each outcome at once.
+    A block is killed when it exceeds its own ``seconds_max`` or when the run exceeds ``seconds_max``; in the second
+    case no further block starts. Rows that did not finish are reported as failed. ``report`` is called with each
+    outcome as soon as it arrives.
     """
     deadline = time.monotonic() + seconds_max
     found: list[Outcome] = []
@@ -83,11 +84,11 @@ def _tell(process: subprocess.Popen[bytes], block: Block) -> None:
         process.stdin.write(json.dumps(block.to_json()).encode() + b"\n")
         process.stdin.flush()
     except BrokenPipeError:
-        pass  # It ended at once, and its last words say why.
+        pass  # The process has already exited; ``_exit_reason`` reports why.
 
 
 def _outcomes(process: subprocess.Popen[bytes], deadline: float) -> Iterator[Outcome]:
-    """What the block reports, until it ends or its time is up."""
+    """Yield the outcomes that the block's process prints, until it exits or the deadline passes."""
     lines: queue.SimpleQueue[bytes] = queue.SimpleQueue()
     assert process.stdout is not None
     stdout = process.stdout
@@ -119,21 +120,21 @@ def _last_words(process: subprocess.Popen[bytes], log: Path) -> str:
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
-    """End whatever is left of the block: its client, its servers, its load generators."""
+    """Kill the block's remaining processes: the client, the servers and the load generators."""
     try:
         os.killpg(process.pid, signal.SIGKILL)
     except ProcessLookupError:
-        pass  # All of it has ended.
+        pass  # All its processes have already exited.
     process.wait()
     assert process.stdin is not None
     try:
         process.stdin.close()
     except BrokenPipeError:
-        pass  # What it was told last was not read any more.
+        pass  # The process exited before it read its input.
 
 
 def failures(block: Block, system: System, seen: set[str], reason: str) -> list[Outcome]:
-    """An outcome for each row of the block that has none yet."""
+    """Return a failed outcome for each row of the block that is not in ``seen``."""
     return [
         Outcome(
             key=row.key,

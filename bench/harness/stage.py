@@ -1,4 +1,4 @@
-"""Where the rows of a block run: the client, the servers, what was written so far, and reading it back."""
+"""The state that the rows of a block share, with helpers to load keys, run a measurement and verify writes."""
 
 from __future__ import annotations
 
@@ -27,10 +27,7 @@ POLL_SECONDS = 0.05
 
 
 class Stage:
-    """One client of one running system, shared by the rows of a block.
-
-    ``loaded`` are the keys that reading rows read, each of which holds the ``value_of`` it.
-    """
+    """A running system and its client, shared by the rows of a block."""
 
     def __init__(self, system: System, servers: Servers, client: Client) -> None:
         self.system = system
@@ -38,9 +35,10 @@ class Stage:
         self.client = client
         self.keys = Keys()
         self.loaded: list[bytes] = []
+        """The keys written for the read workloads. Each has the value ``value_of(key)``."""
 
     async def load(self, count: int) -> None:
-        """Make sure that ``count`` keys are there to be read."""
+        """Write new keys until ``loaded`` has at least ``count``."""
         missing = count - len(self.loaded)
         if missing > 0:
             keys = [self.keys.take() for _ in range(missing)]
@@ -48,7 +46,7 @@ class Stage:
             self.loaded += keys
 
     async def write(self, items: Iterable[tuple[bytes, bytes]]) -> None:
-        """Write all items as fast as the system takes them."""
+        """Write all items as fast as the system accepts them."""
         remaining = iter(items)
         batch = LOAD_BATCH if Kind.BATCHES in self.system.offers else 1
 
@@ -64,7 +62,7 @@ class Stage:
                 tasks.start_soon(work)
 
     async def catch_up(self) -> None:
-        """Wait until stale reads see what was loaded."""
+        """Wait until stale reads return the loaded keys. Raises ``StartError`` after ``CATCH_UP_SECONDS_MAX``."""
         deadline = time.monotonic() + CATCH_UP_SECONDS_MAX
         for index in spread(range(len(self.loaded)), CATCH_UP_KEYS):
             key = self.loaded[index]
@@ -75,7 +73,7 @@ class Stage:
                 await anyio.sleep(POLL_SECONDS)
 
     async def measure(self, row: Row, operation: Operation) -> tuple[Load, Usage]:
-        """Warm up with the row's work, then do it with the clock running."""
+        """Warm up with ``operation``, then run and measure it for the row's duration."""
         if row.warm_up_seconds:
             await run_load(operation, row.in_flight, row.warm_up_seconds)
         meter = Meter(self.servers.pids)
@@ -86,7 +84,10 @@ class Stage:
         return load, usage
 
     async def read_back(self, numbers: range) -> tuple[int, int]:
-        """Read keys that were written once, all or evenly chosen ones: how many, and how many are wrong."""
+        """Verify keys that were written once. Returns the numbers of checked keys and wrong values.
+
+        If there are more than ``READ_BACK_KEYS_MAX`` keys, only an evenly spaced sample is read.
+        """
         chosen = [key_of(number) for number in spread(numbers, READ_BACK_KEYS_MAX)]
         parts = iter([chosen[start : start + READ_BACK_BATCH] for start in range(0, len(chosen), READ_BACK_BATCH)])
         wrong = 0
@@ -104,5 +105,5 @@ class Stage:
 
     @staticmethod
     def count_wrong(keys: Sequence[bytes], values: Sequence[bytes | None]) -> int:
-        """How many of the keys did not come with their value."""
+        """Return the number of keys whose value is not ``value_of(key)``."""
         return sum(value != value_of(key) for key, value in zip(keys, values, strict=True))

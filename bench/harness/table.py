@@ -1,4 +1,4 @@
-"""The table that a run prints. Every number in it has its workload, its version and its promise on disk in its row."""
+"""Prints the results table. Each row shows the workload, version and durability guarantee of its numbers."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from bench.harness.rows import Kind
 from bench.harness.targets import targets_of
 
 WIDTH = 220
-"""Where the output is no terminal."""
+"""The table width if the output is not a terminal."""
 BUSY_SHARE = 0.15
-"""A row during which other programs used more of the machine than this is marked."""
+"""A row is flagged if other processes used more than this fraction of the machine's CPU during it."""
 MIB = 1 << 20
 
 
 def print_table(results: Results, sentences: Iterable[str], *, console: Console | None = None) -> None:
-    """Print the rows in the order in which they were first measured, the same work next to each other."""
+    """Print the rows, grouped by workload, in the order in which the workloads were first measured."""
     console = console or Console(width=None if sys.stdout.isatty() else WIDTH, highlight=False)
     table = Table(title="the same work, interleaved, in one run on this machine", show_lines=True)
     for name in ("workload", "system", "on disk before it answers"):
@@ -38,7 +38,7 @@ def print_table(results: Results, sentences: Iterable[str], *, console: Console 
 
 
 def cells(line: Line, results: Results) -> list[Text]:
-    """One row of the table, a text for each column."""
+    """Return the cells of one table row."""
     outcome, found = line.outcome, line.measurement
     head = [outcome.workload, f"{outcome.version or outcome.system}", outcome.promise]
     targets = "\n".join(target.describe(results) for target in targets_of(outcome.key, outcome.system))

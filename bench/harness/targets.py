@@ -1,4 +1,4 @@
-"""What the rows are to reach: each target compares lines of one run, and stands beside the row it belongs to."""
+"""Performance targets. Each bounds a metric, or a ratio of two within one run, and is printed beside its row."""
 
 from __future__ import annotations
 
@@ -11,27 +11,26 @@ from bench.harness.results import Line, Results
 Measure = Callable[[Line], float | None]
 OWN = "shardraft"
 OWN_CLIENTS = (OWN, "shardraft-asyncio")
-"""One client process, on trio and on asyncio; the peers' Python clients run on asyncio."""
+"""shardraft with a client on trio and on asyncio. The other systems' Python clients run on asyncio."""
 
 
 @attrs.frozen(slots=True)
 class Target:
-    """``measure`` of the row ``key`` on ``system``, divided by that of another line unless ``other`` is empty.
-
-    ``other`` is (row, system). ``text`` says in words what is compared.
-    """
+    """A bound on ``measure`` of the row ``key`` on ``system``."""
 
     key: str
     text: str
+    """A description of the metric, for the table."""
     measure: Measure
     bound: float
     at_least: bool
     other: tuple[str, str] = ("", "")
+    """The (row key, system) whose metric is the divisor. If the key is empty, the bound is absolute."""
     other_measure: Measure | None = None
     system: str = OWN
 
     def value(self, results: Results) -> float | None:
-        """None when a line is missing or failed."""
+        """Return the metric or ratio, or None if a required row is missing or failed."""
         own = _of(results.line(self.key, self.system), self.measure)
         if not self.other[0]:
             return own
@@ -42,7 +41,7 @@ class Target:
         return value >= self.bound if self.at_least else value <= self.bound
 
     def describe(self, results: Results) -> str:
-        """As it stands in the table: the value, the bound, and whether it is met."""
+        """Format the target for the table: the value, the bound, and whether the bound is met."""
         value = self.value(results)
         bound = f"{'≥' if self.at_least else '≤'} {_number(self.bound)}"
         if value is None:
@@ -88,7 +87,7 @@ def percent_of_a_core_per_host(line: Line) -> float | None:
 
 
 def median_gap(line: Line) -> float | None:
-    """The upper one of two in the middle, as the table shows it."""
+    """Return the median failover gap. For an even count, use the upper median, as the table does."""
     gaps = sorted(line.measurement.samples) if line.measurement else []
     return gaps[len(gaps) // 2] if gaps else None
 
@@ -153,5 +152,5 @@ TARGETS = (
 
 
 def targets_of(key: str, system: str) -> list[Target]:
-    """The targets that stand beside this row."""
+    """Return the targets of the row ``key`` on ``system``."""
     return [target for target in TARGETS if (target.key, target.system) == (key, system)]

@@ -29,7 +29,7 @@ _KEYS_PER_WORKER = 40
 _ACCOUNTS = {"bank": 1_000, "hot-bank": 3}
 
 Tenure = tuple[int, int, int]
-"""When a holder entered and left a lock, in nanoseconds of the machine's monotonic clock, and its fencing number."""
+"""When a holder acquired and released a lock, in nanoseconds of the monotonic clock, and its fencing number."""
 
 
 class BlockingClient(Protocol):
@@ -46,17 +46,17 @@ class BlockingClient(Protocol):
         """Read both balances (0 if absent) and move 1 atomically, retrying after conflicts."""
 
     def lock(self, name: bytes, /) -> Tenure:
-        """Acquire and release."""
+        """Acquire and release the lock ``name``."""
 
     def first_keys(self, prefix: bytes, count: int, /) -> list[bytes]: ...
 
 
 @runtime_checkable
 class WorkerSystem(Protocol):
-    """A system that offers these rows."""
+    """A system that supports the workloads with worker processes."""
 
     async def blocking_client(self, servers: Servers) -> Callable[[], BlockingClient]:
-        """A picklable function with which each worker connects."""
+        """Return a picklable function that each worker calls to connect."""
 
 
 @attrs.frozen(slots=True)
@@ -66,7 +66,7 @@ class _Report:
 
 
 async def run_workers(stage: Stage, row: Row) -> tuple[Load, Usage, int, int]:
-    """The load, its cost, and how many results were checked and how many of them were wrong."""
+    """Run a row with workers. Returns the load, its resource usage, and the numbers of checked and wrong results."""
     assert isinstance(stage.system, WorkerSystem)
     listed = [PREFIX + key_of(number) for number in range(row.records)]
     await stage.write((key, value_of(key)) for key in listed)
@@ -102,7 +102,11 @@ def _accounts(row: Row) -> list[bytes]:
 
 
 def count_wrong(mix: str, results: list[Any]) -> int:
-    """Tenures must not overlap or go back, a counter must return each number once, and other results must be true."""
+    """Return the number of results that violate the invariant of ``mix``.
+
+    Lock tenures must not overlap, and their fencing numbers must not decrease. A counter must return each number
+    exactly once. All other results must be True.
+    """
     if mix == "lock":
         return sum(earlier[1] > later[0] or earlier[2] > later[2] for earlier, later in pairwise(sorted(results)))
     if mix in ("counter", "transfer", "cross-shard"):
@@ -134,7 +138,7 @@ def _workers(connect: Callable[[], BlockingClient], row: Row) -> Iterator[list[C
 
 
 async def _ask_all(pipes: list[Connection], end_ns: int | None) -> list[Any]:
-    """Let all workers run until ``end_ns`` and return their reports, or with None the results of all their calls."""
+    """Run all workers until ``end_ns`` and return their reports. With None, collect the results of all calls."""
     for pipe in pipes:
         pipe.send(end_ns)
     answers = []

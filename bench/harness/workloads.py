@@ -1,4 +1,4 @@
-"""What each kind of row does, and what it measures."""
+"""Runs and measures each kind of row."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from bench.harness.workers import run_workers
 from bench.harness.ycsb import ycsb
 
 SETTLE_SECONDS = 2.0
-"""Before memory is measured, so that what was just done is finished."""
+"""The delay after loading before the memory measurement ends, so that background work can finish."""
 SEED = 20_14
-"""Of everything drawn at random: each system gets the same keys in the same order."""
+"""The seed of all random choices, so that each system gets the same keys in the same order."""
 
 
 async def run_row(stage: Stage, row: Row) -> Measurement:
-    """Run one row; whatever goes wrong is raised."""
+    """Run one row through the system's client. Errors propagate to the caller."""
     return await _RUN[row.kind](stage, row)
 
 
 async def run_driven_row(stage: Stage, row: Row, driver: Driver) -> Measurement:
-    """Run one row with a load generator that is a program of its own."""
+    """Run one row with an external load generator."""
     await driver.prepare(row)
     warm_up = [await driver.drive(row, row.warm_up_seconds)] if row.warm_up_seconds else []
     meter = Meter(stage.servers.pids)
@@ -72,7 +72,7 @@ async def _writes(stage: Stage, row: Row) -> Measurement:
 
 
 async def _atomic_batches(stage: Stage, row: Row) -> Measurement:
-    """Keys of one batch share a tag, since only the keys of one shard can be written all or nothing."""
+    """Measure atomic batches. The keys of a batch share a hash tag, because a batch must stay within one shard."""
     keys, client = stage.keys, stage.client
     batches: list[list[bytes]] = []
 
@@ -166,7 +166,7 @@ async def _memory(stage: Stage, row: Row) -> Measurement:
 def measurement(
     load: Load | None, usage: Usage, *, written: int = 0, read_back: int = 0, wrong: int = 0
 ) -> Measurement:
-    """Put together what was timed, what was spent and what was checked."""
+    """Combine the timings, the resource usage and the verification counts into a ``Measurement``."""
     return Measurement(
         operations=load.operations if load else 0,
         calls=len(load.latencies_ns) if load else 0,
@@ -197,7 +197,7 @@ async def _contention(stage: Stage, row: Row) -> Measurement:
 async def _failover(stage: Stage, row: Row) -> Measurement:
     load, usage, gaps, read_back, wrong = await failover(stage, row)
     found = measurement(load, usage, written=load.operations, read_back=read_back, wrong=wrong)
-    # What a killed process had spent is gone with it.
+    # The CPU and disk counters of a killed process are lost, so the totals would be wrong.
     return attrs.evolve(found, samples=tuple(gaps), cpu_seconds=0.0, disk_bytes=0)
 
 

@@ -1,7 +1,7 @@
 """The core workloads A to F of the Yahoo Cloud Serving Benchmark (Cooper et al., 2010), with this benchmark's keys.
 
-Every value names the write that made it, and every read is checked: it must never return a write that an
-acknowledged one had replaced before the read began.
+Every value identifies its write, and every read is checked: it must not return a value that an acknowledged write had
+overwritten before the read started.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ class _Table:
             self.ledger.end(write)
 
     def popular(self) -> bytes:
-        """A key by popularity; the hot ones lie anywhere in the order of keys."""
+        """Choose a key with Zipfian popularity. The hot keys are scattered over the key space."""
         return self.keys[self.shuffled[self.ranks.rank()]]
 
     def latest(self) -> bytes:
-        """A key by age: the youngest is the hottest."""
+        """Choose a key with a Zipfian distribution over age, in which the newest key is the hottest."""
         return self.keys[-1 - self.ranks.rank()]
 
     async def read(self, key: bytes) -> int:
@@ -77,7 +77,7 @@ class _Table:
         return 1
 
     async def read_back(self) -> None:
-        """Every record as it stands at the end."""
+        """Check the final value of every record."""
         keys = self.ledger.keys()
         for start in range(0, len(keys), READ_BACK_BATCH):
             part = keys[start : start + READ_BACK_BATCH]
@@ -86,7 +86,10 @@ class _Table:
 
 
 async def ycsb(stage: Stage, row: Row, seed: int) -> tuple[Load, Usage, int, int]:
-    """Run one mix on records of its own: the load, its cost, how many reads were checked, how many were wrong."""
+    """Run one YCSB mix on new records.
+
+    Returns the load, its resource usage, and the numbers of checked and wrong reads.
+    """
     table = _Table(stage, row, seed)
     await table.fill()
     share, random = READ_SHARE[row.mix], table.random.random

@@ -1,4 +1,4 @@
-"""Which record a YCSB operation touches: few are hot, most are cold, and the hot ones lie anywhere."""
+"""The Zipfian distribution with which YCSB chooses records: a few are hot, and most are cold."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ EXPONENT = 0.99
 
 
 class Zipfian:
-    """Ranks drawn beforehand from a seeded generator, so that drawing costs nothing while the clock runs.
+    """A seeded sequence of popularity ranks below ``count``, in which rank 0 is the most frequent.
 
-    ``rank`` 0 is the hottest of ``count``. After ``drawn`` of them the same ones come again.
+    The ranks are generated in advance, so that sampling costs almost nothing during a measurement. The sequence repeats
+    after ``drawn`` ranks.
     """
 
     def __init__(self, count: int, seed: int, drawn: int = 100_000) -> None:

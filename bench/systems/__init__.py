@@ -1,7 +1,20 @@
-"""The systems that can be measured, a module each; a peer's client library is imported only when it is used.
+"""Adapters for the measured systems, which implement the interfaces in ``bench.harness.ports``.
 
-What this package never does: decide what is measured. A system that needs something which is not installed says so
-in a sentence (``System.missing``).
+An adapter never decides what is measured. It imports its client library lazily, and reports missing dependencies
+through ``System.missing``. Start reading at ``shardraft``.
+
+- ``shardraft``: this project, with a trio or an asyncio client.
+- ``slow_sync``: simulates a slow disk for shardraft.
+- ``etcd``: etcd with a Python gRPC client.
+- ``etcd_h2load``: etcd with h2load as the load generator.
+- ``etcd_messages``: encodes and decodes etcd's protobuf messages.
+- ``redis``: Redis with redis-py.
+- ``redis_benchmark``: Redis with redis-benchmark as the load generator.
+- ``nats``: NATS JetStream.
+- ``pysyncobj``: PySyncObj.
+- ``simulator``: shardraft's simulator.
+- ``simulating``: the child process that runs the simulations.
+- ``unoffered``: the base class for clients that support only some calls.
 """
 
 from __future__ import annotations
@@ -10,7 +23,7 @@ from bench.harness.ports import System
 
 
 def all_systems() -> dict[str, System]:
-    """Every system by name, in the order in which they take their turns."""
+    """Return all systems by name."""
     from bench.systems.etcd import Etcd
     from bench.systems.etcd_h2load import EtcdH2load
     from bench.systems.nats import Nats

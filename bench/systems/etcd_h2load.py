@@ -1,7 +1,7 @@
-"""etcd driven natively: h2load sends the same gRPC request over and over, without Python on the client's side.
+"""etcd under load from h2load, which repeats one gRPC request without any Python on the client side.
 
-All puts are of one key and all gets of one key, since h2load has one body per run. That every put was done is seen
-from etcd's revision, which each of them raises by one.
+All puts and gets use the same key, because h2load sends one request body per run. Each put increments etcd's revision,
+which is how the number of puts is verified.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from bench.systems import etcd_messages as messages
 from bench.systems.etcd import Etcd, EtcdClient, EtcdServers, etcd_version
 
 CONNECTIONS = {Kind.PUTS: 1, Kind.GETS: 8, Kind.STALE_GETS: 8}
-"""With which each was fastest."""
+"""The number of connections that gave the highest throughput for each workload."""
 
 
 class H2loadDriver:
@@ -57,7 +57,7 @@ class H2loadDriver:
         else:
             serializable = row.kind is Kind.STALE_GETS
             method, message = messages.RANGE, messages.get_request(self._key, serializable=serializable)
-        # gRPC's own frame: not compressed, then the length.
+        # The gRPC message prefix: a zero byte for "uncompressed", then the length.
         body = self._servers.directory / "h2load.body"
         body.write_bytes(b"\0" + len(message).to_bytes(4, "big") + message)
         at = self._client.follower if row.kind is Kind.STALE_GETS else self._client.leader

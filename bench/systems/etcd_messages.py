@@ -1,7 +1,7 @@
-"""The few messages of etcd's public v3 API that the benchmark uses, straight to and from protobuf's wire format.
+"""Encodes and decodes the protobuf messages of etcd's v3 API that the benchmark uses.
 
-Field numbers are those that etcd documents for ``etcdserverpb`` and ``mvccpb``. Writing them by hand is the
-leanest client that gRPC in Python allows: no generated classes between a call and its bytes.
+The field numbers are from etcd's documentation of ``etcdserverpb`` and ``mvccpb``. Encoding by hand avoids the cost of
+generated classes, and so gives etcd the cheapest possible Python gRPC client.
 """
 
 from __future__ import annotations
@@ -33,64 +33,64 @@ def _varint(number: int) -> bytes:
 
 
 def _field(tag: int, content: bytes) -> bytes:
-    """A length-delimited field."""
+    """Encode a length-delimited field."""
     return bytes((tag << 3 | 2,)) + _varint(len(content)) + content
 
 
 def put_request(key: bytes, value: bytes) -> bytes:
-    """PutRequest: key = 1, value = 2."""
+    """Encode a PutRequest: key = 1, value = 2."""
     return _field(1, key) + _field(2, value)
 
 
 def get_request(key: bytes, *, serializable: bool = False) -> bytes:
-    """RangeRequest for one key: key = 1."""
+    """Encode a RangeRequest for one key: key = 1."""
     return _field(1, key) + (_SERIALIZABLE if serializable else b"")
 
 
 def range_request(start: bytes, limit: int) -> bytes:
-    """RangeRequest for every key from ``start``: range_end = 2 is a zero byte, limit = 3."""
+    """Encode a RangeRequest for all keys from ``start``: range_end = 2 (a zero byte), limit = 3."""
     return _field(1, start or b"\0") + _field(2, b"\0") + b"\x18" + _varint(limit)
 
 
 def prefix_request(prefix: bytes, limit: int) -> bytes:
-    """RangeRequest for the first keys of a prefix that does not end with 0xff."""
+    """Encode a RangeRequest for the first keys of a prefix, which must not end with 0xff."""
     return _field(1, prefix) + _field(2, prefix[:-1] + bytes([prefix[-1] + 1])) + b"\x18" + _varint(limit)
 
 
 def put_if_request(key: bytes, value: bytes, revision: int) -> bytes:
-    """TxnRequest with compare = 1, in which target = 2 is MOD, key = 3 and mod_revision = 6."""
+    """Encode a conditional put as a TxnRequest: compare = 1, with target = 2 (MOD), key = 3 and mod_revision = 6."""
     compare = b"\x10\x02" + _field(3, key) + b"\x30" + _varint(revision)
     return _field(1, compare) + txn_request([put_request(key, value)], puts=True)
 
 
 def lease_request(seconds: int) -> bytes:
-    """LeaseGrantRequest: TTL = 1."""
+    """Encode a LeaseGrantRequest: TTL = 1."""
     return b"\x08" + _varint(seconds)
 
 
 def lock_request(name: bytes, lease: int) -> bytes:
-    """LockRequest: name = 1, lease = 2."""
+    """Encode a LockRequest: name = 1, lease = 2."""
     return _field(1, name) + b"\x10" + _varint(lease)
 
 
 def unlock_request(key: bytes) -> bytes:
-    """UnlockRequest: key = 1."""
+    """Encode an UnlockRequest: key = 1."""
     return _field(1, key)
 
 
 def add_learner_request(peer_url: str) -> bytes:
-    """MemberAddRequest: peerURLs = 1, isLearner = 2."""
+    """Encode a MemberAddRequest: peerURLs = 1, isLearner = 2."""
     return _field(1, peer_url.encode()) + b"\x10\x01"
 
 
 def txn_request(operations: Sequence[bytes], *, puts: bool) -> bytes:
-    """TxnRequest without conditions: success = 2 holds RequestOps, of which request_range is 1 and request_put 2."""
+    """Encode an unconditional TxnRequest: success = 2 holds RequestOps (request_range = 1, request_put = 2)."""
     return b"".join([_field(2, _field(2 if puts else 1, operation)) for operation in operations])
 
 
 @attrs.frozen(slots=True)
 class EtcdStatus:
-    """What a member says of itself and of who leads."""
+    """A member's status: its id, the id of its leader (0 if none), and its revision."""
 
     member: int
     leader: int
@@ -98,14 +98,14 @@ class EtcdStatus:
 
 
 def read_status(message: bytes) -> EtcdStatus:
-    """StatusResponse: header = 1 (member_id = 2, revision = 3), leader = 4."""
+    """Decode a StatusResponse: header = 1 (member_id = 2, revision = 3), leader = 4."""
     fields = dict(_fields(message))
     header = dict(_fields(_bytes(fields[1])))
     return EtcdStatus(_int(header.get(2, 0)), _int(fields.get(4, 0)), _int(header.get(3, 0)))
 
 
 def read_entries(message: bytes) -> list[tuple[bytes, bytes]]:
-    """RangeResponse: kvs = 2, each a KeyValue (key = 1, value = 5)."""
+    """Decode a RangeResponse: kvs = 2, each a KeyValue (key = 1, value = 5)."""
     entries = []
     for tag, content in _fields(message):
         if tag == 2:
@@ -115,23 +115,23 @@ def read_entries(message: bytes) -> list[tuple[bytes, bytes]]:
 
 
 def read_versioned(message: bytes) -> tuple[bytes | None, int]:
-    """Value and mod_revision (3) in the RangeResponse for one key; None and 0 if it is absent."""
+    """Return the value and mod_revision (field 3) from a RangeResponse for one key, or (None, 0) if it is absent."""
     entry = dict(_fields(_bytes(dict(_fields(message)).get(2, b""))))
     return (_bytes(entry.get(5, b"")), _int(entry[3])) if entry else (None, 0)
 
 
 def read_succeeded(message: bytes) -> bool:
-    """TxnResponse: succeeded = 2."""
+    """Returns whether a TxnResponse reports success: succeeded = 2."""
     return bool(dict(_fields(message)).get(2))
 
 
 def read_lease(message: bytes) -> int:
-    """LeaseGrantResponse: ID = 2."""
+    """Return the lease id from a LeaseGrantResponse: ID = 2."""
     return _int(dict(_fields(message))[2])
 
 
 def read_lock(message: bytes) -> tuple[bytes, int]:
-    """LockResponse: key = 2, and the revision (3) of header = 1."""
+    """Return the key and revision from a LockResponse: key = 2, header = 1 (revision = 3)."""
     fields = dict(_fields(message))
     return _bytes(fields[2]), _int(dict(_fields(_bytes(fields[1])))[3])
 
@@ -145,7 +145,7 @@ def read_txn_versioned(message: bytes) -> list[tuple[bytes | None, int]]:
 
 
 def _range_responses(message: bytes) -> list[bytes]:
-    """TxnResponse: responses = 3, each a ResponseOp whose response_range is 1."""
+    """Return the RangeResponses in a TxnResponse: responses = 3, each a ResponseOp (response_range = 1)."""
     responses = [dict(_fields(_bytes(content))) for tag, content in _fields(message) if tag == 3]
     return [_bytes(response.get(1, b"")) for response in responses]
 
@@ -161,7 +161,7 @@ def _int(content: bytes | int) -> int:
 
 
 def _fields(message: bytes) -> Iterator[tuple[int, bytes | int]]:
-    """Tag and content of each field; only the two kinds that these messages hold."""
+    """Yield the number and content of each field. Raises ``ValueError`` unless it is a varint or length-delimited."""
     position, size = 0, len(message)
     while position < size:
         head, position = _read_varint(message, position)

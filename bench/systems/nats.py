@@ -1,4 +1,4 @@
-"""NATS JetStream: a key-value bucket with three copies."""
+"""The NATS JetStream adapter, which uses a key-value bucket with a replica on every server."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ cluster {{ name: "bench", listen: "{route}", routes: [{routes}] }}
 
 
 class NatsServers(Processes):
-    """Servers ``nats-N``, each knowing all routes."""
+    """The server processes ``nats-N``, each configured with the routes to all servers."""
 
     def __init__(self, directory: Path, cluster: Cluster) -> None:
         super().__init__(directory)

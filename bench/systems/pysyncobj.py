@@ -1,7 +1,7 @@
-"""PySyncObj: a replicated dictionary with a journal on every member.
+"""The PySyncObj adapter, which uses a replicated dictionary with a journal on every member.
 
-It is a library and no server: a program that uses it is a member of the cluster. So the benchmark's client is
-one of the members, the others are processes that do nothing else, and the client's own CPU time counts as a server's.
+PySyncObj is a library without a server: the application is a member of the cluster. The benchmark's client is therefore
+one member, and its CPU time is counted as server time. The other members are dedicated processes.
 """
 
 from __future__ import annotations
@@ -23,13 +23,15 @@ from bench.harness.rows import Cluster, Kind
 from bench.systems.unoffered import NothingOffered
 
 ELECTION_SECONDS = (0.4, 0.8)
-"""Of the client, so that it leads and no call has to be forwarded: its best case. The others wait longer."""
+"""The client's election timeout range. It is shorter than that of the other members, so that the client becomes leader
+and no call is forwarded, which is PySyncObj's best case.
+"""
 ELECTION_SECONDS_OTHERS = (15.0, 20.0)
 POLL_SECONDS = 0.1
 
 
 def member(directory: Path, own: str, others: Sequence[str], *, sends_at_once: bool, leads: bool) -> Any:
-    """A replicated dictionary ``values`` with a call ``put(key, value, callback)``."""
+    """Create a member with a replicated dictionary ``values`` and a method ``put(key, value, callback)``."""
     from pysyncobj import SyncObj, SyncObjConf, replicated
 
     class Table(SyncObj):  # type: ignore[misc]  # The library is not typed.
@@ -71,7 +73,7 @@ class PySyncObjServers(Processes):
 
 
 class PySyncObjClient(NothingOffered):
-    """Calls of the member in this process; its own thread answers them."""
+    """Calls the member in this process. PySyncObj runs the completion callbacks on its own thread."""
 
     def __init__(self, table: Any) -> None:
         self._table = table
@@ -139,14 +141,14 @@ class PySyncObj:
         while not (table.isReady() and str(table._getLeader()) == own):
             servers.check()
             await asyncio.sleep(POLL_SECONDS)
-        # The first entry of a leader's term is what makes it able to commit others.
+        # A new leader must commit an entry of its own term before it can commit others.
         client = PySyncObjClient(table)
         await client.put(b"ready", b"")
         return client
 
 
 def main() -> int:
-    """One member that is not the client: python -m bench.systems.pysyncobj OWN AT_ONCE OTHER..."""
+    """Run a member other than the client: python -m bench.systems.pysyncobj OWN AT_ONCE OTHER..."""
     own, at_once, *others = sys.argv[1:]
     random.seed(own)
     table = member(Path.cwd(), own, others, sends_at_once=at_once == "1", leads=False)

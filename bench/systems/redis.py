@@ -1,4 +1,4 @@
-"""Redis: a primary that syncs each write, a replica of it, and a sub-replica of that one for the stale reads."""
+"""The Redis adapter: a primary that syncs each write, a replica, and a sub-replica that serves the stale reads."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CONNECTIONS_MAX = 512
 
 
 class RedisServers(Processes):
-    """``redis-0`` is the primary, each further one a replica of the one before."""
+    """A replication chain: ``redis-0`` is the primary, and each further server replicates from its predecessor."""
 
     def __init__(self, directory: Path, cluster: Cluster) -> None:
         super().__init__(directory)
@@ -37,7 +37,7 @@ class RedisServers(Processes):
             self.start(f"redis-{number}", command)
 
     async def wait_until_whole(self) -> None:
-        """Every replica is linked to the one that it follows."""
+        """Wait until the replication link of every replica is up."""
         from redis.asyncio import Redis
         from redis.exceptions import RedisError
 
@@ -50,13 +50,13 @@ class RedisServers(Processes):
                     if state["role"] == "master" or state["master_link_status"] == "up":
                         break
                 except RedisError:
-                    pass  # It is still starting.
+                    pass  # The server is still starting.
                 await asyncio.sleep(POLL_SECONDS)
             await connection.aclose()
 
 
 class RedisClient(NothingOffered):
-    """redis-py on asyncio, with a connection for each call in flight, as its pool does it."""
+    """redis-py on asyncio. Its pool uses one connection for each call in flight."""
 
     def __init__(self, servers: RedisServers) -> None:
         from redis.asyncio import Redis
@@ -93,7 +93,7 @@ class RedisClient(NothingOffered):
                 return list(found.items())
 
     async def information(self, *, of_last: bool) -> dict[str, Any]:
-        """The server's own counters."""
+        """Return the ``INFO stats`` counters of the last replica if ``of_last`` is set, otherwise of the primary."""
         counters: dict[str, Any] = await (self._last if of_last else self._primary).info("stats")
         return counters
 
@@ -144,7 +144,7 @@ class Redis:
 
 
 def redis_version() -> str:
-    """What the server says of itself, as 7.0.15."""
+    """Return the version that the server reports, such as 7.0.15."""
     program = find_program("redis-server")
     assert program is not None, "a system that is missing is not asked"
     found = re.search(r"v=(\S+)", output_of(program, "--version"))

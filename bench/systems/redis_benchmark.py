@@ -15,12 +15,15 @@ from bench.harness.rows import Cluster, Kind, Row
 from bench.systems.redis import Redis, RedisClient, RedisServers, redis_version
 
 FIRST_REQUESTS = 50_000
-"""redis-benchmark takes a number of requests and no time; from this many follows how many fill the time."""
+"""The number of requests in the first run, and the minimum for later runs.
+
+redis-benchmark takes a request count instead of a duration, so later counts are derived from the measured rate.
+"""
 LOAD_BATCH = 100
 
 
 class RedisBenchmarkDriver:
-    """Runs redis-benchmark against the last replica, on keys as it names them (16 bytes, like all others)."""
+    """Runs redis-benchmark against the last replica. Its key format has 16 bytes, like the harness's own keys."""
 
     def __init__(self, servers: RedisServers, client: RedisClient) -> None:
         self._servers = servers
@@ -64,7 +67,10 @@ class RedisBenchmarkDriver:
 
 
 def _single(cumulative: Sequence[tuple[float, int]]) -> list[tuple[float, int]]:
-    """From how many took at most so long, to how many took so long. The second list repeats the first one's counts."""
+    """Convert cumulative (milliseconds, count) pairs into counts per bucket.
+
+    redis-benchmark prints two distributions of the same samples, so the input contains duplicates.
+    """
     ordered = sorted(set(cumulative), key=lambda pair: (pair[1], pair[0]))
     counts = [ordered[0], *((later[0], later[1] - earlier[1]) for earlier, later in pairwise(ordered))]
     return [(milliseconds, count) for milliseconds, count in counts if count > 0]

@@ -1,4 +1,4 @@
-"""shardraft itself: voter hosts, and one tier of learners for the reading rows."""
+"""The shardraft adapter: voter hosts, and one tier of learners for the read workloads."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ POLL_SECONDS = 0.1
 CALL_SECONDS_MAX = 30.0
 _STALE = Stale()
 _CONFIG = "[planner]\nsplit_bytes = 1_000_000_000_000\nbusy_operations_per_second = 1_000_000_000\n"
-"""A row names its number of shards, so the planner must not split them."""
+"""Prevents automatic splits, because each row specifies its number of shards."""
 
 
 class ShardraftServers(Processes):
@@ -54,12 +54,12 @@ class ShardraftServers(Processes):
         self.start(name, [*command, "--data-dir", data, "--log-level", "warning", *options])
 
     async def view(self, router: Router) -> ClusterView | None:
-        """The cluster as its processes see it, once every one of them answers."""
+        """Return the cluster view, or None unless every process replies."""
         answers = [answer for answer in await router.status() if isinstance(answer, StatusReply)]
         return view_of(answers) if len(answers) == self.cluster.members + self.cluster.readers else None
 
     async def wait_until_whole(self) -> None:
-        """Every shard led, every follower and learner with everything that is committed."""
+        """Wait until all processes reply, every shard has a leader, and every learner's lag is known."""
         while True:
             self.check()
             async with open_router(self.endpoints, timeout_seconds=5.0) as router:
@@ -72,14 +72,14 @@ class ShardraftServers(Processes):
             await anyio.sleep(POLL_SECONDS)
 
     async def leader_of_first_shard(self) -> str:
-        """The name of its process; the cluster is whole."""
+        """Return the process name of the first shard's leader. The cluster must be healthy."""
         async with open_router(self.endpoints, timeout_seconds=5.0) as router:
             view = await self.view(router)
         assert view is not None, "a leader is killed only while the cluster is whole"
         return f"host-{view.shards[0].leader}"
 
     async def kill_leader(self) -> str:
-        """Of the first shard, which in a row about failover is the only one."""
+        """Kill the leader of the first shard, which is the only shard in a failover row."""
         name = await self.leader_of_first_shard()
         self.kill(name)
         return name
@@ -99,7 +99,7 @@ def _is_whole(view: ClusterView, cluster: Cluster) -> bool:
 
 
 class ShardraftClient:
-    """One router, used as a program would."""
+    """One router, used as an application would use it."""
 
     def __init__(self, router: Router, resources: AsyncExitStack) -> None:
         self._router = router
@@ -109,7 +109,7 @@ class ShardraftClient:
         await self._router.put(key, value)
 
     async def put_despite_failures(self, key: bytes, value: bytes) -> None:
-        await self._router.put(key, value)  # Retrying is the router's business.
+        await self._router.put(key, value)  # The router retries by itself.
 
     async def put_batch(self, items: Sequence[tuple[bytes, bytes]]) -> None:
         await self._router.put_many(dict(items))
@@ -161,7 +161,7 @@ class ShardraftWorker:
 
 
 class Shardraft:
-    """This project, from the checkout that the benchmark lies in."""
+    """shardraft, from the checkout that contains the benchmark."""
 
     offers = frozenset(Kind) - SIMULATED
     is_ordered = True

@@ -1,9 +1,9 @@
-"""Simulates as fast as one core allows, and prints what that came to as JSON (``Simulated``).
+"""Runs simulations as fast as one core allows, and prints the result (``Simulated``) as JSON.
 
-    python -m bench.systems.simulating events SEEDS SHARDS LEARNERS     # so many seeds, from 1 on
-    python -m bench.systems.simulating idle SECONDS SHARDS LEARNERS     # hosts without clients, for so long
+    python -m bench.systems.simulating events SEEDS SHARDS LEARNERS     # seeds 1 to SEEDS
+    python -m bench.systems.simulating idle SECONDS SHARDS LEARNERS     # no clients, for SECONDS of real time
 
-A broken promise is an error, and ends the program with its traceback.
+An invariant violation ends the program with a traceback.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ IDLE_STEP_SIMULATED_SECONDS = 5.0
 
 @attrs.frozen(slots=True)
 class Simulated:
-    """How much was simulated in how many seconds, how many things were checked afterwards, and how many were wrong."""
+    """The simulated events or seconds, the real time that they took, and the numbers of checked and wrong results."""
 
     operations: int
     seconds: float
@@ -37,7 +37,10 @@ class Simulated:
 
 
 def simulate_events(first: SimulationOptions, seeds: int) -> Simulated:
-    """Events of whole simulations, from making the world to judging it; the first must take the same way again."""
+    """Time ``seeds`` complete simulations, including setup and final checks, and count their events.
+
+    The first seed is then simulated again, and must give the same trace hash.
+    """
     simulate(attrs.evolve(first, seconds=WARM_UP_SIMULATED_SECONDS))
     begun = time.perf_counter()
     reports = [simulate(attrs.evolve(first, seed=first.seed + number)) for number in range(seeds)]
@@ -48,7 +51,7 @@ def simulate_events(first: SimulationOptions, seeds: int) -> Simulated:
 
 
 def simulate_idle(seconds: float, shards: int, learners: tuple[int, ...]) -> Simulated:
-    """Simulated seconds in which nobody asks anything of hosts that are settled, and must be so at the end."""
+    """Simulate a settled cluster without clients for ``seconds`` of real time. It must still be settled at the end."""
     nobody = WorkloadOptions(clients=0, tasks=0)
     options = SimulationOptions(seed=1, shards=shards, learners=learners, config=HostConfig(), workload=nobody)
     world = World(options)

@@ -1,4 +1,4 @@
-"""The simulated world, measured for itself: how much of it one core simulates in a second."""
+"""The adapter that measures the simulator's own speed on one core."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from shardraft import __version__, build
 
 
 class NoServers:
-    """Nothing runs between the rows; ``cluster`` is what is simulated."""
+    """A ``Servers`` without processes. ``cluster`` is the configuration to simulate."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -36,7 +36,7 @@ class NoServers:
 
 
 class SimulatorDriver:
-    """Runs ``bench.systems.simulating`` in a process of its own, so that nothing else of a block slows it down."""
+    """Runs ``bench.systems.simulating`` in its own process, so that the harness does not slow it down."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -63,7 +63,7 @@ class SimulatorDriver:
 
 
 class Simulator:
-    """This project's simulator, from the checkout that the benchmark lies in."""
+    """shardraft's simulator, from the checkout that contains the benchmark."""
 
     name = "simulator"
     offers = SIMULATED

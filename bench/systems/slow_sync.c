@@ -1,7 +1,7 @@
-/* A slower disk: every write that is synced, and every sync, returns SLOW_SYNC_NS nanoseconds later.
+/* Simulates a slow disk: every sync and every O_DSYNC write returns SLOW_SYNC_NS nanoseconds later.
 
-   It is loaded before a server (LD_PRELOAD), so that the delay is where a slower disk would spend it and the server knows
-   nothing of it. See slow_sync.py. */
+   The library is loaded with LD_PRELOAD, so the delay occurs where a slow disk would cause it, and the server runs
+   unmodified. See slow_sync.py. */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>

@@ -1,7 +1,7 @@
-"""A slower disk beneath ``shardraft``: every synced write takes longer by a fixed time.
+"""Simulates a slow disk for shardraft by adding a fixed delay to every sync and synchronous write.
 
-The delay is spent in the C library's calls (``slow_sync.c``), which is where a slower disk would spend it: the hosts
-are those of every other row, and know nothing of it. The product has no such switch.
+A preloaded library (``slow_sync.c``) adds the delay inside the C library's calls, where a slow disk would cause it. The
+hosts therefore run unmodified, and the product needs no setting for it.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ SOURCE = Path(__file__).with_suffix(".c")
 
 
 def slower_disk(directory: Path, delay_ms: float) -> dict[str, str]:
-    """The environment of processes whose syncs take ``delay_ms`` more. Raises ``StartError`` without a C compiler.
+    """Return the environment for processes whose syncs take ``delay_ms`` longer.
 
-    ``directory`` gets the library that does it, and stays as long as they run.
+    The library is compiled into ``directory``, which must exist as long as those processes run. Raises ``StartError``
+    if there is no C compiler.
     """
     directory.mkdir(parents=True, exist_ok=True)
     library = directory / "slow_sync.so"

@@ -1,4 +1,4 @@
-"""The calls that a client does not have: the plan never asks for them, and a bug that does so fails loudly."""
+"""Default implementations of unsupported client calls. They raise, because the plan must never request them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def _refuse(what: str) -> NoReturn:
 
 
 class NothingOffered:
-    """Base of clients that offer only some calls."""
+    """The base class of clients that support only some calls."""
 
     async def put(self, key: bytes, value: bytes) -> None:
         _refuse("put")
