@@ -1,4 +1,4 @@
-"""A system in this process: a dictionary that yields to other tasks on every call, and lies when told to."""
+"""A fake in-process system: a dictionary that yields to other tasks on every call, with injectable faults."""
 
 from __future__ import annotations
 
@@ -40,7 +40,12 @@ class FakeServers:
 
 
 class FakeClient(NothingOffered):
-    """``lost``: every so many puts one is acknowledged and forgotten. ``stale``: reads show what was there first."""
+    """A client with optional faults.
+
+    - ``lost``: every Nth put is acknowledged but dropped; 0 disables this.
+    - ``stale``: single-key reads return the first value that was written.
+    - ``fails``: every put raises ``ConnectionError``.
+    """
 
     def __init__(self, *, lost: int = 0, stale: bool = False, fails: bool = False) -> None:
         self.values: dict[bytes, bytes] = {}

@@ -1,4 +1,4 @@
-"""The rows with contention notice wrong results."""
+"""The contention workloads detect wrong results."""
 
 import anyio
 
@@ -6,18 +6,18 @@ from bench.harness.load import run_load
 from bench.harness.workers import count_wrong
 
 
-def test_overlapping_holders_and_falling_fencing_numbers_are_found():
+def test_overlapping_holders_and_decreasing_fencing_numbers_are_detected():
     assert count_wrong("lock", [(30, 40, 9), (10, 20, 7)]) == 0
     assert count_wrong("lock", [(15, 40, 9), (10, 20, 7)]) == 1
     assert count_wrong("lock", [(30, 40, 5), (10, 20, 7)]) == 1
 
 
-def test_a_lost_or_repeated_increment_is_found():
+def test_a_lost_or_repeated_increment_is_detected():
     assert count_wrong("counter", [2, 3, 1]) == 0
     assert count_wrong("counter", [1, 2, 2]) == count_wrong("counter", [1, 2, 4]) == 1
 
 
-def test_every_contender_makes_a_call_even_if_it_starts_after_the_time_is_over():
+def test_every_contender_makes_a_call_even_if_it_starts_after_the_deadline():
     async def call():
         return 1
 

@@ -1,11 +1,11 @@
-"""Which value belongs to which key, and what a key that is written again and again may hold."""
+"""Key and value generation, and the ledger of values that an overwritten key may have."""
 
 from __future__ import annotations
 
 from bench.harness.keys import KEY_BYTES, VALUE_BYTES, Keys, Ledger, key_of, spread, value_of
 
 
-def test_keys_and_values_have_their_sizes_and_no_two_keys_are_equal() -> None:
+def test_keys_are_unique_and_keys_and_values_have_fixed_sizes() -> None:
     keys = Keys()
     taken = [keys.take() for _ in range(10_000)]
     assert len(set(taken)) == len(taken)
@@ -14,17 +14,17 @@ def test_keys_and_values_have_their_sizes_and_no_two_keys_are_equal() -> None:
     assert taken[:3] == [key_of(0), key_of(1), key_of(2)]
 
 
-def test_neighbours_lie_far_apart() -> None:
+def test_consecutive_numbers_give_scattered_keys() -> None:
     first_bytes = {key_of(number)[:1] for number in range(64)}
     assert len(first_bytes) == 16
 
 
-def test_a_spread_holds_both_ends_and_no_more_than_asked() -> None:
+def test_spread_includes_both_ends_and_respects_the_maximum_count() -> None:
     assert spread(range(5), 10) == [0, 1, 2, 3, 4]
     assert spread(range(100, 200), 3) == [100, 149, 199]
 
 
-def test_a_key_holds_what_was_written_last() -> None:
+def test_a_read_must_return_the_last_acknowledged_write() -> None:
     ledger = Ledger()
     key = key_of(1)
     old = ledger.begin(key)
@@ -36,7 +36,7 @@ def test_a_key_holds_what_was_written_last() -> None:
     assert not ledger.may_hold(key, old.value, floor)
 
 
-def test_of_overlapping_writes_either_may_be_seen() -> None:
+def test_a_read_may_return_either_of_two_concurrent_writes() -> None:
     ledger = Ledger()
     key = key_of(1)
     one, other = ledger.begin(key), ledger.begin(key)
@@ -45,7 +45,7 @@ def test_of_overlapping_writes_either_may_be_seen() -> None:
     assert all(ledger.may_hold(key, write.value, ledger.floor(key)) for write in (one, other))
 
 
-def test_a_read_that_began_before_a_write_ended_may_see_the_former_one() -> None:
+def test_a_read_concurrent_with_a_write_may_return_the_previous_value() -> None:
     ledger = Ledger()
     key = key_of(1)
     old = ledger.begin(key)
@@ -55,7 +55,7 @@ def test_a_read_that_began_before_a_write_ended_may_see_the_former_one() -> None
     assert ledger.may_hold(key, old.value, floor)
 
 
-def test_foreign_damaged_and_missing_values_are_found() -> None:
+def test_missing_values_corrupt_values_and_values_of_other_keys_are_detected() -> None:
     ledger = Ledger()
     key = key_of(1)
     write = ledger.begin(key)

@@ -1,4 +1,4 @@
-"""Results, targets and the table: no number without its workload, its version and its promise on disk."""
+"""Results, targets and the table. Every number must have a workload, a version and a durability guarantee."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def printed(results: Results) -> str:
     return text.getvalue()
 
 
-def test_rates_follow_from_the_sums_of_all_rounds() -> None:
+def test_rates_are_computed_from_the_sums_of_all_rounds() -> None:
     second = attrs.evolve(MEASURED, operations=30_000, cpu_seconds=3.0, rss_bytes=5 << 20)
     line = Results([outcome("puts-1", "etcd"), outcome("puts-1", "etcd", second)]).line("puts-1", "etcd")
     assert line is not None
@@ -71,34 +71,34 @@ def test_one_failed_round_fails_the_row() -> None:
 
 
 @pytest.mark.parametrize("missing", ["workload", "version", "promise"])
-def test_a_number_without_workload_version_or_promise_cannot_exist(missing: str) -> None:
+def test_a_measurement_requires_a_workload_a_version_and_a_durability_guarantee(missing: str) -> None:
     fields = outcome("puts-1", "etcd").to_json() | {missing: ""}
     with pytest.raises(AssertionError, match="a number has its"):
         Outcome.from_json(fields)
 
 
-def test_a_row_has_either_a_number_or_a_reason() -> None:
+def test_an_outcome_has_either_a_measurement_or_a_failure() -> None:
     with pytest.raises(AssertionError):
         outcome("puts-1", "etcd", None)
     with pytest.raises(AssertionError):
         outcome("puts-1", "etcd", MEASURED, "failed too")
 
 
-def test_the_row_of_a_number_names_workload_version_and_promise() -> None:
+def test_a_table_row_shows_the_workload_version_and_durability_guarantee() -> None:
     lines = [line for line in printed(Results([outcome("puts-1", "etcd")])).splitlines() if "5,000 puts/s" in line]
     assert len(lines) == 1
     for text in ("puts-1 in words", "etcd 1.0", "on a majority", "2.00", "9.01", "100", "500"):
         assert text in lines[0]
 
 
-def test_a_failed_row_says_so_and_shows_no_number() -> None:
+def test_a_failed_row_shows_its_error_and_no_rate() -> None:
     text = printed(Results([outcome("puts-1", "etcd", None, "read back something else: 3 of 9 wrong")]))
     assert "FAILED" in text
     assert "3 of 9 wrong" in text.replace("\n", "")
     assert "puts/s" not in text
 
 
-def test_a_target_stands_beside_its_row_with_value_and_verdict() -> None:
+def test_a_target_is_printed_beside_its_row_with_its_value_and_verdict() -> None:
     slower = attrs.evolve(MEASURED, operations=2_000)
     text = printed(Results([outcome("puts-64", "shardraft"), outcome("puts-64", "etcd", slower)]))
     assert "rate / etcd's: 5, ≥ 4 ✓" in text
@@ -113,19 +113,19 @@ def test_a_target_is_missed_below_its_bound_and_unknown_when_a_row_failed() -> N
     assert target.value(Results([outcome("puts-64", "shardraft"), outcome("puts-64", "etcd", None, "x")])) is None
 
 
-def test_the_gaps_of_a_failover_have_their_targets() -> None:
+def test_failover_targets_check_the_median_and_the_longest_gap() -> None:
     gaps = attrs.evolve(MEASURED, samples=(0.1, 0.2, 0.9))
     text = printed(Results([outcome("failover", "shardraft", gaps)]))
     assert "median gap in s: 0.2, ≤ 0.3 ✓" in text
     assert "longest gap in s: 0.9, ≤ 0.6 ✗" in text
 
 
-def test_other_programs_that_disturbed_a_row_are_named() -> None:
+def test_the_table_reports_cpu_usage_by_other_processes() -> None:
     text = printed(Results([outcome("puts-1", "etcd", attrs.evolve(MEASURED, others_share=0.5))]))
     assert "others took 50%" in text
 
 
-def test_json_holds_everything_and_the_picture_is_written(tmp_path: Path) -> None:
+def test_the_results_are_saved_as_json_and_as_a_plot(tmp_path: Path) -> None:
     rows = [
         outcome(key, "shardraft") for key in ("puts-1", "puts-64", "puts-256", "puts-256-shards-8", "stale-gets-64")
     ]

@@ -1,4 +1,4 @@
-"""Blocks run in processes of their own, which may crash, hang or say less than they should."""
+"""Blocks run in child processes, which may crash, hang or report only some of their rows."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ def run_script(
     )
 
 
-def test_what_a_block_reports_is_the_result_and_its_directory_goes(tmp_path: Path) -> None:
+def test_a_complete_block_returns_its_outcomes_and_its_directory_is_deleted(tmp_path: Path) -> None:
     assert [outcome.failure for outcome in run_script(tmp_path, REPORT.format(count=2, then=""))] == ["seen", "seen"]
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_block_that_dies_fails_its_other_rows_with_its_last_words(tmp_path: Path) -> None:
+def test_a_crashed_block_fails_its_remaining_rows_with_its_last_log_line(tmp_path: Path) -> None:
     first, second = run_script(tmp_path, REPORT.format(count=1, then="sys.exit('no more')"))
     assert (first.failure, second.key) == ("seen", "puts-2")
     assert second.failure == "the client ended with code 1: no more"
@@ -59,34 +59,36 @@ def test_a_block_that_hangs_is_killed(tmp_path: Path, monkeypatch: pytest.Monkey
     assert [outcome.failure for outcome in outcomes] == ["seen", "it timed out"]
 
 
-def test_the_block_that_runs_when_the_time_is_over_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_running_block_is_killed_at_the_deadline_of_the_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("bench.harness.runner.STOP_SECONDS_MAX", 0.1)
     script = REPORT.format(count=1, then="import signal; signal.pause()")
     outcomes = run_script(tmp_path, script, seconds_max=600.0, run_seconds_max=0.5)
     assert [outcome.failure for outcome in outcomes] == ["seen", "it timed out"]
 
 
-def test_when_the_time_is_used_up_the_rest_is_not_run(tmp_path: Path) -> None:
+def test_no_block_starts_after_the_deadline_of_the_run(tmp_path: Path) -> None:
     outcomes = run_script(tmp_path, "raise SystemExit('must not run')", run_seconds_max=-1.0)
     assert {outcome.failure for outcome in outcomes} == {"not run: the time for the whole run is used up"}
     assert [outcome.key for outcome in outcomes] == ["puts-1", "puts-2"]
 
 
-def test_a_system_that_is_not_installed_is_skipped_with_a_sentence() -> None:
+def test_a_system_that_is_not_installed_is_skipped_with_a_message() -> None:
     systems = {"here": FakeSystem("here"), "gone": FakeSystem("gone", missing="gone is not installed")}
     found, sentences = usable(dict(systems), [])
     assert list(found) == ["here"]
     assert sentences == ["gone is skipped: gone is not installed."]
 
 
-def test_only_the_systems_asked_for_are_used_and_an_unknown_one_is_an_error() -> None:
+def test_only_the_requested_systems_are_used_and_an_unknown_name_is_an_error() -> None:
     systems = {"one": FakeSystem("one"), "two": FakeSystem("two")}
     assert list(usable(dict(systems), ["two"])[0]) == ["two"]
     with pytest.raises(SystemExit, match="no system called three"):
         usable(dict(systems), ["three"])
 
 
-def test_a_server_that_ends_is_noticed_with_its_last_words(tmp_path: Path) -> None:
+def test_an_exited_server_is_reported_with_its_last_log_line(tmp_path: Path) -> None:
     servers = Processes(tmp_path)
     servers.start("quick", [sys.executable, "-c", "print('a word'); raise SystemExit(3)"])
     os.waitid(os.P_PID, servers.pids[0], os.WEXITED | os.WNOWAIT)
@@ -94,7 +96,7 @@ def test_a_server_that_ends_is_noticed_with_its_last_words(tmp_path: Path) -> No
         servers.check()
 
 
-def test_servers_stop_and_a_killed_one_starts_again(tmp_path: Path) -> None:
+def test_servers_can_be_killed_restarted_and_stopped(tmp_path: Path) -> None:
     servers = Processes(tmp_path)
     servers.start("one", [sys.executable, "-c", "import signal; signal.pause()"])
     servers.kill("one")
@@ -110,7 +112,7 @@ def test_free_ports_are_all_different() -> None:
     assert len(set(free_ports(20))) == 20
 
 
-def test_the_meter_sees_the_work_of_a_process() -> None:
+def test_the_meter_measures_the_cpu_and_memory_of_a_process() -> None:
     meter = Meter([os.getpid()])
     meter.begin()
     before = own_seconds()
@@ -122,5 +124,5 @@ def test_the_meter_sees_the_work_of_a_process() -> None:
     assert usage.seconds > 0
 
 
-def test_a_process_that_is_gone_has_used_nothing() -> None:
+def test_a_nonexistent_process_has_zero_cpu_time() -> None:
     assert cpu_seconds(2**22 + 1) == 0

@@ -1,4 +1,4 @@
-"""The rows about the simulator: what they count, what they check, and what stands beside them."""
+"""The rows that measure the simulator: their counts, checks and targets."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from shardraft.sim.run import simulate
 SHORT = SimulationOptions(seed=1, seconds=1.0)
 
 
-def test_events_are_those_of_all_seeds_and_the_first_is_simulated_twice() -> None:
+def test_events_are_summed_over_all_seeds_and_the_first_seed_is_repeated() -> None:
     found = simulating.simulate_events(SHORT, 2)
     reports = [simulate(attrs.evolve(SHORT, seed=seed)) for seed in (1, 2)]
     assert found.operations == sum(report.events for report in reports) > 0
@@ -31,7 +31,7 @@ def test_events_are_those_of_all_seeds_and_the_first_is_simulated_twice() -> Non
     assert found.seconds > 0
 
 
-def test_a_seed_that_does_not_repeat_itself_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_nondeterministic_seed_is_counted_as_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
     runs = 0
 
     def forgetful(options: SimulationOptions) -> Report:
@@ -49,7 +49,7 @@ def test_idle_hosts_are_simulated_for_the_time_given_and_must_be_settled() -> No
     assert (found.checked, found.wrong) == (1, 0)
 
 
-def test_idle_hosts_that_do_not_settle_are_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_hosts_that_do_not_settle_are_counted_as_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(simulating, "SETTLE_SIMULATED_SECONDS", 0.0)
     monkeypatch.setattr(simulating, "IDLE_STEP_SIMULATED_SECONDS", 0.001)
     assert simulating.simulate_idle(0.0, 1, ()).wrong == 1
@@ -58,7 +58,7 @@ def test_idle_hosts_that_do_not_settle_are_wrong(monkeypatch: pytest.MonkeyPatch
 class _Kept(BlockRunner):
     outcomes: list[Outcome]
 
-    def report(self, outcome: Outcome) -> None:  # type: ignore[override]  # An instance of it is told here.
+    def report(self, outcome: Outcome) -> None:  # type: ignore[override]  # The base method is static.
         self.outcomes.append(outcome)
 
 
@@ -70,7 +70,7 @@ def outcome_of(row: Row, cluster: Cluster) -> Outcome:
     return runner.outcomes[0]
 
 
-def test_a_row_runs_in_a_process_of_its_own_and_says_what_was_simulated() -> None:
+def test_a_simulator_row_runs_in_a_child_process_and_describes_its_workload() -> None:
     found = outcome_of(Row(key="simulator-idle", kind=Kind.SIMULATED_IDLE, seconds=0.01), Cluster(shards=2))
     assert found.measurement is not None, found.failure
     assert found.workload == "simulated seconds per second, idle; 3 hosts, 2 shards"
@@ -79,7 +79,7 @@ def test_a_row_runs_in_a_process_of_its_own_and_says_what_was_simulated() -> Non
     assert (found.measurement.read_back, found.measurement.wrong) == (1, 0)
 
 
-def test_a_simulation_that_fails_fails_its_row_with_its_last_words() -> None:
+def test_a_failed_simulation_fails_its_row_with_its_error_output() -> None:
     found = outcome_of(Row(key="simulator-idle", kind=Kind.SIMULATED_IDLE), Cluster(shards=-1))
     assert found.measurement is None
     assert "the simulation failed: " in found.failure

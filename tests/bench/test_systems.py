@@ -1,4 +1,4 @@
-"""What the adapters say of themselves, and the formats that they read and write by hand."""
+"""The adapters' descriptions of their systems, their hand-written codecs and parsers, and the slow disk."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from bench.systems.redis_benchmark import _single
 from bench.systems.slow_sync import slower_disk
 
 
-def test_every_system_says_what_it_promises_and_needs() -> None:
+def test_every_system_reports_its_durability_guarantee_and_missing_dependencies() -> None:
     for name, system in all_systems().items():
         assert system.name == name
         assert system.promise
@@ -27,7 +27,7 @@ def test_every_system_says_what_it_promises_and_needs() -> None:
         assert system.missing() is None or "installed" in (system.missing() or "")
 
 
-def test_those_that_do_not_sync_each_write_say_so() -> None:
+def test_systems_that_do_not_sync_each_write_report_it_in_their_guarantee() -> None:
     silent = {name for name, system in all_systems().items() if "no fsync" in system.promise}
     assert silent == {"nats", "pysyncobj", "pysyncobj-at-once"}
     assert find_system("redis").promise == "fsync on the primary alone"
@@ -38,18 +38,18 @@ def test_the_subject_of_shardraft_names_hosts_shards_learners_and_delay() -> Non
     assert subject == "1 host, 64 shards, 2 learners, 5 ms added to each sync"
 
 
-def test_a_put_of_etcd_is_protobuf() -> None:
+def test_an_etcd_put_is_encoded_as_protobuf() -> None:
     assert messages.put_request(b"k", b"v" * 200) == b"\x0a\x01k\x12\xc8\x01" + b"v" * 200
 
 
-def test_gets_and_ranges_of_etcd_are_protobuf() -> None:
+def test_etcd_gets_and_ranges_are_encoded_as_protobuf() -> None:
     assert messages.get_request(b"k") == b"\x0a\x01k"
     assert messages.get_request(b"k", serializable=True) == b"\x0a\x01k\x38\x01"
     assert messages.range_request(b"", 300) == b"\x0a\x01\x00\x12\x01\x00\x18\xac\x02"
     assert messages.txn_request([b"\x0a\x01k"], puts=False) == b"\x12\x05\x0a\x03\x0a\x01k"
 
 
-def test_answers_of_etcd_are_read() -> None:
+def test_etcd_responses_are_decoded() -> None:
     entry = b"\x0a\x01k\x10\x05\x2a\x01v"
     answer = b"\x0a\x02\x18\x07\x12" + bytes([len(entry)]) + entry + b"\x20\x01"
     assert messages.read_entries(answer) == [(b"k", b"v")]
@@ -62,7 +62,7 @@ def test_answers_of_etcd_are_read() -> None:
         messages.read_entries(b"\x09" + bytes(8))
 
 
-def test_cumulative_counts_become_single_ones() -> None:
+def test_cumulative_counts_are_converted_to_counts_per_bucket() -> None:
     assert _single([(0.1, 5), (0.2, 8), (0.2, 8), (0.3, 10), (0.4, 10)]) == [(0.1, 5), (0.2, 3), (0.3, 2)]
 
 
@@ -95,7 +95,9 @@ print(time.monotonic() - begun)
         (0, "os.pwrite(fd, b'a', 0)", False),
     ],
 )
-def test_the_slower_disk_delays_what_is_synced(tmp_path: Path, flags: int, call: str, is_slow: bool) -> None:
+def test_the_slow_disk_delays_only_syncs_and_synchronous_writes(
+    tmp_path: Path, flags: int, call: str, is_slow: bool
+) -> None:
     command = [sys.executable, "-c", SYNCING, str(tmp_path / "file"), str(flags), call]
     ran = subprocess.run(command, env=slower_disk(tmp_path, 1_500), capture_output=True, text=True, check=True)
     assert (float(ran.stdout) >= 1.5) is is_slow

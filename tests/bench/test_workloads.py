@@ -1,4 +1,4 @@
-"""Every kind of row on a system that is a dictionary, and what happens when that dictionary lies."""
+"""Runs each kind of row on the fake system, with and without injected faults."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def run(row: Row, client: FakeClient | None = None) -> Measurement:
 
 
 @pytest.mark.parametrize("kind", ROWS)
-def test_a_row_counts_what_it_did_and_reads_it_back(kind: Kind) -> None:
+def test_a_row_counts_its_operations_and_verifies_them(kind: Kind) -> None:
     found = run(ROWS[kind])
     assert found.wrong == 0
     assert found.calls > 0
@@ -56,20 +56,20 @@ def test_every_mix_runs_and_checks_every_read(mix: str) -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.PUTS, Kind.BATCHES, Kind.YCSB])
-def test_an_acknowledged_write_that_is_gone_is_found(kind: Kind) -> None:
+def test_a_lost_acknowledged_write_is_detected(kind: Kind) -> None:
     assert run(ROWS[kind], FakeClient(lost=7)).wrong > 0
 
 
 @pytest.mark.parametrize("kind", [Kind.GETS, Kind.GET_MANY, Kind.SCAN])
-def test_a_read_of_something_else_is_found(kind: Kind) -> None:
+def test_a_read_of_a_wrong_value_is_detected(kind: Kind) -> None:
     assert run(ROWS[kind], FakeClient(lost=7)).wrong > 0
 
 
-def test_a_read_of_a_replaced_value_is_found() -> None:
+def test_a_read_of_an_overwritten_value_is_detected() -> None:
     assert run(ROWS[Kind.YCSB], FakeClient(stale=True)).wrong > 0
 
 
-def test_wrong_values_are_all_counted_although_parts_are_read_at_once() -> None:
+def test_concurrent_read_back_counts_every_wrong_value() -> None:
     client = FakeClient()
     system = FakeSystem(client=client)
     stage = Stage(system, FakeServers(), client)
@@ -89,7 +89,7 @@ def test_idle_and_memory_count_no_operations(monkeypatch: pytest.MonkeyPatch) ->
     assert (found.written, found.read_back, found.wrong) == (200, 200, 0)
 
 
-def test_a_failover_kills_as_often_as_asked_and_measures_a_gap_each(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failover_row_measures_one_gap_for_each_kill(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("bench.harness.failover.CALM_SECONDS", 0.05)
     found = run(Row(key="failover", kind=Kind.FAILOVER, times=3))
     assert len(found.samples) == 3
@@ -98,7 +98,7 @@ def test_a_failover_kills_as_often_as_asked_and_measures_a_gap_each(monkeypatch:
     assert found.read_back == found.operations > 0
 
 
-def test_the_longest_gap_is_that_of_neighbours_within_the_time() -> None:
+def test_the_longest_gap_considers_only_gaps_that_overlap_the_interval() -> None:
     moments = [0.0, 5.0, 5.1, 7.0, 7.1, 20.0]
     assert longest_gap(moments, 5.05, 8.0) == pytest.approx(12.9), "a gap that begins within the time counts"
     assert longest_gap(moments, 5.05, 7.0) == pytest.approx(1.9)
@@ -114,7 +114,7 @@ def test_a_load_ends_with_the_first_error_of_a_call() -> None:
     assert describe(caught.value) == "ConnectionError: down"
 
 
-def test_few_records_are_hot() -> None:
+def test_zipfian_ranks_are_skewed_and_repeat() -> None:
     ranks = Zipfian(1_000, seed=1, drawn=10_000)
     drawn = [ranks.rank() for _ in range(10_000)]
     assert drawn.count(0) > 20 * drawn.count(500)
@@ -126,7 +126,7 @@ def test_few_records_are_hot() -> None:
 class _Kept(BlockRunner):
     outcomes: list[Outcome]
 
-    def report(self, outcome: Outcome) -> None:  # type: ignore[override]  # An instance of it is told here.
+    def report(self, outcome: Outcome) -> None:  # type: ignore[override]  # The base method is static.
         self.outcomes.append(outcome)
 
 
@@ -138,19 +138,19 @@ def run_block(client: FakeClient, *rows: Row) -> list[Outcome]:
     return runner.outcomes
 
 
-def test_a_row_that_reads_back_something_else_has_no_number() -> None:
+def test_a_row_that_reads_back_wrong_values_fails_without_a_measurement() -> None:
     [found] = run_block(FakeClient(lost=7), ROWS[Kind.PUTS])
     assert found.measurement is None
     assert found.failure.startswith("read back something else: ")
 
 
-def test_a_row_that_fails_says_how_and_the_next_one_runs() -> None:
+def test_a_failed_row_reports_its_error_and_the_next_row_runs() -> None:
     failed, idle = run_block(FakeClient(fails=True), ROWS[Kind.PUTS], fast_row(Kind.PUTS, seconds=0.0))
     assert failed.failure == "ConnectionError: the fake is down"
     assert idle.key == "puts"
 
 
-def test_an_outcome_says_what_was_done_to_what() -> None:
+def test_an_outcome_describes_the_workload_and_the_cluster() -> None:
     [found] = run_block(FakeClient(), ROWS[Kind.PUTS])
     assert found.workload == "puts, 4 in flight; 3 fakes"
     assert (found.version, found.promise, found.unit) == ("fake 1.0", "kept in memory", "puts")
