@@ -1,10 +1,10 @@
-"""A service that always has its present configuration in memory, and the command that changes it.
+"""A service that keeps its current configuration in memory, and a command that changes the configuration.
 
     python examples/configuration.py serve
     python examples/configuration.py set colour=green workers=8     # NAME= removes a setting
 
 Both use the cluster that SHARDRAFT_ENDPOINT names, or that of ``shardraft dev``. Start any number of services: each
-prints its settings whenever they change. Kill hosts or services at will. ``follow`` gives the state first and then
+prints its settings whenever they change. Kill hosts or services at will. ``follow`` yields the current state and then
 each change, from whichever replica is up to date, so the service needs no code for failures.
 """
 
@@ -18,7 +18,7 @@ import sys
 from shardraft_router import Change, Delete, Put, Router, open_router
 
 PREFIX = b"{config}/"
-"""The tag keeps all settings in one shard: a batch can change several, and changes come in one order."""
+"""The tag keeps all settings in one shard, so a batch can change several atomically and all changes are ordered."""
 
 
 def apply(settings: dict[str, str], changes: list[Change]) -> None:

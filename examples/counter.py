@@ -2,8 +2,8 @@
 
     python examples/counter.py HOST:PORT
 
-Each task reads the counter with its revision and writes it back only if nobody was faster. No increment is lost,
-and none counts twice, whatever fails on the way: the router retries, and a write never applies twice.
+Each task reads the counter with its revision, and writes it back only if it has not changed since. Even if hosts fail,
+no increment is lost or duplicated: the router retries, and a write is never applied twice.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ INCREMENTS = 25
 
 
 async def increment(router: Router) -> int:
-    """Add one; how many attempts it took."""
+    """Add one to the counter, and return the number of attempts."""
     attempts = 1
     while True:
         reading = await router.read(KEY)

@@ -1,9 +1,9 @@
-"""The main job on real input: a cluster that loses a host in the middle of the work, and nothing else.
+"""Imports real data into a cluster that loses a host halfway, and checks that no data is lost.
 
-Starts a real local cluster, imports the source of Python's standard library (every ``.py`` file, path to
-bytes) through the router, kills the host that leads most shards halfway, finishes, reads every file
-back from the leaders and again from a learner of tier 2, and compares bytes. Ends non-zero if anything
-differs. Run it with ``make demo``, or ``python examples/demo.py``.
+Starts a local cluster and imports the source of Python's standard library through the router, with each ``.py`` file's
+path as its key. Halfway, it kills the host that leads most shards. Afterwards it reads every file back from the leaders
+and from a learner of tier 2, and exits with a nonzero code if any byte differs. Run it with ``make demo`` or ``python
+examples/demo.py``.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from shardraft.shards.shard_map import SLOTS_DEFAULT
 from shardraft_router import Router, Stale, StatusReply, open_router
 
 IN_FLIGHT = 64
-"""Files under way at once."""
+"""The number of files written or read concurrently."""
 TIER = 2
-"""The learners that everything is read back from."""
+"""The tier of learners from which all files are read back."""
 CATCH_UP_SECONDS_MAX = 30.0
 
 console = Console()
@@ -41,21 +41,19 @@ console = Console()
 
 @attrs.define(slots=True)
 class Imported:
-    """What the import did; ``acknowledged`` names every file whose put returned.
-
-    ``gaps`` says of each shard how long it acknowledged nothing at worst: over all shards together, those that
-    still have a leader would hide that another has none.
-    """
+    """The statistics of the import."""
 
     gaps: Gaps
+    """Gaps are tracked per shard: in a global figure, shards that have a leader would hide a shard that has none."""
     acknowledged: set[bytes] = attrs.field(factory=set)
+    """The paths of all files whose put returned."""
     retried: int = 0
     seconds: float = 0.0
     killed: str = ""
 
 
 class Gaps:
-    """The longest time without a successful write, shard by shard; an import touches every shard all the time."""
+    """The longest time without a successful write, for each shard. The import writes to all shards continuously."""
 
     def __init__(self, shards: int, begun: float) -> None:
         self._ranges = split_evenly(shards, SLOTS_DEFAULT)
@@ -63,12 +61,12 @@ class Gaps:
         self.longest_seconds = [0.0] * shards
 
     def shard_of(self, key: bytes) -> int:
-        """The place of the key's shard among all; the map is the one that a cluster starts with."""
+        """Return the index of the key's shard, assuming the cluster's initial shard map."""
         routed = routing_key(key, Partitioning.HASH, SLOTS_DEFAULT)
         return next(place for place, held in enumerate(self._ranges) if held.holds(routed))
 
     def succeeded(self, key: bytes, now: float) -> None:
-        """A write of ``key`` was acknowledged at ``now``."""
+        """Record that a write of ``key`` was acknowledged at ``now``."""
         place = self.shard_of(key)
         self.longest_seconds[place] = max(self.longest_seconds[place], now - self._last[place])
         self._last[place] = now
@@ -90,7 +88,7 @@ async def leaders_of(router: Router) -> Counter[int]:
 async def import_all(
     router: Router, files: dict[bytes, bytes], done: Imported, at_half: Callable[[], Awaitable[None]]
 ) -> None:
-    """Put every file, ``IN_FLIGHT`` at a time, and await ``at_half`` once in the middle, while puts go on."""
+    """Put every file, ``IN_FLIGHT`` at a time. Await ``at_half`` once halfway, while the other puts continue."""
     waiting = iter(files.items())
     begun = time.perf_counter()
 
@@ -113,7 +111,7 @@ async def import_all(
 
 
 async def read_all(paths: Iterable[bytes], read: Callable[[bytes], Awaitable[bytes | None]]) -> dict[bytes, bytes]:
-    """What ``read`` finds under each path, ``IN_FLIGHT`` at a time."""
+    """Call ``read`` for each path, ``IN_FLIGHT`` at a time, and return the contents of the paths that exist."""
     found: dict[bytes, bytes] = {}
     waiting = iter(paths)
 
@@ -130,7 +128,10 @@ async def read_all(paths: Iterable[bytes], read: Callable[[bytes], Awaitable[byt
 
 
 async def lag_of(router: Router, tier: int) -> int | None:
-    """How many committed entries the learners of ``tier`` have not applied in all; None if any is not to be asked."""
+    """Return the total number of committed entries that the learners of ``tier`` have not applied.
+
+    Returns None if status replies are missing, so that the lag is unknown.
+    """
     replies = [reply for reply in await router.status() if isinstance(reply, StatusReply)]
     committed = {
         shard.shard: shard.commit_index for reply in replies for shard in reply.shards if shard.role == "leader"
@@ -143,7 +144,7 @@ async def lag_of(router: Router, tier: int) -> int | None:
 
 
 async def catch_up(router: Router, tier: int) -> float:
-    """Wait until the learners of ``tier`` have applied everything; how long that took."""
+    """Wait until the learners of ``tier`` have applied all committed entries, and return the seconds waited."""
     begun = time.perf_counter()
     with trio.fail_after(CATCH_UP_SECONDS_MAX):
         while await lag_of(router, tier) != 0:
@@ -161,12 +162,12 @@ async def read_from_tier(router: Router, path: bytes, tier: int) -> bytes | None
 
 
 def differences(files: dict[bytes, bytes], found: dict[bytes, bytes]) -> list[str]:
-    """The paths under which something else was found than was put there."""
+    """Return the paths whose content in ``found`` is missing or differs from ``files``."""
     return sorted(path.decode() for path in files if found.get(path) != files[path])
 
 
 async def run(directory: Path, files: dict[bytes, bytes]) -> int:
-    """The whole story on a cluster in ``directory``; the exit code."""
+    """Run the demo on a new cluster in ``directory``, and return the exit code."""
     cluster = LocalCluster(directory, "--no-restart")
     try:
         return await tell(await cluster.ready(), files)
@@ -176,7 +177,7 @@ async def run(directory: Path, files: dict[bytes, bytes]) -> int:
 
 
 async def tell(places: dict[str, Any], files: dict[bytes, bytes]) -> int:
-    """Import, kill, read back, compare."""
+    """Import the files, kill a host halfway, then read back and compare. Returns the exit code."""
     pids = {host["id"]: host["pid"] for host in places["hosts"]}
     console.print(f"{len(pids)} hosts, {places['shards']} shards and {len(places['learners'])} learners are up")
     async with open_router([host["endpoint"] for host in places["hosts"]], timeout_seconds=30.0) as router:
@@ -206,7 +207,7 @@ def report(
     wrong_at_leaders: list[str],
     wrong_at_learner: list[str],
 ) -> int:
-    """Print the table; 1 if anything differs or an acknowledged write is lost, else 0."""
+    """Print the results, and return the exit code: 1 if a file differs or no host was killed, otherwise 0."""
     megabytes = sum(map(len, files.values())) / 1e6
     lost = [path for path in wrong_at_leaders if path.encode() in done.acknowledged]
     gaps = done.gaps.longest_seconds
@@ -232,7 +233,7 @@ def report(
 
 
 def main() -> int:
-    """Run the demo in a directory of its own, which is gone afterwards."""
+    """Run the demo in a temporary directory."""
     files = standard_library()
     console.print(f"starting a cluster; {len(files):,} files of the standard library will go into it")
     with tempfile.TemporaryDirectory(prefix="shardraft-demo-") as directory:

@@ -1,12 +1,12 @@
-"""A job queue: each job is finished exactly once, although workers and hosts die.
+"""A job queue: each job is finished exactly once, even if workers and hosts crash.
 
-    python examples/job_queue.py work [SECONDS]      # what each job takes, 1 by default; start several workers
+    python examples/job_queue.py work [SECONDS]      # the duration of a job, 1 by default; start several workers
     python examples/job_queue.py submit TEXT...
     shardraft scan '{jobs}/done/'
 
-All use the cluster that SHARDRAFT_ENDPOINT names, or that of ``shardraft dev``. A worker claims a job with a key that
-expires, and renews that while it works. If it dies, the others see the claim go, and one takes the job over. So a job
-may *run* twice, but only the worker whose claim still stands can store a result.
+All commands use the cluster that SHARDRAFT_ENDPOINT names, or that of ``shardraft dev``. A worker claims a job with a
+key that has a TTL, and renews the key while it works. If the worker crashes, its claim expires and another worker takes
+over. So a job may *run* twice, but only the worker that still holds the claim can store a result.
 """
 
 from __future__ import annotations
@@ -36,13 +36,16 @@ async def submit(router: Router, texts: list[str]) -> None:
 
 
 async def perform(text: bytes, seconds: float) -> bytes:
-    """The work itself."""
+    """Simulate the work of a job."""
     await asyncio.sleep(seconds)
     return text.upper()
 
 
 async def run_job(router: Router, job: Change, seconds: float) -> None:
-    """Raises ``Conflict`` when another worker was faster, or has taken the job over."""
+    """Claim a job, run it and store its result.
+
+    Raises ``Conflict`` if another worker claimed the job first, or has taken it over.
+    """
     name = job.key.removeprefix(JOBS)
     claim = Put(CLAIMS + name, b"", if_absent=True, ttl_seconds=CLAIM_SECONDS)
     claimed, _ = await router.batch([claim, Keep(job.key, if_unchanged=job)])
@@ -60,7 +63,7 @@ async def run_job(router: Router, job: Change, seconds: float) -> None:
 async def work(router: Router, seconds: float) -> None:
     known: dict[bytes, Change] = {}
     async with router.follow(prefix=OPEN, outage_seconds_max=None) as changes:
-        # Whatever becomes of an attempt, a change follows from it, and with that the next attempt.
+        # Whether an attempt succeeds or conflicts, some key changes, and that change triggers the next attempt.
         async for first in changes:
             for change in [first, *changes.take()]:
                 known[change.key] = change

@@ -1,4 +1,4 @@
-"""A local cluster under ``shardraft dev``, for the examples that bring their own."""
+"""Runs a local cluster with ``shardraft dev``, for the examples that start their own cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ STOP_SECONDS_MAX = 30.0
 
 
 class LocalCluster:
-    """Started with ``shardraft dev`` and further ``arguments``; leaves its directory and no process behind."""
+    """A ``shardraft dev`` process with extra ``arguments``. ``stop`` ends its processes but keeps ``directory``."""
 
     def __init__(self, directory: Path, *arguments: str) -> None:
         self.ready_file = directory / "ready.json"
@@ -28,7 +28,7 @@ class LocalCluster:
             )
 
     async def ready(self) -> dict[str, Any]:
-        """Wait until all shards have leaders and all learners follow; what the ready file says."""
+        """Wait until all shards have leaders and all learners are replicating. Returns the ready file's contents."""
         with trio.move_on_after(START_SECONDS_MAX):
             while self.process.poll() is None:
                 if self.ready_file.exists():
@@ -38,7 +38,7 @@ class LocalCluster:
         raise SystemExit(f"error: the cluster did not start:\n{self.log_path.read_text()}")
 
     def stop(self) -> int:
-        """Stop all of it as Ctrl-C would; the exit code."""
+        """Stop the cluster as Ctrl-C would, and return the exit code."""
         self.process.send_signal(signal.SIGINT)
         try:
             return self.process.wait(STOP_SECONDS_MAX)

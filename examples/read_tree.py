@@ -1,10 +1,10 @@
-"""Reads that cost the leaders nothing: a tree of learners serves them, and one more learner is a command away.
+"""Serves reads from a tree of learners, at no cost to the leaders, and adds a learner with one command.
 
     python examples/read_tree.py
 
-Starts a local cluster of three hosts with two learners below them and four below those, reads the same keys from
-the leaders and then from the tree, and prints what each process spent on it. Then a seventh learner joins below
-the tree while reads go on, answers some of them, and leaves again.
+Starts a local cluster of three hosts, two learners in tier 1 and four in tier 2. It reads the same keys from the
+leaders and then from the tree, and prints the CPU time of each process. Then a seventh learner joins in tier 3, serves
+some reads, and leaves.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ console = Console()
 
 @attrs.define(slots=True)
 class Phase:
-    """One round of reads: how many each process answered, and the CPU time that each spent meanwhile."""
+    """One round of reads: the number of reads that each process served, and its CPU time during the round."""
 
     name: str
     seconds: float = 0.0
@@ -48,7 +48,7 @@ class Phase:
 
 
 def cpu_seconds_of(pid: int) -> float:
-    """What a process has spent so far, in user and system mode."""
+    """Return the user and system CPU time of a process."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
@@ -75,7 +75,7 @@ async def read_many(read: Callable[[bytes], Awaitable[Reading]], phase: Phase, p
 
 
 async def followed(router: Router, learners: int) -> None:
-    """Wait until so many learners have applied all that is committed."""
+    """Wait until ``learners`` learners have applied all committed entries."""
     with trio.fail_after(JOIN_SECONDS_MAX):
         while True:
             replies = [reply for reply in await router.status() if isinstance(reply, StatusReply)]
@@ -91,14 +91,14 @@ async def followed(router: Router, learners: int) -> None:
 
 
 def free_port() -> int:
-    """A port of this machine that nobody listens on at the moment."""
+    """Return a loopback port that is currently unused."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port: int = listener.getsockname()[1]
         return port
 
 
 async def newcomer_serves(directory: Path, router: Router, parent: str, learners: int) -> int:
-    """Start one more learner below ``parent``; how many of the reads that follow it answers."""
+    """Start another learner below ``parent``, and return how many of ``KEYS`` reads it serves once it has joined."""
     command = [sys.executable, "-P", "-m", "shardraft", "learner", "--id", str(NEWCOMER)]
     command += ["--listen", f"127.0.0.1:{free_port()}"]
     command += ["--parent", parent, "--data-dir", str(directory / "newcomer"), "--log-level", "error"]
@@ -107,7 +107,7 @@ async def newcomer_serves(directory: Path, router: Router, parent: str, learners
         await followed(router, learners + 1)
         served = 0
         with trio.fail_after(JOIN_SECONDS_MAX):
-            while not served:  # The router looks for new learners every few seconds.
+            while not served:  # The router discovers new learners every few seconds.
                 readings = [await router.read(b"example/%d" % number, Stale()) for number in range(KEYS)]
                 served = sum(reading.tier == 3 for reading in readings)
         return served
@@ -117,7 +117,7 @@ async def newcomer_serves(directory: Path, router: Router, parent: str, learners
 
 
 def show(phases: list[Phase], tiers: dict[str, int]) -> None:
-    """The table: what each process answered, and what it spent."""
+    """Print a table of the reads served and the CPU time used by each process."""
     table = Table(title=f"{READS:,} reads each, {IN_FLIGHT} at a time")
     for column in ("process", "tier", *(f"{phase.name}\nreads / CPU s" for phase in phases)):
         table.add_column(column, justify="right")
@@ -128,7 +128,7 @@ def show(phases: list[Phase], tiers: dict[str, int]) -> None:
 
 
 async def run(directory: Path) -> int:
-    """The whole story on a cluster in ``directory``; the exit code."""
+    """Run the example on a new cluster in ``directory``, and return the exit code."""
     cluster = LocalCluster(directory, "--hosts", "3", "--shards", "8", "--learners", "2,4")
     try:
         await tell(directory, await cluster.ready())
@@ -138,7 +138,7 @@ async def run(directory: Path) -> int:
 
 
 async def tell(directory: Path, places: dict[str, Any]) -> None:
-    """Write, read both ways, show, and let one more learner join."""
+    """Write the keys, read them from the leaders and from the tree, print the results, and add a learner."""
     processes = [{**host, "tier": 0} for host in places["hosts"]] + places["learners"]
     pids = {process["endpoint"]: process["pid"] for process in processes}
     async with open_router([host["endpoint"] for host in places["hosts"]]) as router:
@@ -155,7 +155,7 @@ async def tell(directory: Path, places: dict[str, Any]) -> None:
 
 
 def main() -> int:
-    """Run the example in a directory of its own, which is gone afterwards."""
+    """Run the example in a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="shardraft-example-") as directory:
         return trio.run(run, Path(directory))
 

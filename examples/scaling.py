@@ -1,10 +1,10 @@
-"""One shard on three hosts grows by itself to 16 or more on five: capacity, throughput, and what that costs meanwhile.
+"""Grows one shard on three hosts to 16 or more on five, and shows the capacity, the throughput and the cost of growth.
 
     python examples/scaling.py [--hosts 5] [--megabytes 150] [--seconds 4] [--plot growth.png]
 
-It starts its own cluster and fills it, so that the shard is split again and again. Then it starts one host after the
-other with ``shardraft host --join``. All the while a client puts as fast as it can. The planner does everything else.
-The growth is plotted in the terminal, and with ``--plot`` also in a picture, which needs matplotlib.
+The example starts its own cluster and fills it, so that the shard is split repeatedly. Then it adds one host at a time
+with ``shardraft host --join``. Meanwhile a client puts as fast as it can. The planner does everything else. The growth
+is plotted in the terminal, and with ``--plot`` also in an image file, which needs matplotlib.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ free_bytes_min = 1000000000
 
 
 class Hosts:
-    """Host processes on loopback, which end with ``stack``, or with this program."""
+    """Host processes on loopback, which are killed when ``stack`` is closed or this program exits."""
 
     def __init__(self, directory: Path, count: int, split_bytes: int, stack: ExitStack) -> None:
         ports = free_ports(())
@@ -78,7 +78,7 @@ class Hosts:
 
 
 class Load:
-    """Small puts to a fixed set of keys, so that the data stays as large as it is."""
+    """Small puts to a fixed set of keys, so that the load does not increase the data size."""
 
     def __init__(self) -> None:
         self.all_puts = 0
@@ -132,7 +132,7 @@ async def fill(router: Router, megabytes: int) -> None:
 
 
 async def spread(router: Router, count: int, load: Load) -> ClusterState:
-    """Wait until ``count`` hosts hold replicas and the planner is idle. ``load`` counts from the first move on."""
+    """Wait until ``count`` hosts hold replicas and the planner is idle. ``load`` is reset until the first move."""
     with trio.move_on_after(MOVE_SECONDS_MAX):
         while True:
             state = state_of(await router.admin.survey())
@@ -147,7 +147,7 @@ async def spread(router: Router, count: int, load: Load) -> ClusterState:
 async def grow(hosts: Hosts, megabytes: int, seconds: float) -> list[Sample]:
     samples: list[Sample] = []
     async with open_router(hosts.endpoints[:3], timeout_seconds=60) as router, trio.open_nursery() as nursery:
-        await router.admin.reshape(on=True)  # It is on in a new cluster; this waits until the cluster has started.
+        await router.admin.reshape(on=True)  # Already on in a new cluster; the call only waits for the startup.
         load, before = Load(), 0.0
         nursery.start_soon(record, router, load, samples)
         for writer in range(WRITERS):

@@ -1,9 +1,9 @@
-"""A scheduler of which exactly one runs, however many are started.
+"""A scheduler that uses leader election, so that only one of its instances is active.
 
     python examples/scheduler.py HOST:PORT NAME [TTL_SECONDS]
 
-Start it in several terminals and kill the one that prints: another takes over with the next number. No number is
-skipped or given twice, since a job and the count of jobs are written together, and only while the election is won.
+Start it in several terminals and kill the instance that prints: another takes over with the next number. No number is
+skipped or repeated, because a job and the job counter are written atomically, and only by the current leader.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ EVERY_SECONDS = 0.5
 
 
 async def schedule(router: Router, term: Lease, name: str) -> None:
-    """Go on where the last leader stopped. Cancelled as soon as another may lead."""
+    """Schedule jobs from where the previous leader stopped. This is cancelled as soon as the lease may be lost."""
     number = int(await router.get(LAST) or b"0")
     while True:
         number += 1
