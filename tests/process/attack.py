@@ -1,4 +1,4 @@
-"""What a test of bad input needs: good requests to spoil, and the check that nobody else noticed."""
+"""Helpers for the tests of bad input: valid requests to corrupt, and a check that other clients are unaffected."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from tests.process.cluster import READY_SECONDS_MAX, ProcessCluster, process_clu
 from tests.process.wire_client import WireClient
 
 GROWTH_BYTES_MAX = 48 << 20
-"""What a host may grow by while it is attacked: far less than what it is sent or told to expect."""
+"""The limit on a host's memory growth during a test; far less than the size of the data sent or announced."""
 SHARD = 1
-"""The one under attack; of two shards it holds the lower half of the slots."""
+"""The shard that receives the bad input. It holds the lower half of the slots."""
 BYSTANDER = b"\x00\x02bystander"
 KEY = b"\x00\x01key"
-"""Routing keys: a slot, and the user's key."""
+"""A routing key: a two-byte slot followed by the user's key."""
 KEY_OF_ANOTHER_SHARD = b"\x03\x00key"
 ATTACKED = """
 [transport]
@@ -45,20 +45,21 @@ outbox_bytes_max = 4000000
 feed_link_bytes_in_flight_max = 2000000
 connections_max = 100
 """
-"""Short patience and small buffers, so that running out of them takes no time."""
+"""Short timeouts and small buffers, so that the tests reach the limits quickly."""
 
 
 @contextmanager
 def cluster_to_attack(directory: Path) -> Iterator[ProcessCluster]:
-    """Three hosts, two shards, and a learner of host 1."""
+    """Run a cluster with three hosts, two shards, and a learner whose parent is host 1."""
     with process_cluster(directory, shards=2, learners={101: (1,)}, limits=ATTACKED) as cluster:
-        # On a busy machine another may be elected first; that the preferred one takes over would look like harm done.
+        # On a busy machine another host may be elected first. Wait for the preferred leaders, because a later
+        # leadership transfer would be mistaken for an effect of the bad input.
         eventually(lambda: [cluster.leader_of(shard) for shard in (1, 2)] == [1, 2], within_seconds=READY_SECONDS_MAX)
         yield cluster
 
 
 def batch(keys: list[bytes], values: list[bytes]) -> Batch:
-    """Puts of a session of their own."""
+    """Return a batch of puts in a new session."""
     return Batch(secrets.token_bytes(16), 1, 1, True, False, 1, bytes([PUT]) * len(keys), keys, values)
 
 
@@ -74,7 +75,7 @@ def read(
 
 
 def refusal(client: WireClient, request: ClientRequest) -> ShardraftError:
-    """Ask, and be refused with certainty that nothing was applied."""
+    """Send ``request``, assert that it is rejected and definitely not applied, and return the error."""
     error = refused(client.ask(request), request.request_id)
     assert error.applied == "no"
     return error
@@ -87,7 +88,7 @@ def refused(reply: ClientReply, request_id: int) -> ShardraftError:
 
 
 def hello_refusal(client: WireClient) -> tuple[ErrorCode, str]:
-    """Why the host refused whatever was said in place of a hello, before it closed."""
+    """Assert that the host rejects the handshake and closes the connection. Returns the error's code and text."""
     error = decode_hello_reply(client.frame()).error
     assert error is not None
     assert client.is_closed()
@@ -95,14 +96,18 @@ def hello_refusal(client: WireClient) -> tuple[ErrorCode, str]:
 
 
 def memory_bytes(pid: int) -> int:
-    """What a process holds in memory."""
+    """Return the resident memory of a process."""
     line = next(line for line in Path(f"/proc/{pid}/status").read_text().splitlines() if line.startswith("VmRSS"))
     return int(line.split()[1]) * 1024
 
 
 @contextmanager
 def others_unharmed(cluster: ProcessCluster, target: HostId) -> Iterator[None]:
-    """Whatever happens inside: all processes live on, ``target`` stays small, no leader changes, others are served."""
+    """Assert that the body does not harm the cluster.
+
+    Afterwards all processes must still run, the memory of ``target`` must have grown by less than ``GROWTH_BYTES_MAX``,
+    the term of ``SHARD`` must be unchanged, and another client must be able to write and read.
+    """
     process = cluster.processes[target]
     leader = cluster.leader_of(SHARD)
     term = cluster.shard_status(leader, SHARD).term

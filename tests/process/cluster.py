@@ -1,4 +1,4 @@
-"""A whole cluster of real processes on loopback, under a test's hands."""
+"""A cluster of real processes on loopback, controlled by a test."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from tests.process.wire_client import ask
 
 READY_SECONDS_MAX = 30.0
 BEHIND_UNDER_LOAD_MAX = 100
-"""Entries of a shard that a replica may lack at the moment it is asked, and still count as following."""
+"""The number of entries by which a replica may lag under load and still be considered caught up."""
 
 
 def free_endpoint() -> Endpoint:
-    """Where nothing listens, and no outgoing connection will take the port in the meantime."""
+    """Return an unused loopback address whose port the kernel will not assign to an outgoing connection."""
     ports = (random.SystemRandom().choice(FREE_PORTS) for _ in range(1000))
     return Endpoint(LOOPBACK, next(port for port in ports if port_is_free(port)))
 
 
 class ProcessCluster:
-    """``hosts`` voter hosts numbered from 1, and learners by id, each with the ids of its parents, best first.
+    """A cluster of ``hosts`` voter hosts with ids from 1, and optional learners. Nothing runs before ``start``.
 
-    ``limits`` is the text of a configuration file; ``data_dirs`` says who keeps its data elsewhere than in
-    ``directory``. Nothing runs before ``start``.
+    ``learners`` maps each learner's id to the ids of its parents, in order of preference. ``limits`` is the text of the
+    configuration file. ``data_dirs`` overrides the data directories, which are in ``directory`` by default.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class ProcessCluster:
         self.processes = {each: self.process(each, places[each]) for each in self.endpoints}
 
     def process(self, host: HostId, data_dir: Path) -> ServerProcess:
-        """The process of that id on any data directory; those of the cluster are in ``processes``."""
+        """Create an unstarted process for ``host`` on ``data_dir``, without adding it to ``processes``."""
         endpoint = self.endpoints[host]
         if host in self.learners:
             parents = ",".join(str(self.endpoints[parent]) for parent in self.learners[host])
@@ -68,14 +68,14 @@ class ProcessCluster:
         return ServerProcess("host", host, endpoint, data_dir, *arguments)
 
     def start(self, *hosts: HostId) -> None:
-        """Start these, or all; returns at once."""
+        """Start the given processes, or all if none is given, without waiting until they are ready."""
         for host in hosts or self.processes:
             self.processes[host].start()
 
     def wait_until_ready(self, behind_max: int = 0) -> ClusterView:
-        """Returns once everybody who should run answers, every shard is led, and nobody is behind.
+        """Wait until all processes reply, every shard has a leader, and no replica lags by more than ``behind_max``.
 
-        While there is load somebody always is, by a few entries: name how many.
+        Under load some replica always lags by a few entries, so pass a nonzero ``behind_max`` then.
         """
         return eventually(lambda: self._ready_view(behind_max), within_seconds=READY_SECONDS_MAX)
 
@@ -92,11 +92,11 @@ class ProcessCluster:
         return view if caught_up else None
 
     def view(self) -> ClusterView:
-        """What all processes that answer say of themselves."""
+        """Return the cluster view built from the status of all processes that reply."""
         return view_of([reply for reply in map(self.status, self.processes) if reply is not None])
 
     def status(self, host: HostId) -> StatusReply | None:
-        """What one process says of itself; None when it does not answer."""
+        """Return the status of one process, or None if it does not reply."""
         if not self.processes[host].runs:
             return None
         try:
@@ -107,13 +107,13 @@ class ProcessCluster:
         return reply
 
     def shard_status(self, host: HostId, shard: ShardId) -> ShardStatus:
-        """How one shard stands on one process, which must answer."""
+        """Return the status of one shard on one process, which must reply."""
         reply = self.status(host)
         assert reply is not None, f"host {host} does not answer"
         return next(status for status in reply.shards if status.shard == shard)
 
     def leader_of(self, shard: ShardId) -> HostId:
-        """Who leads ``shard``; waits until somebody does."""
+        """Wait until ``shard`` has a leader, and return the leader's host id."""
 
         def leader() -> HostId:
             return next((each.leader for each in self.view().shards if each.shard == shard), 0)
@@ -126,7 +126,7 @@ class ProcessCluster:
         return max(self.hosts, key=leaders.count)
 
     def shard_map(self) -> ShardMap:
-        """The map as the first host that answers knows it."""
+        """Return the shard map of the first running host."""
         running = next(each for each in self.hosts if self.processes[each].runs)
         reply = ask(self.endpoints[running], MapRequest(1))
         assert isinstance(reply, MapReply)
@@ -142,7 +142,7 @@ class ProcessCluster:
 
 
 def _is_behind(lag_entries: int | None, behind_max: int) -> bool:
-    """None: it does not follow at all."""
+    """Returns whether a learner lags by more than ``behind_max``. A lag of None means that it is not replicating."""
     return lag_entries is None or lag_entries > behind_max
 
 
@@ -156,7 +156,7 @@ def process_cluster(
     limits: str = "",
     data_dirs: Mapping[HostId, Path] | None = None,
 ) -> Iterator[ProcessCluster]:
-    """A cluster that is ready, and of which no process is left at the end."""
+    """Start a cluster, wait until it is ready, and kill all its processes on exit."""
     cluster = ProcessCluster(
         directory, hosts=hosts, shards=shards, learners=learners, limits=limits, data_dirs=data_dirs
     )

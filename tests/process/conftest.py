@@ -1,4 +1,4 @@
-"""One cluster for all tests of bad input: what any of them does must leave it as it was for the others."""
+"""The cluster that the tests of bad input share. Each test must leave it usable for the others."""
 
 from __future__ import annotations
 

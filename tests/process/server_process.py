@@ -1,4 +1,4 @@
-"""One real ``shardraft host`` or ``shardraft learner``: started, listened to, signalled, and gone at the end."""
+"""Runs a real ``shardraft host`` or ``shardraft learner`` process, sends it signals, and collects its log events."""
 
 from __future__ import annotations
 
@@ -19,22 +19,21 @@ HEARD_SECONDS_MAX = 20.0
 
 
 def python_of(program: Path | None) -> list[str]:
-    """The interpreter that runs a source tree in an ``environment_of`` it; None is the tree of these tests."""
+    """Return the interpreter command for a source tree; use it with ``environment_of``. None means this checkout."""
     return [sys.executable] if program is None else [sys.executable, "-P"]
 
 
 def environment_of(program: Path | None) -> dict[str, str] | None:
-    """Environment variables with which an interpreter finds the packages of a source tree before any other."""
+    """Return an environment that puts a source tree first on the import path, or None for this checkout."""
     if program is None:
         return None
     return {**os.environ, "PYTHONPATH": os.pathsep.join([str(program), str(program / "router")])}
 
 
 class ServerProcess:
-    """``kind`` is "host" or "learner". Each start is a new operating system process on the same data directory.
+    """A server of ``kind`` "host" or "learner". Each ``start`` creates a new process on the same data directory.
 
-    Every line of its log must be one JSON object; ``events`` holds those of the present start. The next start runs from
-    the source tree ``program`` instead of this one, and with ``more_arguments``.
+    Every line of the server's log must be one JSON object.
     """
 
     def __init__(self, kind: str, host: HostId, endpoint: Endpoint, data_dir: Path, *arguments: str) -> None:
@@ -42,8 +41,11 @@ class ServerProcess:
         self.endpoint = endpoint
         self.data_dir = data_dir
         self.events: list[Event] = []
+        """The log events since the last ``start``."""
         self.program: Path | None = None
+        """The source tree that the next ``start`` runs; None means this checkout."""
         self.more_arguments: tuple[str, ...] = ()
+        """Additional command-line arguments for the next ``start``."""
         self._command = ["-m", "shardraft", kind, "--id", str(host), "--listen", str(endpoint)]
         self._command += ["--data-dir", str(data_dir), "--log-format", "json", *arguments]
         self._heard = threading.Condition()
@@ -82,9 +84,9 @@ class ServerProcess:
             self._heard.notify_all()
 
     def heard(self, name: str, **fields: object) -> Event:
-        """Wait until this start has logged such an event; fails when the process ends first.
+        """Wait for a log event with this name and these fields since the last ``start``, and return it.
 
-        A field that is a text matches where it is contained.
+        String fields match by substring. Fails if the process exits first, or after ``WAIT_SECONDS_MAX``.
         """
         with self._heard:
             self._heard.wait_for(lambda: self._all_heard or self._find(name, fields), HEARD_SECONDS_MAX)
@@ -99,17 +101,17 @@ class ServerProcess:
         os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """``kill -9``, and wait until it is gone."""
+        """Send SIGKILL, and wait until the process has exited."""
         self.send_signal(signal.SIGKILL)
         assert self.exit_code() == -signal.SIGKILL
 
     def stop(self) -> int:
-        """Ask it to stop; the exit code."""
+        """Send SIGTERM, wait until the process has exited, and return its exit code."""
         self.send_signal(signal.SIGTERM)
         return self.exit_code()
 
     def exit_code(self, within_seconds: float = HEARD_SECONDS_MAX) -> int:
-        """Wait for its end. All that it logged was heard then, and all of that was JSON."""
+        """Wait until the process has exited, assert that its entire log was JSON, and return its exit code."""
         assert self._process is not None
         assert self._listener is not None
         code = self._process.wait(within_seconds)
@@ -118,10 +120,10 @@ class ServerProcess:
         return code
 
     def abolish(self) -> None:
-        """At the end of a test: gone, whatever state it was in."""
+        """Kill the process, whatever its state, to clean up after a test."""
         if self._process is None or self._listener is None:
             return
-        self._process.kill()  # A stopped process (SIGSTOP) dies of it as well.
+        self._process.kill()  # SIGKILL also ends a process that is paused by SIGSTOP.
         self._process.wait()
         self._listener.join()
 

@@ -1,7 +1,7 @@
-"""One shard on three hosts grows by itself to 16 or more on five, while processes are killed.
+"""One shard on three hosts grows automatically to 16 or more on five, while processes are killed.
 
 ``make test-splits`` runs this. Throughout, writers read back what they wrote, a lock is held, and a watch is open at a
-learner of tier 2. Every write is conditional on the previous one of its key, so a lost or repeated write fails.
+learner of tier 2. Every write is conditional on the previous write of its key, so a lost or repeated write fails.
 """
 
 import time
@@ -22,7 +22,7 @@ from tests.process.test_growing import Operator
 SHARDS_MIN, HOSTS = 16, {1, 2, 3, 4, 5}
 SPLIT_BYTES, VALUE_BYTES, WRITERS = 64_000, 1_000, 4
 KEYS_PER_WRITER = (SHARDS_MIN + 1) * SPLIT_BYTES // VALUE_BYTES // WRITERS
-"""More data than fits into ``SHARDS_MIN`` shards. After that many keys a writer overwrites them."""
+"""Enough keys to exceed the capacity of ``SHARDS_MIN`` shards. A writer then overwrites its keys in a cycle."""
 CONFIG = f"""
 [planner]
 split_bytes = {SPLIT_BYTES}
@@ -36,7 +36,7 @@ SECONDS_MAX = 200
 
 
 class Load:
-    """``written`` and ``watched`` list the revisions and values of each key, in order."""
+    """The workload. ``written`` and ``watched`` list the (revision, value) pairs of each key, in order."""
 
     def __init__(self):
         self.written, self.watched = defaultdict(list), defaultdict(list)
@@ -73,7 +73,11 @@ class Load:
 
 
 async def grow(router, cluster, operator):
-    """Kill the leader of a shard that is being split, if one is, whenever the cluster has grown by a few shards."""
+    """Add hosts and kill processes while the cluster grows, and return its final state.
+
+    Each time the cluster has grown by a few shards, kill the leader of the shard that is being split, or of shard 1 if
+    no split is in progress.
+    """
 
     async def survey_until(condition):
         async def look():

@@ -94,7 +94,7 @@ async def test_a_lost_lease_does_not_swallow_another_cancellation(router):
 
 
 @pytest.mark.anyio
-async def test_a_block_is_left_in_another_task_or_loop_or_by_the_collector(router):
+async def test_a_lock_block_can_exit_in_another_task_or_loop_or_by_garbage_collection(router):
     async def dependency():
         async with router.lock("moved", ttl_seconds=LONG) as lease:
             yield lease
@@ -254,7 +254,7 @@ def test_a_loop_may_end_at_any_step_of_connecting_without_a_warning(router, recw
     for passes in range(20):
         asyncio.run(main(passes))
     gc.collect()
-    # The attempts inside anyio.connect_tcp can be left unawaited too, and are out of the router's reach.
+    # Only check the router's coroutines: it cannot prevent unawaited attempts inside anyio.connect_tcp.
     assert [str(each.message) for each in recwarn if "coroutine 'Async" in str(each.message)] == []
 
 

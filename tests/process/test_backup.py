@@ -1,4 +1,4 @@
-"""``backup``, ``restore`` and ``recover`` with real hosts, as an operator types them."""
+"""The commands ``backup``, ``restore`` and ``recover``, run against real hosts."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ PATIENCE = 60.0
 
 
 def run(name: str, *arguments: object) -> Any:
-    """What the command prints with --json; raises what it would report."""
+    """Run a command with --json and return its parsed output. Errors are raised instead of printed."""
     command = {"backup": backup_command, "restore": restore_command, "recover": recover_command}[name]
     result = CliRunner().invoke(
         command, [*map(str, arguments), "--json"], catch_exceptions=False, standalone_mode=False
@@ -62,7 +62,7 @@ def contents(hosts: BlockingCluster) -> dict[bytes, bytes]:
 
 
 def tokens_of(hosts: BlockingCluster) -> tuple[str, str]:
-    """Of a read and of a watch."""
+    """Return a causal read token and a watch token."""
     with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router, router.watch(key=b"key-0") as changes:
         causal = router.causal()
         router.put(b"key-0", ITEMS[b"key-0"])
@@ -81,7 +81,7 @@ def check_refused(hosts: BlockingCluster, read_token: str, watch_token: str) -> 
 
 
 def wait_until_equal(hosts: BlockingCluster) -> None:
-    """All processes that run hold the same of each shard."""
+    """Wait until all running replicas of each shard have the same last index, and have committed it."""
 
     def are_equal() -> bool:
         with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
@@ -102,7 +102,7 @@ def wait_for_line(hosts: BlockingCluster, host: int, text: str) -> None:
     eventually(lambda: text in hosts.log_of(host), within_seconds=PATIENCE)
 
 
-def test_a_backup_is_restored_host_by_host_and_what_is_left_of_the_old_cluster_is_told(tmp_path: Path) -> None:
+def test_a_backup_is_restored_host_by_host_and_old_hosts_and_clients_are_rejected(tmp_path: Path) -> None:
     file = tmp_path / "monday.backup"
     with (
         cluster(learners=1, config=SMALL_CHUNKS) as hosts,
@@ -122,7 +122,7 @@ def test_a_backup_is_restored_host_by_host_and_what_is_left_of_the_old_cluster_i
             shutil.rmtree(hosts.data_dir / f"host-{host}")
             restored = run("restore", file, "--id", host, "--data-dir", hosts.data_dir / f"host-{host}", *ticket)
             ticket = ["--ticket", restored["ticket"]]
-            hosts._launch(host)  # With the command line that it had.
+            hosts._launch(host)  # Reuses the host's original command line.
         assert restored["cluster"] != saved["cluster"]
         wait_for_line(hosts, 3, "start it on a directory that shardraft restore made")
         hosts.kill(3)
@@ -146,7 +146,7 @@ def test_a_backup_is_restored_host_by_host_and_what_is_left_of_the_old_cluster_i
         eventually(lambda: 3 not in hosts.pids, within_seconds=PATIENCE)
 
 
-def test_the_last_host_goes_on_with_what_a_learner_holds_and_lost_hosts_stay_out(tmp_path: Path) -> None:
+def test_the_last_host_recovers_from_a_learner_and_lost_hosts_are_fenced(tmp_path: Path) -> None:
     with cluster(learners=1, config=SMALL_CHUNKS) as hosts:
         there = ("--endpoint", f"{hosts.endpoint},{hosts.endpoint_of(101)}")
         hosts.kill(3)
@@ -188,8 +188,8 @@ def test_the_last_host_goes_on_with_what_a_learner_holds_and_lost_hosts_stay_out
         check_refused(hosts, *tokens)
 
 
-def test_each_shard_is_left_alone_or_goes_on_from_a_survivor_or_from_a_backup(tmp_path: Path) -> None:
-    # Shard 1 lies on hosts 1 to 3, shard 2 on 4, 5 and 1, shard 3 on 2 to 4.
+def test_each_shard_is_untouched_or_recovered_from_a_survivor_or_a_backup(tmp_path: Path) -> None:
+    # Shard 1 is on hosts 1, 2 and 3; shard 2 on hosts 4, 5 and 1; shard 3 on hosts 2, 3 and 4.
     with cluster(hosts=5, shards=3) as hosts, open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
         there = ("--endpoint", hosts.endpoint, "--timeout", PATIENCE)
         router.put_many(ITEMS)
@@ -211,14 +211,14 @@ def test_each_shard_is_left_alone_or_goes_on_from_a_survivor_or_from_a_backup(tm
             assert (router.put(key, b"by the client of before") > NUMBERS_GAP) == (shard != 2)
 
 
-def test_no_connected_host_is_fenced_and_a_shard_of_which_nothing_is_left_may_begin_empty() -> None:
-    # Shard 1 lies on hosts 1 to 3, shard 2 on 4, 5 and 1.
+def test_a_connected_host_is_not_fenced_and_a_shard_without_survivors_may_restart_empty() -> None:
+    # Shard 1 is on hosts 1, 2 and 3; shard 2 on hosts 4, 5 and 1.
     with cluster(hosts=5, shards=2) as hosts, open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
         router.put_many(ITEMS)
         kept = {key: value for key, value in ITEMS.items() if router.admin.shard_of(key) == 2}
         for host in (1, 2, 3):
             hosts.kill(host)
-        router.put_many(kept)  # So hosts 4 and 5 are connected.
+        router.put_many(kept)  # Ensures that hosts 4 and 5 are connected to each other.
         for is_trial in (True, False):
             with pytest.raises(Conflict, match="host 4 is still connected to host 5"):
                 run_procedure(router, ask(hosts.endpoint_of(4), FenceRequest(1, (5,), is_trial), RecoveryReply))
@@ -299,7 +299,7 @@ def test_backup_restore_and_recover_around_splits(tmp_path: Path) -> None:
         assert len(run("backup", tmp_path / "after", *there)["shards"]) == 3
         split_map = read_backup(tmp_path / "after").shard_map
 
-        # Host 3 hears of the splits but has no data, so the earlier backup has to serve all three shards.
+        # Host 3 receives the split shard map but has no data, so all three shards must come from the earlier backup.
         hosts.kill(1)
         hosts.kill(2)
         hosts.restart(3)

@@ -1,4 +1,4 @@
-"""Requests that make no sense get a typed refusal, certainly not applied; what cannot be read ends the connection."""
+"""An invalid request gets a typed error and is not applied. An undecodable frame closes the connection."""
 
 from __future__ import annotations
 
@@ -47,19 +47,22 @@ def leader(attacked: ProcessCluster) -> HostId:
 
 @pytest.fixture
 def client(attacked: ProcessCluster, leader: HostId) -> Iterator[WireClient]:
-    """An ordinary client of the leader, until it misbehaves."""
+    """A client of the leader that has completed its handshake."""
     with others_unharmed(attacked, leader), WireClient(attacked.endpoints[leader]) as connection:
         yield connection.hello()
 
 
 def unknown_request() -> bytes:
-    """A request with a member of the union that nobody knows: the one number in which two void ones differ is set."""
+    """Encode a request with an unknown union tag.
+
+    The tag is found as the only byte in which two requests without fields differ.
+    """
     known, other = encode_request(MapRequest(7)), encode_request(StatusRequest(7))
     (place,) = [place for place in range(len(known)) if known[place] != other[place]]
     return known[:place] + b"\x63" + known[place + 1 :]
 
 
-def test_an_unknown_request_is_refused_and_the_connection_goes_on(client: WireClient) -> None:
+def test_an_unknown_request_is_rejected_and_the_connection_stays_open(client: WireClient) -> None:
     client.send(unknown_request())
     assert isinstance(refused(client.reply(), 7), Unimplemented)
     assert isinstance(client.ask(StatusRequest(8)), StatusReply)
@@ -95,7 +98,7 @@ SCAN = ScanRequest(7, SHARD, 1, 10_000, Consistency.LINEARIZABLE, b"", b"", 10)
         (attrs.evolve(SCAN, start=KEY_OF_ANOTHER_SHARD), WrongShard, "wrong shard"),
     ],
 )
-def test_a_request_that_makes_no_sense_is_refused_and_the_connection_goes_on(
+def test_an_invalid_request_is_rejected_and_the_connection_stays_open(
     client: WireClient, request_: ClientRequest, error: type[ShardraftError], text: str
 ) -> None:
     found = refusal(client, request_)
@@ -115,7 +118,7 @@ def test_a_request_that_makes_no_sense_is_refused_and_the_connection_goes_on(
     ],
     ids=["garbage", "4 GiB", "an empty message", "a peer's frame", "half a frame"],
 )
-def test_what_cannot_be_read_ends_the_connection(
+def test_an_undecodable_frame_closes_the_connection(
     client: WireClient, said: bytes, error: type[ShardraftError], text: str
 ) -> None:
     client.send(said)
@@ -125,20 +128,22 @@ def test_what_cannot_be_read_ends_the_connection(
     assert client.is_closed()
 
 
-def test_a_request_that_is_cut_off_ends_the_connection(client: WireClient) -> None:
+def test_a_truncated_request_closes_the_connection(client: WireClient) -> None:
     client.send(encode_request(StatusRequest(1))[:-4])
     client.end()
     assert client.is_closed()
 
 
-def test_a_client_that_never_reads_is_closed_before_it_costs_much(client: WireClient) -> None:
+def test_a_client_that_never_reads_is_disconnected_before_it_uses_much_memory(client: WireClient) -> None:
     assert isinstance(client.ask(write(batch([KEY], [bytes(1 << 20)]))), WriteReply)
     flood = encode_request(read([KEY])) * 100_000
     with pytest.raises((ConnectionResetError, BrokenPipeError)):
         client.send(flood)
 
 
-def test_a_follower_takes_no_writes_and_says_who_does(attacked: ProcessCluster, leader: HostId) -> None:
+def test_a_follower_rejects_writes_and_linearizable_reads_with_a_leader_hint(
+    attacked: ProcessCluster, leader: HostId
+) -> None:
     follower = next(each for each in attacked.hosts if each != leader)
     with others_unharmed(attacked, follower), WireClient(attacked.endpoints[follower]) as connection:
         client = connection.hello()
@@ -149,7 +154,7 @@ def test_a_follower_takes_no_writes_and_says_who_does(attacked: ProcessCluster, 
         assert isinstance(client.ask(read([KEY], Consistency.STALE)), ReadReply)
 
 
-def test_a_learner_takes_nothing_that_needs_a_leader(attacked: ProcessCluster) -> None:
+def test_a_learner_rejects_requests_that_need_a_leader(attacked: ProcessCluster) -> None:
     with others_unharmed(attacked, LEARNER), WireClient(attacked.endpoints[LEARNER]) as connection:
         client = connection.hello()
         assert str(refusal(client, write(batch([KEY], [b"v"])))) == "a learner takes no writes"

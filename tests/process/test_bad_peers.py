@@ -1,4 +1,4 @@
-"""What no correct host sends, from something that was admitted as one: refused, and no term or vote moves."""
+"""Invalid messages from an admitted peer or learner are rejected, and change no term or vote."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def attacked(tmp_path: Path) -> Iterator[ProcessCluster]:
 
 @attrs.frozen
 class Impostor:
-    """A connection to ``target``, admitted as the voter host ``host``, whose replica numbers are the same."""
+    """A connection to ``target`` that was admitted as the voter host ``host``. Replica ids equal host ids here."""
 
     client: WireClient
     target: HostId
@@ -43,7 +43,11 @@ class Impostor:
     hello: Hello
 
     def send_until_logged(self, cluster: ProcessCluster, frame: bytes, event: str, **fields: str) -> None:
-        """The real host connects anew at any moment, and that ends the impostor's connection unread."""
+        """Send ``frame`` on new connections until the target logs ``event``.
+
+        Retries are needed because the real host may reconnect at any time, which closes the impostor's connection
+        before the frame is read.
+        """
 
         def attempt() -> object:
             with suppress(OSError), WireClient(cluster.endpoints[self.target]) as client:
@@ -56,7 +60,7 @@ class Impostor:
 
 @pytest.fixture
 def impostor(attacked: ProcessCluster) -> Iterator[Impostor]:
-    """Speaks as one follower to the other, with the start that the real one shows."""
+    """Connect to one follower as the other follower, using the real host's incarnation and boot nonce."""
     leader = attacked.leader_of(SHARD)
     host, target = [each for each in attacked.hosts if each != leader]
     with WireClient(attacked.endpoints[host]) as real:
@@ -78,7 +82,7 @@ def impostor(attacked: ProcessCluster) -> Iterator[Impostor]:
     ],
     ids=["term of a vote", "term of a heartbeat", "index", "from itself"],
 )
-def test_an_impossible_message_changes_nothing_and_is_noted(
+def test_an_impossible_message_is_logged_and_changes_nothing(
     attacked: ProcessCluster, impostor: Impostor, message, reason: str
 ) -> None:
     impostor.send_until_logged(attacked, encode_peer_frame((message(impostor),)), "refused", reason=reason)
@@ -88,7 +92,7 @@ def test_an_impossible_message_changes_nothing_and_is_noted(
 def test_a_heartbeat_for_an_unknown_replica_changes_nothing(
     attacked: ProcessCluster, impostor: Impostor, unknown
 ) -> None:
-    """It is not logged, because it may just have overtaken the news of a member change or a split."""
+    """Such a heartbeat is not logged, because it may have overtaken a membership change or a split."""
     before = attacked.shard_status(impostor.target, SHARD)
     heartbeat = Heartbeat(SHARD, impostor.term + 1, impostor.host, impostor.target, 0, 1)
     # A frame is handled in order, so the refusal of its second message shows that the first was handled.
@@ -100,7 +104,7 @@ def test_a_heartbeat_for_an_unknown_replica_changes_nothing(
     assert (after[SHARD].replica, after[SHARD].term) == (before.replica, before.term)
 
 
-def test_an_entry_with_a_wrong_checksum_ends_the_connection(impostor: Impostor, attacked: ProcessCluster) -> None:
+def test_an_entry_with_a_wrong_checksum_closes_the_connection(impostor: Impostor, attacked: ProcessCluster) -> None:
     entry = encode_entry(SHARD, 1, 1, EntryKind.NOOP, 1, b"")
     frame = encode_peer_frame((AppendEntries(SHARD, impostor.term, impostor.host, impostor.target, 0, 0, 0, (entry,)),))
     place = frame.index(entry.encoded) + 8
@@ -115,14 +119,14 @@ def test_an_entry_with_a_wrong_checksum_ends_the_connection(impostor: Impostor, 
     [b"\xde\xad\xbe\xef" * 1000, b"\x00\x00\x00\x00\xff\xff\xff\x1f", encode_request(write(batch([KEY], [b""])))],
     ids=["garbage", "4 GiB", "a client's request"],
 )
-def test_a_peer_that_cannot_be_read_is_closed(impostor: Impostor, said: bytes) -> None:
+def test_a_peer_that_sends_an_undecodable_frame_is_disconnected(impostor: Impostor, said: bytes) -> None:
     impostor.client.send(said)
     assert impostor.client.is_closed()
 
 
 @pytest.fixture
 def child(attacked: ProcessCluster) -> Iterator[WireClient]:
-    """Admitted as a learner that nobody knows."""
+    """A connection to host 2 that was admitted as a new learner."""
     with others_unharmed(attacked, 2), WireClient(attacked.endpoints[2]) as client:
         assert client.say_hello(Hello(role=Role.LEARNER, host=999)).error is None
         assert isinstance(decode_link_frame(client.frame())[0], LevelNotice), "a parent says first how far it is"
@@ -139,12 +143,12 @@ def child(attacked: ProcessCluster) -> Iterator[WireClient]:
     ],
     ids=["garbage", "attached before its hello", "the parent's own id", "a client's request"],
 )
-def test_a_child_that_breaks_the_rules_is_closed(child: WireClient, said: bytes) -> None:
+def test_a_child_that_violates_the_protocol_is_disconnected(child: WireClient, said: bytes) -> None:
     child.send(said)
     assert child.ends()
 
 
-def test_a_child_that_acknowledges_what_it_was_never_sent_moves_nothing(child: WireClient) -> None:
+def test_acknowledgements_of_unsent_entries_from_a_child_are_harmless(child: WireClient) -> None:
     hello, attach = ChildHello(999, "127.0.0.1:1", ()), Attach(SHARD, 0, 0, 0, 1)
     child.send(encode_link_frame((hello, attach, FeedAck(SHARD, 2**63), FeedAck(77, 1))))
     assert not child.is_closed()

@@ -1,4 +1,4 @@
-"""Who says no proper hello is told why, if anything it said made sense, and is gone; nobody else notices."""
+"""A connection with an invalid handshake gets an error and is closed, without affecting other clients."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TLS_HELLO = bytes.fromhex("16030100b8010000b40303") + bytes(180)
 
 @pytest.fixture
 def stranger(attacked: ProcessCluster) -> Iterator[WireClient]:
-    """A connection that has said nothing yet."""
+    """A connection that has not sent anything yet."""
     with others_unharmed(attacked, HOST), WireClient(attacked.endpoints[HOST]) as client:
         yield client
 
@@ -43,7 +43,7 @@ def stranger(attacked: ProcessCluster) -> Iterator[WireClient]:
     ],
     ids=["garbage", "HTTP", "TLS", "SSH", "zeros", "4 GiB", "an empty message", "two hellos"],
 )
-def test_what_is_no_hello_is_refused(stranger: WireClient, said: bytes, code: ErrorCode, text: str) -> None:
+def test_data_other_than_a_hello_is_rejected(stranger: WireClient, said: bytes, code: ErrorCode, text: str) -> None:
     stranger.send(said)
     refused_as, because = hello_refusal(stranger)
     assert refused_as is code
@@ -51,12 +51,12 @@ def test_what_is_no_hello_is_refused(stranger: WireClient, said: bytes, code: Er
 
 
 @pytest.mark.parametrize("said", [b"", b"\x00", encode_hello(Hello(role=Role.CLIENT))[:-1]])
-def test_a_hello_that_never_ends_is_given_up(stranger: WireClient, said: bytes) -> None:
+def test_an_incomplete_hello_times_out(stranger: WireClient, said: bytes) -> None:
     stranger.send(said)
     assert hello_refusal(stranger) == (ErrorCode.DEADLINE_EXCEEDED, "said no hello within 0.4 s")
 
 
-def test_a_hello_that_is_cut_off_ends_the_connection(stranger: WireClient) -> None:
+def test_a_truncated_hello_closes_the_connection(stranger: WireClient) -> None:
     stranger.send(encode_hello(Hello(role=Role.CLIENT))[:20])
     stranger.end()
     assert hello_refusal(stranger) == (ErrorCode.UNAVAILABLE, "closed before it said hello")
@@ -98,7 +98,9 @@ def test_a_hello_that_is_cut_off_ends_the_connection(stranger: WireClient) -> No
         (Hello(role=Role.LEARNER), ErrorCode.PERMISSION_DENIED, "a learner needs an id that no voter host has, not 0"),
     ],
 )
-def test_who_does_not_belong_here_is_refused(stranger: WireClient, hello: Hello, code: ErrorCode, text: str) -> None:
+def test_a_hello_with_a_wrong_version_cluster_identity_or_address_is_rejected(
+    stranger: WireClient, hello: Hello, code: ErrorCode, text: str
+) -> None:
     stranger.send(encode_hello(hello))
     refused_as, because = hello_refusal(stranger)
     assert refused_as is code
@@ -106,7 +108,7 @@ def test_who_does_not_belong_here_is_refused(stranger: WireClient, hello: Hello,
 
 
 @pytest.mark.parametrize(("role", "host"), [(Role.LEARNER, 102), (Role.PEER, 2)])
-def test_a_program_that_knows_less_than_is_in_use_is_told_so(
+def test_a_peer_or_learner_below_the_feature_level_in_use_is_rejected(
     attacked: ProcessCluster, role: Role, host: HostId
 ) -> None:
     eventually(lambda: (status := attacked.status(HOST)) is not None and status.level.in_use == 2)
@@ -119,12 +121,12 @@ def test_a_program_that_knows_less_than_is_in_use_is_told_so(
         )
 
 
-def test_a_client_needs_to_know_no_feature_level(attacked: ProcessCluster) -> None:
+def test_a_client_is_admitted_regardless_of_its_feature_level(attacked: ProcessCluster) -> None:
     with WireClient(attacked.endpoints[HOST]) as client:
         assert client.say_hello(Hello(role=Role.CLIENT, feature_level=0)).error is None
 
 
-def test_above_the_limit_connections_are_turned_away(attacked: ProcessCluster) -> None:
+def test_connections_above_the_limit_are_rejected(attacked: ProcessCluster) -> None:
     with others_unharmed(attacked, HOST):
         clients = [WireClient(attacked.endpoints[HOST]) for _ in range(120)]
         try:
@@ -133,5 +135,5 @@ def test_above_the_limit_connections_are_turned_away(attacked: ProcessCluster) -
         finally:
             for client in clients:
                 client.__exit__(None, None, None)
-        # Places are free again once the host has seen them close.
+        # The host accepts connections again once it has noticed that these were closed.
         eventually(lambda: attacked.status(HOST) is not None)

@@ -1,4 +1,4 @@
-"""Who was away while the log was compacted gets a copy of the shard, and goes on from there."""
+"""A replica that was down while the log was compacted catches up from a snapshot."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ snapshot_chunk_bytes = 4096
 
 
 def wait_until_compacted(cluster: ProcessCluster, load: Workload, source: int, behind: int) -> None:
-    """Returns once ``source`` no longer holds the entry that ``behind``, which is killed here, needs next."""
+    """Kill ``behind``, and wait until ``source`` has compacted the next entry that ``behind`` needs."""
     last_index = cluster.shard_status(behind, 1).last_index
     cluster.processes[behind].kill()
     eventually(lambda: cluster.shard_status(source, 1).first_index > last_index + 1)
@@ -30,7 +30,7 @@ def wait_until_compacted(cluster: ProcessCluster, load: Workload, source: int, b
 
 
 @pytest.mark.parametrize("behind", ["a follower", "a learner", "a learner of tier 2"])
-def test_a_process_that_missed_compacted_entries_gets_a_copy(tmp_path: Path, behind: str) -> None:
+def test_a_process_that_missed_compacted_entries_gets_a_snapshot(tmp_path: Path, behind: str) -> None:
     learners = {"a follower": {}, "a learner": {101: (1,)}, "a learner of tier 2": {101: (1,), 201: (101,)}}[behind]
     with process_cluster(tmp_path, shards=1, learners=learners, limits=SHORT_LOGS) as cluster:
         leader = cluster.leader_of(1)
@@ -52,7 +52,7 @@ def is_installed(event: dict[str, object]) -> bool:
     return event["event"] == "copy" and str(event["what"]).startswith("installed a copy at index")
 
 
-def test_a_host_that_starts_late_is_called_back_without_the_wait(tmp_path):
+def test_a_host_that_starts_late_is_dialed_without_waiting_for_the_backoff(tmp_path):
     cluster = ProcessCluster(tmp_path, limits="[transport]\nreconnect_ms_min = 600000\nreconnect_ms_max = 600000\n")
     try:
         cluster.start(1)

@@ -1,4 +1,4 @@
-"""A host starts from its own newest disk or not at all: exit code 1 and a sentence that says what to do."""
+"""A host starts only from its own latest data directory. Otherwise it exits with code 1 and logs what to do."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 
 def refusal_of(process: ServerProcess) -> str:
-    """Start a process that must refuse; why it did, from its last line."""
+    """Start a process that must fail with exit code 1, and return the reason from its last log event."""
     process.start()
     assert process.exit_code() == 1
     assert process.events[-1]["event"] == "failed"
@@ -45,7 +45,7 @@ def test_a_wiped_disk_under_a_known_id_is_refused(tmp_path: Path) -> None:
         assert "shardraft backup and shardraft restore" in said
         shutil.rmtree(victim.data_dir)
         kept.rename(victim.data_dir)
-        cluster.start(3)  # With its own disk it is welcome again.
+        cluster.start(3)  # With its original disk, the host is accepted again.
         load.wait_for_more()
 
 
@@ -61,24 +61,25 @@ def test_an_old_copy_of_the_disk_is_refused(tmp_path: Path) -> None:
             old.rename(victim.data_dir)
             said = refusal_of(victim)
             assert "the disk was wiped or is an old copy" in said
-            for _ in range(3):  # Each start is one more than the one before: it must never catch up with the newest.
+            # Each start increments the incarnation, but the old copy must never catch up with the latest disk.
+            for _ in range(3):
                 assert said in refusal_of(victim)
             shutil.rmtree(victim.data_dir)
             newest.rename(victim.data_dir)
             cluster.start(3)
 
 
-def test_a_lost_learner_is_simply_made_anew(tmp_path: Path) -> None:
+def test_a_learner_with_a_wiped_disk_is_rebuilt(tmp_path: Path) -> None:
     with process_cluster(tmp_path, learners={101: (1,)}) as cluster, workload(cluster) as load:
         shutil.rmtree(stopped(cluster, 101).data_dir)
         load.wait_for_more()
         cluster.start(101)
 
 
-def test_a_disk_that_fails_ends_its_host_and_nothing_else(tmp_path: Path) -> None:
+def test_a_disk_failure_stops_only_the_affected_host(tmp_path: Path) -> None:
     with process_cluster(tmp_path) as cluster, workload(cluster) as load:
         victim = cluster.processes[cluster.busiest_leader()]
-        resource.prlimit(victim.pid, resource.RLIMIT_FSIZE, (0, 0))  # Not a byte more goes into any file.
+        resource.prlimit(victim.pid, resource.RLIMIT_FSIZE, (0, 0))  # Makes every file write fail.
         assert victim.exit_code() == 1
         victim.heard("failed", reason="this host stops, since after a failed sync a later one may lie")
         load.wait_for_more()
@@ -86,7 +87,7 @@ def test_a_disk_that_fails_ends_its_host_and_nothing_else(tmp_path: Path) -> Non
         load.wait_for_more()
 
 
-def test_a_full_state_takes_deletes_and_then_puts_again(tmp_path: Path) -> None:
+def test_a_full_state_accepts_only_deletes_until_space_is_freed(tmp_path: Path) -> None:
     keys = [b"{key}-%d" % number for number in range(40)]
 
     async def put_until_it_is_refused(router: Router) -> None:
@@ -157,7 +158,7 @@ def test_a_lost_identity_file_is_refused(single: ProcessCluster) -> None:
     assert str(process.data_dir) in refusal_of(process)
 
 
-def test_somebody_elses_directory_is_refused_and_left_as_it_is(single: ProcessCluster, tmp_path: Path) -> None:
+def test_a_directory_with_unrelated_files_is_refused_and_left_unchanged(single: ProcessCluster, tmp_path: Path) -> None:
     theirs = tmp_path / "theirs"
     theirs.mkdir()
     (theirs / "letter.txt").write_text("dear diary")
@@ -182,7 +183,7 @@ def test_a_second_process_on_a_data_directory_is_refused(tmp_path: Path) -> None
             again.abolish()
 
 
-def test_a_port_that_is_taken_is_refused_before_the_disk_is_looked_at(tmp_path: Path) -> None:
+def test_a_port_in_use_is_reported_before_the_data_directory_is_created(tmp_path: Path) -> None:
     with process_cluster(tmp_path, hosts=1) as cluster:
         again = cluster.process(1, tmp_path / "fresh")
         try:
@@ -192,7 +193,7 @@ def test_a_port_that_is_taken_is_refused_before_the_disk_is_looked_at(tmp_path: 
             again.abolish()
 
 
-def test_listening_where_others_can_connect_needs_to_be_asked_for(tmp_path: Path) -> None:
+def test_listening_on_a_non_loopback_address_without_tls_requires_insecure(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path, hosts=1)
     for kind, more in (("host", f"--peer=1={cluster.endpoints[1]}"), ("learner", "--parent=127.0.0.1:1")):
         process = ServerProcess(kind, 1, cluster.endpoints[1], tmp_path / "data", more, "--listen", "0.0.0.0:27400")

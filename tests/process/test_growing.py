@@ -1,6 +1,6 @@
-"""Real hosts join, are drained and die, under a client that reads back what it wrote.
+"""Real hosts join, are drained and are killed, while a client reads back what it wrote.
 
-``pytest -s`` prints the longest time without a write, which is a figure and no gate.
+``pytest -s`` prints the longest time without a write. That figure is informational, and is not asserted.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from tests.upgrade import load, released
 pytestmark = pytest.mark.slow
 
 QUICK = "[limits]\nlog_bytes_max = 20000\n[planner]\nsettle_ms = 500\nlook_ms = 200\nfree_bytes_min = 0\n"
-"""Logs are so short that newcomers need copies."""
+"""Makes the logs so short that new hosts need snapshots."""
 SECONDS_MAX = 90
 
 
 class Operator:
-    """Types commands, and starts further hosts."""
+    """Runs CLI commands against a cluster, and adds hosts to it."""
 
     def __init__(self, cluster: ProcessCluster, capsys: pytest.CaptureFixture[str]) -> None:
         self._cluster = cluster
@@ -39,7 +39,7 @@ class Operator:
         self.target = ["--endpoint", ",".join(cluster.voter_endpoints), "--timeout", "30"]
 
     def types(self, line: str, code: int = 0) -> str:
-        """What the command prints, or its complaint."""
+        """Run a command and assert its exit code. Returns its stdout, or its stderr if ``code`` is nonzero."""
         found = run([*line.split(), *self.target])
         said = self._capsys.readouterr()
         assert found == code, said
@@ -108,7 +108,9 @@ def test_three_hosts_grow_to_five_and_shrink_to_three(tmp_path: Path, capsys: py
         operator.awaits_even((3, 4, 5))
 
 
-def test_commands_are_refused_in_a_sentence_or_carried_out(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_placement_commands_succeed_or_fail_with_a_clear_message(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     with process_cluster(tmp_path, limits=QUICK) as cluster:
         operator = Operator(cluster, capsys)
         operator.awaits_level()
@@ -129,7 +131,7 @@ def test_commands_are_refused_in_a_sentence_or_carried_out(tmp_path: Path, capsy
         assert "the planner is off" in operator.types("drain 3", code=1)
         assert [shard["voters"] for shard in json.loads(operator.types("shards --json"))["shards"]] == [[1, 2, 3]] * 4
 
-        operator.types("away 4 --for 1h")  # So that the drain waits.
+        operator.types("away 4 --for 1h")  # Host 4 is in maintenance, so the drain cannot finish.
         assert json.loads(operator.types("plan --on --json"))["planner"] == "on"
         command = [sys.executable, "-m", "shardraft", "drain", "3", *operator.target]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, preexec_fn=_hear_ctrl_c) as drain:
@@ -144,12 +146,12 @@ def test_commands_are_refused_in_a_sentence_or_carried_out(tmp_path: Path, capsy
         operator.awaits_even((1, 2, 3, 4))
 
         assert "4" in operator.types("shards")
-        operator.types("member replace --host 3 --by 4")  # Although some shards have both by now.
+        operator.types("member replace --host 3 --by 4")  # Must work although some shards are already on both hosts.
         assert [shard["voters"] for shard in json.loads(operator.types("shards --json"))["shards"]] == [[1, 2, 4]] * 4
 
 
 def _hear_ctrl_c() -> None:
-    """A shell lets what it runs in the background ignore it."""
+    """Restore the default SIGINT handler, because a shell makes its background jobs ignore SIGINT."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 

@@ -42,7 +42,7 @@ def output_of(capsys, command, endpoint):
 
 
 def get_from_gateway(cluster, host, key):
-    """The response of the gateway of a host that does not answer yet, so that its peers answer first."""
+    """Start a gateway for a host that is down, so that its peers reply first. Returns a GET's status and body."""
     peers = tuple((peer, cluster.endpoints[peer]) for peer in cluster.hosts)
     http, data_dir = free_endpoint(), cluster.processes[host].data_dir
     options = ServerOptions(host=host, listen=cluster.endpoints[host], data_dir=data_dir, peers=peers, http=http)

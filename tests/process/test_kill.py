@@ -1,6 +1,6 @@
-"""kill -9 under load: nothing acknowledged is lost, nothing is applied twice, and everybody comes back.
+"""kill -9 under load: no acknowledged write is lost, no write is applied twice, and every process recovers.
 
-``workload`` checks, after each test, every acknowledged write with its revision on every replica.
+After each test, ``workload`` checks every acknowledged write and its revision on every replica.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ TREE = {101: (1, 2), 201: (101,)}
 """A learner of tier 1 and one of tier 2 below it."""
 
 
-def test_a_killed_leader_loses_nothing_and_comes_back_by_replay(tmp_path: Path) -> None:
+def test_a_killed_leader_loses_nothing_and_recovers_by_replaying_its_log(tmp_path: Path) -> None:
     with process_cluster(tmp_path) as cluster, workload(cluster) as load:
         leader = cluster.busiest_leader()
         cluster.processes[leader].kill()
@@ -27,7 +27,7 @@ def test_a_killed_leader_loses_nothing_and_comes_back_by_replay(tmp_path: Path) 
         load.wait_for_more()
 
 
-def test_a_killed_follower_is_not_missed_and_catches_up(tmp_path: Path) -> None:
+def test_writes_continue_without_a_killed_follower_and_it_catches_up(tmp_path: Path) -> None:
     with process_cluster(tmp_path, shards=1) as cluster, workload(cluster) as load:
         follower = next(each for each in cluster.hosts if each != cluster.leader_of(1))
         cluster.processes[follower].kill()
@@ -55,9 +55,9 @@ def test_a_killed_learner_resumes_from_its_own_index(tmp_path: Path, killed: int
         assert not [event for event in cluster.processes[killed].events if event["event"] == "copy"]
 
 
-def test_a_learner_follows_its_parent_through_the_parents_death(tmp_path: Path) -> None:
+def test_a_learner_switches_to_its_next_parent_when_its_parent_is_killed(tmp_path: Path) -> None:
     with process_cluster(tmp_path, learners=TREE) as cluster, workload(cluster) as load:
-        cluster.processes[1].kill()  # The learner of tier 1 moves on to host 2.
+        cluster.processes[1].kill()  # The tier 1 learner switches to host 2.
         load.wait_for_more()
         cluster.processes[101].heard("learner", about=2, what="attached at tier 1")
         cluster.start(1)

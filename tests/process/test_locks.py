@@ -1,4 +1,4 @@
-"""Expiry, locks and closing routers as programs use them, against real hosts."""
+"""Key expiry, locks and closing routers, tested through the public API against real hosts."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from shardraft_router import (
 
 pytestmark = pytest.mark.anyio
 LONG = 600.0
-"""A time to live that no test waits for."""
+"""A TTL long enough never to expire during a test."""
 
 
 @pytest.fixture(params=["asyncio", "trio"])
@@ -79,7 +79,7 @@ async def test_keys_expire_and_never_early(router: Router, tag: bytes) -> None:
         await router.keep(tag + b"kept", LONG)
 
 
-async def test_what_is_no_time_or_no_lock_is_refused(router: Router) -> None:
+async def test_invalid_ttls_and_lock_names_are_rejected(router: Router) -> None:
     for ttl_seconds in (0, -1, float("nan"), float("inf")):
         with pytest.raises(InvalidArgument, match="time to live"):
             await router.put(b"key", b"", ttl_seconds=ttl_seconds)
@@ -107,7 +107,7 @@ async def test_batches_and_leases_need_no_tags(router: Router, recwarn) -> None:
     assert not [each for each in recwarn if each.category is UntaggedBatchWarning]
 
 
-async def test_waiters_take_turns_in_the_order_of_their_arrival(router: Router, tag: bytes) -> None:
+async def test_waiters_acquire_a_lock_in_arrival_order(router: Router, tag: bytes) -> None:
     served: list[tuple[int, int]] = []
 
     async def work(number: int) -> None:
@@ -123,7 +123,7 @@ async def test_waiters_take_turns_in_the_order_of_their_arrival(router: Router, 
     assert (await router.get(tag), served) == (b"0123", sorted(served))
 
 
-async def test_whoever_gives_up_fails_or_is_cancelled_leaves_the_line(router: Router, tag: bytes) -> None:
+async def test_a_contender_leaves_the_queue_on_timeout_error_or_cancellation(router: Router, tag: bytes) -> None:
     with contextlib.suppress(KeyError):
         async with router.lock(tag, name=b"me", ttl_seconds=LONG), router.lock(tag + b"/b", ttl_seconds=LONG):
             for wait_seconds in (0, 0.02):
@@ -155,7 +155,9 @@ async def test_a_lost_lease_cancels_its_body(router: Router, tag: bytes, swallow
         await hold()
 
 
-async def test_the_shard_refuses_a_holder_that_does_not_know_of_its_loss(router: Router, tag: bytes) -> None:
+async def test_the_shard_rejects_a_write_of_a_holder_that_is_unaware_of_its_lost_lease(
+    router: Router, tag: bytes
+) -> None:
     async def hold() -> None:
         async with router.lock(tag, ttl_seconds=LONG) as lease:
             await router.delete(lease.key)
@@ -166,7 +168,7 @@ async def test_the_shard_refuses_a_holder_that_does_not_know_of_its_loss(router:
     assert await router.get(tag) is None
 
 
-async def test_a_body_that_stood_still_for_too_long_begins_no_call(
+async def test_a_holder_that_was_paused_past_its_lease_cannot_start_a_call(
     router: Router, tag: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def hold() -> None:
@@ -180,7 +182,7 @@ async def test_a_body_that_stood_still_for_too_long_begins_no_call(
     assert await router.get(tag) is None
 
 
-async def test_short_lived_routers_do_not_fill_a_shard() -> None:
+async def test_short_lived_routers_do_not_exhaust_the_sessions_of_a_shard() -> None:
     async with cluster(hosts=1, shards=1, config={"limits": {"sessions_max": 10}}) as running:
         for number in range(1, 26):
             async with open_router(running.endpoints, timeout_seconds=30) as router:
@@ -216,7 +218,7 @@ def test_another_scheduler_takes_over_after_a_kill(endpoints: Any) -> None:
 
 
 def test_asyncio_ends_although_a_task_still_has_a_router_and_a_lock(endpoints: Any, tag: bytes) -> None:
-    """``asyncio.run`` cancels all tasks that are left, those of the router too."""
+    """``asyncio.run`` cancels all remaining tasks, including the router's own."""
 
     async def hold(held: asyncio.Event) -> None:
         async with open_router(endpoints, timeout_seconds=60) as router:

@@ -1,4 +1,4 @@
-"""SIGSTOP of a leader past the election timeout, then SIGCONT: it wakes believing that it leads and must not say so."""
+"""Hosts paused with SIGSTOP. A leader that resumes after the election timeout must not serve stale reads."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from tests.process.workload import workload
 pytestmark = pytest.mark.slow
 
 READERS = 16
-"""So many that some of them are heard, by a sleeper that wakes, before the new leader is."""
+"""Enough connections that the resumed leader handles some reads before any message from the new leader."""
 
 
-def test_a_leader_that_slept_answers_no_stale_read(tmp_path: Path) -> None:
+def test_a_paused_leader_serves_no_stale_read_after_it_resumes(tmp_path: Path) -> None:
     with process_cluster(tmp_path, shards=1) as cluster, workload(cluster) as load, ExitStack() as stack:
         sleeper, shard_map = cluster.leader_of(1), cluster.shard_map()
         clients = [stack.enter_context(WireClient(cluster.endpoints[sleeper])).hello() for _ in range(READERS)]
         cluster.processes[sleeper].send_signal(signal.SIGSTOP)
-        load.wait_for_more()  # Another leads and acknowledges writes that the sleeper knows nothing of.
+        load.wait_for_more()  # A new leader acknowledges writes that the paused leader does not have.
         key, written = next(reversed(load.acknowledged.items()))
         request = ReadRequest(1, 1, 1, 10_000, Consistency.LINEARIZABLE, [shard_map.routing_key(key)])
         for client in clients:
@@ -44,7 +44,7 @@ def test_a_leader_that_slept_answers_no_stale_read(tmp_path: Path) -> None:
         load.wait_for_more()
 
 
-def test_a_follower_that_slept_catches_up(tmp_path: Path) -> None:
+def test_a_paused_follower_catches_up_without_disrupting_the_leader(tmp_path: Path) -> None:
     with process_cluster(tmp_path, shards=1) as cluster, workload(cluster) as load:
         leader = cluster.leader_of(1)
         sleeper = cluster.processes[next(each for each in cluster.hosts if each != leader)]
@@ -54,5 +54,5 @@ def test_a_follower_that_slept_catches_up(tmp_path: Path) -> None:
         sleeper.send_signal(signal.SIGCONT)
         load.wait_for_more()
         cluster.wait_until_ready(BEHIND_UNDER_LOAD_MAX)
-        # It asked whether it would win an election and was told no: nobody's term rose (thesis 9.6).
+        # The follower's pre-vote was rejected, so the term did not change (thesis 9.6).
         assert cluster.shard_status(leader, 1).term == term

@@ -1,4 +1,4 @@
-"""Twelve real learners in three tiers, as ``shardraft tree`` shows them, and what the death of a parent does."""
+"""Kills a parent in a tree of twelve real learners in three tiers, and observes the result with ``shardraft tree``."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.dev_cluster import SHARDRAFT
 pytestmark = pytest.mark.slow
 
 PATIENT = {"limits": {"silence_ms_max": 30_000, "parent_hedge_ms": 30_000, "parent_lacks_ms_max": 30_000}}
-"""On a busy machine nobody is left for being slow."""
+"""Long timeouts, so that no learner leaves its parent just because the machine is busy."""
 LOOKS_MAX = 200
 
 
-def test_the_children_of_a_killed_parent_move_and_nobody_else_does() -> None:
+def test_only_the_children_of_a_killed_parent_change_parents() -> None:
     with cluster(shards=2, learners=(2, 4, 6), config=PATIENT) as running:
         target = ["--endpoint", running.endpoint]
         command = [*SHARDRAFT, "tree", "--watch", "--json", "--interval", "0.1", *target]

@@ -1,4 +1,4 @@
-"""Every read policy at real learners, from a program and from the command line."""
+"""Every read policy against real learners, through the router and the command line."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def read_under_every_policy(endpoint: str) -> None:
 async def read_without_a_majority(endpoint: str) -> None:
     async with open_router(endpoint, timeout_seconds=60) as router:
         await router.read(b"{a}key", Stale())
-        for seconds in (0.5, 5, 30):  # On a busy machine no refusal may have come in the shorter ones.
+        for seconds in (0.5, 5, 30):  # On a busy machine, a short timeout may expire before the rejection arrives.
             with pytest.raises((TooStale, TimeoutError)) as refused:
                 await router.read(b"{a}key", Bounded(0), timeout_seconds=seconds)
             if refused.type is TooStale:
@@ -41,7 +41,7 @@ async def read_without_a_majority(endpoint: str) -> None:
         assert refused.type is TooStale
 
 
-def test_policies_hold_and_a_token_outlives_its_process_and_the_hosts() -> None:
+def test_every_policy_reads_the_last_write_and_a_token_survives_restarts() -> None:
     with cluster(hosts=3, shards=2, learners=(1, 1)) as hosts:
         endpoint = hosts.endpoint_of(1)
         trio.run(read_under_every_policy, endpoint)

@@ -21,7 +21,7 @@ DATA = {b"{user%03d}/name" % number: b"%d" % number for number in range(200)}
 @pytest.fixture
 def command(capsys):
     def run_command(endpoints, line, code=0):
-        """Returns standard output and standard error."""
+        """Run a CLI command, assert its exit code, and return its stdout and stderr."""
         found = run([*line.split(), "--endpoint", ",".join(endpoints), "--timeout", "30"])
         printed = capsys.readouterr()
         assert found == code, printed
@@ -30,7 +30,7 @@ def command(capsys):
     return run_command
 
 
-def test_a_new_hash_cluster_splits_and_restarts_with_its_first_command_line(tmp_path, command):
+def test_a_new_hash_cluster_splits_and_restarts_with_its_original_command_line(tmp_path, command):
     arguments = ("--hosts", "1", "--shards", "1", "--learners", "1")
     with dev_cluster(tmp_path, *arguments) as cluster, open_router(cluster.endpoints) as router:
         router.put_many(DATA)

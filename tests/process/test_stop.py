@@ -1,4 +1,4 @@
-"""A process that is asked to stop finishes what it was asked, flushes, closes and ends with exit code 0."""
+"""Graceful shutdown: on a signal, a process finishes its requests, flushes, and exits with code 0."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 
 def stored_shards(process: ServerProcess) -> tuple[RecoveredShard, ...]:
-    """What the next start of a stopped process would begin with."""
+    """Return the shards that a stopped process would recover at its next start."""
     store = open_store(process.data_dir, cluster_id=None, host=process.host)
     try:
         return store.recover().shards
@@ -28,7 +28,7 @@ def stored_shards(process: ServerProcess) -> tuple[RecoveredShard, ...]:
         store.close()
 
 
-def test_a_host_stops_under_load_and_nobody_notices(tmp_path: Path) -> None:
+def test_a_host_stops_under_load_without_failing_any_write(tmp_path: Path) -> None:
     with process_cluster(tmp_path) as cluster, workload(cluster) as load:
         leader = cluster.busiest_leader()
         assert cluster.processes[leader].stop() == 0
@@ -55,14 +55,14 @@ def test_the_next_start_has_nothing_to_replay(tmp_path: Path) -> None:
                 assert shard.state.last_applied >= max(applied[host][shard.shard], shard.hard_state.commit_index)
 
 
-def test_the_check_of_a_large_state_is_announced_and_can_be_stopped(tmp_path: Path) -> None:
+def test_the_startup_check_of_a_large_state_is_logged_and_can_be_interrupted(tmp_path: Path) -> None:
     with process_cluster(tmp_path, hosts=1) as cluster:
         process = cluster.processes[1]
         assert process.stop() == 0
         os.truncate(process.data_dir / "state" / "data.mdb", LONG_CHECK_BYTES_MIN)
         book = process.data_dir / "peers.json"
         kept = book.rename(tmp_path / "book")
-        os.mkfifo(book)  # Reading it takes for ever.
+        os.mkfifo(book)  # Reading from the FIFO blocks the startup indefinitely.
         process.start()
         process.heard("checking-state", mib=LONG_CHECK_BYTES_MIN >> 20)
         assert process.stop() == 0
@@ -73,12 +73,12 @@ def test_the_check_of_a_large_state_is_announced_and_can_be_stopped(tmp_path: Pa
         process.heard("stopping")
 
 
-def test_a_second_signal_does_not_wait(tmp_path: Path) -> None:
+def test_a_second_signal_aborts_the_graceful_shutdown(tmp_path: Path) -> None:
     limits = "[transport]\nlinger_ms = 60000\n"
     with process_cluster(tmp_path, hosts=1, limits=limits) as cluster:
         process = cluster.processes[1]
         with WireClient(process.endpoint) as client:
-            client.hello()  # It never closes its side, which a stop gives time to.
+            client.hello()  # The client keeps its side open, so the shutdown waits for ``linger_ms``.
             process.send_signal(signal.SIGTERM)
             process.heard("stopping")
             process.send_signal(signal.SIGTERM)
@@ -86,7 +86,7 @@ def test_a_second_signal_does_not_wait(tmp_path: Path) -> None:
         process.heard("stop-cut-short", reason="SIGTERM came as well")
 
 
-def test_a_stop_cut_short_loses_nothing(tmp_path: Path) -> None:
+def test_an_aborted_shutdown_loses_no_write(tmp_path: Path) -> None:
     with process_cluster(tmp_path, hosts=1) as cluster, workload(cluster) as load:
         cluster.processes[1].send_signal(signal.SIGTERM)
         cluster.processes[1].send_signal(signal.SIGTERM)
@@ -95,7 +95,7 @@ def test_a_stop_cut_short_loses_nothing(tmp_path: Path) -> None:
         load.wait_for_more()
 
 
-def test_a_learner_that_still_looks_for_its_parent_stops_at_once(tmp_path: Path) -> None:
+def test_a_learner_that_is_still_connecting_to_its_parent_stops_at_once(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path, hosts=1, learners={101: (1,)})
     try:
         cluster.start(101)
@@ -106,7 +106,7 @@ def test_a_learner_that_still_looks_for_its_parent_stops_at_once(tmp_path: Path)
         cluster.abolish()
 
 
-def test_a_host_that_stops_hands_over_what_it_leads(tmp_path: Path) -> None:
+def test_a_stopping_host_transfers_its_leaderships(tmp_path: Path) -> None:
     with process_cluster(tmp_path) as cluster, workload(cluster) as load:
         leader = cluster.busiest_leader()
         terms = {shard.shard: shard.term for shard in cluster.view().shards if shard.leader == leader}

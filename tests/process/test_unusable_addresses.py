@@ -1,4 +1,4 @@
-"""A cluster that keeps addresses which nobody can connect to: it starts, serves, and is mended while it runs."""
+"""A cluster whose stored shard map has invalid addresses starts, serves requests, and can be repaired online."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ UNUSABLE = (
 
 
 def keep_unusable(cluster: ProcessCluster) -> None:
-    """Write the map as a program did that took any text for an address."""
+    """Store a shard map with invalid addresses, as a version without address validation could have done."""
     listen = cluster.endpoints[1]
     options = ServerOptions(data_dir=cluster.processes[1].data_dir, host=1, listen=listen, peers=((1, listen),))
     store, recovered = open_voter_store(attrs.evolve(options, shards=1, cluster_token=str(cluster.directory)))
@@ -30,7 +30,7 @@ def keep_unusable(cluster: ProcessCluster) -> None:
     store.close()
 
 
-def test_kept_addresses_that_cannot_be_used_harm_nobody_and_can_be_mended(
+def test_stored_invalid_addresses_are_harmless_and_can_be_removed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster = ProcessCluster(tmp_path, hosts=1, shards=1)

@@ -1,4 +1,4 @@
-"""Watches, scans, transactions and counters as a program uses them, on real hosts."""
+"""Watches, scans, transactions and counters, tested through the public API against real hosts."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def take(changes: Watch, count: int) -> list[tuple[bytes, bytes | None]]:
         return [(change.key, change.value) for change in [await anext(changes) for _ in range(count)]]
 
 
-async def test_a_watch_tells_what_changed_and_nothing_else(router: Router) -> None:
+async def test_a_watch_reports_only_actual_changes_under_its_prefix(router: Router) -> None:
     before = await router.put(b"{w}/before", b"0")
     async with router.watch(prefix=b"{w}/") as changes:
         assert await changes.next(0) is None
@@ -84,7 +84,7 @@ async def test_each_token_resumes_right_after_its_change_in_another_router(
                 assert set(await take(resumed, len(rest))) == rest
 
 
-async def test_follow_gives_the_state_first(router: Router) -> None:
+async def test_follow_yields_the_current_state_first(router: Router) -> None:
     await router.put_many({b"f/b": b"2", b"f/a": b"1", b"g": b""})
     async with router.follow(prefix=b"f/") as changes:
         first, last = changes.take()
@@ -97,7 +97,7 @@ async def test_follow_gives_the_state_first(router: Router) -> None:
         await router.watch(prefix=b"f/", token=first.token).__aenter__()
 
 
-async def test_what_cannot_be_watched_is_refused(router: Router) -> None:
+async def test_invalid_watch_tokens_and_ranges_are_rejected(router: Router) -> None:
     async with router.watch(key=b"k") as changes:
         token = changes.token
     for watch, why in (
@@ -120,7 +120,7 @@ async def test_a_watch_raises_when_its_router_closes(hosts: BlockingCluster) -> 
         await anext(changes)
 
 
-async def test_after_a_recovery_a_watch_raises_and_follow_goes_on() -> None:
+async def test_after_a_recovery_a_watch_raises_and_follow_continues() -> None:
     async with (
         cluster(hosts=3, shards=1) as own,
         open_router(own.endpoints, timeout_seconds=60) as router,
@@ -152,7 +152,7 @@ async def test_the_command_prints_changes_and_the_token_that_resumes_it(hosts: B
     assert (record["key"], record["deleted"], record["revision"]) == ("c/a", True, revision)
 
 
-async def test_a_change_can_be_handed_to_another_process(router: Router) -> None:
+async def test_a_change_can_be_pickled(router: Router) -> None:
     async with router.watch(key=b"handed") as changes:
         await router.put(b"handed", b"on")
         change = await anext(changes)
@@ -160,7 +160,7 @@ async def test_a_change_can_be_handed_to_another_process(router: Router) -> None
     assert (repr(handed), handed.token) == (repr(change), change.token)
 
 
-async def test_scans_and_reads_tell_revisions_page_by_page(router: Router) -> None:
+async def test_scan_pages_and_get_many_return_revisions_ttls_and_ages(router: Router) -> None:
     revisions = await router.put_many({b"p/%d" % number: b"v" for number in range(5)})
     revisions[b"p/5"] = await router.put(b"p/5", b"v", ttl_seconds=1000)
     first = await router.scan_page(prefix=b"p/", limit=3)
@@ -176,7 +176,7 @@ async def test_scans_and_reads_tell_revisions_page_by_page(router: Router) -> No
         await router.scan_page(prefix=b"q/", cursor=first.cursor)
 
 
-async def test_a_prefix_is_picked_out_of_several_flushes_and_the_buffer(router: Router) -> None:
+async def test_a_prefix_scan_merges_several_flushes_and_the_write_buffer(router: Router) -> None:
     expected = {}
     for wave in range(3):
         for host in (1, 2, 3):
@@ -190,7 +190,7 @@ async def test_a_prefix_is_picked_out_of_several_flushes_and_the_buffer(router: 
     assert [entry async for entry in router.scan(prefix=b"m1/")] == sorted(expected.items())
 
 
-async def test_a_page_ends_early_at_its_bytes(router: Router) -> None:
+async def test_a_page_ends_early_at_the_byte_limit(router: Router) -> None:
     await router.put_many({b"{big}%d" % number: bytes(1 << 20) for number in range(5)})
     first = await router.scan_page(prefix=b"{big}")
     assert (len(first.items), len((await router.scan_page(prefix=b"{big}", cursor=first.cursor)).items)) == (4, 1)
@@ -221,7 +221,7 @@ async def test_a_transaction_runs_again_when_a_key_that_it_only_read_changes(rou
     assert (item.value, bool(item.ttl_seconds)) == (b"new", True)
 
 
-async def test_an_error_counts_only_if_the_function_saw_one_state(router: Router) -> None:
+async def test_a_transaction_raises_its_error_only_if_its_reads_were_consistent(router: Router) -> None:
     async def compare(transaction: Transaction) -> None:
         first = await transaction.get(b"{y}a")
         if first is None:
@@ -234,7 +234,7 @@ async def test_an_error_counts_only_if_the_function_saw_one_state(router: Router
     assert await router.get(b"{y}a") == b"1"
 
 
-async def test_what_a_transaction_cannot_do(router: Router) -> None:
+async def test_a_transaction_cannot_scan_and_times_out_if_it_always_conflicts(router: Router) -> None:
     async def scan(transaction: Transaction) -> None:
         transaction.scan(prefix=b"a")
 
@@ -248,7 +248,9 @@ async def test_what_a_transaction_cannot_do(router: Router) -> None:
         await router.transact(lose, timeout_seconds=0.1)
 
 
-async def test_additions_of_two_programs_each_get_their_own_total(hosts: BlockingCluster, router: Router) -> None:
+async def test_concurrent_additions_of_two_routers_each_return_a_distinct_total(
+    hosts: BlockingCluster, router: Router
+) -> None:
     totals: list[int] = []
 
     async def count(through: Router) -> None:
@@ -317,7 +319,7 @@ async def test_a_nested_transaction_does_not_wait_for_the_enclosing_one(router):
     async def outer(transaction):
         calls.append("outer")
         transaction.put(b"nested", (await transaction.get(b"nested") or b"") + b"o")
-        if calls.count("outer") < 3:  # The second attempt holds the turn.
+        if calls.count("outer") < 3:  # The second attempt is at the head of the key's queue.
             await router.transact(inner)
 
     await router.transact(outer)
@@ -329,7 +331,7 @@ async def test_a_transaction_that_reads_one_key_and_nothing_else_cannot_conflict
     async def read(transaction):
         value = await transaction.get(b"hot")
         assert value is None, "the function ran again"
-        # Through the core, so that it looks like the write of another process.
+        # Write directly through the core, so that the write appears to come from another process.
         await router._driver.wait(router._core.write(PUT, b"hot", b"new", ANY_REVISION, deadline_us))
 
     deadline_us = router._driver.begin(None)

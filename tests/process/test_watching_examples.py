@@ -1,4 +1,4 @@
-"""The configuration service and the job queue of ``examples/``, while programs and hosts are killed."""
+"""The configuration service and the job queue of ``examples/``, while their processes and the hosts are killed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SECONDS_MAX = 90
 
 @contextmanager
 def running(hosts: BlockingCluster, name: str, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Ends with kill -9."""
+    """Run an example during the body, and kill it with SIGKILL on exit."""
     command = [sys.executable, str(EXAMPLES / name), *arguments]
     environment = {**os.environ, "SHARDRAFT_ENDPOINT": ",".join(hosts.endpoints)}
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, bufsize=0) as process:

@@ -1,4 +1,4 @@
-"""A client of one endpoint on a blocking socket: what a program without the router would send, good or bad."""
+"""A minimal client on a blocking socket, for sending valid or invalid frames without the router."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FRAME_BYTES_MAX = 16 << 20
 
 
 class WireClient:
-    """One connection. Nothing is said before ``hello``; every wait is bounded."""
+    """A connection to one endpoint. It does not send a hello automatically, and every wait has a timeout."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         self._socket = socket.create_connection((endpoint.host, endpoint.port), ANSWER_SECONDS_MAX)
@@ -36,11 +36,11 @@ class WireClient:
         self._socket.sendall(data)
 
     def end(self) -> None:
-        """Say that nothing more follows, while still listening."""
+        """Shut down the sending side of the socket, and keep receiving."""
         self._socket.shutdown(socket.SHUT_WR)
 
     def frame(self) -> bytes:
-        """The next frame; fails when the other side closes instead."""
+        """Return the next frame. Fails if the host closes the connection instead."""
         while not self._frames:
             data = self._socket.recv(1 << 16)
             assert data, "the host closed the connection"
@@ -48,14 +48,14 @@ class WireClient:
         return self._frames.pop(0)
 
     def is_closed(self) -> bool:
-        """Wait until the host says something or closes; whether it closed."""
+        """Wait until the host sends data or closes the connection. Returns whether it closed the connection."""
         try:
             return not self._frames and self._socket.recv(1) == b""
         except ConnectionResetError:
             return True
 
     def ends(self) -> bool:
-        """Wait until the host closes, whatever it says before that."""
+        """Discard incoming data until the host closes the connection, then return True."""
         try:
             while self._socket.recv(1 << 16):
                 pass
@@ -68,7 +68,7 @@ class WireClient:
         return decode_hello_reply(self.frame())
 
     def hello(self) -> Self:
-        """Be an ordinary client from here on."""
+        """Complete the handshake as an ordinary client."""
         assert self.say_hello(Hello(role=Role.CLIENT)).error is None
         return self
 
@@ -81,6 +81,6 @@ class WireClient:
 
 
 def ask(endpoint: Endpoint, request: ClientRequest) -> ClientReply:
-    """One request on a connection of its own."""
+    """Send one request on a new connection, and return the reply."""
     with WireClient(endpoint) as client:
         return client.hello().ask(request)

@@ -1,8 +1,8 @@
-"""A workload through the router while things go wrong, and the check that nothing of it was lost or done twice.
+"""A write workload to run during faults, and a check that no write was lost or applied twice.
 
-Each writer puts keys of its own, each once, and in between moves a counter on by compare-and-set. All that was
-acknowledged, with its revision, must be there afterwards, on every replica. Every operation takes exactly one
-revision of its shard, so the revisions of all shards add up to the number of operations unless one applied twice.
+Each writer alternates between putting a new key and updating its own counter with compare-and-set. Afterwards every
+replica must have every acknowledged write, with its revision. Each operation uses exactly one revision of its shard, so
+the revisions of all shards add up to the number of operations unless an operation was applied twice.
 """
 
 from __future__ import annotations
@@ -29,18 +29,20 @@ KEYS_PER_READ = 500
 
 @attrs.frozen(slots=True)
 class Written:
-    """What was acknowledged under a key last."""
+    """The last acknowledged write of a key."""
 
     value: bytes
     revision: Revision
 
 
 class Workload:
-    """Writers in a thread and an event loop of their own. ``acknowledged`` is by key, ``operations`` counts."""
+    """Runs the writers in a separate thread with its own event loop."""
 
     def __init__(self, endpoints: list[str]) -> None:
         self.acknowledged: dict[bytes, Written] = {}
+        """The last acknowledged write of each key."""
         self.operations = 0
+        """The number of acknowledged operations."""
         self._endpoints = endpoints
         self._progress = threading.Condition()
         self._stopping = False
@@ -51,19 +53,19 @@ class Workload:
         self._thread.start()
 
     def stop(self) -> None:
-        """Let every writer finish what it is at; raises what any of them met."""
+        """Wait until the writers have finished their current step. Raises the error of any writer that failed."""
         self._stopping = True
         self._thread.join()
         if self._failure is not None:
             raise self._failure
 
     def wait_for_more(self, count: int = 200) -> None:
-        """Returns once so many more operations were acknowledged."""
+        """Wait until ``count`` more operations are acknowledged."""
         with self._progress:
             wanted = self.operations + count
             while self.operations < wanted and self._failure is None:
                 if not self._progress.wait(ACKNOWLEDGED_SECONDS_MAX):
-                    break  # Only a standstill is a failure; a busy machine is merely slow.
+                    break  # Fail only if progress stops; a busy machine may be slow.
             assert self._failure is None, repr(self._failure)
             assert self.operations >= wanted, f"{self.operations} operations were acknowledged, not {wanted}"
 
@@ -86,7 +88,7 @@ class Workload:
             step += 1
             value = b"%d " % step * 20
             await self._put(router, b"key/%d/%d" % (number, step), value, 0)
-            # Nobody else writes it: a condition that does not hold means that a write was lost or applied twice.
+            # The counter has no other writer, so a conflict means that a write was lost or applied twice.
             counted = await self._put(router, counter, value, counted)
 
     async def _put(self, router: Router, key: bytes, value: bytes, if_revision: Revision) -> Revision:
@@ -100,7 +102,7 @@ class Workload:
 
 @contextmanager
 def workload(cluster: ProcessCluster) -> Iterator[Workload]:
-    """A workload that has begun; at the end it is over, and everything is where it belongs."""
+    """Run a workload during the body. On exit, stop it and ``check`` the cluster's data."""
     load = Workload(cluster.voter_endpoints)
     load.start()
     try:
@@ -112,11 +114,11 @@ def workload(cluster: ProcessCluster) -> Iterator[Workload]:
 
 
 def check(cluster: ProcessCluster, load: Workload) -> None:
-    """Nothing that was acknowledged is lost, anywhere, and nothing was applied twice."""
+    """Assert that every replica has every acknowledged write, and that no write was applied twice."""
     view = cluster.wait_until_ready()
     assert sum(shard.revision for shard in view.shards) == load.operations
     for shard, keys in _keys_by_shard(cluster, load).items():
-        # Which host leads may change while it is asked: a preferred leader takes its shards back.
+        # Try all hosts, because leadership may move to the preferred leader during the check.
         _check_replica(cluster, load, cluster.hosts, shard, keys, Consistency.LINEARIZABLE)
         for host in cluster.processes:
             _check_replica(cluster, load, (host,), shard, keys, Consistency.STALE)
@@ -148,7 +150,7 @@ def _check_replica(
 
 
 def _answer(cluster: ProcessCluster, hosts: tuple[HostId, ...], request: ReadRequest) -> ReadReply | None:
-    """What the first of ``hosts`` that may answer does answer; None when none of them leads at this moment."""
+    """Return the reply of the first of ``hosts`` that serves the read, or None if all reply ``NotLeader``."""
     for host in hosts:
         reply = ask(cluster.endpoints[host], request)
         if isinstance(reply, ReadReply):
@@ -159,7 +161,7 @@ def _answer(cluster: ProcessCluster, hosts: tuple[HostId, ...], request: ReadReq
 
 
 def settled(cluster: ProcessCluster) -> None:
-    """Returns once everything applied anywhere is flushed."""
+    """Wait until every process has flushed all applied entries."""
 
     def all_flushed() -> bool:
         replies = [cluster.status(each) for each in cluster.processes]
