@@ -1,11 +1,28 @@
-"""Cap'n Proto <-> values: the only room that knows how a message looks on the wire or on disk.
+"""Encoding and decoding of all messages, and of the records that a host stores, as Cap'n Proto (``schema/``).
 
-What this room does: splits a byte stream into frames, decodes each frame once into frozen values
-and encodes values into frames, all of it sans I/O (``framing``, ``hello``, ``client``, ``peer``,
-``stored``; the schemas lie in ``schema/``). Every decoder raises one typed error with a text that is
-safe to show (``ProtocolError`` or ``InvalidArgument``; ``StorageError`` for what comes from the own
-disk), in time and memory bounded by the length of its input. For hosts and clients alike it tells how
-much of what was sent has left (``send_queue``). What it never does: open
-connections or files of data, keep state between frames (but for ``FrameDecoder``), or judge what a
-message means: terms, limits and permissions are for those who receive the values.
+This is the only package that uses Cap'n Proto. Each frame is decoded once, into frozen values, in time and memory
+bounded by its length. Decoders raise only typed errors whose texts are safe to send: ``ProtocolError`` or
+``InvalidArgument`` for received data, and ``StorageError`` for data from the local disk.
+
+The package never opens connections or data files, and only ``FrameDecoder`` and ``SendQueue`` have state between
+frames. It checks the format of a message, never its meaning: the receiver checks terms, limits and permissions.
+
+- ``framing``: splits a byte stream into frames.
+- ``hello``: the first message of a connection, and its reply.
+- ``client``: the entry point for messages between clients and hosts.
+- ``requests``, ``replies``: the codecs of all client requests and replies.
+- ``reads``, ``writes``: hand-written fast codecs for reads and writes.
+- ``batch``: batches of writes, which are also the payload of log entries.
+- ``changes``, ``reports``, ``recovery``: codecs for watches, placement, and backup and recovery.
+- ``flat``: codecs that are derived from the schema, for messages without nested structs.
+- ``maps``: the shard map and Raft configurations.
+- ``peer``: the entry point for frames between hosts.
+- ``columns``: the columnar layout of frames between hosts.
+- ``records``, ``links``: the kinds of messages between voter hosts, and in the read tree.
+- ``words``: a fast reader and writer for structs whose fields are all byte strings.
+- ``stored``: the records on a host's own disk.
+- ``schema``: loads the schemas, and has the helpers that all codecs share.
+- ``send_queue``: tracks how long sent bytes wait in a connection's send buffer.
+
+Start reading at ``schema/common.capnp``, and then at ``client`` or ``peer``.
 """

@@ -1,4 +1,4 @@
-"""A client's batch as Cap'n Proto: the bytes that travel and that lie in every log (docs/protocol.md, "Entries")."""
+"""The encoding of a client's batch. The same bytes are sent and stored in every log (docs/protocol.md, "Entries")."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ _GROUPS: Final = 32
 _CROSS_SHARD: Final = 64
 _FLAGS: Final = _OPENS_SESSION | _ATOMIC | _CONDITIONS | _POSITIONS | _GROUPS | _CROSS_SHARD
 _ENDS_GROUP: Final = 0x80
-"""Marks the kind of a group's last operation. A column for groups would make every other batch longer."""
+"""Set in the kind byte of a group's last operation. A separate column for groups would enlarge every batch."""
 _LAYOUT: Final = layout_of(load("client").Batch)
 assert [*_LAYOUT.places.items()] == [("conditions", 3), ("head", 0), ("keys", 1), ("positions", 4), ("values", 2)]
 
 
 class CapnpBatchCodec:
-    """Encodes and decodes batches (``kv.commands.BatchCodec``); it has no state."""
+    """The stateless Cap'n Proto implementation of ``kv.commands.BatchCodec``."""
 
     def encode_batch(self, batch: Batch) -> bytes:
-        """One framed message of a single segment; equal batches give equal bytes."""
+        """Encode ``batch`` as one framed, single-segment message. Equal batches give equal bytes."""
         assert len(batch.session) == SESSION_BYTES, f"a session has {SESSION_BYTES} bytes, not {len(batch.session)}"
         message = QuickWriter(_LAYOUT)
         flags = (_OPENS_SESSION if batch.opens_session else 0) | (_ATOMIC if batch.atomic else 0)
@@ -68,9 +68,9 @@ class CapnpBatchCodec:
         return message.framed()
 
     def decode_batch(self, payload: bytes, start: int = 0) -> Batch:
-        """The batch that begins at the byte ``start``; its columns have an item for each operation.
+        """Decode the batch that begins at byte ``start``, and check that its columns have one item per operation.
 
-        Raises ``InvalidArgument`` when it is malformed. Lengths of keys and values are not looked at.
+        Raises ``InvalidArgument`` if the batch is malformed. The lengths of keys and values are not checked.
         """
         try:
             batch = _read(take_columns(payload, _LAYOUT.kinds, start) or _columns_of(payload[start:]))
@@ -85,7 +85,7 @@ class CapnpBatchCodec:
 
 
 def _columns_of(payload: bytes) -> tuple[Any, ...]:
-    """The same columns of a message that only the library understands."""
+    """Read a batch's columns with the Cap'n Proto library, for a layout that ``take_columns`` does not handle."""
     message = LibraryReader(open_message(load("client").Batch, payload))
     head, conditions, positions = message.data("head"), message.data("conditions"), message.data("positions")
     return head, message.items("keys"), message.items("values"), conditions, positions
@@ -138,6 +138,7 @@ def _unmark_groups(marked: bytes) -> tuple[bytes, Sequence[int]]:
 
 
 def _fault(batch: Batch) -> str | None:
+    """Return the reason why the columns of ``batch`` are invalid, or None if they are valid."""
     operations = len(batch.kinds)
     if len(batch.keys) != operations or len(batch.values) != operations:
         return "the columns of the batch are not of one length"

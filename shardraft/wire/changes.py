@@ -1,6 +1,7 @@
-"""The polls of watchers as Cap'n Proto (``ChangesRequest`` and ``ChangesReply`` of ``schema/client.capnp``).
+"""The codecs for the long polls of watchers (``ChangesRequest`` and ``ChangesReply`` in ``schema/client.capnp``).
 
-Shards travel as columns: a poll names all of them, and a struct for each would cost more than the changes do.
+The per-shard data is encoded as columns. A poll lists every watched shard, and a struct per shard would cost more than
+the changes themselves.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from shardraft.requests import ChangesReply, ChangesRequest, ChangesStatus, Shar
 from shardraft.wire.schema import data_list, items_bytes, load, pack_numbers, unpack_numbers
 
 BOUNDS_MAX: Final = 16_384
-"""Bounds of one subscription; a request with more is malformed."""
+"""The maximum number of range bounds in one subscription; a request with more is malformed."""
 _FIXED_WORDS: Final = 32
 _CURSOR: Final = struct.Struct("<QI")
 _SHARD: Final = struct.Struct("<QQIB?")

@@ -1,6 +1,6 @@
-"""Everything that travels between a client and a host; the one door that a router needs.
+"""The entry point for encoding and decoding the messages between a client and a host.
 
-Imports neither trio nor lmdb, so that a router runs where only pycapnp is installed.
+This module imports neither trio nor lmdb, so that a router needs only pycapnp.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ __all__ = [
 
 
 def encode_requests(requests: list[tuple[str, ClientRequest]]) -> list[tuple[str, bytes]]:
-    """What is to be sent to each endpoint, in order."""
+    """Encode (endpoint, request) pairs into one byte string per endpoint, preserving the order of its requests."""
     pieces: dict[str, list[bytes]] = {}
     for endpoint, request in requests:
         add_request(pieces.setdefault(endpoint, []), request)

@@ -1,7 +1,7 @@
-"""A frame of many messages as columns: one column per kind of message (``schema/peer.capnp``).
+"""Encodes many messages into one frame, with one column per kind of message (``schema/peer.capnp``).
 
-A column costs one field of a Cap'n Proto struct however many messages it holds, so a frame of 64
-shards costs little more than one of a single shard.
+A column is one field of a Cap'n Proto struct, however many messages it holds. So a frame for 64 shards costs little
+more than a frame for a single shard.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from shardraft.wire.schema import load
 from shardraft.wire.words import LibraryWriter, QuickWriter, layout_of
 
 MESSAGES_MAX: Final = 65_536
-"""Messages in one frame; more are sent in several, and refused on receipt."""
+"""The maximum number of messages in one frame. A sender splits more into several frames; a receiver rejects them."""
 _FIXED_BYTES: Final = 512
 _RECORD_BYTES_MAX: Final = 80
-"""No record is larger, with its byte in ``kinds``."""
+"""An upper bound on the size of any record, including its byte in the frame's ``kinds``."""
 
 
 @attrs.frozen(slots=True)
 class Kind:
-    """How one kind of message stands in a frame.
+    """Describes how one kind of message is encoded in a frame.
 
-    ``number`` is its byte in the frame's ``kinds``, ``column`` the field that holds its messages.
+    ``number`` is the kind's byte in the frame's ``kinds`` field, and ``column`` is the field that holds its messages.
     """
 
     number: int
@@ -37,26 +37,26 @@ class Kind:
 
     @property
     def of_bytes(self) -> bool:
-        """Whether its columns are byte strings only, so that they can do without the library."""
+        """Whether the kind's columns are all byte strings, and so can be encoded without the Cap'n Proto library."""
         raise NotImplementedError
 
     def payloads_of(self, message: Any) -> Sequence[bytes]:
-        """The byte strings that stand beside the message, in a list of all of them."""
+        """Return the variable-length parts of ``message``, such as entries, which are stored outside its record."""
         return ()
 
     def bytes_of(self, message: Any, payloads: Sequence[bytes]) -> int:
-        """An upper bound of what the message adds to a frame."""
+        """Return an upper bound on the bytes that ``message`` adds to a frame."""
         raise NotImplementedError
 
     def write(self, frame: Any, messages: list[Any], payloads: list[bytes]) -> None:
-        """Set the kind's columns of the frame being built, which is a writer of ``wire.words``.
+        """Write ``messages`` into this kind's columns of ``frame``, which is a writer from ``wire.words``.
 
-        ``payloads`` are those of all ``messages``.
+        ``payloads`` are the payloads of all ``messages``, in order.
         """
         raise NotImplementedError
 
     def read(self, frame: Any, count: int) -> Sequence[Any]:
-        """The ``count`` messages of this kind in a frame, which is a reader of ``wire.words``.
+        """Decode the ``count`` messages of this kind from ``frame``, which is a reader from ``wire.words``.
 
         Raises ``ProtocolError``, one of ``schema.MALFORMED``, or the reader's ``OtherLayout``.
         """
@@ -64,41 +64,38 @@ class Kind:
 
 
 class FrameForm:
-    """One struct of ``schema/peer.capnp`` whose fields are columns."""
+    """The schema and pointer layout of a frame struct in ``schema/peer.capnp``: ``PeerFrame`` or ``LinkFrame``."""
 
     def __init__(self, name: str) -> None:
         self.schema = getattr(load("peer"), name)
         self.layout = layout_of(self.schema)
 
     def writer(self, size: int, of_bytes: bool) -> QuickWriter | LibraryWriter:
-        """A frame to be filled with about ``size`` bytes."""
+        """Return a writer for a frame of about ``size`` bytes. The fast writer is used if ``bytes_only`` is set."""
         return QuickWriter(self.layout) if of_bytes else LibraryWriter(self.schema.new_message(size // 8))
 
 
 @attrs.frozen(slots=True)
 class Payloads:
-    """The list of byte strings that belongs to a column of records.
-
-    ``of`` names those of one message; the frame holds those of all messages, concatenated. ``count`` says of the
-    records' rows how many that must be.
-    """
+    """Describes the ``List(Data)`` field that holds the variable-length parts of a column of records."""
 
     name: str
+    """The name of the field, which has the payloads of all messages of the kind, in order."""
     of: Callable[[Any], Sequence[bytes]]
+    """Returns the payloads of one message."""
     count: Callable[[list[tuple[Any, ...]]], int] = len
+    """Returns the number of payloads that the unpacked records require. The default is one per record."""
 
 
 @attrs.frozen(slots=True)
 class RecordKind(Kind):
-    """Messages as fixed-width records in a ``Data`` column.
-
-    ``pack`` makes the record of one message; ``unpack`` makes all messages of the records' rows and of their payloads,
-    which are as many as ``payloads.count`` says.
-    """
+    """A kind whose messages are fixed-width records in a ``Data`` column."""
 
     record: struct.Struct
     pack: Callable[[Any], bytes]
+    """Encodes the record of one message."""
     unpack: Callable[[list[tuple[Any, ...]], list[bytes]], Sequence[Any]]
+    """Builds all messages from the unpacked records and their payloads, whose number has already been checked."""
     payloads: Payloads | None = None
 
     @property
@@ -135,7 +132,7 @@ class RecordKind(Kind):
 
 @attrs.frozen(slots=True)
 class StructKind(Kind):
-    """Messages as Cap'n Proto structs in a list: for what is rare and has text or lists in it."""
+    """A kind whose messages are Cap'n Proto structs in a list. Used for rare messages that contain text or lists."""
 
     write_one: Callable[[Any, Any], None]
     read_one: Callable[[Any], Any]
@@ -160,7 +157,10 @@ class StructKind(Kind):
 
 
 def read_entries(encoded: list[bytes], counts: Sequence[tuple[ShardId, int]]) -> list[tuple[Entry, ...]]:
-    """The entries of each (shard, count), in order, each with its checksum verified (raises ``ProtocolError``)."""
+    """Decode ``encoded`` into one tuple of entries for each (shard, count) in ``counts``.
+
+    Raises ``ProtocolError`` if an entry is invalid, for example because its checksum is wrong.
+    """
     each = iter(encoded)
     try:
         return [tuple([decode_entry(next(each), shard) for _ in range(count)]) for shard, count in counts]
@@ -169,7 +169,7 @@ def read_entries(encoded: list[bytes], counts: Sequence[tuple[ShardId, int]]) ->
 
 
 class _Column:
-    """The messages of one kind in a frame that is being made, and their payloads."""
+    """The messages of one kind, and their payloads, in a frame that is being built."""
 
     def __init__(self, kind: Kind) -> None:
         self.kind = kind
@@ -178,7 +178,7 @@ class _Column:
 
 
 class Filling:
-    """What a frame will hold: each column behind the columns of the messages that came first."""
+    """Collects the messages for one frame. Columns are written in the order in which their kinds first occurred."""
 
     def __init__(self) -> None:
         self.size_bytes = _FIXED_BYTES
@@ -186,7 +186,7 @@ class Filling:
         self.of_bytes = True
         self._columns: dict[int, _Column] = {}
         self._last: _Column | None = None
-        """That of the last message, which is the next one's most of the time."""
+        """The column of the previous message. It is cached because the next message usually has the same kind."""
 
     def add(self, kind: Kind, message: Any, payloads: Sequence[bytes], size_bytes: int) -> None:
         column = self._last
@@ -206,7 +206,7 @@ class Filling:
         return column
 
     def fill(self, frame: QuickWriter | LibraryWriter) -> bytes:
-        """Put everything into ``frame``, which is empty; the framed message."""
+        """Write all messages into the empty ``frame``, and return the framed bytes."""
         frame.put_data("kinds", bytes(self.kinds))
         for column in self._columns.values():
             column.kind.write(frame, column.messages, column.payloads)
@@ -216,7 +216,10 @@ class Filling:
 def encode_frames(
     form: FrameForm, kinds: Mapping[type, Kind], messages: Iterable[Any], frame_bytes_max: int
 ) -> list[bytes]:
-    """The messages in order, in as few frames as keep to ``frame_bytes_max``; a larger message goes alone."""
+    """Encode the messages, in order, into as few frames as ``frame_bytes_max`` allows.
+
+    A message above that size gets a frame of its own.
+    """
     frames: list[bytes] = []
     filling = Filling()
     for message in messages:
@@ -238,7 +241,7 @@ def _encode_frame(form: FrameForm, filling: Filling) -> bytes:
 
 
 def read_frame(frame: Any, kinds: Mapping[int, Kind]) -> tuple[Any, ...]:
-    """The messages of a frame, which is a reader of ``wire.words``, in their order; raises as ``Kind.read`` does."""
+    """Decode the messages of ``frame``, a reader from ``wire.words``, in order. Raises like ``Kind.read``."""
     numbers: bytes = frame.data("kinds")
     if len(numbers) > MESSAGES_MAX:
         raise ProtocolError(ErrorCode.TOO_LARGE, f"more than {MESSAGES_MAX} messages in one frame")

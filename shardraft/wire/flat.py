@@ -28,7 +28,9 @@ class FlatCodec:
         member = schema.fields[name]
         self._member_type = _type_of(member)
         self._fields: list[tuple[str, str, bool, bool]] = []
-        """Attribute, field, whether the field is in the member's struct, and whether it is a list."""
+        """Per attribute: its name, its schema field, whether that is in the member's struct, and whether it is a
+        list.
+        """
         for attribute in attrs.fields(value_class):
             field = _camel_case(attribute.name)
             if field in schema.non_union_fields:
@@ -39,7 +41,7 @@ class FlatCodec:
                 self._fields.append((attribute.name, name, False, self._member_type == "list"))
 
     def encode(self, value: Any) -> bytes:
-        """One framed message of a single segment."""
+        """Encode ``value`` as one framed, single-segment message."""
         items: list[Any] = [getattr(value, each[0]) for each in self._fields]
         words = sum([_words_max(item) for item in items])
         message = self._root.new_message(_FIXED_WORDS + words)
@@ -52,7 +54,7 @@ class FlatCodec:
         return framed
 
     def decode(self, message: Any) -> Any:
-        """The value in a root struct. Raises one of ``schema.MALFORMED``."""
+        """Decode the value from the reader of a root struct. Raises one of ``schema.MALFORMED``."""
         body = getattr(message, self._name) if self._member_type == "struct" else message
         items: list[Any] = []
         for _, field, is_in_body, is_list in self._fields:

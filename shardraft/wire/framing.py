@@ -1,8 +1,8 @@
-"""Splits a byte stream into frames: standard Cap'n Proto stream framing, sans I/O.
+"""Splits a byte stream into frames, using the standard Cap'n Proto stream framing. This module does no I/O.
 
-A frame is one message: a segment table (the number of segments less one, u32; the words of each
-segment, u32; padded to a word), then the segments, unpacked. Sizes are checked from the table before
-anything is kept, so what a stranger announces costs nothing; only what arrived is held.
+A frame is one unpacked message: a segment table, then the segments. The table has the number of segments minus one and
+the length of each segment in words, all as u32, padded to a word. The frame's size is checked as soon as the table has
+arrived, and only received bytes are buffered, so announcing a large frame allocates no memory.
 """
 
 from __future__ import annotations
@@ -36,11 +36,10 @@ _FOREIGN: Final[tuple[tuple[bytes, str], ...]] = (
 
 
 class FrameDecoder:
-    """Turns received bytes into complete frames; one per connection and direction.
+    """Assembles received bytes into complete frames. Each direction of a connection needs its own decoder.
 
-    ``frame_bytes_max`` (bytes, segment table included) may be changed between calls, as when a
-    connection has said hello. After a ``ProtocolError`` the stream has no meaning any more: the
-    decoder holds nothing and is not fed again.
+    ``frame_bytes_max`` includes the segment table. It may be changed between calls, for example after the hello. After
+    a ``ProtocolError`` the frame boundaries are lost: the buffer is empty, and ``feed`` must not be called again.
     """
 
     __slots__ = ("_pending", "_wanted", "frame_bytes_max", "segments_max")
@@ -50,18 +49,19 @@ class FrameDecoder:
         self.segments_max = segments_max
         self._pending = bytearray()
         self._wanted = 0
+        """The number of bytes that ``_pending`` must reach before it is parsed again."""
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes held of a frame that is not complete yet."""
+        """The number of buffered bytes of an incomplete frame."""
         return len(self._pending)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The frames that ``data`` completes, each with its segment table, in order.
+        """Return the frames that ``data`` completes, in order, each with its segment table.
 
-        Raises ``ProtocolError``: TOO_LARGE for a frame above ``frame_bytes_max``, INVALID_ARGUMENT for
-        what is no segment table (its text names the protocol when it looks like another one). Frames
-        completed by the same ``data`` before the fault are dropped with the connection.
+        Raises ``ProtocolError``: TOO_LARGE for a frame above ``frame_bytes_max``, and INVALID_ARGUMENT for an invalid
+        segment table. The message names the protocol if the bytes look like HTTP, SSH or TLS. On an error, the frames
+        that precede it in ``data`` are discarded.
         """
         if self._pending:
             self._pending += data
@@ -82,7 +82,7 @@ class FrameDecoder:
         return frames
 
     def _frame_bytes(self, data: bytes, start: int, end: int) -> int:
-        """The size of the frame at ``start``, or as many bytes as are needed to know more of it."""
+        """Return the size of the frame at ``start`` or, if its segment table is incomplete, the bytes needed next."""
         available = end - start
         if available < WORD_BYTES:
             if available >= _COUNT_BYTES:

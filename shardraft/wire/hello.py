@@ -1,4 +1,4 @@
-"""The first message of every connection and its answer (``schema/common.capnp``)."""
+"""The first message of every connection, and the reply to it (``schema/common.capnp``)."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from shardraft.types import FEATURE_LEVEL, NO_HOST, HostId
 from shardraft.wire.schema import MALFORMED, load, open_message
 
 PROTOCOL_VERSION: Final = 1
-"""The highest version that this program speaks."""
+"""The highest protocol version that this release supports."""
 PROTOCOL_VERSION_MIN: Final = 1
-"""The lowest."""
+"""The lowest protocol version that this release supports."""
 MAGIC: Final = int.from_bytes(b"shrdraft", "little")
 HELLO_BYTES_MAX: Final = 4096
-"""A hello and its answer are smaller than this; before the hello nobody may send more."""
+"""The maximum size of a hello or its reply. No larger frame is accepted before the handshake."""
 _TEXT_CHARACTERS_MAX: Final = 1024
 _FOUNDER: Final = struct.Struct("<IQ")
 
 
 class Role(IntEnum):
-    """What the side that connected wants to be on the connection. Numbers are never reused."""
+    """The role that the connecting side requests for the connection. Numbers are never reused."""
 
     CLIENT = 0
     PEER = 1
@@ -36,7 +36,7 @@ class Role(IntEnum):
 
 @attrs.frozen(slots=True, kw_only=True)
 class Hello:
-    """Who connects, and what for. ``cluster_id`` is empty when it does not know its cluster yet."""
+    """The identity and role of the connecting side. ``cluster_id`` is empty if it does not know its cluster yet."""
 
     role: Role
     version_min: int = PROTOCOL_VERSION_MIN
@@ -54,7 +54,7 @@ class Hello:
 
 @attrs.frozen(slots=True)
 class HelloRefused:
-    """Why a hello was refused; ``text`` is a sentence for a person."""
+    """The reason why a hello was refused. ``text`` is a human-readable message."""
 
     code: ErrorCode
     text: str
@@ -62,7 +62,10 @@ class HelloRefused:
 
 @attrs.frozen(slots=True, kw_only=True)
 class HelloReply:
-    """Who answers. With an ``error`` the connection is closed after it and the rest may be empty."""
+    """The identity of the accepting side.
+
+    If ``error`` is set, the other fields may be empty, and the connection is closed after this reply.
+    """
 
     version: int = PROTOCOL_VERSION
     cluster_id: bytes = b""
@@ -77,7 +80,10 @@ class HelloReply:
 
 
 def choose_version(hello: Hello) -> int:
-    """The highest version that both sides speak; raises ``ProtocolError`` (UNIMPLEMENTED) when there is none."""
+    """Return the highest protocol version that both sides support.
+
+    Raises ``ProtocolError`` (UNIMPLEMENTED) if there is none.
+    """
     version = min(hello.version_max, PROTOCOL_VERSION)
     if version < max(hello.version_min, PROTOCOL_VERSION_MIN):
         raise ProtocolError(
@@ -107,9 +113,9 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def decode_hello(frame: bytes) -> Hello:
-    """The hello in one frame, whatever its versions.
+    """Decode a hello, without checking its protocol versions.
 
-    Raises ``ProtocolError``: INVALID_ARGUMENT for what is no hello, UNIMPLEMENTED for an unknown role.
+    Raises ``ProtocolError``: INVALID_ARGUMENT if the frame is not a hello, and UNIMPLEMENTED for an unknown role.
     """
     try:
         message = open_message(load("common").Hello, frame)
@@ -155,7 +161,7 @@ def encode_hello_reply(reply: HelloReply) -> bytes:
 
 
 def decode_hello_reply(frame: bytes) -> HelloReply:
-    """The answer in one frame; raises ``ProtocolError`` (INVALID_ARGUMENT) for what is none."""
+    """Decode the reply to a hello. Raises ``ProtocolError`` (INVALID_ARGUMENT) if the frame is not such a reply."""
     try:
         message = open_message(load("common").HelloReply, frame)
         if message.magic != MAGIC:
@@ -219,5 +225,5 @@ def _known(code: int) -> ErrorCode:
     try:
         return ErrorCode(code)
     except ValueError:
-        # A newer program's reason: its sentence still tells it.
+        # The code is from a newer version. The error's text still explains the reason.
         return ErrorCode.UNIMPLEMENTED

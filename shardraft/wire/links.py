@@ -1,4 +1,4 @@
-"""The messages of the read tree as columns (``LinkFrame`` of ``schema/peer.capnp``)."""
+"""The column codecs for the messages of the read tree (``LinkFrame`` in ``schema/peer.capnp``)."""
 
 from __future__ import annotations
 
@@ -192,4 +192,4 @@ LINK_KINDS: Final[dict[type, Kind]] = {
     Referral: StructKind(31, "referrals", _write_referral, _read_referral, _referral_bytes),
     **LINKED_KINDS,
 }
-"""What travels between a parent and a child of the read tree."""
+"""The kinds of messages between a parent and a child of the read tree, by message class."""

@@ -1,4 +1,4 @@
-"""The shard map as a Cap'n Proto struct; it travels to clients and lies on disk in the same form."""
+"""The Cap'n Proto encoding of the shard map, which is the same on the wire and on disk."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shardraft.types import Member, Membership
 
 
 def shard_map_bytes(shard_map: ShardMap) -> int:
-    """An upper bound of what the map takes in a message."""
+    """Return an upper bound on the encoded size of ``shard_map``."""
     hosts = sum(40 + 4 * len(host.endpoint) for host in shard_map.hosts)
     shards = sum(
         176 + len(shard.key_range.start) + len(shard.key_range.end) + 32 * len(shard.membership.members)
@@ -23,7 +23,7 @@ def shard_map_bytes(shard_map: ShardMap) -> int:
 
 
 def write_shard_map(builder: Any, shard_map: ShardMap) -> None:
-    """Fill the ``ShardMap`` struct behind ``builder``."""
+    """Write ``shard_map`` into the builder of a ``ShardMap`` struct."""
     builder.clusterId = shard_map.cluster_id
     builder.epoch = shard_map.epoch
     builder.partitioning = int(shard_map.partitioning)
@@ -50,7 +50,7 @@ def _write_marks(builder: Any, field: str, marks: list[Mark]) -> None:
 
 
 def read_shard_map(reader: Any) -> ShardMap:
-    """The value of a ``ShardMap`` struct; raises one of ``schema.MALFORMED``, as for an unknown partitioning."""
+    """Decode a ``ShardMap`` struct. Raises one of ``schema.MALFORMED``, also for an unknown partitioning."""
     return ShardMap(
         reader.clusterId,
         reader.epoch,
@@ -75,7 +75,7 @@ def _read_marks(reader: Any) -> tuple[Mark, ...]:
 
 
 def write_membership(builder: Any, membership: Membership) -> None:
-    """Fill the ``Membership`` struct behind ``builder``."""
+    """Write ``membership`` into the builder of a ``Membership`` struct."""
     for place, member in zip(builder.init("members", len(membership.members)), membership.members, strict=True):
         place.replica = member.replica
         place.host = member.host
@@ -86,7 +86,7 @@ def write_membership(builder: Any, membership: Membership) -> None:
 
 
 def read_membership(reader: Any) -> Membership:
-    """The value of a ``Membership`` struct."""
+    """Decode a ``Membership`` struct."""
     return Membership(
         tuple(Member(place.replica, place.host) for place in reader.members),
         tuple(reader.voters),

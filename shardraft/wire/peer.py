@@ -1,7 +1,7 @@
-"""Frames between hosts: voter to voter (``PeerFrame``), and parent to child (``LinkFrame``).
+"""Frames between voter hosts (``PeerFrame``), and between a parent and a child of the read tree (``LinkFrame``).
 
-Entries pass through as they are; each one's checksum is verified on receipt. Impossible terms and
-indexes of messages are decoded like any others: Raft refuses them.
+Entries are never re-encoded, and the checksum of each is verified on receipt. Terms and indexes that are out of range
+are decoded like any others, because Raft rejects them.
 """
 
 from __future__ import annotations
@@ -18,12 +18,15 @@ from shardraft.wire.schema import MALFORMED, open_message
 from shardraft.wire.words import LibraryReader, OtherLayout, QuickReader
 
 FRAME_BYTES_WANTED: Final = 8 << 20
-"""What a turn has for one peer is split into frames of about this; a single larger message goes alone."""
+"""A turn's messages for one peer are split into frames of about this size. A larger message gets its own frame."""
 LINK_FRAME_BYTES_WANTED: Final = 256 << 10
-"""The same for a child or parent, which may be far away: nothing in a frame is known before all of it has arrived."""
+"""The target frame size in the read tree.
+
+It is small because these links may be slow, and no message of a frame can be processed until all of it has arrived.
+"""
 
 SIGN_OF_LIFE: Final = bytes((0, 0, 0, 0, 1, 0, 0, 0)) + bytes(8)
-"""A frame of either kind without messages: whoever sends it is there. Every host takes it."""
+"""An empty ``PeerFrame`` or ``LinkFrame``, which shows that its sender is alive. Every version accepts it."""
 
 _PEER_FORM: Final = FrameForm("PeerFrame")
 _LINK_FORM: Final = FrameForm("LinkFrame")
@@ -32,26 +35,26 @@ _LINK_BY_NUMBER: Final[Mapping[int, Kind]] = {kind.number: kind for kind in LINK
 
 
 def encode_peer_frame(messages: tuple[PeerMessage, ...]) -> bytes:
-    """The frames of these messages, joined: one, unless they are more than ``FRAME_BYTES_WANTED``."""
+    """Encode the messages as one frame, or as several concatenated frames if they exceed ``FRAME_BYTES_WANTED``."""
     return _joined(encode_frames(_PEER_FORM, PEER_KINDS, messages, FRAME_BYTES_WANTED))
 
 
 def decode_peer_frame(frame: bytes) -> tuple[PeerMessage, ...]:
-    """The messages of one frame in their order.
+    """Decode the messages of one frame, in order.
 
-    Raises ``ProtocolError``: INVALID_ARGUMENT for bytes that are no such frame or an entry with a wrong
-    checksum, UNIMPLEMENTED for a kind of message that this program does not know.
+    Raises ``ProtocolError``: INVALID_ARGUMENT for a malformed frame or an entry with a wrong checksum, and
+    UNIMPLEMENTED for a kind of message that this version does not know.
     """
     return _decode(_PEER_FORM, _PEER_BY_NUMBER, frame)
 
 
 def encode_link_frame(messages: tuple[LinkMessage, ...]) -> bytes:
-    """The frames of these messages, joined: one, unless they are more than ``LINK_FRAME_BYTES_WANTED``."""
+    """Encode the messages as one frame, or as several concatenated frames above ``LINK_FRAME_BYTES_WANTED``."""
     return _joined(encode_frames(_LINK_FORM, LINK_KINDS, messages, LINK_FRAME_BYTES_WANTED))
 
 
 def decode_link_frame(frame: bytes) -> tuple[LinkMessage, ...]:
-    """The messages of one frame in their order; raises as ``decode_peer_frame`` does."""
+    """Decode the messages of one frame of the read tree, in order. Raises like ``decode_peer_frame``."""
     return _decode(_LINK_FORM, _LINK_BY_NUMBER, frame)
 
 
@@ -70,6 +73,7 @@ def _decode(form: FrameForm, kinds: Mapping[int, Kind], frame: bytes) -> tuple[A
 
 
 def _decode_quickly(form: FrameForm, kinds: Mapping[int, Kind], frame: bytes) -> tuple[Any, ...] | None:
+    """Decode ``frame`` without the Cap'n Proto library. Returns None if its layout requires the library."""
     try:
         return read_frame(QuickReader(form.layout, frame), kinds)
     except OtherLayout:

@@ -1,13 +1,12 @@
-"""Reads and their replies word by word: the same bytes that the Cap'n Proto library makes, in a third of the time.
+"""Hand-written codecs for reads and their replies, which take a third of the time of the Cap'n Proto library.
 
-A read is the smallest thing that travels, so what the library takes for each field, once for a request and once for
-its reply, was a quarter of a client's time and much of a learner's. Encoding writes what the library would write for
-these structs (tests compare the bytes). Decoding knows that one layout only, in which everything follows in the order
-of the schema without gaps; it returns None for any other, and the library decides what that is. So what another program
-wrote, what a later schema added and what is damaged all take the general way.
+Reads are small, so the library's cost per field dominates: it would take a quarter of a client's time, and much of a
+learner's. The encoders produce the same bytes as the library, and tests compare them. The decoders handle only that
+layout, in which all parts follow in schema order without gaps. For any other they return None, and the caller falls
+back to the library. That covers other implementations, fields from a newer schema, and damaged messages.
 
-Sizes are in words of 8 bytes, as Cap'n Proto counts. A pointer is two 32-bit halves: how many words lie between it and
-its target, and its kind; then what the target is.
+Sizes are in words of 8 bytes. A pointer has two 32-bit halves: the first has the pointer's kind and the offset to its
+target in words, and the second describes the target.
 """
 
 from __future__ import annotations
@@ -23,18 +22,22 @@ from shardraft.types import INTEGER_MAX
 from shardraft.wire.schema import pack_numbers
 
 _REQUEST: Final = struct.Struct("<2I 2I QIIQQ 2I QQQ 2I")
-"""Segment table; root pointer; id, shard, timeout, epoch, union; its pointer; consistency, age, index; to the keys."""
+"""The fixed part of a request: segment table; root pointer; request id, shard, timeout, epoch, union tag; pointer to
+the ``ReadRequest``; consistency, maximum age, minimum index; pointer to the keys.
+"""
 _REQUEST_WORDS: Final = 10
 _REQUEST_ROOT: Final = 0x00010004
-"""A struct of four words and one pointer."""
+"""The upper half of the root pointer: a struct of four data words and one pointer."""
 _REQUEST_READ: Final = 0x00010003
 _REPLY: Final = struct.Struct("<2I 2I QQ 2I QQQ 2I 2I")
-"""Segment table; root pointer; id, union; its pointer; applied index, age, tier; pointers to values and revisions."""
+"""The fixed part of a reply: segment table; root pointer; request id, union tag; pointer to the ``ReadReply``; applied
+index, age, tier; pointers to the values and the revisions.
+"""
 _REPLY_WORDS: Final = 9
 _REPLY_ROOT: Final = 0x00010002
 _REPLY_READ: Final = 0x00020003
 _READ: Final = 2
-"""The union's number of a read, in requests and in replies alike."""
+"""The union tag of a read, in both ``Request`` and ``Reply``."""
 _WANTS_TTLS: Final = 1 << 16
 """This flag shares a word with the consistency."""
 _CONTENDED: Final = 1 << 16
@@ -43,7 +46,7 @@ _CONSISTENCIES: Final = {int(consistency): consistency for consistency in Consis
 
 
 def encode_read_request(request: ReadRequest) -> bytes:
-    """One framed message of a single segment."""
+    """Encode ``request`` as one framed, single-segment message."""
     keys = request.keys
     items = pack_items(keys)
     return (
@@ -70,7 +73,7 @@ def encode_read_request(request: ReadRequest) -> bytes:
 
 
 def decode_read_request(message: bytes) -> ReadRequest | None:
-    """The request in one framed message, None when it is not one of this layout."""
+    """Decode a framed read request. Returns None for another request, or for a layout that requires the library."""
     if len(message) < 8 + 8 * _REQUEST_WORDS:
         return None
     more, words, zero, root, request_id, shard, timeout_ms, epoch, which, near, read, mode, age, index, place, kind = (
@@ -88,7 +91,7 @@ def decode_read_request(message: bytes) -> ReadRequest | None:
 
 
 def encode_read_reply(reply: ReadReply) -> bytes:
-    """One framed message of a single segment."""
+    """Encode ``reply`` as one framed, single-segment message."""
     # An absent key's revision is 0, so presence needs no column of its own.
     values: Sequence[Any] = reply.values
     if None in values:
@@ -118,7 +121,7 @@ def encode_read_reply(reply: ReadReply) -> bytes:
 
 
 def decode_read_reply(message: bytes) -> ReadReply | None:
-    """The reply in one framed message, None when it is not one of this layout."""
+    """Decode a framed read reply. Returns None for another reply, or for a layout that requires the library."""
     if len(message) < 8 + 8 * _REPLY_WORDS:
         return None
     more, words, zero, root, request_id, which, near, read, applied, age, tier, place, kind, far, column = (
@@ -145,5 +148,8 @@ def decode_read_reply(message: bytes) -> ReadReply | None:
 
 
 def _unpack_list(message: bytes, start: int, kind: int, items: list[Any]) -> int:
-    """Append the items of the list that begins at a word; the word after it, -1 when it has another layout."""
+    """Append the items of the ``List(Data)`` at word ``start`` to ``items``.
+
+    Returns the index of the word after the list, or -1 if the list has another layout.
+    """
     return unpack_items(message, start, kind >> 3, items) if kind & 7 == OF_POINTERS else -1

@@ -1,4 +1,4 @@
-"""The messages between replicas as fixed-width records, little-endian (``schema/peer.capnp``)."""
+"""The codecs for messages between voter hosts, as little-endian fixed-width records (``schema/peer.capnp``)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from shardraft.wire.columns import Kind, Payloads, RecordKind, read_entries
 
 Rows: TypeAlias = list[tuple[Any, ...]]
 
-# shard | from_replica | to_replica | word | term, and then what the kind adds.
+# These records begin with shard | from_replica | to_replica | word | term. The meaning of word depends on the kind.
 _PLAIN: Final = struct.Struct("<IIIIQ")
 _ONE: Final = struct.Struct("<IIIIQQ")
 _TWO: Final = struct.Struct("<IIIIQQQ")
@@ -48,7 +48,7 @@ _CHUNK: Final = struct.Struct("<IIIIQQQQII")
 _ORDERED_CHUNK: Final = struct.Struct("<IIIIQQQQIIQ")
 _ORDER: Final = struct.Struct("<IIIIQQQII")
 
-# number | version, and then what the kind adds; its lists are payloads.
+# The records of host-level rounds begin with number | version. Their lists are sent as payloads.
 _ROUND: Final = struct.Struct("<QQQ")
 _ROUND_REPLY: Final = struct.Struct("<QQ")
 _PLACE: Final = struct.Struct("<IIIIQ")
@@ -367,7 +367,7 @@ LINKED_KINDS: Final[dict[type, Kind]] = {
     Ask: RecordKind(28, "asks", _ASK, _pack_ask, _unpack_asks),
     Proof: RecordKind(29, "proofs", _PROOF, _pack_proof, _unpack_proofs),
 }
-"""What travels on every link."""
+"""The kinds of messages that occur both between voter hosts and in the read tree, by message class."""
 
 PEER_KINDS: Final[dict[type, Kind]] = {
     RequestPreVote: RecordKind(
@@ -402,4 +402,4 @@ PEER_KINDS: Final[dict[type, Kind]] = {
         32, "transactions", _TRANSACTION, _pack_transaction, _unpack_transactions, _TRANSACTION_DATA
     ),
 }
-"""What travels between voter hosts."""
+"""The kinds of messages between voter hosts, by message class."""

@@ -1,4 +1,4 @@
-"""What ``backup`` and ``recover`` say to hosts, as Cap'n Proto (``schema/rescue.capnp``)."""
+"""The codecs for the requests of ``backup`` and ``recover``, and for their replies (``schema/rescue.capnp``)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _FIXED_WORDS: Final = 64
 
 
 def encode_recovery_request(request: RecoveryRequest) -> bytes:
-    """One framed message."""
+    """Encode ``request`` as one framed message."""
     words = len(request.data) // 8 if isinstance(request, StageRequest) else 0
     words += 2 * len(request.shards) if isinstance(request, PinRequest) else 0
     message = load("client").Request.new_message(_FIXED_WORDS + words)
@@ -64,7 +64,7 @@ def encode_recovery_request(request: RecoveryRequest) -> bytes:
 
 
 def decode_recovery_request(request_id: int, message: Any) -> ClientRequest:
-    """The value of a ``Request`` that holds one. Raises ``UnknownRequest``, or one of ``schema.MALFORMED``."""
+    """Decode the ``rescue`` member of a ``Request``. Raises ``UnknownRequest``, or one of ``schema.MALFORMED``."""
     rescue = message.rescue
     try:
         which = str(rescue.which())
@@ -102,7 +102,7 @@ def decode_recovery_request(request_id: int, message: Any) -> ClientRequest:
 
 
 def encode_recovery_reply(reply: RecoveryReply) -> bytes:
-    """One framed message."""
+    """Encode ``reply`` as one framed message."""
     message = load("client").Reply.new_message(_FIXED_WORDS * (1 + len(reply.holdings)) + len(reply.data) // 8)
     message.requestId = reply.request_id
     rescue = message.init("rescue")
@@ -132,7 +132,7 @@ def _read_end(reader: Any) -> bytes | None:
 
 
 def decode_recovery_reply(request_id: int, rescue: Any) -> ClientReply:
-    """The value of a ``RecoveryReply`` struct; raises one of ``schema.MALFORMED``."""
+    """Decode a ``RescueReply`` struct. Raises one of ``schema.MALFORMED``."""
     holdings = [
         ReplicaInfo(
             held.host,

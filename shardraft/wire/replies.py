@@ -1,4 +1,4 @@
-"""Client replies as Cap'n Proto (``Reply`` of ``schema/client.capnp``)."""
+"""The codecs for replies to clients (``Reply`` in ``schema/client.capnp``)."""
 
 from __future__ import annotations
 
@@ -65,20 +65,20 @@ _FIXED_WORDS: Final = 32
 _NOT_KNOWN: Final = 2**64 - 1
 
 TEXT_CHARACTERS_MAX: Final = 1024
-"""A refusal's sentence; longer ones are cut where they are sent."""
+"""The sender truncates the text of an error to this length."""
 
 
 def encode_reply(reply: ClientReply) -> bytes:
-    """One framed message of a single segment."""
+    """Encode ``reply`` as one framed, single-segment message."""
     encode = _ENCODERS.get(type(reply))
     return _FLAT.get(REPLY_NAMES[type(reply)]).encode(reply) if encode is None else encode(reply)
 
 
 def decode_reply(frame: bytes) -> ClientReply:
-    """The reply in one frame.
+    """Decode the reply in one frame.
 
-    Raises ``ProtocolError``: UNIMPLEMENTED for a reply of a kind that this program does not know,
-    INVALID_ARGUMENT for bytes that are no reply.
+    Raises ``ProtocolError``: UNIMPLEMENTED for a kind of reply that this version does not know, and INVALID_ARGUMENT
+    for a malformed frame.
     """
     quick = decode_write_reply(frame) or decode_read_reply(frame)
     if quick is not None:
@@ -416,12 +416,12 @@ _PLAIN: Final[dict[ErrorCode, _PlainError]] = {
 
 
 def refusal_of(error: ProtocolError) -> ShardraftError:
-    """What to tell a client whose bytes were refused: nothing of them was applied."""
+    """Convert a protocol error into the error to send to the client, whose request was certainly not applied."""
     return _PLAIN.get(error.code, InvalidArgument)(str(error))
 
 
 def write_error(builder: Any, error: ShardraftError) -> None:
-    """Fill the ``ErrorReply`` struct behind ``builder``."""
+    """Write ``error`` into the builder of an ``ErrorReply`` struct."""
     builder.code = int(error.code)
     builder.text = str(error)[:TEXT_CHARACTERS_MAX]
     builder.outcomeUnknown = error.applied == "unknown"
@@ -445,9 +445,9 @@ def write_error(builder: Any, error: ShardraftError) -> None:
 
 
 def read_error(reader: Any) -> ShardraftError:
-    """The error of an ``ErrorReply`` struct; a code of a newer program becomes ``Unimplemented``.
+    """Decode an ``ErrorReply`` struct. An error code from a newer version becomes ``Unimplemented``.
 
-    Raises one of ``schema.MALFORMED`` when the struct is damaged.
+    Raises one of ``schema.MALFORMED`` if the struct is damaged.
     """
     raw: int = reader.code.raw
     if raw == 0:

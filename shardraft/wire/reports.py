@@ -1,4 +1,4 @@
-"""The steward's requests and the reports of hosts as Cap'n Proto (``schema/client.capnp``)."""
+"""The codecs for ``PushMapRequest`` and ``HostReport`` (``tellMap`` and ``survey`` in ``schema/client.capnp``)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from shardraft.wire.schema import load
 
 
 def encode_tell_map(request: PushMapRequest) -> bytes:
-    """One framed message of a single segment."""
+    """Encode ``request`` as one framed, single-segment message."""
     message = load("client").Request.new_message(24 + shard_map_bytes(request.shard_map) // 8)
     write_shard_map(message.init("tellMap"), request.shard_map)
     message.requestId = request.request_id
@@ -31,7 +31,7 @@ def decode_tell_map(request_id: int, message: Any) -> PushMapRequest:
 
 
 def encode_report(reply: HostReport) -> bytes:
-    """One framed message of a single segment."""
+    """Encode ``reply`` as one framed, single-segment message."""
     words = sum([32 + 4 * len(each.membership.members) + 3 * len(each.followers) for each in reply.replicas])
     words += 3 * (len(reply.heard) + len(reply.setbacks)) + len(reply.domain) + shard_map_bytes(reply.shard_map) // 8
     intent = encode_splits(reply.intent)
@@ -58,7 +58,7 @@ def _split_words(report: ReplicaReport) -> int:
 
 
 def decode_report(request_id: int, reader: Any) -> HostReport:
-    """Raises one of ``schema.MALFORMED``."""
+    """Decode a host report from a ``SurveyReply`` struct. Raises one of ``schema.MALFORMED``."""
     return HostReport(
         request_id,
         reader.host,

@@ -1,4 +1,4 @@
-"""Client requests as Cap'n Proto (``Request`` of ``schema/client.capnp``)."""
+"""The codecs for client requests (``Request`` in ``schema/client.capnp``)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ _CONSISTENCIES: Final = {int(consistency): consistency for consistency in Consis
 
 
 def add_request(pieces: list[bytes], request: ClientRequest) -> None:
-    """Add the pieces of one framed message. Many requests are joined at once, so that each byte is copied once."""
+    """Append the encoded ``request`` to ``pieces``.
+
+    The caller joins the pieces of many requests at once, so that a large payload is copied only once.
+    """
     if isinstance(request, WriteRequest):
         pieces += pieces_of_write_request(request)
     else:
@@ -36,7 +39,7 @@ def add_request(pieces: list[bytes], request: ClientRequest) -> None:
 
 
 def encode_request(request: ClientRequest) -> bytes:
-    """One framed message of a single segment."""
+    """Encode ``request`` as one framed, single-segment message."""
     if isinstance(request, WriteRequest):
         return b"".join(pieces_of_write_request(request))
     if isinstance(request, ReadRequest):
@@ -47,10 +50,10 @@ def encode_request(request: ClientRequest) -> bytes:
 
 
 def decode_request(frame: bytes) -> ClientRequest:
-    """The request in one frame, checked for shape only.
+    """Decode the request in one frame. Only its format is checked.
 
-    Raises ``UnknownRequest`` for one of a newer program, and ``ProtocolError`` (INVALID_ARGUMENT) for
-    bytes that are no request.
+    Raises ``UnknownRequest`` for a request from a newer version, and ``ProtocolError`` (INVALID_ARGUMENT) for a
+    malformed frame.
     """
     quick = decode_write_request(frame) or decode_read_request(frame)
     if quick is not None:
@@ -66,7 +69,7 @@ def _read_request(message: Any) -> ClientRequest:
     try:
         which = str(message.which())
     except MALFORMED:
-        # The message itself was readable, so only the union's tag can be at fault.
+        # The message itself was readable, so the union's tag must be unknown.
         raise UnknownRequest(request_id, "this host does not know the request") from None
     if which in _FLAT.classes:
         request: ClientRequest = _FLAT.get(which).decode(message)

@@ -1,7 +1,7 @@
-"""Loads the schemas, and the few steps that every encoder and decoder shares.
+"""Loads the Cap'n Proto schemas, and provides the helpers that all encoders and decoders share.
 
-One process-wide parser, since two parsers would make distinct types of one schema. The schemas lie
-in the package when it was installed from a wheel and beside it in a source tree.
+The process has one parser, because two parsers would create distinct types for the same schema. The schema files are
+inside the package if it was installed from a wheel, and next to it in a source tree.
 """
 
 from __future__ import annotations
@@ -28,13 +28,18 @@ MALFORMED: Final = (
     OverflowError,
     struct.error,
 )
-"""What decoding a damaged message may raise; UnicodeDecodeError is a ValueError. Their texts hold
-memory addresses and never leave this room."""
+"""The exceptions that decoding a damaged message may raise, including ``UnicodeDecodeError``, a ``ValueError``.
+
+Their messages contain memory addresses, so decoders must replace them with a typed error.
+"""
 
 NESTING_MAX: Final = 12
-"""Structs and lists inside each other; ours need 6."""
+"""The maximum nesting depth of structs and lists in a message. The schemas need 6."""
 SEGMENTS_MAX: Final = 64
-"""Segments of one message. We send one; growing allocators of other programs need about 12."""
+"""The maximum number of segments in a message.
+
+shardraft sends one segment. Other implementations, which allocate growing segments, need about 12.
+"""
 
 _NAMES: Final = ("client", "common", "peer", "rescue", "stored")
 _SINGLE_TABLE: Final = struct.Struct("<II")
@@ -43,10 +48,10 @@ _WORDS_SLACK: Final = 128
 
 @cache
 def _schemas() -> dict[str, Any]:
-    """All schemas, parsed at once by a parser that is never freed.
+    """Parse all schemas at once, with a parser that is never freed.
 
-    The parser keeps descriptors open, which a program closes when it becomes a daemon. Parsing another file after that
-    would abort the process, and so would the parser's destructor at exit.
+    The parser keeps file descriptors open, and an application may close them when it becomes a daemon. Parsing another
+    file after that would abort the process, and so would the parser's destructor at exit.
     """
     parser = capnp.SchemaParser()
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(parser))
@@ -65,20 +70,20 @@ def _parse(parser: Any, name: str) -> Any:
 
 @cache
 def load(name: str) -> Any:
-    """The module of ``schema/<name>.capnp``."""
+    """Return the parsed module of ``schema/<name>.capnp``."""
     return _schemas()[name]
 
 
 def items_bytes(items: Sequence[bytes]) -> int:
-    """An upper bound of the bytes that a ``List(Data)`` takes in a message."""
+    """Return an upper bound on the encoded size of ``items`` as a ``List(Data)``."""
     return sum(map(len, items)) + 16 * len(items) + 8
 
 
 def open_message(schema: Any, message: bytes) -> Any:
-    """The root of one framed message, segment table included. Raises one of ``MALFORMED``.
+    """Return a reader for the root struct of one framed message. Raises one of ``MALFORMED``.
 
-    Reading may traverse twice as many words as the message has, so that pointers to one place cannot
-    make a small message large; and errors surface lazily: read every field inside the same ``try``.
+    The reader may traverse only twice as many words as the message has, so that many pointers to the same data cannot
+    expand a small message. It detects errors lazily, so the caller must read every field inside the same ``try``.
     """
     if len(message) < 16:
         raise ValueError("shorter than any message")
@@ -107,27 +112,27 @@ def _split_segments(message: bytes, count: int) -> tuple[bytes, ...]:
 
 
 def data_list(reader: Any, items_max: int = ITEMS_MAX) -> list[bytes]:
-    """The items of a ``List(Data)``; more than ``items_max`` are refused before the first is read."""
+    """Return the items of a ``List(Data)``. Raises ``ValueError``, before reading any, if there are too many."""
     if len(reader) > items_max:
         raise ValueError("too many items")
     return list(reader)
 
 
 def pack_numbers(numbers: Sequence[int]) -> bytes:
-    """A column of u64."""
+    """Pack numbers into a column of little-endian u64."""
     return struct.pack(f"<{len(numbers)}Q", *numbers)
 
 
 def unpack_numbers(column: bytes) -> tuple[int, ...]:
-    """The numbers of a column of u64; raises ``struct.error`` when it is no whole number of them."""
+    """Unpack a column of u64. Raises ``struct.error`` if its length is not a multiple of 8."""
     return struct.unpack(f"<{len(column) >> 3}Q", column)
 
 
 def pack_positions(positions: Sequence[int]) -> bytes:
-    """A column of u16."""
+    """Pack positions into a column of little-endian u16."""
     return struct.pack(f"<{len(positions)}H", *positions)
 
 
 def unpack_positions(column: bytes) -> tuple[int, ...]:
-    """The numbers of a column of u16; raises ``struct.error`` when it is no whole number of them."""
+    """Unpack a column of u16. Raises ``struct.error`` if its length is odd."""
     return struct.unpack(f"<{len(column) >> 1}H", column)

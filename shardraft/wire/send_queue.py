@@ -1,7 +1,7 @@
-"""When what was sent on a connection has left, so that a slow link is told from a silent one.
+"""Tracks how long sent bytes wait in a connection's send buffer, to distinguish a slow link from a silent peer.
 
-A socket takes megabytes at once, and the other side cannot answer what it has not got. Only the kernel knows how much
-is still on its way, and only when it is asked.
+A socket accepts megabytes at once, and the peer cannot reply to a request that it has not received. Only the kernel
+knows how many bytes are still in the buffer, so the caller must poll it.
 """
 
 from __future__ import annotations
@@ -10,29 +10,35 @@ from collections import deque
 
 
 class SendQueue:
-    """What was sent on one connection and has not left, as far as one looks.
+    """The bytes that were sent on one connection but not yet transmitted, as of the last call of ``poll``.
 
-    Each look compares with the one before. A queue that does not move is no sign of life, so it is told of nothing.
+    Each poll is compared with the previous one. A delay is reported only while the queue drains, because a stalled
+    queue does not show that the peer is alive.
     """
 
     __slots__ = ("_left", "_looked_us", "_sent", "_sent_us", "_unsent_since_us")
 
     def __init__(self) -> None:
         self._sent = 0
+        """The total number of bytes sent."""
         self._sent_us: deque[tuple[int, int]] = deque()
-        """When what ends at which byte was sent; what has left is forgotten at the next look."""
+        """For each send that was not fully transmitted at the last poll: its end offset in the stream, and its time."""
         self._left = 0
+        """The total number of bytes that had been transmitted at the last poll."""
         self._looked_us = 0
         self._unsent_since_us: int | None = None
+        """The time of the oldest send that was not fully transmitted at the last poll; None if there was none."""
 
     def sent(self, size: int, now_us: int) -> None:
-        """So many bytes more were sent, whether the socket took them at once or not."""
+        """Record that ``size`` more bytes were sent, whether or not the socket has accepted them yet."""
         self._sent += size
         self._sent_us.append((self._sent, now_us))
 
     def look(self, unsent: int, now_us: int) -> tuple[int, int] | None:
-        """``unsent`` bytes have not left. Returns (since, until) when what was sent from ``since`` on left later than
-        ``until`` or not yet, while something did leave.
+        """Record that ``unsent`` bytes are still waiting to be transmitted.
+
+        Returns ``(since_us, until_us)`` if the data sent from ``since_us`` on was still waiting at ``until_us``, the
+        time of the previous poll. Returns None if nothing was waiting then, or nothing has been transmitted since.
         """
         since_us, until_us = self._unsent_since_us, self._looked_us
         moves = self._sent - unsent > self._left

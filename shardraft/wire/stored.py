@@ -1,8 +1,7 @@
-"""What a host keeps on its own disk besides log entries and key-value records (``schema/stored.capnp``).
+"""The codecs for the records that a host stores besides log entries and keys (``schema/stored.capnp``).
 
-Every value stands in an envelope with a checksum, the version of its format and its kind. All
-decoders raise ``StorageError`` with a sentence: damage and a newer format end the process
-(docs/protocol.md, "Promises").
+Every record has an envelope with a checksum, a format version and a kind. All decoders raise ``StorageError`` for a
+damaged record or a newer format, which ends the process (docs/protocol.md, "Promises").
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ _RESULT: Final = struct.Struct("<QQHHHH")
 
 @attrs.frozen(slots=True)
 class _Columns:
-    """Sessions as the columns of ``MachineState`` hold them."""
+    """The session table, encoded as the columns of the ``MachineState`` struct."""
 
     sessions: bytes
     results: bytes
@@ -64,7 +63,7 @@ class _Columns:
 
 
 def encode_hard_state(hard_state: HardState) -> bytes:
-    """A fixed record of 32 bytes, which logs held before they lay in segments (docs/storage.md, "The log")."""
+    """Encode the 32-byte hard state record of the log format that predates segments (docs/storage.md, "The log")."""
     body = _HARD_STATE_BODY.pack(
         FORMAT_VERSION, _HARD_STATE, 0, hard_state.current_term, hard_state.commit_index, hard_state.voted_for, 0
     )
@@ -112,9 +111,10 @@ def decode_shard_map(stored: bytes) -> ShardMap:
 
 
 def encode_machine_state(state: MachineState, home: int = 0) -> bytes:
-    """The state with its sessions as columns: 36 bytes a session, 24 and one per operation a remembered result.
+    """Encode ``state``. A session takes 36 bytes, and a stored result 24 bytes plus one per operation.
 
-    ``home`` is where a host keeps the shard's keys (``storage.state.namespaces``), 0 in copies.
+    ``namespace`` is the storage prefix of the shard's keys on this host (``storage.state.namespaces``). It is 0 if the
+    prefix is the shard id, and in snapshots.
     """
     columns = _session_columns(state.sessions)
     fields = (state.membership, state.history, state.transactions, *attrs.astuple(columns))
@@ -157,7 +157,7 @@ def decode_machine_state(stored: bytes) -> MachineState:
 
 
 def decode_namespace(stored: bytes) -> tuple[int, KeyRange]:
-    """The ``home`` and the range in a machine state, without the rest of it. Raises ``StorageError``."""
+    """Return only the key namespace and the key range of a stored machine state. Raises ``StorageError``."""
     body = _open_envelope(stored, _MACHINE_STATE)
     try:
         message = open_message(load("stored").MachineState, body)
@@ -188,7 +188,7 @@ def _read_machine_state(message: Any) -> MachineState:
 
 
 def _read_membership(encoded: bytes) -> bytes:
-    """A configuration stays encoded in the state; one that cannot be read is refused here, not when it is needed."""
+    """Validate an encoded configuration and return it unchanged, so that damage is detected on load, not on use."""
     if encoded:
         decode_membership(encoded)
     return encoded

@@ -1,14 +1,15 @@
-"""Structs whose fields are all byte strings, word by word: without the Cap'n Proto library, but as it writes them.
+"""A fast reader and writer for Cap'n Proto structs whose fields are all ``Data`` or ``List(Data)``.
 
-Frames between hosts and batches are such structs: a pointer per column, to bytes (``Data``) or to a list of byte
-strings (``List(Data)``). The library looks each field up by its name and makes three objects per message, which was a
-quarter of a host's main thread (docs/architecture.md, "The wire"). ``QuickWriter`` writes what the library would write
-(tests compare the bytes). ``QuickReader`` understands a message of one segment, with its fields in any order and
-whatever a later schema added behind them; for all else it raises ``OtherLayout``, and ``LibraryReader`` decides what
-that is.
+Batches and frames between hosts are such structs, with one pointer per column. The Cap'n Proto library looks up each
+field by name and creates three objects per message, which would take a quarter of a host's main thread
+(docs/architecture.md, "The wire").
 
-Sizes are in words of 8 bytes, as Cap'n Proto counts. A pointer is two 32-bit halves: how many words lie between it and
-its target, and its kind; then what the target is (https://capnproto.org/encoding.html).
+``QuickWriter`` produces the same bytes as the library, and tests compare them. ``QuickReader`` handles single-segment
+messages, with the fields in any order, and ignores fields from a newer schema. For any other message it raises
+``OtherLayout``, and the caller falls back to ``LibraryReader``.
+
+Sizes are in words of 8 bytes. A pointer has two 32-bit halves: the first has the pointer's kind and the offset to its
+target in words, and the second describes the target (https://capnproto.org/encoding.html).
 """
 
 from __future__ import annotations
@@ -23,23 +24,25 @@ from shardraft.octets.plain import IN_BYTES, ITEMS_MAX, OF_OTHERS, OF_POINTERS
 from shardraft.wire.schema import data_list
 
 PADDING: Final = tuple(bytes(count) for count in range(8))
-"""Zeros that fill up a word, by their number."""
+"""``PADDING[n]`` is n zero bytes, for padding to a word boundary."""
 
 
 class OtherLayout(Exception):
-    """The message is not one that is understood without the library; it may be a good one all the same."""
+    """The fast reader cannot decode the message. It may still be valid, so the Cap'n Proto library must decide."""
 
 
 @attrs.frozen(slots=True)
 class Layout:
-    """What a struct's pointers are (``octets.plain``), a byte each, and which of them belongs to each field."""
+    """The layout of a struct's pointer section."""
 
     kinds: bytes
+    """One byte per pointer, with the type of its target: ``IN_BYTES``, ``OF_POINTERS`` or ``OF_OTHERS``."""
     places: dict[str, int]
+    """The index of each field's pointer, by field name."""
 
 
 def layout_of(schema: Any) -> Layout:
-    """The layout of a struct without numbers in it."""
+    """Return the layout of a struct, which must consist of pointers only."""
     fields = schema.schema.fields
     node = schema.schema.node.struct
     assert node.dataWordCount == 0, "a struct with numbers in it is not written word by word"
@@ -61,27 +64,27 @@ def _kind_of(declared: Any) -> int:
 
 
 class QuickWriter:
-    """Makes one framed message of one segment; columns lie in it in the order in which they were put."""
+    """Builds one framed, single-segment message. Columns are laid out in the order in which they were set."""
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
         self._columns: dict[int, Any] = {}
 
     def put_data(self, name: str, column: bytes) -> None:
-        """Set a ``Data``; each field at most once."""
+        """Set a ``Data`` field. Each field may be set only once."""
         self._columns[self._layout.places[name]] = column
 
     def put_items(self, name: str, column: Sequence[Any]) -> None:
-        """Set a ``List(Data)``, a list or tuple; each field at most once."""
+        """Set a ``List(Data)`` field from a list or tuple. Each field may be set only once."""
         self._columns[self._layout.places[name]] = column
 
     def framed(self) -> bytes:
-        """The message, segment table included."""
+        """Return the encoded message, including its segment table."""
         return pack_columns(len(self._layout.kinds), self._columns)
 
 
 class LibraryWriter:
-    """The same through the library, for frames that hold structs besides."""
+    """A writer with the interface of ``QuickWriter`` that uses the library, for frames that also contain structs."""
 
     def __init__(self, builder: Any) -> None:
         self._builder = builder
@@ -93,7 +96,7 @@ class LibraryWriter:
         setattr(self._builder, name, column)
 
     def structs(self, name: str, count: int) -> Any:
-        """The builders of a list of structs."""
+        """Initialize the field ``name`` as a list of ``count`` structs, and return their builders."""
         return self._builder.init(name, count)
 
     def framed(self) -> bytes:
@@ -102,14 +105,14 @@ class LibraryWriter:
 
 
 class QuickReader:
-    """The fields of one framed message. Raises ``OtherLayout`` for whatever only the library understands.
+    """Reads the fields of one framed message. Raises ``OtherLayout`` if the message requires the library.
 
-    All fields together may take as many bytes as the message has, so that pointers to one place cannot make a small
-    message large; and the items of a list must follow each other without gaps.
+    The total size of the fields must not exceed the size of the message, so that many pointers to the same data cannot
+    expand a small message. The items of a list must be contiguous.
     """
 
     def __init__(self, layout: Layout, message: bytes, start: int = 0) -> None:
-        """``message`` begins at the byte ``start`` of what is given."""
+        """Parse the message that begins at byte ``start`` of ``message``."""
         columns = take_columns(message, layout.kinds, start)
         if columns is None:
             raise OtherLayout
@@ -117,24 +120,24 @@ class QuickReader:
         self._columns = columns
 
     def data(self, name: str) -> bytes:
-        """A ``Data``; empty when it is not set."""
+        """Return a ``Data`` field; empty if it is not set."""
         column: bytes = self._columns[self._places[name]]
         return column
 
     def items(self, name: str, items_max: int = ITEMS_MAX) -> list[bytes]:
-        """The items of a ``List(Data)``, none when it is not set."""
+        """Return the items of a ``List(Data)`` field; empty if it is not set."""
         items: list[bytes] = self._columns[self._places[name]]
         if len(items) > items_max:
             raise OtherLayout
         return items
 
     def structs(self, name: str) -> Any:
-        """A list of structs, which the library reads."""
+        """Raise ``OtherLayout``, because only the library can read a list of structs."""
         raise OtherLayout
 
 
 class LibraryReader:
-    """The same through the library. Raises one of ``schema.MALFORMED``."""
+    """A reader with the interface of ``QuickReader`` that uses the library. Raises one of ``schema.MALFORMED``."""
 
     def __init__(self, reader: Any) -> None:
         self._reader = reader
@@ -147,5 +150,5 @@ class LibraryReader:
         return data_list(getattr(self._reader, name), items_max)
 
     def structs(self, name: str) -> Any:
-        """The readers of a list of structs."""
+        """Return the readers of the structs in the list field ``name``."""
         return getattr(self._reader, name)

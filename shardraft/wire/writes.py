@@ -1,8 +1,8 @@
-"""Writes and their replies word by word, as ``wire.reads`` does for reads: the library's bytes, without the library.
+"""Hand-written codecs for writes and their replies, like those for reads in ``wire.reads``.
 
-A write carries a batch that is encoded already, so its request is eight numbers and a copy; most replies are four
-numbers and a byte per operation. Each function knows one layout and leaves any other to the library
-(docs/architecture.md, "The wire").
+The batch of a write is already encoded, so a request is only a fixed header followed by the batch. Most replies are a
+fixed header and one byte per operation. The encoders produce the same bytes as the Cap'n Proto library. Each decoder
+handles one layout, and leaves any other to the library (docs/architecture.md, "The wire").
 """
 
 from __future__ import annotations
@@ -17,23 +17,27 @@ from shardraft.wire.schema import pack_numbers, unpack_numbers
 from shardraft.wire.words import PADDING
 
 _REQUEST: Final = struct.Struct("<2I 2I QIIQQ 2I")
-"""Segment table; root pointer; id, shard, timeout, epoch, union; pointer to the batch."""
+"""The fixed part of a request: segment table; root pointer; request id, shard, timeout, epoch, union tag; pointer to
+the batch.
+"""
 _REQUEST_BYTES: Final = 56
 _REQUEST_ROOT: Final = 0x00010004
-"""A struct of four words and one pointer."""
+"""The upper half of the root pointer: a struct of four data words and one pointer."""
 _REPLY: Final = struct.Struct("<2I 2I QQ 2I QQ 2I 2I 2I")
-"""Segment table; root; id, union; its pointer; first revision, index; to outcomes, found revisions, revisions."""
+"""The fixed part of a reply: segment table; root pointer; request id, union tag; pointer to the ``WriteReply``; first
+revision, index; pointers to the outcomes, the found revisions and the revisions.
+"""
 _REPLY_READ: Final = struct.Struct("<2I 2I QQ 2I QQ 2I Q Q")
-"""The same with the last two pointers as one number each, which is 0 for what is not set."""
+"""``_REPLY`` for decoding. Each of the last two pointers is read as one u64, which is 0 if the field is not set."""
 _REPLY_BYTES: Final = 80
 _REPLY_ROOT: Final = 0x00010002
 _REPLY_WRITE: Final = 0x00030002
 _WRITE: Final = 1
-"""The union's number of a write, in requests and in replies alike."""
+"""The union tag of a write, in both ``Request`` and ``Reply``."""
 
 
 def pieces_of_write_request(request: WriteRequest) -> tuple[bytes, bytes, bytes]:
-    """One framed message of a single segment, in pieces; the second is the payload, which may be large."""
+    """Encode ``request`` as (header, payload, padding), so that a large payload is not copied here."""
     payload = request.payload
     size = len(payload)
     head = _REQUEST.pack(
@@ -53,10 +57,10 @@ def pieces_of_write_request(request: WriteRequest) -> tuple[bytes, bytes, bytes]
 
 
 def decode_write_request(message: bytes) -> WriteRequest | None:
-    """The request in one framed message, None when it is not one of this layout."""
+    """Decode a framed write request. Returns None for another request, or for a layout that requires the library."""
     if len(message) < _REQUEST_BYTES:
         return None
-    # Declared, since compiled code compares integers at once, and what it knows nothing of by calls.
+    # With these annotations, mypyc compares the values as native integers instead of calling into Python.
     more: int
     words: int
     zero: int
@@ -74,7 +78,7 @@ def decode_write_request(message: bytes) -> WriteRequest | None:
 
 
 def encode_write_reply(reply: WriteReply) -> bytes:
-    """One framed message of a single segment."""
+    """Encode ``reply`` as one framed, single-segment message."""
     result = reply.result
     outcomes = len(result.outcomes)
     found = len(result.found_revisions)
@@ -105,7 +109,10 @@ def encode_write_reply(reply: WriteReply) -> bytes:
 
 
 def decode_write_reply(message: bytes) -> WriteReply | None:
-    """The reply in one framed message, None when it is not one of this layout or has found revisions."""
+    """Decode a framed write reply.
+
+    Returns None for another reply, for a reply with found revisions, or for a layout that requires the library.
+    """
     if len(message) < _REPLY_BYTES:
         return None
     more: int
