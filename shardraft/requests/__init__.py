@@ -1,7 +1,20 @@
-"""What a client asks of a host and what it is answered: one frozen class each.
+"""The requests that clients send to a host, and their replies, as frozen classes. ``wire`` encodes them.
 
-``request_id`` is the client's own number, unique on its connection; the reply echoes it.
-Deadlines travel as remaining milliseconds, never as a time of day. Keys are routing keys.
+The client chooses ``request_id``, which is unique on its connection and is echoed in the reply. Deadlines are sent as
+remaining milliseconds, never as a time of day. Keys are routing keys unless stated otherwise.
+
+- ``data``: reading, writing and watching keys.
+- ``locks``: waiting in the queue of a lock.
+- ``reservations``: queueing conflicting transactions at a leader.
+- ``admin``: the shard map, status, leadership transfers, compaction, membership and feature levels.
+- ``placement``: host reports, and the steps of the placement coordinator.
+- ``splits``: measuring and splitting shards.
+- ``recovery``: backups and forced recovery.
+- ``kinds``: ``RequestKind``, which declares a request with its reply and the permission that it needs.
+- ``table``: the table of all declared requests.
+- ``error_texts``: error messages that are part of the wire format.
+
+Start reading at ``data``. docs/architecture.md, "Administration", describes how to add a request.
 """
 
 from typing import TypeAlias
@@ -113,5 +126,5 @@ ClientReply: TypeAlias = (
     WriteReply | ReadReply | ScanReply | ChangesReply | LockReply | ReserveReply | ErrorReply | AdminReply
 )
 
-# The names in 0.2.0.
+# Aliases for the names that these classes had in 0.2.0.
 __all__ += ["LearnerPlace", "PlaceReply", "PlaceRequest", "RoomStatus", "SnapshotReply", "SnapshotRequest"]

@@ -13,7 +13,7 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, HostId, Index, Membership, ReplicaId, Revision, ShardId, Term
 
 UNKNOWN_MEMBERSHIP = Membership((), ())
-"""What is told of a configuration that is not known, as on a learner."""
+"""The empty configuration that is reported when the real one is unknown, as on a learner."""
 
 
 @attrs.frozen(slots=True)
@@ -32,22 +32,26 @@ class AdminReply:
 
 @attrs.frozen(slots=True)
 class MapRequest(AdminRequest):
-    """The shard map and the learners that this host knows of."""
+    """Requests the shard map and the learners that the host knows."""
 
 
 @attrs.frozen(slots=True)
 class StatusRequest(AdminRequest):
-    """What this host is doing, shard by shard. A learner first proves its age, for part of ``timeout_ms`` at most."""
+    """Requests the status of the host and of each of its shards.
+
+    A learner first tries to get a freshness proof, and waits for at most a part of ``timeout_ms``.
+    """
 
     timeout_ms: int = 0
 
 
 @attrs.frozen(slots=True)
 class TransferRequest(AdminRequest):
-    """Let the voter on ``host`` lead the shard, whatever leader is preferred, until another leads or it restarts.
+    """Transfer the leadership of the shard to the voter on ``host``.
 
-    Only the leader takes it. The answer is a ``TransferReply`` once another leads, or ``Conflict`` when
-    ``host`` did not take over within an election timeout.
+    Only the leader accepts this request. It replies with a ``TransferReply`` once another replica leads, or with
+    ``Conflict`` if ``host`` did not take over within an election timeout. The new leader does not return the leadership
+    to the preferred replica, until it loses the leadership or restarts.
     """
 
     shard: ShardId
@@ -57,7 +61,7 @@ class TransferRequest(AdminRequest):
 
 @attrs.frozen(slots=True)
 class CompactRequest(AdminRequest):
-    """Flush what this host has applied of the shard, and compact its log behind that."""
+    """Flush the shard's applied state on this host, and compact its log up to the flushed index."""
 
     shard: ShardId
     timeout_ms: int
@@ -65,10 +69,11 @@ class CompactRequest(AdminRequest):
 
 @attrs.frozen(slots=True)
 class ChangeMembersRequest(AdminRequest):
-    """Let a host join the voters of the shard (``add``), leave them (``remove``), or both; 0 means none.
+    """Add a host to the voters of the shard (``add``), remove one (``remove``), or both; 0 means no host.
 
-    Only the leader takes it, and answers when the first step is committed: all others follow by themselves,
-    whoever leads. What is so already, or on its way, is answered the same and begins nothing.
+    Only the leader accepts this request. It replies once the first step is committed, and the remaining steps follow
+    automatically, also under a later leader. A change that is already complete or in progress gets the same reply, and
+    starts nothing.
     """
 
     shard: ShardId
@@ -79,7 +84,10 @@ class ChangeMembersRequest(AdminRequest):
 
 @attrs.frozen(slots=True)
 class AddressRequest(AdminRequest):
-    """Know that ``host`` listens at ``endpoint`` ("HOST:PORT"); an empty one forgets a host without replicas."""
+    """Record that ``host`` listens at ``endpoint`` ("HOST:PORT").
+
+    An empty ``endpoint`` removes a host that has no replicas from the address book.
+    """
 
     host: HostId
     endpoint: str
@@ -87,9 +95,10 @@ class AddressRequest(AdminRequest):
 
 @attrs.frozen(slots=True)
 class HoldLevelRequest(AdminRequest):
-    """Do not raise the data directory above feature level ``level``; ``LEVEL_NOT_HELD`` ends a former hold.
+    """Prevent the host from raising its data directory above feature level ``level``.
 
-    One host that is held keeps the level from rising anywhere. One that is raised above ``level`` answers ``Conflict``.
+    ``LEVEL_NOT_HELD`` releases the hold. A hold on one host keeps the whole cluster at that level. A host that is
+    already raised above ``level`` replies with ``Conflict``.
     """
 
     level: int
@@ -110,12 +119,18 @@ class MapReply(AdminReply):
     shard_map: ShardMap
     learners: tuple[LearnerAddress, ...]
     value_bytes_max: int = 0
+    """The largest value that the host accepts; 0 if its version does not report this."""
     feature_level: int = 0
+    """The feature level in use at the host; 0 from versions before 0.2.0."""
 
 
 @attrs.frozen(slots=True)
 class FollowerStatus:
-    """A replica as its leader sees it: what is durable there, since when it is silent, whether it gets a copy."""
+    """The leader's view of another replica of the shard.
+
+    ``match_index`` is the last index known to be durable there, ``silent_ms`` the time since the replica's last
+    message, and ``copying`` whether it is receiving a snapshot.
+    """
 
     replica: ReplicaId
     match_index: Index
@@ -134,13 +149,15 @@ class StuckTransactions:
 
 @attrs.frozen(slots=True)
 class ShardStatus:
-    """One shard on one host. ``leader`` is a host id (0: none known).
+    """The status of one shard's replica on one host. ``leader`` is a host id, or 0 if no leader is known.
 
-    ``role`` is Raft's role, "learner", or "stopped" for a replica that differs from what the others applied.
-    ``membership`` is the configuration in effect there, with no members where it is not known, and
-    ``membership_index`` that of its entry. ``followers`` are the other replicas; only a leader knows them.
-    ``age_us`` is how old the applied state is at most, if that was ever proved. On a learner, ``parent`` feeds the
-    shard (0: nobody) and ``following`` says how. Only a leader reports ``stuck_transactions``.
+    ``role`` is the Raft role, "learner", or "stopped" for a replica whose state has diverged from the others.
+    ``membership`` is the configuration in effect at the replica, which has no members if it is unknown, and
+    ``membership_index`` is the index of its entry. ``age_us`` is an upper bound on the age of the applied state, or
+    None if no bound was ever proved.
+
+    Only a leader reports ``followers`` and ``stuck_transactions``. On a learner, ``parent`` is the host that feeds the
+    shard (0 if none does), and ``following`` is the state of that feed, such as "streaming".
     """
 
     shard: ShardId
@@ -164,14 +181,17 @@ class ShardStatus:
     following: str = ""
     stuck_transactions: tuple[StuckTransactions, ...] = ()
     size_bytes: int | None = None
-    """On a voter: the estimate in its host's latest report to the planner."""
+    """On a voter, the shard's estimated size in the host's latest report to the planner."""
     operations: int | None = None
-    """On a voter: the writes and linearizable reads of keys that it has taken as the leader."""
+    """On a voter, the number of writes and linearizable key reads that it has handled as the leader."""
 
 
 @attrs.frozen(slots=True)
 class ChildStatus:
-    """A child as its parent sees it: ``lag_entries`` is commit minus acknowledged, summed over shards."""
+    """A parent's view of a child learner.
+
+    ``lag_entries`` is the number of committed entries that the child has not acknowledged, summed over all shards.
+    """
 
     host: HostId
     endpoint: str
@@ -181,7 +201,10 @@ class ChildStatus:
 
 
 class Refused(IntEnum):
-    """What a host does not take for want of room, where no other host can lead. Numbers are never reused."""
+    """The writes that a host with low disk space refuses in shards that no other host can lead.
+
+    Numbers are never reused.
+    """
 
     NOTHING = 0
     PUTS = 1
@@ -190,7 +213,10 @@ class Refused(IntEnum):
 
 @attrs.frozen(slots=True)
 class DiskStatus:
-    """The room that a host has for more, None from a program that does not say; what it refuses, and why."""
+    """A host's free disk space, the writes that it refuses for lack of space, and the reason.
+
+    ``free_bytes`` is None if the host does not report it.
+    """
 
     free_bytes: int | None = None
     refused: Refused = Refused.NOTHING
@@ -199,11 +225,11 @@ class DiskStatus:
 
 @attrs.frozen(slots=True)
 class LevelStatus:
-    """How far a host is with feature levels (``host.control.levels``); all is 0 where the program is from before them.
+    """A host's feature levels (``host.control.levels``). The levels are 0 for a version that predates them.
 
-    ``known`` is what its program knows, ``raised`` the level of its data directory, ``in_use`` what may be used, and
-    ``hold`` where an operator holds it, or ``LEVEL_NOT_HELD``. ``awaited`` are the voter hosts that keep the level from
-    rising, as far as this one sees.
+    ``known`` is the highest level that the host's version supports, ``raised`` the level of its data directory, and
+    ``in_use`` the level whose features are enabled. ``hold`` is the limit that an operator has set, or
+    ``LEVEL_NOT_HELD``. ``awaited`` lists the voter hosts that, in this host's view, keep the level from rising.
     """
 
     known: int = 0
@@ -214,7 +240,7 @@ class LevelStatus:
 
 
 UNKNOWN_LEVELS = LevelStatus()
-"""What a program from before feature levels tells of them."""
+"""The status that is reported for a version that predates feature levels."""
 
 
 CATCHING_UP: Final = "catching-up"
@@ -223,11 +249,11 @@ DIVERGED: Final = "diverged"
 REFUSED: Final = "refused"
 
 NAMED_MAX: Final = 12
-"""A message lists this many ids and counts the rest."""
+"""The maximum number of ids that ``named`` lists; it only counts the rest."""
 
 
 def named(noun: str, ids: Iterable[int]) -> str:
-    """Ids for a message, such as "shard 3" or "hosts 1, 2"."""
+    """Format ids for a message, such as "shard 3" or "hosts 1, 2"."""
     ordered = sorted(ids)
     listed = ", ".join([str(each) for each in ordered[:NAMED_MAX]])
     more = f" and {len(ordered) - NAMED_MAX} more" if len(ordered) > NAMED_MAX else ""
@@ -238,8 +264,9 @@ def named(noun: str, ids: Iterable[int]) -> str:
 class Readiness:
     """Whether a process is ready. ``ready`` is None for version 0.1.0, which does not report it.
 
-    If it is not ready, ``code`` names the cause for programs and ``reason`` explains it for people.
-    ``conflict`` describes a running host or learner of another cluster that it has met, even if it is ready.
+    If the process is not ready, ``code`` names the cause for scripts and ``reason`` explains it for people.
+    ``conflict`` describes a running host or learner of another cluster that the process has encountered, even if it is
+    ready.
     """
 
     ready: bool | None = None
@@ -269,7 +296,7 @@ class StatusReply(AdminReply):
     readiness: Readiness = Readiness()
     domain: str = ""
     former_learners: tuple[HostId, ...] = ()
-    """Learners that were below it in the tree since it started, and no longer are."""
+    """Learners that were this process's descendants in the read tree at some time since it started, but have left."""
 
 
 @attrs.frozen(slots=True)
@@ -293,7 +320,7 @@ class CompactReply(AdminReply):
 
 @attrs.frozen(slots=True)
 class ChangeMembersReply(AdminReply):
-    """``membership`` is in effect at the leader, since the committed entry at ``index``."""
+    """``membership`` is the configuration in effect at the leader, and ``index`` the index of its committed entry."""
 
     index: Index
     membership: Membership
@@ -301,12 +328,12 @@ class ChangeMembersReply(AdminReply):
 
 @attrs.frozen(slots=True)
 class AddressReply(AdminReply):
-    """The place, or the map that was told, is kept durably."""
+    """Confirms that the host has persisted the address of an ``AddressRequest`` or the map of a ``PushMapRequest``."""
 
 
 @attrs.frozen(slots=True)
 class HoldLevelReply(AdminReply):
-    """The hold is kept, durably."""
+    """Confirms that the host has persisted the hold on its feature level."""
 
 
 KINDS: Final[list[RequestKind]] = [
@@ -319,7 +346,7 @@ KINDS: Final[list[RequestKind]] = [
     RequestKind("holdLevel", HoldLevelRequest, HoldLevelReply, Right.ADMINISTER),
 ]
 
-# The names in 0.2.0, which programs and pickles use.
+# Aliases for the names that these classes had in 0.2.0, which applications and pickles use.
 LearnerPlace = LearnerAddress
 PlaceReply = AddressReply
 PlaceRequest = AddressRequest

@@ -21,18 +21,24 @@ class Consistency(IntEnum):
     LINEARIZABLE = 0
     STALE = 1
     BOUNDED = 2
-    """At most ``age_us_max`` old when the request arrives, and not before ``index_min``."""
+    """The state is at most ``age_us_max`` old when the request arrives, and has applied at least ``index_min``."""
     AT_LEAST = 3
-    """Not before ``index_min``. Where shards may be split, hosts answer it as ``BOUNDED`` with an age of 0."""
+    """The state has applied at least ``index_min``.
+
+    If shards may be split, hosts treat this as ``BOUNDED`` with an age of 0.
+    """
     SNAPSHOT = 4
-    """Keys of any shards at one moment, read by a transaction that the shard of the lowest key coordinates."""
+    """A consistent read of keys in any shards, run as a transaction that the shard of the lowest key coordinates."""
     AT_LEAST_IN_EPOCH = 5
-    """Not before ``index_min``, from a client that has checked that its token is of the same epoch as its map."""
+    """The state has applied at least ``index_min``.
+
+    The client has checked that its causal token has the same epoch as its shard map, so splits do not matter.
+    """
 
 
 @attrs.frozen(slots=True)
 class WriteRequest:
-    """``payload`` is an encoded ``Batch``; it becomes the log entry's payload as it is."""
+    """Write a batch. ``payload`` is an encoded ``Batch``, and becomes the payload of the log entry unchanged."""
 
     request_id: int
     shard: ShardId
@@ -43,7 +49,7 @@ class WriteRequest:
 
 @attrs.frozen(slots=True)
 class ReadRequest:
-    """The values of ``keys``, all from one state of the shard."""
+    """Read the values of ``keys``, all from one state of the shard."""
 
     request_id: int
     shard: ShardId
@@ -58,10 +64,7 @@ class ReadRequest:
 
 @attrs.frozen(slots=True)
 class ScanRequest:
-    """Up to ``limit`` keys in [``start``, ``end``) in ascending order; an empty ``end`` means no end.
-
-    ``goes_on``: the client goes on where the reply says, so a page may have no keys although there are more.
-    """
+    """Read up to ``limit`` keys in [``start``, ``end``) in ascending order. An empty ``end`` means no upper bound."""
 
     request_id: int
     shard: ShardId
@@ -73,21 +76,31 @@ class ScanRequest:
     limit: int
     keys_only: bool = False
     goes_on: bool = False
+    """Whether the client continues at the reply's ``next_start``.
+
+    If so, a page may be empty although more keys follow.
+    """
     age_us_max: int = 0
     index_min: Index = 0
     within: KeyRange | None = None
-    """Of each slot, only these user keys are wanted."""
+    """If set, only the user keys in this range are returned from each hash slot."""
     lowest: bool = False
-    """With ``goes_on``: of the range that the page covers, the host may omit all but the ``limit`` lowest user keys."""
+    """Whether the host may omit all but the ``limit`` lowest user keys of the range that the page covers.
+
+    Used together with ``goes_on``.
+    """
 
 
 NO_KEYS: Final = KeyRange(b"", b"\0")
-"""No user key is within this: such a scan asks only for the shard's revision."""
+"""A range that contains no user key. A scan with this as ``within`` returns only the shard's revision."""
 
 
 @attrs.frozen(slots=True)
 class ShardCursor:
-    """A watcher knows the changes of ``shard`` up to revision ``after``; by its map the shard's keys ``end`` there."""
+    """A watcher's position in one shard: it has received the changes up to revision ``after``.
+
+    ``end`` is the end of the shard's key range according to the watcher's shard map.
+    """
 
     shard: ShardId
     end: bytes
@@ -96,40 +109,44 @@ class ShardCursor:
 
 @attrs.frozen(slots=True)
 class ChangesRequest:
-    """A long poll for up to ``limit`` changes, held for ``hold_ms`` while there is none.
-
-    ``bounds`` are user keys, which begin ``slot_bytes`` into a routing key: ascending, in turn the start and the end
-    of a watched range, the last of which may have no end. The host keeps them under the number ``subscription``, and
-    later polls on the connection leave them out; ``Conflict`` asks for them again. A poll that is held of the same
-    subscription, or of those that are ``ended``, is answered at once.
-    """
+    """A long poll for up to ``limit`` changes. If there are none, the host waits for up to ``hold_ms``."""
 
     request_id: int
     subscription: int
+    """The client's id for ``bounds``. A waiting poll of the same subscription is answered at once."""
     bounds: Sequence[bytes]
+    """The watched ranges, as ascending user keys that alternate between start and end. The last end may be omitted.
+
+    The host stores them under ``subscription``, so later polls on the connection omit them. If the host no longer has
+    them, it replies with ``Conflict`` and the client sends them again.
+    """
     slot_bytes: int
+    """The number of bytes that precede the user key in a routing key."""
     cursors: tuple[ShardCursor, ...]
     limit: int
     hold_ms: int
     age_ms_max: int
+    """The maximum age of a freshness proof for which the reply sets ``is_proved``."""
     ended: tuple[int, ...] = ()
+    """Subscriptions that the client no longer needs. Their waiting polls are answered at once."""
 
 
 @attrs.frozen(slots=True)
 class WriteReply:
-    """A replica that has applied ``index`` has applied the batch; 0 from a program that does not say."""
+    """The result of a batch."""
 
     request_id: int
     result: BatchResult
     index: Index = 0
+    """A replica that has applied this index has applied the batch. 0 if the host's version does not report it."""
 
 
 @attrs.frozen(slots=True)
 class ReadReply:
-    """``values[i]`` is None and ``revisions[i]`` 0 when key i is absent. ``age_us`` is None when unproved.
+    """``values[i]`` is None and ``revisions[i]`` is 0 if key i is absent. ``age_us`` is None without a freshness proof.
 
-    A reply that would exceed ``page_bytes_max`` ends early: it then holds fewer values than keys
-    were asked for, at least one, and the client asks again for the rest.
+    A reply that would exceed ``page_bytes_max`` is truncated. It then has the values of the first keys only, at least
+    one, and the client requests the rest again.
     """
 
     request_id: int
@@ -139,14 +156,14 @@ class ReadReply:
     values: Sequence[bytes | None]
     revisions: Sequence[Revision]
     ttls_ms: Sequence[int] = ()
-    """Each key's remaining TTL, 0 for none. Empty without ``wants_ttls``, and from hosts that do not know it."""
+    """Each key's remaining TTL, 0 for none. Empty without ``wants_ttls``, or if the host does not support it."""
     contended: bool = False
-    """Transactions are queued for one of the keys, so a transaction should queue too before it commits."""
+    """Whether transactions are queued for one of the keys. If so, a transaction should queue too before it commits."""
 
 
 @attrs.frozen(slots=True)
 class ScanReply:
-    """``more``: the page ended before the range did; go on at ``next_start``, or after the last key if it is empty."""
+    """One page of a scan."""
 
     request_id: int
     applied_index: Index
@@ -156,34 +173,39 @@ class ScanReply:
     values: Sequence[bytes]
     revisions: Sequence[Revision]
     more: bool
+    """Whether the page ended before the requested range did."""
     next_start: bytes = b""
+    """The key at which the next page starts. If this is empty, the client continues after the page's last key."""
     revision: Revision | None = None
-    """Of the shard, at this page. None from a program that knows neither this nor ``within``."""
+    """The shard's revision when the page was read. None from a version that supports neither this nor ``within``."""
     ttls_ms: Sequence[int] = ()
-    """The time that each key has left, 0 for one that does not expire; empty when none does."""
+    """Each key's remaining TTL, 0 for a key that does not expire. Empty if no key of the page expires."""
 
 
 class ChangesStatus(IntEnum):
-    """What a replica says of one shard of a poll; those after BEHIND refuse it. Numbers are never reused."""
+    """The result of a poll for one shard. The values above ``BEHIND`` are refusals. Numbers are never reused."""
 
     CURRENT = 0
-    """All that it has applied is told."""
+    """The reply has all watched changes that the replica has applied."""
     BEHIND = 1
+    """The replica has further changes that are not in the reply."""
     TOO_OLD = 2
-    """Its history begins later, after the revision that it names."""
+    """The replica's history does not reach back to the cursor. It begins after the ``revision`` in the reply."""
     RECOVERED = 3
     """The cursor is from before the shard was recovered or restored."""
     NOT_HERE = 4
+    """The host does not serve the shard."""
     WRONG_SHARD = 5
-    """The shard ends sooner than the cursor says."""
+    """The shard's key range ends before the cursor's ``end``, so the watcher's shard map is outdated."""
 
 
 @attrs.frozen(slots=True)
 class ShardChanges:
-    """All watched changes up to ``revision``; a value of None is a deletion. ``is_proved``: within ``age_ms_max``."""
+    """All watched changes of one shard up to ``revision``. A value of None is a deletion."""
 
     status: ChangesStatus
     is_proved: bool
+    """Whether the replica has a freshness proof that is at most the request's ``age_ms_max`` old."""
     applied_index: Index
     revision: Revision
     keys: Sequence[bytes]
@@ -201,7 +223,7 @@ class ChangesReply:
 
 @attrs.frozen(slots=True)
 class ErrorReply:
-    """A typed refusal; ``error.applied`` says whether anything was applied."""
+    """The reply to a failed request. ``error.applied`` reports whether the request may have been applied."""
 
     request_id: int
     error: ShardraftError

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 LEVEL_NOT_IN_USE: Final = "expiry, keep and locks need feature level 1, which is not in use yet: see `shardraft level`"
-"""The router then sends the plain writes of the batch separately."""
+"""Refuses a batch that needs feature level 1. The router then sends the plain writes of the batch separately."""
 KEY_HELD: Final = "a key is held by an unfinished transaction"
 """Part of an ``Overloaded``. The router then sends the other keys of the request separately."""
 OUTCOME_LOST: Final = "the outcome of the transaction was lost when one of its shards was recovered"
@@ -20,9 +20,9 @@ UNKNOWN_FLAG: Final = "a flag that this program does not know"
 ANOTHER_CLUSTER: Final = "another cluster"
 """The certificate or the shard map of the other side belongs to another cluster."""
 DIFFERENT_CLUSTER: Final = "different cluster"
-"""The founding ids differ."""
+"""Part of the error for a connection whose two sides have different founding ids."""
 THIS_IS_CLUSTER: Final = "this is cluster"
-"""The cluster ids differ."""
+"""Part of the error for a connection whose two sides have different cluster ids."""
 
 
 def is_cluster_mismatch(text: str) -> bool:

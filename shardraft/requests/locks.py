@@ -17,11 +17,11 @@ HOLDER_NAME_BYTES_MAX: Final = 256
 
 @attrs.frozen(slots=True)
 class LockRequest:
-    """Asks the leader who is ahead of the claim with the routing key ``prefix + claim``.
+    """Asks the leader which claims are ahead of the claim with the routing key ``prefix + claim``.
 
-    The leader answers once the claim is in the queue or, with ``until_first``, at its front; once the claim is gone; or
-    after ``hold_ms``. ``claim_revision`` is 0 while the claim's put is in flight. An empty ``claim`` asks only for the
-    holder.
+    The leader replies once the claim is in the queue or, with ``until_first``, at its front; once the claim is deleted;
+    or after ``hold_ms``. ``claim_revision`` is 0 while the claim's put is in flight. An empty ``claim`` requests only
+    the holder.
     """
 
     request_id: int

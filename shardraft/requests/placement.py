@@ -1,4 +1,4 @@
-"""What the steward asks of hosts, and what they answer (docs/protocol.md, "The placement coordinator")."""
+"""The requests of the placement coordinator, and the hosts' reports (docs/protocol.md, "The placement coordinator")."""
 
 from __future__ import annotations
 
@@ -18,28 +18,35 @@ from shardraft.types import HostId, Index, Membership, ReplicaId, Revision, Shar
 
 @attrs.frozen(slots=True)
 class HostReportRequest(AdminRequest):
-    """All that the planner needs to know of a voter host. ``shard`` is the lowest that the asker leads, or 0."""
+    """Requests a ``HostReport`` from a voter host. ``shard`` is the lowest shard that the sender leads, or 0."""
 
     shard: ShardId = 0
 
 
 REJOIN_REPORT_REQUEST: Final = HostReportRequest(1, 0xFFFF_FFFF)
-"""The survey of an emptied host. It is answered even at feature level 0, which cannot rise until that host is back."""
+"""The request with which a host collects reports to rejoin after its disk was emptied.
+
+Hosts answer it even at feature level 0, because the level cannot rise until the emptied host has rejoined.
+"""
 
 
 @attrs.frozen(slots=True)
 class PushMapRequest(AdminRequest):
-    """Keep what is news in this map: hosts, committed configurations, marks. Answered once that is durable."""
+    """Merge the newer hosts, committed configurations and marks of this map into the host's own shard map.
+
+    The host replies once the result is durable.
+    """
 
     shard_map: ShardMap
 
 
 @attrs.frozen(slots=True)
 class MoveRequest(AdminRequest):
-    """One step of a plan: ``lead`` is to lead the shard, or, where that is 0, hosts join and leave its voters at once.
+    """One step of a plan: transfer the leadership to host ``lead`` or, if that is 0, add and remove voters in one
+    change.
 
-    Only the leader takes it, and only while its configuration is that of ``membership_index`` (else ``Conflict``). It
-    is answered like a transfer, or like a change of members.
+    Only the leader accepts this request, and it replies with ``Conflict`` unless its configuration has the index
+    ``membership_index``. Otherwise the reply is a ``TransferReply`` or a ``ChangeMembersReply``.
     """
 
     shard: ShardId
@@ -52,7 +59,7 @@ class MoveRequest(AdminRequest):
 
 @attrs.frozen(slots=True)
 class LastContact:
-    """How long ago a host was heard; of a follower also up to where it holds the log."""
+    """The time since the last contact with a host. For a follower, also the last index known to be in its log."""
 
     host: HostId
     silent_ms: int
@@ -61,7 +68,7 @@ class LastContact:
 
 @attrs.frozen(slots=True)
 class FailedMove:
-    """A host did not take its replica, ``times`` in a row, the last time ``ago_ms``."""
+    """Moves of a replica to ``host`` have failed ``times`` times in a row, most recently ``ago_ms`` ago."""
 
     host: HostId
     times: int
@@ -70,10 +77,7 @@ class FailedMove:
 
 @attrs.frozen(slots=True)
 class ReplicaReport:
-    """One replica. Only a leader knows ``followers``, and ``heir``: the host to which it is about to hand over.
-
-    ``size_bytes`` is an estimate. ``chunks`` counts what it has received of a copy.
-    """
+    """The state of one replica, as reported to the planner."""
 
     shard: ShardId
     replica: ReplicaId
@@ -85,40 +89,44 @@ class ReplicaReport:
     commit_index: Index
     revision: Revision
     size_bytes: int
+    """An estimate of the replica's size."""
     chunks: int = 0
+    """The number of snapshot chunks that the replica has received."""
     sends_copy: bool = False
+    """Whether the replica is sending a snapshot to a voter host."""
     heir: HostId = 0
+    """From a leader: the host to which it is about to transfer the leadership, or 0."""
     followers: tuple[LastContact, ...] = ()
+    """From a leader: its last contact with each other replica."""
     last_replica: ReplicaId = 0
-    """From a leader: the highest replica number that the shard has given out."""
+    """From a leader: the highest replica id that the shard has assigned."""
     epoch: int = 0
-    """That of the last split which it has carried out or cancelled."""
+    """The epoch of the last split that the replica has carried out or cancelled."""
     end: bytes = b""
-    """Where its range ends."""
+    """The end of the replica's key range."""
     is_splitting: bool = False
-    """From a leader: a split is in its log, and the new shard has not committed an entry yet."""
+    """From a leader: whether a split is in its log and the new shard has not committed an entry yet."""
     measured_bytes: int = 0
-    """From a leader: the size that its latest walk over the keys found; 0 without one."""
+    """From a leader: the shard's size according to the latest measurement of its keys; 0 if there has been none."""
     middle: bytes = b""
-    """From a leader: where to split it if it is too large; empty if it is not, or if no boundary is worth a split."""
+    """From a leader: the boundary at which to split the shard because of its size.
+
+    Empty if the shard is not too large, or has no boundary that is worth a split.
+    """
     is_measuring: bool = False
     operations_per_second: int | None = None
-    """From a leader: its load in the last complete window."""
+    """From a leader: the shard's load in the last complete ``load_window_ms``; None if unknown."""
     load_boundary: bytes = b""
-    """From a leader: a boundary that divided that load evenly; empty if none did."""
+    """From a leader: a boundary that divides the load of the last window evenly; empty if there is none."""
     together_ms: int = 0
-    """How much longer it stays on the same hosts as the other half of a split."""
+    """The remaining time for which the shard stays on the same hosts as the other half of its split."""
     retry_ms: int = 0
-    """How much longer the planner does not split it, because a split was cancelled."""
+    """The remaining time before the planner may split the shard again after a cancelled split."""
 
 
 @attrs.frozen(slots=True)
 class HostReport(AdminReply):
-    """One voter host.
-
-    ``heard`` are the hosts that it has heard since it started. ``manual_ms``: for so long yet an operator's own change
-    here keeps the planner from evening out. ``setbacks`` are those that it met as the steward.
-    """
+    """The state of one voter host, as reported to the planner."""
 
     host: HostId
     uptime_ms: int
@@ -126,25 +134,32 @@ class HostReport(AdminReply):
     disk_bytes: int
     free_bytes: int
     manual_ms: int
+    """The remaining time for which rebalancing is paused because of an operator's manual change at this host."""
     shard_map: ShardMap
     config: PlannerConfig
     replicas: tuple[ReplicaReport, ...]
     heard: tuple[LastContact, ...]
+    """The last contact with each host that this host has been in contact with since it started."""
     setbacks: tuple[FailedMove, ...]
+    """The failed moves that this host has recorded as the placement coordinator."""
     intent: tuple[Split, ...] = ()
-    """What its replica of the register shard has stored: all splits that have happened, then the latest intended."""
+    """The intent in this host's replica of the register shard: all completed splits, then the latest planned split."""
     level: int = 0
     """The feature level in use; 0 from version 0.1.0."""
 
 
 def latest_intent(replies: Sequence[HostReport]) -> tuple[Split, ...]:
-    """The intent of the highest epoch; empty if no host reports one."""
+    """Return the reported split intent with the highest epoch; empty if no host reports one."""
     intents = [reply.intent for reply in replies if reply.intent]
     return max(intents, key=lambda intent: intent[-1].epoch) if intents else ()
 
 
 def _known_splits(replies: Sequence[HostReport]) -> tuple[Split, ...]:
-    """The splits that the register and the replicas prove. A replica that got a snapshot is ahead of its host's map."""
+    """Return the splits of the latest intent that are known to be complete.
+
+    The intent's last split is included only if a replica reports that it has carried it out. The hosts' maps are not
+    enough, because a replica that has installed a snapshot can be ahead of its host's map.
+    """
     intent = latest_intent(replies)
     if not intent:
         return ()
@@ -153,7 +168,7 @@ def _known_splits(replies: Sequence[HostReport]) -> tuple[Split, ...]:
 
 
 def map_of(replies: Sequence[HostReport]) -> ShardMap:
-    """All that the maps of these hosts know together; a host is where the first of them says."""
+    """Merge the shard maps of all reports. A host's address comes from the first map with the highest epoch."""
     joined = replies[0].shard_map
     for reply in replies[1:]:
         joined = joined.joined_with(reply.shard_map)
@@ -164,9 +179,10 @@ def map_of(replies: Sequence[HostReport]) -> ShardMap:
 
 
 def map_to_tell(replies: Sequence[HostReport], word: tuple[MarkKind, HostId, int] | None = None) -> ShardMap:
-    """What all hosts should know, with a new mark for an operator's ``word``: its kind, host and value.
+    """Return the merged shard map to push to all hosts. ``setting`` is the kind, host and value of a mark to add.
 
-    A host that neither answers nor holds anything is left out: it may be forgotten, by all but one that was down.
+    A host that has neither replied nor holds a replica is omitted. It may have been removed from the cluster, and be
+    listed only by a host that was down at the time.
     """
     shard_map = map_of(replies)
     needed = {member.host for shard in shard_map.shards for member in shard.membership.members}

@@ -1,4 +1,4 @@
-"""What ``backup`` and ``recover`` ask of a host about whole shards, and what they are answered (docs/backup.md)."""
+"""The requests that ``backup`` and ``recover`` send to hosts, and their replies (docs/backup.md)."""
 
 from __future__ import annotations
 
@@ -12,66 +12,73 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NO_REPLICA, HostId, Index, Member, Membership, ReplicaId, Revision, ShardId, Term
 
 PAUSE_MS_MAX: Final = 16_000
+"""The longest ``PauseRequest.duration_ms`` that a host accepts."""
 _UNKNOWN = Membership((), ())
 
 
 @attrs.frozen(slots=True)
 class ReplicaInfo:
-    """What ``host`` holds of a shard. A learner has no ``replica`` number; a backup has no host either.
+    """The state of the replica of ``shard`` on ``host``, or of the shard in a backup.
 
-    ``lineage`` is the index at which the current recovery epoch began, 0 in the first. ``membership`` is the
-    configuration in effect there; the replica ``may_stand`` for election by it, or by one that may still count.
-
-    As of ``applied_index``, the shard coordinates ``open_transactions`` that write, and last began or applied one at
-    ``transaction_index`` (0: never). Its range then has this ``end``, which is None from versions without splits.
-    ``split_index`` is that of the first later entry that may split it (0: none). A replica that ``awaits_split_state`` belongs
-    to a shard that came from a split, and votes but has no state yet.
+    On a learner, ``replica`` is 0. For a backup, ``host`` is 0 too.
     """
 
     host: HostId
     shard: ShardId
     lineage: Index
+    """The index at which the current recovery epoch began; 0 in the first epoch."""
     last_term: Term
     last_index: Index
     commit_index: Index
     revision: Revision
     last_replica: ReplicaId
+    """The highest replica id in any applied configuration."""
     replica: ReplicaId = NO_REPLICA
     membership: Membership = _UNKNOWN
+    """The configuration in effect at the replica."""
     may_stand: bool = False
+    """Whether the replica may campaign, as a voter of the latest committed configuration or of a later one."""
     applied_index: Index = 0
     transaction_index: Index = 0
+    """The last applied entry that began or applied a cross-shard write; 0 if there is none."""
     open_transactions: int = 0
+    """The number of unfinished cross-shard writes that the shard coordinates, as of ``applied_index``."""
     end: bytes | None = None
+    """The end of the key range as of ``applied_index``. None from versions without splits."""
     awaits_split_state: bool = False
+    """Whether the shard was created by a split, and the replica votes but has no state yet."""
     split_index: Index = 0
+    """The first entry after ``applied_index`` that may split the shard; 0 if there is none."""
 
     @property
     def rank(self) -> tuple[Index, Term, Index]:
-        """Of two replicas, the one of the higher rank holds more (section 5.4.1)."""
+        """A sort key by which the replica with the more up-to-date log is higher (section 5.4.1)."""
         return self.lineage, self.last_term, self.last_index
 
     def covers(self, key_range: KeyRange) -> bool:
-        """Whether it still has all keys of ``key_range``, which belongs to this shard or to a descendant."""
+        """Returns whether the replica still has all keys of ``key_range``, the range of this shard or of a
+        descendant.
+        """
         return not self.end or b"" < key_range.end <= self.end
 
 
 @attrs.frozen(slots=True)
 class RecoveryRequest(AdminRequest):
-    """Each is answered when it is done, however long that takes."""
+    """Base class of backup and recovery requests. They have no timeout: the host replies when it has finished."""
 
 
 @attrs.frozen(slots=True)
 class InventoryRequest(RecoveryRequest):
-    """What this host holds; replicas that differ from the others are left out."""
+    """Requests a ``ReplicaInfo`` for each replica on the host, except those that have diverged."""
 
 
 @attrs.frozen(slots=True)
 class FetchRequest(RecoveryRequest):
-    """Chunk ``number`` of a snapshot of the shard. Number 0 makes one, at ``index_min`` or later.
+    """Requests chunk ``number`` of a snapshot of the shard. Number 0 creates the snapshot, at ``index_min`` or later.
 
-    A snapshot that this connection pinned with the same ``index_min`` is used instead; otherwise its other snapshots
-    are dropped. A snapshot is dropped after its last chunk. Older versions do not set ``knows_transactions``.
+    If this connection has pinned a snapshot with the same ``index_min``, that snapshot is used instead; otherwise the
+    connection's other snapshots are dropped. A snapshot is dropped after its last chunk. Older versions do not set
+    ``knows_transactions``.
     """
 
     shard: ShardId
@@ -82,16 +89,20 @@ class FetchRequest(RecoveryRequest):
 
 @attrs.frozen(slots=True)
 class PinRequest(RecoveryRequest):
-    """Replace this connection's snapshots by one of each shard, at the given index or later, to be fetched in order."""
+    """Take a snapshot of each listed shard at the given index or later, to be fetched in that order.
+
+    The new snapshots replace this connection's previous ones.
+    """
 
     shards: tuple[tuple[ShardId, Index], ...] = ()
 
 
 @attrs.frozen(slots=True)
 class PauseRequest(RecoveryRequest):
-    """Delay new cross-shard writes on this host for so long, or until the connection closes.
+    """Delay new cross-shard writes on this host for ``duration_ms``, or until the connection closes.
 
-    A duration of 0 ends this connection's pause. Any duration keeps its snapshots from expiring.
+    A duration of 0 ends this connection's pause. A request with any duration also keeps the connection's snapshots from
+    expiring.
     """
 
     duration_ms: int = 0
@@ -99,9 +110,10 @@ class PauseRequest(RecoveryRequest):
 
 @attrs.frozen(slots=True)
 class HoldSplitsRequest(RecoveryRequest):
-    """Refuse new splits on this host and cancel those that are not in a log yet, or end this connection's hold.
+    """With ``is_held``, refuse new splits on this host and cancel those that are not in a log yet.
 
-    A hold also ends when the connection closes, or when it has not been repeated for ten minutes.
+    Without ``is_held``, release this connection's hold. A hold also ends when the connection closes, or when the
+    request has not been repeated for ten minutes.
     """
 
     is_held: bool = False
@@ -109,9 +121,10 @@ class HoldSplitsRequest(RecoveryRequest):
 
 @attrs.frozen(slots=True)
 class ReplayRequest(RecoveryRequest):
-    """Apply the log of a shard without a quorum, committed or not, while it has all keys of its descendant ``child``.
+    """Apply the log of a shard that has lost its quorum, including uncommitted entries.
 
-    Repeat it until the reply has an ``index``. A snapshot of that index can then be used to recover ``child``.
+    Replay stops before the shard would give up keys of its descendant ``child``. The client repeats the request until
+    the reply has an ``index``. A snapshot at that index can then be used to recover ``child``.
     """
 
     shard: ShardId
@@ -131,7 +144,7 @@ class FenceRequest(RecoveryRequest):
 
 @attrs.frozen(slots=True)
 class StageRequest(RecoveryRequest):
-    """Keep chunk ``number`` of a snapshot for the ``ForceRecoverRequest`` that follows."""
+    """Store chunk ``number`` of a snapshot for the ``ForceRecoverRequest`` that follows."""
 
     shard: ShardId
     number: int
@@ -140,29 +153,33 @@ class StageRequest(RecoveryRequest):
 
 @attrs.frozen(slots=True)
 class ForceRecoverRequest(RecoveryRequest):
-    """Start a new recovery epoch at index and revision ``start``, with this host as its only voter.
+    """Start a new recovery epoch of the shard at index and revision ``start``, with this host as its only voter.
 
-    It goes on from the snapshot that was staged, if ``staged_index`` is not 0, else from all that is in the log here.
-    ``others`` are staging; replica numbers go on above ``last_replica``. ``Conflict`` if a later epoch than
-    ``lineage`` has begun.
-
-    The shard gets the range that it has in this host's map. The snapshot may be of an ancestor, ``staged_shard``.
+    The shard continues from the staged snapshot, or from this host's whole log if ``staged_index`` is 0. It gets the
+    key range that it has in this host's shard map.
     """
 
     shard: ShardId
     lineage: Index
+    """The recovery epoch that ends. The host replies with ``Conflict`` if a later epoch has begun."""
     start: Index
     term: Term
     last_replica: ReplicaId
+    """New replica ids are assigned above this one."""
     others: tuple[Member, ...] = ()
+    """The other surviving replicas, which become staging members."""
     staged_index: Index = 0
     staged_term: Term = 0
     staged_shard: ShardId = 0
+    """The ancestor of ``shard`` that the staged snapshot belongs to; 0 if it belongs to ``shard`` itself."""
 
 
 @attrs.frozen(slots=True)
 class RecoveryReply(AdminReply):
-    """It is done. An inventory is answered with ``holdings``, a fetch with the other fields."""
+    """Confirms a ``RecoveryRequest``.
+
+    The reply to an ``InventoryRequest`` sets ``holdings``, and the reply to a ``FetchRequest`` sets the other fields.
+    """
 
     holdings: tuple[ReplicaInfo, ...] = ()
     index: Index = 0
@@ -172,7 +189,7 @@ class RecoveryReply(AdminReply):
     transaction_index: Index = 0
     """The snapshot contains no transaction step above this index."""
     end: bytes | None = None
-    """Where the snapshot's range ends; None from versions without splits."""
+    """The end of the snapshot's key range; None from versions without splits."""
 
 
 KINDS: Final[list[RequestKind]] = [

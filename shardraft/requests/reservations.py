@@ -10,7 +10,7 @@ from shardraft.requests.kinds import RequestKind, Right
 from shardraft.types import ShardId
 
 RESERVATION_MS_MAX: Final = 2_000
-"""The longest that one grant lasts, and so the longest that a stalled client delays others."""
+"""The maximum duration of a granted reservation, which limits how long a stalled client can delay others."""
 
 
 @attrs.frozen(slots=True)
@@ -36,11 +36,13 @@ class ReserveRequest:
 
 @attrs.frozen(slots=True)
 class ReserveReply:
-    """``contended``: other transactions were ahead. Unless ``granted``, the ticket has left the queue."""
+    """The result of a ``ReserveRequest``."""
 
     request_id: int
     granted: bool
+    """Whether the keys are reserved. If not, the ticket has left the queue."""
     contended: bool
+    """Whether other transactions were ahead in the queue."""
 
 
 KINDS: Final[list[RequestKind]] = [RequestKind("reserve", ReserveRequest, ReserveReply, Right.WRITE)]

@@ -1,4 +1,4 @@
-"""The requests that prepare and carry out a split (docs/protocol.md, "Splits"). All may be late or repeated."""
+"""The requests that prepare and carry out a split (docs/protocol.md, "Splits"). Late or repeated ones are harmless."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from shardraft.types import ShardId
 
 @attrs.frozen(slots=True)
 class RecordSplitRequest(AdminRequest):
-    """Store ``intent`` in the register shard. ``Conflict`` unless the stored intent has ``previous_epoch``.
+    """Store ``intent`` in the register shard. Fails with ``Conflict`` unless the stored intent has ``previous_epoch``.
 
     The sender must have seen that the stored intent was carried out or cancelled.
     """
@@ -26,7 +26,10 @@ class RecordSplitRequest(AdminRequest):
 
 @attrs.frozen(slots=True)
 class SplitRequest(AdminRequest):
-    """Carry out an ``intent`` that the register has stored. ``Conflict`` means that it was cancelled for good."""
+    """Carry out an ``intent`` that the register shard has stored.
+
+    ``Conflict`` means that it was permanently cancelled.
+    """
 
     shard: ShardId
     timeout_ms: int
@@ -35,14 +38,15 @@ class SplitRequest(AdminRequest):
 
 @attrs.frozen(slots=True)
 class SplitReply(AdminReply):
-    """The step is committed, and applied on the host that answers."""
+    """Confirms that a step of a split is committed, and applied on the replying host."""
 
 
 @attrs.frozen(slots=True)
 class MeasureRequest(AdminRequest):
-    """Ask a shard's leader for its size and middle. ``InvalidArgument`` says why it cannot be divided.
+    """Request a shard's size and best split boundary from its leader. ``InvalidArgument`` if it cannot be split.
 
-    A million keys take about eight seconds. The walk goes on after ``timeout_ms``, and a repeated request joins it.
+    Measuring a million keys takes about eight seconds. The measurement continues after ``timeout_ms``, and a repeated
+    request waits for the same measurement.
     """
 
     shard: ShardId

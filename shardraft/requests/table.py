@@ -17,7 +17,7 @@ REPLY_NAMES: Final[dict[type, str]] = {kind.reply: kind.name for kind in reverse
 
 
 def kind_of(request: object) -> RequestKind:
-    """The row for a request. Raises ``TypeError`` if its class is not declared."""
+    """Return the row of the request table for ``request``. Raises ``TypeError`` if its class is not declared."""
     kind = REQUEST_KINDS.get(type(request))
     if kind is None:
         raise TypeError(f"{type(request).__name__} is not a declared request: add a RequestKind for it")
