@@ -1,48 +1,58 @@
 @0xd91abc5bd32b38eb;
-# What a client asks of a host, and what it is answered.
+# The requests that a client sends to a host, and the host's replies.
 #
-# Keys are routing keys (see Partitioning in common.capnp). Deadlines travel as remaining
-# milliseconds, never as a time of day. Replies come in any order; `requestId` joins them. The rules
-# of evolution in common.capnp hold here too.
+# Keys are routing keys (see Partitioning in common.capnp). Deadlines are sent as remaining milliseconds, never as a
+# time of day. Replies may arrive in any order, and are matched to requests by `requestId`. The rules of evolution in
+# common.capnp apply here too.
 
 using Common = import "common.capnp";
 using Rescue = import "rescue.capnp";
 
 struct Batch {
-  # Writes of one session to one shard: one column per property, an operation is a position across
-  # them. An encoded Batch (stream framing) is what `Request.write` carries and what lies in the log
-  # as it is. Operations apply in order, each sees the earlier ones and has its own outcome; a batch
-  # is all or nothing only when `atomic`.
+  # The writes of one session to one shard. Each property is a column, and operation i is item i of every column.
+  # `Request.write` carries an encoded Batch (in stream framing), and the log stores the same bytes. Operations are
+  # applied in order; each sees the earlier ones and has its own outcome. A batch is all or nothing only if its atomic
+  # flag is set.
 
   head @0 :Data;
-  # 41 fixed bytes, then one byte per operation. Little-endian and unsigned, because one field costs a
-  # reader as much as forty bytes do:
+  # 41 fixed bytes, then one byte per operation, all little-endian and unsigned. They share one field because each
+  # further field costs a reader as much time as forty bytes do.
   #
   #     session 16 bytes | sequence u64 | answered_below u64 | epoch u64 | flags u8 | kinds
   #
-  # `session` is the exactly-once session, random. `sequence` is the batch's number in it; batches may
-  # arrive in any order. The client holds the results of all sequences below `answered_below`; the
-  # shard may forget them. `epoch` is the version of the shard map that the client used. Flags: 1 the
-  # session is opened (set until one batch of it was acknowledged by this shard), 2 atomic (all
-  # operations apply or none), 4 `conditions` is used, 8 `positions` is used, 16 (alone, and without
-  # operations) the session is closed, 32 groups (feature level 2, not with flag 2: bit 0x80 of a kind marks
-  # the last operation of a group, and each group is all or nothing), 64 across shards (feature level 2, only
-  # with flag 2: the keys may be in any shards, and the batch goes to the shard of the lowest); others are 0.
-  # Kinds: 1 put, 2 delete, 3 put with expiry, 4 keep,
-  # 5 add. Flag 16 and kinds 3 and 4 need feature level 1. Kind 5 needs level 2 and cannot be atomic.
+  # `session` is the random id of the exactly-once session. `sequence` is the batch's number in the session; batches may
+  # arrive in any order. The client has received the results of all sequences below `answered_below`, so the shard may
+  # discard them. `epoch` is the version of the shard map that the client used.
+  #
+  # Flags; all other bits are 0:
+  #    1  Opens the session. Set until this shard has acknowledged a batch of the session.
+  #    2  Atomic: either all operations are applied, or none.
+  #    4  `conditions` is used.
+  #    8  `positions` is used.
+  #   16  Closes the session. Must be the only flag, in a batch without operations. Needs feature level 1.
+  #   32  Groups: bit 0x80 of a kind marks the last operation of a group, and each group is all or nothing.
+  #       Needs feature level 2, and excludes flag 2.
+  #   64  Across shards: the keys may be in any shards, and the batch is sent to the shard of the lowest key.
+  #       Needs feature level 2 and flag 2.
+  #
+  # Kinds: 1 put, 2 delete, 3 put with expiry, 4 keep, 5 add. Kinds 3 and 4 need feature level 1. Kind 5 needs level 2,
+  # and cannot be atomic.
   keys @1 :List(Data);
   # One routing key per operation.
   values @2 :List(Data);
-  # One value per operation; empty for a delete. That of a put with expiry begins with a u64, its time to
-  # live in milliseconds (0: the key keeps the expiry it has). That of a keep is such a u64 alone, which
-  # renews the key, or empty, which only checks the condition; its outcome is 7 (kept) or a conflict.
-  # That of an add is a u64 time to live, used only if the add creates the key (0: none), and an i64 amount.
+  # One value per operation, depending on its kind:
+  #   put              The value.
+  #   delete           Empty.
+  #   put with expiry  A u64 TTL in milliseconds (0 keeps the key's current expiry), followed by the value.
+  #   keep             Only such a TTL, which renews the key, or empty, which only checks the condition.
+  #                    The outcome is 7 (kept) or a conflict.
+  #   add              A u64 TTL, used only if the add creates the key (0 for none), followed by an i64 amount.
   conditions @3 :Data;
   # One u64 per operation: the revision that the key must have, 0 for a key that must be absent,
   # 2^64-1 for no condition.
   positions @4 :Data;
-  # For a batch regrouped after a change of the map, one u16 per operation, ascending: its position in
-  # the batch first sent.
+  # Used if the batch was regrouped after a change of the shard map. One u16 per operation, ascending: the operation's
+  # position in the batch in which it was first sent.
 }
 
 enum Consistency {
@@ -51,91 +61,96 @@ enum Consistency {
   linearizable @0;
   # Sees every write acknowledged before the read was sent.
   stale @1;
-  # Whatever the replica has applied.
+  # Reads whatever state the replica has applied, however old.
   bounded @2;
-  # At most `ageUsMax` old, or refused as tooStale. Any replica answers.
+  # The state is at most `ageUsMax` old, or the read is refused with tooStale. Any replica can answer.
   atLeast @3;
-  # Not before `indexMin`, or refused as notYet. Any replica answers. While reshaping is on, and for good after the
-  # first split, it is answered as `bounded` with an age of 0: the client's token may be of other ranges than its map.
+  # The replica has applied at least `indexMin`, or the read is refused with notYet. Any replica can answer. While
+  # reshaping is on, and permanently after the first split, this is treated as `bounded` with an age of 0, because the
+  # client's causal token may refer to other key ranges than its shard map.
   snapshot @4;
-  # Keys of any shards at one moment. The leader of the lowest key's shard answers with all values, or with
+  # A consistent read of keys in any shards. The leader of the lowest key's shard replies with all values, or with
   # tooLarge. Not for scans. Needs feature level 2.
   atLeastInEpoch @5;
-  # Not before `indexMin`, from a client that has checked that its token is of the same epoch as its map.
+  # The replica has applied at least `indexMin`. The client has checked that its causal token has the same epoch as its
+  # shard map.
 }
 
 struct ReadRequest {
-  # The values of some keys, all from one state of the shard.
+  # Reads the values of some keys, all from one state of the shard.
 
   consistency @0 :Consistency;
-  # How fresh.
+  # How fresh the state must be.
   keys @1 :List(Data);
   # Routing keys.
   ageUsMax @2 :UInt64;
-  # With `bounded`: how old the answer may be when the request arrives, in microseconds.
+  # With `bounded`: the maximum age of the state when the request arrives, in microseconds.
   indexMin @3 :UInt64;
   # With `bounded` and `atLeast`: the index that the replica must have applied.
   wantsTtls @4 :Bool;
-  # Asks for each key's remaining TTL; see `ReadReply.revisions`.
+  # Requests each key's remaining TTL; see `ReadReply.revisions`.
 }
 
 struct ScanRequest {
-  # Keys of a range in ascending order.
+  # Reads the keys of a range in ascending order.
 
   consistency @0 :Consistency;
-  # How fresh.
+  # How fresh the state must be.
   start @1 :Data;
-  # The first routing key.
+  # The start of the range of routing keys, inclusive.
   end @2 :Data;
-  # The first routing key that is not wanted any more; empty means no end.
+  # The end of the range, exclusive; empty means no upper bound.
   limit @3 :UInt32;
-  # Entries wanted at most; the host caps it.
+  # The maximum number of keys to return. The host may lower it.
   keysOnly @4 :Bool;
-  # Values are not wanted: the reply's values are empty.
+  # Whether to omit the values, which are then empty in the reply.
   goesOn @5 :Bool;
-  # The client goes on where the reply says (`next`), so a page may have no keys although there are more. Otherwise
-  # the host searches until it has found one, which may take longer than the client waits.
+  # Whether the client continues at the reply's `next`. If so, a page may be empty although more keys follow. Otherwise
+  # the host searches until it finds a key, which may take longer than the client's timeout.
   ageUsMax @6 :UInt64;
-  # With `bounded`: how old the answer may be when the request arrives, in microseconds.
+  # With `bounded`: the maximum age of the state when the request arrives, in microseconds.
   indexMin @7 :UInt64;
   # With `bounded` and `atLeast`: the index that the replica must have applied.
   withinStart @8 :Data;
-  # With hash partitioning: of each slot, only the user's keys from this one on are wanted,
+  # With hash partitioning: only user keys from this key on are returned from each slot.
   withinEnd @9 :Data;
-  # and only those below this one; empty means no end. No key is below one zero byte: that asks for `revision` only.
+  # With hash partitioning: only user keys below this key are returned from each slot; empty means no upper bound. A
+  # single zero byte excludes all keys, so that the reply has only `revision`.
   lowest @10 :Bool;
   # With hash partitioning and `goesOn`: of the range that the page covers (up to `next`), the host may omit all but
   # the `limit` lowest user keys.
 }
 
 struct LockRequest {
-  # Asks the leader who is ahead of a claim. It answers once the claim is in the queue or is gone.
+  # Asks the leader which claims are ahead of a claim on a lock. The leader replies once the claim is in the queue or
+  # has been deleted.
 
   prefix @0 :Data;
   # The routing keys of the lock's claims are this prefix and an id of 32 bytes.
   claim @1 :Data;
-  # The id of the claim; empty to ask only for the holder.
+  # The id of the claim; empty to request only the holder.
   claimRevision @2 :UInt64;
   # The revision of the claim's key; 0 while its put is in flight.
   untilFirst @3 :Bool;
-  # Do not answer while the claim is behind others.
+  # Whether to delay the reply while other claims are ahead of this one.
   holdMs @4 :UInt32;
-  # Answer after this many milliseconds in any case.
+  # The leader replies after this many milliseconds at the latest.
 }
 
 struct ReserveRequest {
   # Queues a transaction at the leader behind others that use the same keys. Advisory, and never stored.
 
   ticket @0 :UInt64;
-  # Names the reservation within the connection. The same keys renew it; no keys release it.
+  # Identifies the reservation within the connection. A further request with the same keys renews the reservation, and a
+  # request without keys releases it.
   readKeys @1 :List(Data);
   # Routing keys that the transaction only reads. Readers share a reservation.
   writtenKeys @2 :List(Data);
-  # Routing keys that it writes.
+  # Routing keys that the transaction writes.
   ageMs @3 :UInt32;
   # How long ago the transaction began. The oldest goes first.
   holdMs @4 :UInt32;
-  # Leave the queue and answer after this many milliseconds.
+  # If the reservation is not granted within this many milliseconds, it leaves the queue and the leader replies.
   durationMs @5 :UInt32;
   # How long the reservation lasts once granted; the host caps it at 2,000.
   onlyIfContended @6 :Bool;
@@ -148,81 +163,84 @@ struct ChangesRequest {
   # A long poll for the changes of some keys in several shards, at any replica.
 
   subscription @0 :UInt64;
-  # The client's number for these bounds. A poll that is held under the same number is answered at once.
+  # The client's id for `bounds`. A waiting poll of the same subscription is answered at once.
   bounds @1 :List(Data);
-  # The user's keys, ascending: in turn the start and the end of a watched range; the last may have no end. At most
-  # 16,384. Empty: those last sent for this subscription on this connection (conflict if the host forgot them).
+  # The watched ranges, as at most 16,384 ascending user keys that alternate between start and end. The last end may be
+  # omitted. If the list is empty, the host uses the bounds last sent for this subscription on this connection, and
+  # replies with `conflict` if it no longer has them.
   slotBytes @2 :UInt8;
   # How many bytes of a routing key precede the user's key.
   cursors @3 :Data;
-  # One record per shard: revision u64 | shard u32. Changes after that revision are wanted.
+  # One record per shard: revision u64 | shard u32. The client requests the changes after that revision.
   ends @4 :List(Data);
-  # For each of them, where the shard's routing keys end by the client's map; empty means no end.
+  # For each cursor, the end of the shard's range in the client's shard map; empty means no upper bound.
   limit @5 :UInt32;
-  # Changes wanted at most; the host caps it.
+  # The maximum number of changes to return. The host may lower it.
   holdMs @6 :UInt32;
-  # Without news the reply comes after this time.
+  # If there are no changes, the host replies after this many milliseconds.
   ageMsMax @7 :UInt32;
-  # How old the replica's proof may be to count.
+  # The maximum age of the replica's freshness proof for which the reply sets `proved`.
   ended @8 :Data;
-  # One u64 per subscription that is not needed any more.
+  # One u64 per subscription that the client no longer needs.
 }
 
 struct TransferRequest {
-  # Let another voter lead the shard. Only its leader can: others answer notLeader. Answered when another
-  # leads, or when the one asked for did not take over within an election timeout (conflict).
+  # Transfers the leadership of the shard to another voter. Hosts other than the leader reply with notLeader. The leader
+  # replies once another replica leads, or with `conflict` if the target did not take over within an election timeout.
 
   host @0 :UInt32;
-  # The host whose voter is to lead. The shard's preferred leader does not take it back while that one leads.
+  # The host of the transfer target. The target does not return the leadership to the shard's preferred leader.
 }
 
 struct ChangeMembersRequest {
-  # Let hosts join or leave the voters of the shard. Only its leader can: others answer notLeader. Answered when
-  # the first step is committed; the others follow by themselves, whoever leads, and `status` shows them.
-  # What is so already, or on its way, is answered the same and begins nothing.
+  # Adds a host to the voters of the shard, removes one, or both. Hosts other than the leader reply with notLeader. The
+  # leader replies once the first step is committed. The remaining steps follow automatically, also under a later
+  # leader, and `status` shows their progress. A change that is already complete or in progress gets the same reply, and
+  # starts nothing.
 
   add @0 :UInt32;
   # The host that gets a replica, which votes once it has caught up; 0 for none.
   remove @1 :UInt32;
-  # The host whose replica leaves; together with `add` only when that one votes. 0 for none.
+  # The host whose replica is removed; 0 for none. With `add`, it is removed only when the new replica votes.
 }
 
 struct MoveRequest {
-  # Another leader, or other voters, for a shard that is still as the planner saw it.
+  # A leadership transfer or membership change that is executed only if the shard is still as the planner saw it.
 
   membershipIndex @0 :UInt64;
-  # That of the leader's configuration; any other is a conflict.
+  # The index of the configuration that the step was planned from. The leader replies with `conflict` if its own
+  # differs.
   add @1 :List(UInt32);
   # The hosts that join the voters.
   remove @2 :List(UInt32);
-  # The hosts that leave them in the same change; naming a staging one gives its change up.
+  # The hosts that leave the voters in the same change. Naming a staging replica's host abandons its addition.
   lead @3 :UInt32;
   # The host that is to lead, or 0 for a change of voters.
 }
 
 struct PlaceRequest {
-  # Know where a host listens, or forget it.
+  # Records or removes the address of a host (`AddressRequest` in the code).
 
   host @0 :UInt32;
-  # Its host id.
+  # The id of the host.
   endpoint @1 :Text;
-  # "HOST:PORT"; empty to forget a host that holds no replica any more (conflict while it does).
+  # "HOST:PORT". Empty removes the host from the address book, which is a `conflict` while it holds a replica.
 }
 
 struct Request {
-  # One request.
+  # The envelope of every client request.
 
   requestId @0 :UInt64;
-  # The client's number for it, unique on the connection; the reply echoes it.
+  # Chosen by the client, and unique on the connection. The reply echoes it.
   shard @1 :UInt32;
-  # The shard that is meant; not used by `map` and `status`.
+  # The target shard; not used by `map` and `status`.
   epoch @2 :UInt64;
   # The version of the shard map that the client used.
   timeoutMs @3 :UInt32;
-  # Milliseconds that the client is still willing to wait.
+  # The time remaining until the client's deadline, in milliseconds.
   union {
     none @4 :Void;
-    # No request: refused.
+    # The default of an unset union. Such a request is refused.
     write @5 :Data;
     # An encoded Batch, stream framing included.
     read @6 :ReadRequest;
@@ -230,49 +248,52 @@ struct Request {
     scan @7 :ScanRequest;
     # Read a range.
     map @8 :Void;
-    # The shard map and the learners.
+    # Request the shard map and the learners.
     status @9 :Void;
-    # What the host is doing.
+    # Request the host's status.
     transfer @10 :TransferRequest;
-    # Let another voter lead the shard.
+    # Transfer the leadership of the shard.
     snapshot @11 :Void;
-    # Flush what this host has applied of the shard, and compact its log behind that.
+    # Log compaction, not a snapshot transfer: flush the shard's applied state on this host, and compact its log up to
+    # the flushed index.
     changeMembers @12 :ChangeMembersRequest;
-    # Let hosts join or leave the voters of the shard.
+    # Add or remove voters of the shard.
     place @13 :PlaceRequest;
-    # Know where a host listens.
+    # Record or remove the address of a host.
     holdLevel @14 :UInt16;
-    # Do not raise the data directory above this feature level (conflict when it is); 65535 ends a former hold.
+    # Do not raise the data directory above this feature level; `conflict` if it is already higher. 65535 releases the
+    # hold.
     changes @15 :ChangesRequest;
     # Wait for changes.
     survey @16 :Void;
-    # What the planner needs to know of a voter host. `shard` is the lowest that the asker leads, or 0.
-    # A rejoining host sends 0xFFFFFFFF, and is answered even at feature level 0.
+    # Request a voter host's report for the planner. `shard` is the lowest shard that the sender leads, or 0. A
+    # rejoining host sends 0xFFFFFFFF, and is answered even at feature level 0.
     tellMap @17 :Common.ShardMap;
-    # Keep what is news in this map: hosts, committed configurations, marks. Answered like `place`.
+    # Push a shard map: the host merges its newer hosts, committed configurations and marks into its own map. The reply
+    # is `place`.
     move @18 :MoveRequest;
-    # One step of a plan. Answered like `transfer`, or like `changeMembers`.
+    # One step of a plan. The reply is `transfer` or `changeMembers`.
     rescue @19 :Rescue.RescueRequest;
-    # What backup and recovery ask.
+    # A request for backup or forced recovery.
     lock @20 :LockRequest;
     # Wait in the queue of a lock.
     reserve @21 :ReserveRequest;
     # Wait behind conflicting transactions.
     split @22 :Data;
-    # Carry out an intent that shard 1 has stored: `ShardMap.splits` with the next split appended. `conflict` means
-    # that it was cancelled.
+    # Carry out an intent that shard 1 has stored: `ShardMap.splits` with the next split appended. `conflict` means that
+    # the split was cancelled.
     recordSplit @23 :RecordSplitRequest;
-    # Store the next intent in shard 1. Answered like `split`.
+    # Store the next split intent in shard 1. The reply is `split`.
     measure @24 :Void;
-    # Ask a shard's leader for its size and middle. `invalidArgument` says why it cannot be divided.
+    # Request a shard's size and best split boundary from its leader; `invalidArgument` if it cannot be split.
   }
 }
 
 struct WriteReply {
-  # What became of each operation of a batch.
+  # The outcome of each operation of a batch.
 
   firstRevision @0 :UInt64;
-  # Operation i has revision firstRevision + i, whatever its outcome, unless `revisions` says more.
+  # Operation i has revision firstRevision + i, whatever its outcome, unless `revisions` is set.
   outcomes @1 :Data;
   # One byte per operation: 1 written, 2 deleted, 3 missing (a delete of an absent key), 4 conflict,
   # 5 wrong shard, 6 aborted (another operation of the same atomic batch failed), 7 kept, 8 added,
@@ -281,21 +302,21 @@ struct WriteReply {
   # One u64 per outcome 4 or 8, in order. For a conflict: the revision that the key had, 0 when it was
   # absent. For an add: the new total, in two's complement.
   revisions @3 :Data;
-  # Empty, but for a batch across shards and for a retry of regrouped operations: then one
-  # u64 per operation, its revision (0: not applied), and firstRevision is the first of them.
+  # Set only for a batch across shards, and for a retry of regrouped operations. One u64 per operation: its revision, or
+  # 0 if it was not applied. `firstRevision` is then the first of these.
   index @4 :UInt64;
-  # A replica that has applied this index has applied the batch; 0 from a host that does not say.
+  # A replica that has applied this index has applied the batch. 0 if the host's version does not report it.
 }
 
 struct ReadReply {
-  # Values, in the order of the keys asked for; possibly of the first ones only.
+  # The values, in the order of the requested keys. A truncated reply covers only the first keys.
 
   appliedIndex @0 :UInt64;
   # The index that the replica had applied.
   ageUs @1 :UInt64 = 0xffffffffffffffff;
-  # An upper bound of the answer's age in microseconds; 2^64-1 when unproved.
+  # An upper bound on the age of the state, in microseconds; 2^64-1 without a freshness proof.
   tier @2 :UInt16;
-  # The replica's place in the read tree; 0 is a voter.
+  # The replica's depth in the read tree; 0 for a voter.
   values @3 :List(Data);
   # One value per key answered; empty for an absent key.
   revisions @4 :Data;
@@ -303,7 +324,7 @@ struct ReadReply {
   # With `wantsTtls`, one more u64 per key follows: its remaining TTL in milliseconds, 0 for none. Older hosts omit
   # these. They share this field so that replies without them keep the layout that clients decode quickly.
   contended @5 :Bool;
-  # Transactions are queued for one of the keys; see `ReserveRequest`.
+  # Whether transactions are queued for one of the keys; see `ReserveRequest`.
 }
 
 struct ScanReply {
@@ -312,32 +333,34 @@ struct ScanReply {
   appliedIndex @0 :UInt64;
   # The index that the replica had applied.
   ageUs @1 :UInt64 = 0xffffffffffffffff;
-  # An upper bound of the answer's age in microseconds; 2^64-1 when unproved.
+  # An upper bound on the age of the state, in microseconds; 2^64-1 without a freshness proof.
   tier @2 :UInt16;
-  # The replica's place in the read tree; 0 is a voter.
+  # The replica's depth in the read tree; 0 for a voter.
   keys @3 :List(Data);
   # Routing keys, ascending.
   values @4 :List(Data);
-  # One value per key; all empty when only keys were wanted.
+  # One value per key; all are empty with `keysOnly`.
   revisions @5 :Data;
   # One u64 per key: its revision.
   more @6 :Bool;
-  # The page ended before the range did; go on at `next`, or, where that is empty, after the last key.
+  # Whether the page ended before the range did. The client continues at `next` or, if that is empty, after the last
+  # key.
   next @7 :Data;
-  # Where the rest of the range begins. Told to clients that go on there (`goesOn`).
+  # The routing key at which the next page starts. Set only if the request had `goesOn`.
   revision @8 :UInt64 = 0xffffffffffffffff;
-  # The shard's revision at this page; 2^64-1 from a host that knows neither this nor `withinStart` and `withinEnd`.
+  # The shard's revision when the page was read; 2^64-1 from a version that supports neither this field nor
+  # `withinStart` and `withinEnd`.
   ttlsMs @9 :Data;
-  # One u64 per key: the milliseconds that it has left, 0 if it does not expire. Empty when none does.
+  # One u64 per key: its remaining TTL in milliseconds, or 0 if it does not expire. Empty if no key expires.
 }
 
 struct ReserveReply {
-  # The end of a wait for a reservation.
+  # The result of a `ReserveRequest`.
 
   granted @0 :Bool;
-  # The keys are reserved. Otherwise the ticket has left the queue.
+  # Whether the keys are reserved. If not, the ticket has left the queue.
   contended @1 :Bool;
-  # Other transactions were ahead.
+  # Whether other transactions were ahead in the queue.
 }
 
 struct LockReply {
@@ -350,24 +373,27 @@ struct LockReply {
   holder @2 :Data;
   # The id of the first claim.
   holderRevision @3 :UInt64;
-  # Its revision; 0 if the queue is empty.
+  # The revision of the first claim; 0 if the queue is empty.
   holderName @4 :Data;
-  # The first 256 bytes of its value, if the requested claim is behind it.
+  # The first 256 bytes of the first claim's value, if the requested claim is behind it.
   previous @5 :Data;
   # The id of the claim directly ahead of the requested one.
   previousRevision @6 :UInt64;
-  # Its revision; 0 if there is none.
+  # The revision of `previous`; 0 if there is no such claim.
 }
 
 struct ChangesReply {
-  # The changes of each shard in turn, in the order of the cursors; within a shard by revision.
+  # The changes, grouped by shard in the order of the cursors, and ordered by revision within each shard.
 
   shards @0 :Data;
-  # One record per cursor: applied_index u64 | revision u64 | changes u32 | status u8 | proved u8.
-  # Status 0: all that the replica applied
-  # is told, go on after `revision`; 1: the same, and there is more; 2: too old, history begins after `revision`;
-  # 3: the cursor is from before a recovery; 4: the shard is not served here; 5: it ends sooner than the client said.
-  # Unless `proved`, the replica may be cut off.
+  # One record per cursor: applied_index u64 | revision u64 | changes u32 | status u8 | proved u8. Statuses:
+  #   0  The reply has all changes that the replica has applied. The client continues after `revision`.
+  #   1  The reply has all changes up to `revision`, and the replica has more.
+  #   2  The cursor is too old: the replica's history begins after `revision`.
+  #   3  The cursor is from before a recovery.
+  #   4  The host does not serve the shard.
+  #   5  The shard's range ends before the end that the client sent.
+  # If `proved` is 0, the replica has no recent freshness proof, and may be partitioned.
   keys @1 :List(Data);
   # One routing key per change.
   values @2 :List(Data);
@@ -379,57 +405,57 @@ struct ChangesReply {
 }
 
 struct LearnerPlace {
-  # A learner as its ancestors know it.
+  # A learner's address and position in the read tree (`LearnerAddress` in the code).
 
   host @0 :UInt32;
-  # Its host id.
+  # The learner's host id.
   endpoint @1 :Text;
   # "HOST:PORT".
   tier @2 :UInt16;
-  # Its place in the read tree, 1 or more.
+  # The learner's depth in the read tree, 1 or more.
   parent @3 :UInt32;
-  # The host or learner that feeds it.
+  # The id of the host or learner that feeds this learner.
 }
 
 struct MapReply {
-  # Who owns which keys, and who else can be read from.
+  # The shard map, and the learners that clients can also read from.
 
   shardMap @0 :Common.ShardMap;
-  # The map.
+  # The shard map that this host knows.
   learners @1 :List(LearnerPlace);
   # The learners below this host.
   valueBytesMax @2 :UInt32;
-  # The largest value that this host takes; 0 from programs that do not tell it.
+  # The largest value that this host accepts; 0 if its version does not report this.
   featureLevel @3 :UInt16;
   # The feature level in use at this host; 0 from versions before 0.2.0.
 }
 
 struct FollowerStatus {
-  # A replica of the shard as its leader sees it.
+  # The leader's view of another replica of the shard.
 
   replica @0 :UInt32;
-  # Its replica number.
+  # The follower's replica id.
   matchIndex @1 :UInt64;
-  # The last index known to be durable there.
+  # The last index known to be durable on the follower.
   silentMs @2 :UInt64;
-  # Milliseconds since it was last heard.
+  # Milliseconds since the leader last received a message from the follower.
   copying @3 :Bool;
-  # Whether it gets a full copy of the state.
+  # Whether the follower is receiving a snapshot.
 }
 
 struct ShardStatus {
-  # One shard on one host.
+  # The status of one shard's replica on one host.
 
   shard @0 :UInt32;
-  # The shard.
+  # The shard id.
   role @1 :Text;
-  # "follower", "pre-candidate", "candidate", "leader" or "learner".
+  # "follower", "pre-candidate", "candidate", "leader", "learner" or "stopped".
   term @2 :UInt64;
   # Raft's current term.
   leader @3 :UInt32;
   # The leader's host id; 0 when none is known.
   replica @4 :UInt32;
-  # This host's replica number; 0 on a learner.
+  # The id of this host's replica; 0 on a learner.
   commitIndex @5 :UInt64;
   # The highest index known to be committed.
   appliedIndex @6 :UInt64;
@@ -439,7 +465,7 @@ struct ShardStatus {
   firstIndex @8 :UInt64;
   # The first index in the log.
   lastIndex @9 :UInt64;
-  # The last one.
+  # The last index in the log.
   logBytes @10 :UInt64;
   # The size of the log.
   revision @11 :UInt64;
@@ -449,109 +475,113 @@ struct ShardStatus {
   membership @13 :Common.Membership;
   # The configuration in effect here; without members when it is not known, as on a learner.
   membershipIndex @14 :UInt64;
-  # The index of the entry that brought it, or of where it is known from.
+  # The index of the entry that introduced `membership`, or the index as of which it is known.
   followers @15 :List(FollowerStatus);
-  # The other replicas, ascending by number, staging ones among them; only the leader knows them.
+  # The other replicas, including staging ones, ascending by replica id. Only the leader reports them.
   hasAge @16 :Bool;
-  # Whether `ageUs` says anything.
+  # Whether `ageUs` is set.
   ageUs @17 :UInt64;
-  # How old the applied state is at most. A learner proves it anew if the request has a `timeoutMs`.
+  # An upper bound on the age of the applied state. A learner first requests a new freshness proof if the request has a
+  # `timeoutMs`.
   parent @18 :UInt32;
-  # On a learner, who feeds this shard; 0: nobody.
+  # On a learner: the id of the host that feeds this shard, or 0 if none does.
   following @19 :Text;
-  # On a learner: "detached", "attaching", "streaming", "parked", "copying", "unknown" or "diverged".
+  # On a learner, the state of the shard's feed: "detached", "attaching", "streaming", "parked" (ahead of the parent),
+  # "copying" (receiving a snapshot), "unknown" (the parent lacks the shard) or "diverged".
   stuckTransactions @20 :List(StuckTransactions);
   # On the leader: the transactions that have held keys here for too long.
   sizeBytes @21 :Int64 = -1;
-  # On a voter: the estimate in its host's latest report to the planner; -1 if there is none.
+  # On a voter: the shard's estimated size in the host's latest report to the planner; -1 if there is none.
   operations @22 :Int64 = -1;
-  # On a voter: the writes and linearizable reads of keys that it has taken as the leader; -1 if it does not count.
+  # On a voter: the number of writes and linearizable key reads that it has handled as the leader; -1 if it does not
+  # count them.
 }
 
 struct StuckTransactions {
   # Transactions that wait for the same shard.
 
   waitingFor @0 :UInt32;
-  # That shard.
+  # The shard that the transactions wait for.
   count @1 :UInt32;
-  # How many there are.
+  # The number of transactions.
   ageMs @2 :UInt64;
-  # The age of the oldest.
+  # The age of the oldest transaction.
 }
 
 struct ChildStatus {
-  # A child of the read tree as its parent sees it.
+  # A parent's view of a child in the read tree.
 
   host @0 :UInt32;
-  # Its host id.
+  # The child's host id.
   endpoint @1 :Text;
   # "HOST:PORT".
   tier @2 :UInt16;
-  # Its place in the read tree.
+  # The child's depth in the read tree.
   lagEntries @3 :UInt64;
-  # Committed and not acknowledged entries, summed over shards.
+  # The number of committed entries that the child has not acknowledged, summed over all shards.
   connected @4 :Bool;
-  # Whether its link is up.
+  # Whether the child is connected.
 }
 
 struct LevelStatus {
-  # How far a host is with feature levels.
+  # A host's feature levels.
 
   known @0 :UInt16;
-  # The highest one that its program knows; 0 for programs from before there were levels.
+  # The highest level that the host's version supports; 0 for versions that predate feature levels.
   raised @1 :UInt16;
-  # The one to which its data directory is raised.
+  # The level to which the host's data directory is raised.
   inUse @2 :UInt16;
-  # The one that may be used.
+  # The level whose features are enabled.
   hold @3 :UInt16 = 0xffff;
-  # Where an operator holds it; 65535 for nowhere.
+  # The limit that an operator has set with `holdLevel`; 65535 if there is none.
   awaited @4 :List(UInt32);
-  # The voter hosts that keep the level from rising, as far as it sees.
+  # The voter hosts that, in this host's view, keep the level from rising.
 }
 
 struct RoomStatus {
-  # What a host still has room for.
+  # A host's disk space (`DiskStatus` in the code).
 
   freeBytes @0 :UInt64 = 0xffffffffffffffff;
-  # On its disk and inside the file of its state, or what its state may still grow by if that is less; all bits set where
-  # it is not known.
+  # The free space on the disk and inside the state file, or the remaining storage quota if that is less; 2^64-1 if
+  # unknown.
   refused @1 :UInt8;
-  # What it refuses for want of room where no other host can lead: 0 nothing, 1 puts, 2 all writes.
+  # The writes that the host refuses for lack of disk space in shards that no other host can lead: 0 none, 1 puts, 2 all
+  # writes.
   reason @2 :Text;
-  # Why, in words.
+  # A human-readable explanation of the shortage.
 }
 
 struct StatusReply {
-  # What a host is doing.
+  # The status of a host or learner.
 
   host @0 :UInt32;
-  # Its host id.
+  # The host id.
   version @1 :Text;
-  # The program's version.
+  # The version of shardraft that the host runs.
   tier @2 :UInt16;
-  # Its place in the read tree; 0 is a voter host.
+  # The host's depth in the read tree; 0 for a voter host.
   parent @3 :UInt32;
-  # Who feeds it; 0 on a voter host.
+  # The host id of the parent; 0 on a voter host.
   uptimeMs @4 :UInt64;
-  # Milliseconds since it started.
+  # Milliseconds since the process started.
   shards @5 :List(ShardStatus);
-  # Its shards.
+  # The status of each local replica.
   children @6 :List(ChildStatus);
-  # The learners that it feeds.
+  # The learners that this host feeds.
   level @7 :LevelStatus;
-  # Its feature levels.
+  # The host's feature levels.
   room @8 :RoomStatus;
-  # What it has room for.
+  # The host's disk space.
   counters @9 :List(Counter);
-  # What it has done since it started.
+  # Statistics since the process started.
   build @10 :Text;
   # "compiled" or "plain Python"; empty if unknown.
   readiness @11 :Readiness;
-  # Whether it is ready.
+  # Whether the process is ready.
   domain @12 :Text;
-  # Its failure domain; empty if it has none.
+  # The host's failure domain; empty if it has none.
   formerLearners @13 :List(UInt32);
-  # Learners that were below it in the tree since it started, and no longer are.
+  # Learners that were this host's descendants in the read tree at some time since it started, but have left.
 }
 
 struct Readiness {
@@ -560,290 +590,291 @@ struct Readiness {
   isKnown @0 :Bool;
   # False from version 0.1.0, which does not report readiness.
   isReady @1 :Bool;
-  # Whether it is ready.
+  # Whether the process is ready.
   code @2 :Text;
-  # Why it is not, for programs: "catching-up", "diverged", "refused" or another cause.
+  # A machine-readable cause if the process is not ready, such as "catching-up", "diverged" or "refused".
   reason @3 :Text;
-  # The same for people.
+  # A human-readable explanation of `code`.
   conflict @4 :Text;
-  # Describes a running host or learner of another founding that this process has met, even if it is ready.
+  # Describes a running host or learner with another founding id that this process has encountered, even if it is ready.
 }
 
 struct Counter {
-  # A named number; a reader passes over names that it does not know.
+  # A named statistic. Readers ignore names that they do not know.
 
   name @0 :Text;
-  # Ends in "_total" where the number only grows.
+  # The name, which ends in "_total" if the value only increases.
   value @1 :UInt64;
-  # The number.
+  # The current value.
 }
 
 struct Hearing {
-  # When a host was heard last.
+  # The last contact with a host (`LastContact` in the code).
 
   host @0 :UInt32;
-  # Its host id.
+  # The id of that host.
   silentMs @1 :UInt64;
-  # Milliseconds since then.
+  # Milliseconds since the last contact.
   matchIndex @2 :UInt64;
-  # Of a follower: the last index known to be durable there.
+  # For a follower: the last index known to be durable on it.
 }
 
 struct Setback {
-  # A host did not take its replica.
+  # The failed moves of replicas to one host (`FailedMove` in the code).
 
   host @0 :UInt32;
-  # Its host id.
+  # The id of the target host.
   times @1 :UInt32;
-  # How often in a row.
+  # The number of consecutive failures.
   agoMs @2 :UInt64;
-  # Milliseconds since the last time.
+  # Milliseconds since the last failure.
 }
 
 struct PlannerConfig {
-  # The table [planner] of a host's configuration.
+  # The [planner] table of a host's settings; see docs/settings.md.
 
   deadAfterMs @0 :UInt64;
-  # Silence after which a host is replaced.
+  # A host that is unreachable for this long is replaced.
   calmMs @1 :UInt64;
-  # Silence of a voter after which its shard is only repaired.
+  # `suspect_after_ms`: if a voter has been silent for longer, the planner only repairs its shard.
   settleMs @2 :UInt64;
-  # Uptime from which a host gets replicas.
+  # A host gets replicas once it has run for this long.
   patienceMs @3 :UInt64;
-  # Time without progress after which a change is given up.
+  # `move_timeout_ms`: a replica move without progress is abandoned after this long.
   avoidMs @4 :UInt64;
-  # How long its target then gets no replicas.
+  # `target_backoff_ms`: the target of an abandoned move gets no replicas for this long.
   manualMs @5 :UInt64;
-  # How long an operator's own changes are left alone.
+  # Rebalancing pauses for this long after an operator's manual change.
   movesMax @6 :UInt64;
-  # Replicas that one host sends and receives at once.
+  # The maximum number of replicas that one host sends and receives at once.
   freeBytesMin @7 :UInt64;
-  # Room that a host keeps.
+  # The disk space that must stay free on a host that gets replicas.
   lookMs @8 :UInt64;
-  # Between two surveys while something moves.
+  # `poll_ms`: the interval at which host reports are collected while a move is in progress.
   restMs @9 :UInt64;
-  # The same while nothing does.
+  # `idle_poll_ms`: the interval at which host reports are collected while the cluster is idle.
   splitBytes @10 :UInt64 = 536870912;
   # The size at which a shard is split.
   togetherMs @11 :UInt64 = 600000;
-  # How long the halves of a split stay on the same hosts.
+  # `split_cooldown_ms`: how long the two halves of a split stay on the same hosts.
   loadWindowMs @12 :UInt64 = 60000;
   # The time over which load is averaged.
   busyOperationsPerSecond @13 :UInt64 = 10000;
-  # The load from which a host is relieved.
+  # Load causes splits and leadership transfers only at a host whose leaders serve at least this much.
 }
 
 struct RecordSplitRequest {
-  # The first step of a split.
+  # The first step of a split: stores its intent in shard 1.
 
   previousEpoch @0 :UInt64;
-  # The epoch of the intent that is stored now, or 0. Any other is a `conflict`.
+  # The epoch of the currently stored intent, or 0. Any other value is a `conflict`.
   intent @1 :Data;
   # `ShardMap.splits` with the next split appended.
 }
 
 struct MeasureReply {
-  # What a walk over a shard's keys found.
+  # The result of measuring all keys of a shard.
 
   sizeBytes @0 :UInt64;
-  # Its keys and their records.
+  # The total size of the shard's keys and their records.
   keys @1 :UInt64;
-  # How many keys it has.
+  # The number of keys.
   boundary @2 :Data;
-  # The routing key that divides its data most evenly.
+  # The routing key that divides the shard's data most evenly.
 }
 
 struct ReplicaReport {
-  # One replica, for the planner.
+  # The state of one replica, as reported to the planner.
 
   shard @0 :UInt32;
-  # The shard.
+  # The shard id.
   replica @1 :UInt32;
-  # Its replica number.
+  # The replica id.
   term @2 :UInt64;
   # Raft's current term.
   leads @3 :Bool;
-  # Whether it leads.
+  # Whether the replica is the leader.
   isStopped @4 :Bool;
-  # Whether it takes part in nothing any more.
+  # Whether the replica has stopped, and no longer takes part in its group.
   membership @5 :Common.Membership;
   # The configuration in effect here.
   membershipIndex @6 :UInt64;
-  # The index of the entry that brought it, or of where it is known from.
+  # The index of the entry that introduced `membership`, or the index as of which it is known.
   commitIndex @7 :UInt64;
   # The highest index known to be committed.
   revision @8 :UInt64;
   # The count of applied operations.
   sizeBytes @9 :UInt64;
-  # An estimate of what it holds.
+  # An estimate of the replica's size.
   chunks @10 :UInt64;
-  # What it has received of a copy.
+  # The number of snapshot chunks that the replica has received.
   sendsCopy @11 :Bool;
-  # Whether it sends one to a voter host.
+  # Whether the replica is sending a snapshot to a voter host.
   heir @12 :UInt32;
-  # The host to which it is about to hand its leadership, or 0.
+  # From a leader: the host to which it is about to transfer the leadership, or 0.
   followers @13 :List(Hearing);
-  # The other replicas; only the leader knows them.
+  # From a leader: its last contact with each other replica.
   lastReplica @14 :UInt32;
-  # From a leader: the highest replica number that the shard has given out. 0 before version 0.2.0.
+  # From a leader: the highest replica id that the shard has assigned. 0 before version 0.2.0.
   epoch @15 :UInt64;
-  # The epoch of the last split that it has carried out or cancelled. 0 before version 0.2.0.
+  # The epoch of the last split that the replica has carried out or cancelled. 0 before version 0.2.0.
   end @16 :Data;
-  # Where its range ends.
+  # The end of the replica's key range.
   isSplitting @17 :Bool;
-  # From a leader: a split is in its log, and the new shard has not committed an entry yet.
+  # From a leader: whether a split is in its log and the new shard has not committed an entry yet.
   measuredBytes @18 :UInt64;
-  # From a leader: the size that its latest walk over the keys found; 0 without one.
+  # From a leader: the shard's size according to the latest measurement of its keys; 0 if there has been none.
   middle @19 :Data;
-  # From a leader: where to split it if it is too large; empty if it is not, or if no boundary is worth a split.
+  # From a leader: the boundary at which to split the shard because of its size. Empty if the shard is not too large, or
+  # has no boundary that is worth a split.
   isMeasuring @20 :Bool;
-  # From a leader: a walk is in progress.
+  # From a leader: whether a measurement of the shard's keys is in progress.
   operationsPerSecond @21 :Int64 = -1;
-  # From a leader: its load in the last complete window; -1 if that is unknown.
+  # From a leader: the shard's load in the last complete `loadWindowMs`; -1 if unknown.
   loadBoundary @22 :Data;
-  # From a leader: a boundary that divided that load evenly; empty if none did.
+  # From a leader: a boundary that divides the load of the last window evenly; empty if there is none.
   togetherMs @23 :UInt64;
-  # How much longer it stays on the same hosts as the other half of a split.
+  # The remaining time for which the shard stays on the same hosts as the other half of its split.
   retryMs @24 :UInt64;
-  # How much longer the planner does not split it, because a split was cancelled.
+  # The remaining time before the planner may split the shard again after a cancelled split.
 }
 
 struct SurveyReply {
-  # One voter host, for the planner.
+  # A voter host's report for the planner (`HostReport` in the code).
 
   host @0 :UInt32;
-  # Its host id.
+  # The host id.
   uptimeMs @1 :UInt64;
-  # Milliseconds since it started.
+  # Milliseconds since the process started.
   domain @2 :Text;
-  # Its failure domain; empty for its address.
+  # The host's failure domain. If empty, the planner uses the host's address.
   diskBytes @3 :UInt64;
-  # What it could hold.
+  # The size of the host's disk, or its storage quota if that is less.
   freeBytes @4 :UInt64;
-  # What is left of that.
+  # The free part of `diskBytes`.
   manualMs @5 :UInt64;
-  # For so long yet an operator's own change here keeps the planner from evening out.
+  # The remaining time for which rebalancing is paused because of an operator's manual change at this host.
   shardMap @6 :Common.ShardMap;
-  # The map as it knows it.
+  # The shard map that this host knows.
   config @7 :PlannerConfig;
-  # What it would plan with.
+  # The host's planner settings.
   replicas @8 :List(ReplicaReport);
-  # Its replicas.
+  # One report per local replica.
   heard @9 :List(Hearing);
-  # The hosts that it has heard since it started.
+  # The last contact with each host that this host has been in contact with since it started.
   setbacks @10 :List(Setback);
-  # Those that it met as the steward.
+  # The failed moves that this host has recorded as the placement coordinator.
   intent @11 :Data;
-  # The latest split that its replica of shard 1 has stored (see RecordSplitRequest); empty if there is none.
+  # The split intent in this host's replica of shard 1 (see RecordSplitRequest); empty if there is none.
   level @12 :UInt32;
   # The feature level in use. 0 before version 0.2.0.
 }
 
 struct TransferReply {
-  # Another leads, or the host asked for already did.
+  # Confirms that the leadership has moved, or that the target was already the leader.
 
   leader @0 :UInt32;
-  # The leader's host id. Another than was asked for may have been faster.
+  # The leader's host id. It differs from the target if another replica won the election.
   term @1 :UInt64;
-  # Its term.
+  # The leader's term.
 }
 
 struct SnapshotReply {
-  # The state of a shard is flushed, and its log compacted.
+  # Confirms that a shard's state is flushed and its log compacted (`CompactReply` in the code).
 
   index @0 :UInt64;
-  # The state on disk is that at this index, or a later one.
+  # The state is flushed at least up to this index.
   firstIndex @1 :UInt64;
-  # The first index that is kept in the log: what a live follower has not yet got stays.
+  # The first index that remains in the log. Entries that a live follower still needs are retained.
   logBytesBefore @2 :UInt64;
-  # The size of the log when the request came.
+  # The size of the log when the request arrived.
   logBytes @3 :UInt64;
-  # Its size now.
+  # The size of the log after the compaction.
   tookUs @4 :UInt64;
-  # Microseconds that it took.
+  # The duration of the request, in microseconds.
 }
 
 struct ChangeMembersReply {
-  # The change is under way, or done.
+  # Confirms that the membership change is in progress or complete.
 
   index @0 :UInt64;
-  # The index of the entry that brought `membership`.
+  # The index of the entry that introduced `membership`.
   membership @1 :Common.Membership;
-  # The configuration in effect at the leader; a later step may have brought it already.
+  # The configuration in effect at the leader, which may already be that of a later step of the change.
 }
 
 struct ErrorReply {
-  # A refusal. Fields that the code does not speak of are 0.
+  # The reply to a failed request. Fields that do not apply to `code` have their defaults.
 
   code @0 :Common.ErrorCode;
-  # What it is called.
+  # The kind of error.
   text @1 :Text;
-  # The same in a sentence.
+  # A human-readable message.
   outcomeUnknown @2 :Bool;
-  # False: certainly not applied. True: it may have been applied.
+  # Whether the request may have been applied. If false, it was certainly not applied.
   hasShard @3 :Bool;
-  # Whether `shard` says anything.
+  # Whether `shard` is set.
   shard @4 :UInt32;
   # The shard that answered.
   leader @5 :UInt32;
-  # notLeader: the leader's host id as far as known; 0 for none.
+  # With notLeader: the host id of the probable leader; 0 if none is known.
   epoch @6 :UInt64;
-  # wrongShard: the version of the host's map.
+  # With wrongShard: the version of the host's shard map.
   retryAfterMs @7 :UInt32;
-  # overloaded: when to try again.
+  # With overloaded: how long the client should wait before it retries.
   foundRevision @8 :UInt64;
-  # conflict: the revision that the key has; 0 when it is absent.
+  # With conflict: the key's current revision; 0 if the key is absent.
   ageUs @9 :UInt64 = 0xffffffffffffffff;
-  # tooStale: the age that the replica can prove, microseconds; 2^64-1 for none.
+  # With tooStale: the best age bound that the replica can prove, in microseconds; 2^64-1 if it has none.
   appliedIndex @10 :UInt64;
-  # notYet: where the replica is.
+  # With notYet: the index that the replica has applied.
   firstIndex @11 :UInt64;
-  # compacted: the first index that is kept.
+  # With compacted: the first index that remains.
 }
 
 struct Reply {
-  # One reply.
+  # The envelope of every reply to a client.
 
   requestId @0 :UInt64;
-  # The request that it answers; 0 for an error of the connection itself, which is then closed.
+  # The id of the request that this answers; 0 for an error of the connection itself, which is then closed.
   union {
     none @1 :Void;
-    # No reply: refused.
+    # The default of an unset union. Such a reply is refused.
     write @2 :WriteReply;
-    # To a write.
+    # The reply to `write`.
     read @3 :ReadReply;
-    # To a read.
+    # The reply to `read`.
     scan @4 :ScanReply;
-    # To a scan.
+    # The reply to `scan`.
     map @5 :MapReply;
-    # To a map request.
+    # The reply to `map`.
     status @6 :StatusReply;
-    # To a status request.
+    # The reply to `status`.
     error @7 :ErrorReply;
-    # To any request.
+    # The reply to any request that failed.
     transfer @8 :TransferReply;
-    # To a transfer.
+    # The reply to `transfer`, and to a `move` with `lead`.
     snapshot @9 :SnapshotReply;
-    # To a snapshot.
+    # The reply to `snapshot`, the request for log compaction.
     changeMembers @10 :ChangeMembersReply;
-    # To a change of members.
+    # The reply to `changeMembers`, and to a `move` without `lead`.
     place @11 :Void;
-    # To a place: it is kept.
+    # The reply to `place` and `tellMap`: the host has persisted the address or the shard map.
     holdLevel @12 :Void;
-    # To a hold: it is kept.
+    # The reply to `holdLevel`: the host has persisted the hold.
     changes @13 :ChangesReply;
-    # To a poll for changes.
+    # The reply to `changes`.
     survey @14 :SurveyReply;
-    # To a survey.
+    # The reply to `survey`: the host's report for the planner.
     rescue @15 :Rescue.RescueReply;
-    # To what backup and recovery ask.
+    # The reply to `rescue`, the requests for backup and forced recovery.
     lock @16 :LockReply;
-    # To a lock request.
+    # The reply to `lock`.
     reserve @17 :ReserveReply;
-    # To a reserve request.
+    # The reply to `reserve`.
     split @18 :Void;
-    # To a step of a split: it is committed.
+    # The reply to `split` and `recordSplit`: the step is committed.
     measure @19 :MeasureReply;
-    # To a measure request.
+    # The reply to `measure`.
   }
 }

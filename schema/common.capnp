@@ -1,32 +1,29 @@
 @0xb4bdde183e588da7;
-# What several of shardraft's files share: the hello that opens every connection, the error codes,
-# and the shard map.
+# The definitions that the other schemas share: the hello that opens every connection, the error codes and the shard
+# map.
 #
-# The protocol in one paragraph. Everything travels as Cap'n Proto messages in the standard stream
-# framing (segment table, then segments), unpacked; packed messages are never accepted. The first
-# message on a connection is a `Hello` from the side that connected, answered by one `HelloReply`;
-# the side that connected sends nothing else before it has that answer. After it, a client sends
-# `Request`s and gets `Reply`s (client.capnp); voter hosts exchange `PeerFrame`s, a parent and a
-# child of the read tree `LinkFrame`s (peer.capnp).
+# All messages use the standard Cap'n Proto stream framing (segment table, then segments). Packed messages are never
+# accepted. The connecting side first sends a `Hello`, and sends nothing else until it has received the `HelloReply`.
+# After that, a client sends `Request`s and receives `Reply`s (client.capnp). Voter hosts exchange `PeerFrame`s, and a
+# parent and a child of the read tree exchange `LinkFrame`s (peer.capnp).
 #
 # Rules of evolution, for all files of this directory:
 #   1. File ids, field numbers, enumerants and error codes are never changed and never reused.
-#   2. A field that is no longer used stays, with a comment that says so.
-#   3. A new field's default must mean "as before"; what an old reader must not overlook is a new
-#      member of a union, or a higher version in the hello, never a new field.
-#   4. An unknown member of a union, enumerant or kind is refused by name, never skipped.
-#   5. Fixed-width records inside `Data` columns never change their width; a change is a new column.
-#   6. All numbers inside `Data` columns are little-endian and unsigned, without padding between
-#      records.
+#   2. A field that is no longer used stays, with a comment that marks it as unused.
+#   3. A new field's default must preserve the previous behavior. Older readers ignore new fields, so anything
+#      that they must not ignore needs a new union member, or a higher protocol version in the hello.
+#   4. An unknown union member, enumerant or kind is refused explicitly, never skipped.
+#   5. Fixed-width records inside `Data` columns never change their width; a change needs a new column.
+#   6. All numbers inside `Data` columns are little-endian and unsigned, without padding between records.
 
 const magic :UInt64 = 0x7466617264726873;
-# "shrdraft" in the bytes of the stream. A `Hello` or `HelloReply` without it is none of this protocol.
+# The bytes "shrdraft" on the wire. A `Hello` or `HelloReply` without this value is rejected.
 
 const protocolVersion :UInt16 = 1;
 # The version that these files describe.
 
 enum Role {
-  # What the sender of a Hello wants to be on this connection.
+  # The role that the sender of a Hello requests for the connection.
 
   client @0;
   # Sends requests.
@@ -42,56 +39,56 @@ struct Hello {
   magic @0 :UInt64;
   # The constant `magic`.
   role @1 :Role;
-  # What the connection is for.
+  # The sender's role on this connection.
   versionMin @2 :UInt16;
-  # The lowest protocol version that the sender speaks.
+  # The lowest protocol version that the sender supports.
   versionMax @3 :UInt16;
-  # The highest. Both sides use the highest that both speak.
+  # The highest protocol version that the sender supports. The highest common version is used.
   clusterId @4 :Data;
-  # The cluster that the sender belongs to or looks for, 16 bytes; empty when it does not know yet.
-  # A hello of another cluster is refused.
+  # The 16-byte id of the cluster that the sender belongs to or expects; empty if it does not know it yet. A hello with
+  # another cluster's id is refused.
   host @5 :UInt32;
   # The sender's host id; 0 for clients.
   endpoint @6 :Text;
-  # Where the sender listens, "HOST:PORT"; empty for clients.
+  # The sender's listening address, "HOST:PORT"; empty for clients.
   incarnation @7 :UInt64;
-  # How often the sender's data directory was started; 0 for clients.
+  # The number of times that a process was started from the sender's data directory; 0 for clients.
   bootNonce @8 :UInt64;
-  # A random number of that start; 0 for clients. A host that shows a lower incarnation than it once
-  # did, or the same with another nonce, runs from a copy of its disk and is refused.
+  # A random number that is generated at each start; 0 for clients. A host that presents a lower incarnation than
+  # before, or the same incarnation with another nonce, is running from a copy of its disk, and is refused.
   featureLevel @9 :UInt16;
-  # The highest feature level that the sender knows; 0 for programs from before there were levels.
+  # The highest feature level that the sender supports; 0 for versions that predate feature levels.
   foundingId @10 :Data;
   # Clients only: the founding id that the cluster must have; empty when the client knows none yet.
   identity @11 :PeerIdentity;
   # Hosts and learners only; absent before version 0.2.0.
   isProbe @12 :Bool;
-  # The sender only asks for the receiver's `identity`. The connection is closed after the reply.
+  # Whether the sender only requests the receiver's `identity`. If so, the connection is closed after the reply.
 }
 
 struct PeerIdentity {
   # The identity that a host or learner presents to another (docs/protocol.md, "Cluster identity").
 
   foundingId @0 :Data;
-  # As in HelloReply.
+  # The sender's founding id, encoded like `HelloReply.foundingId`.
   directory @1 :UInt64;
   # The random id of the sender's data directory.
   generation @2 :UInt64;
-  # 0, or where the count of starts began in a directory that replaced an emptied one.
+  # 0, unless the directory replaced an emptied one. Its incarnations are counted from this number.
   promised @3 :UInt64;
-  # While a cluster is being founded: the highest ballot that the sender has promised.
+  # While a cluster is being founded: the highest Paxos ballot that the sender has promised.
   accepted @4 :UInt64;
-  # The ballot in which it accepted `proposal`, or 0.
+  # The ballot in which the sender accepted `proposal`, or 0.
   proposal @5 :Data;
-  # The founding id that it accepted.
+  # The founding id that the sender has accepted.
   founders @6 :Data;
   # The first directory of each founding host, in records of 12 bytes: host u32 | directory u64
   metIncarnation @7 :UInt64;
-  # The highest start in which the sender has met the receiver, or 0.
+  # The highest incarnation of the receiver that the sender has seen, or 0.
   metDirectory @8 :UInt64;
-  # The directory with which it met the receiver, or 0.
+  # The id of the receiver's data directory, as the sender remembers it, or 0.
   metGeneration @9 :UInt64;
-  # That directory's generation.
+  # The generation of `metDirectory`.
   isConnected @10 :Bool;
   # Whether the sender has a link to a process with the receiver's host id.
   isUnwelcome @11 :Bool;
@@ -99,40 +96,40 @@ struct PeerIdentity {
 }
 
 struct HelloReply {
-  # The answer to a Hello. With an `error` the connection is closed after it.
+  # The reply to a Hello. If `error` is set, the connection is closed after it.
 
   version @0 :UInt16;
   # The protocol version to use.
   clusterId @1 :Data;
-  # The receiver's cluster.
+  # The cluster id of the replying host.
   host @2 :UInt32;
-  # The receiver's host id.
+  # The id of the replying host.
   tier @3 :UInt16;
-  # The receiver's place in the read tree; 0 is a voter host.
+  # The replying host's depth in the read tree; 0 for a voter host.
   error @4 :ErrorCode;
-  # Why the hello was refused; `none` when it was not.
+  # The reason why the hello was refused; `none` if it was accepted.
   text @5 :Text;
-  # The same in a sentence.
+  # A human-readable message for `error`.
   incarnation @6 :UInt64;
-  # How often the receiver's data directory was started: both sides judge each other (see Hello.bootNonce).
+  # The replying host's incarnation, so that both sides can detect an outdated disk (see Hello.bootNonce).
   bootNonce @7 :UInt64;
-  # A random number of that start.
+  # The random number that the replying host generated at its start.
   magic @8 :UInt64;
-  # The constant `magic`: an answer without it comes from something else.
+  # The constant `magic`. A reply without it is not from a shardraft host.
   featureLevel @9 :UInt16;
-  # The highest feature level that the receiver knows; 0 for programs from before there were levels.
+  # The highest feature level that the replying host supports; 0 for versions that predate feature levels.
   foundingId @10 :Data;
   # The cluster's founding id, 16 bytes. The single byte 2 in an upgraded cluster that has none yet; empty from a host
   # that has not joined a cluster, and before version 0.2.0.
   identity @11 :PeerIdentity;
-  # Present if the Hello had one.
+  # The replying host's identity; present if the Hello had one.
 }
 
 enum ErrorCode {
-  # What a refusal is called.
+  # The kinds of errors.
 
   none @0;
-  # No refusal.
+  # No error.
   notLeader @1;
   # This host does not lead the shard.
   wrongShard @2;
@@ -144,32 +141,32 @@ enum ErrorCode {
   tooLarge @5;
   # A key, value, batch or frame is above its limit.
   invalidArgument @6;
-  # The message makes no sense.
+  # The message is invalid.
   sessionExpired @7;
-  # The exactly-once session is gone.
+  # The exactly-once session has expired.
   tooStale @8;
-  # The replica cannot prove the age that was asked for.
+  # The replica cannot prove that its state is as recent as requested.
   notYet @9;
-  # The replica has not applied what was asked for.
+  # The replica has not applied the requested index yet.
   compacted @10;
-  # The entries asked for are gone.
+  # The requested entries have been compacted.
   permissionDenied @11;
-  # The sender may not do this.
+  # The sender's certificate does not allow the request.
   unavailable @12;
   # No host that could answer was reached.
   deadlineExceeded @13;
-  # The deadline passed first.
+  # The request timed out.
   unimplemented @14;
-  # The receiver does not know the request or none of the versions offered.
+  # The receiver does not support the request, or any of the offered protocol versions.
   staleDisk @15;
-  # The sender's disk was wiped or is an old copy: it was met in a later start before.
+  # The sender's disk was wiped or is an old copy: the receiver has seen a later incarnation of that host.
 }
 
 enum Partitioning {
-  # How user keys become routing keys; fixed for the life of a cluster.
+  # How user keys are mapped to routing keys. It never changes in a cluster.
 
   unset @0;
-  # No partitioning: such a map is refused.
+  # The default of an unset field. Such a shard map is refused.
   hash @1;
   # A two-byte slot (big-endian), then the user's key.
   range @2;
@@ -177,12 +174,12 @@ enum Partitioning {
 }
 
 struct Member {
-  # One voter of a shard.
+  # One replica in a shard's configuration.
 
   replica @0 :UInt32;
-  # Its replica number, unique within the shard for ever.
+  # The replica id, which is never reused within the shard.
   host @1 :UInt32;
-  # The host that holds it.
+  # The host that holds the replica.
 }
 
 struct Membership {
@@ -193,58 +190,59 @@ struct Membership {
   voters @1 :List(UInt32);
   # The voting replicas, ascending.
   votersOutgoing @2 :List(UInt32);
-  # The voters of the configuration being left, ascending.
+  # The voters of the old configuration during joint consensus, ascending.
   staging @3 :List(UInt32);
-  # Voters-to-be that are still catching up, ascending.
+  # New replicas that are catching up before they become voters, ascending.
   leaving @4 :List(UInt32);
-  # The voters that go when those in `staging` become voters, ascending.
+  # The voters that are removed when the `staging` replicas become voters, ascending.
 }
 
 struct Shard {
-  # One shard.
+  # A shard's key range and configuration.
 
   shard @0 :UInt32;
-  # Its number; 0 is reserved.
+  # The shard id; 0 is reserved.
   start @1 :Data;
-  # The first routing key that it holds.
+  # The start of the shard's range of routing keys, inclusive.
   end @2 :Data;
-  # The first one that it does not hold any more; empty means no end.
+  # The end of the range, exclusive; empty means no upper bound.
   membership @3 :Membership;
-  # Who replicates it, as far as the sender knows.
+  # The latest configuration of the shard that the sender knows.
   membershipIndex @4 :UInt64;
-  # The index of the entry that brought `membership`, 0 for the first one: of two that are told, the higher is the
-  # later. It changes within one epoch, and so do `hosts`.
+  # The index of the entry that introduced `membership`; 0 for the initial configuration. Configurations and
+  # `ShardMap.hosts` can change without a new epoch, so a receiver keeps the configuration with the higher index.
 }
 
 struct HostPlace {
-  # Where a voter host listens.
+  # The address of a voter host (`HostAddress` in the code).
 
   host @0 :UInt32;
-  # Its host id.
+  # The host id.
   endpoint @1 :Text;
   # "HOST:PORT".
 }
 
 struct Mark {
-  # An operator's last word on one matter.
+  # The latest value of one operator setting, which is identified by `kind` and `host`.
 
   kind @0 :UInt8;
-  # 1 the host is drained, 2 it is away, 3 the planner is off, 4 shards may be split.
+  # 1: the host is drained. 2: the host is in maintenance. 3: the planner is off. 4: shards may be split.
   host @1 :UInt32;
-  # The host; 0 for the planner's switch.
+  # The host that the mark applies to; 0 for a setting of the whole cluster.
   version @2 :UInt64;
-  # Of two marks of one kind and host the higher version counts, and then the lower value.
+  # Of two marks with the same kind and host, the higher version wins. If the versions are equal, the lower value wins.
   value @3 :UInt64;
-  # 0 when it is taken back or over; else 1, or the milliseconds that a host is still away.
+  # 0 if the mark is cleared or has expired. Otherwise the remaining milliseconds for maintenance, 2 for the drain of a
+  # host that `recover` has fenced, and 1 in all other cases.
 }
 
 struct ShardMap {
-  # Who owns which keys.
+  # The assignment of key ranges to shards, and of shards to hosts.
 
   clusterId @0 :Data;
-  # The cluster whose map this is, 16 bytes.
+  # The 16-byte id of the cluster.
   epoch @1 :UInt64;
-  # The map's version; grows with each change.
+  # The version of the map; each split raises it.
   partitioning @2 :Partitioning;
   # How user keys become routing keys.
   slots @3 :UInt32;
@@ -254,7 +252,7 @@ struct ShardMap {
   shards @5 :List(Shard);
   # All shards, ascending by range, without gap or overlap.
   marks @6 :List(Mark);
-  # What operators told the planner; clients need not look.
+  # The operators' settings for the planner. Clients can ignore them.
   laterMarks @7 :List(Mark);
   # The marks of kinds above 3, which version 0.1.0 would refuse.
   splits @8 :Data;

@@ -1,102 +1,105 @@
 @0xc5b1e0a47d3f9268;
-# What `shardraft backup` and `shardraft recover` ask of a host about whole shards.
+# The requests that `shardraft backup` and `shardraft recover` send to a host, and their replies. In these names,
+# "rescue" means backup and recovery, "bar" fencing, and "revive" forced recovery.
 #
-# Each request is answered when it is done, however long that takes. The rules of evolution in
-# common.capnp hold here too.
+# The requests have no timeout: the host replies when it has finished. The rules of evolution in common.capnp apply here
+# too.
 
 using Common = import "common.capnp";
 
 struct RescueRequest {
-  # One request.
+  # A request for backup or forced recovery (`RecoveryRequest` in the code).
 
   shard @0 :UInt32;
-  # The shard that is meant; not used by `inventory` and `bar`.
+  # The target shard; not used by `inventory` and `bar`.
   number @1 :UInt32;
-  # The chunk of a snapshot that `fetch` and `stage` mean.
+  # With `fetch` and `stage`: the number of the snapshot chunk.
   union {
     inventory @2 :Void;
-    # What this host holds.
+    # Request the state of each replica on this host.
     fetch @3 :UInt64;
-    # Send the chunk. Chunk 0 makes a snapshot, at this index or later.
+    # Request chunk `number`. Chunk 0 creates a snapshot, at this index or later.
     stage @4 :Data;
-    # Keep this chunk for the `revive` that follows.
+    # Store this data as chunk `number` of a snapshot, for the forced recovery (`revive`) that follows.
     bar @5 :Bar;
-    # Never let hosts in again.
+    # Fence hosts: refuse their connections permanently.
     revive @6 :Revive;
-    # Begin a new life of the shard, with this host as its only voter.
+    # Force-recover the shard: start a new recovery epoch, with this host as the only voter.
     pin @7 :List(Pin);
-    # Replace this connection's snapshots. A `fetch` with the same shard and index reads one.
+    # Take these snapshots, which replace this connection's previous ones. A `fetch` with the same shard and index reads
+    # a pinned snapshot.
     pause @8 :UInt32;
-    # Delay new cross-shard writes for so many milliseconds; 0 resumes them.
+    # Delay new cross-shard writes for this many milliseconds; 0 resumes them.
     holdSplits @10 :Bool;
-    # Refuse splits until this connection closes or says false.
+    # If true, refuse splits until this connection sends false or closes.
     replayFor @11 :UInt32;
-    # Apply the log of a shard without a quorum for as long as it has all keys of this shard, which was split from it.
+    # Apply the log of `shard`, which has lost its quorum, for as long as it has all keys of the descendant shard with
+    # this id.
   }
   knowsTransactions @9 :Bool;
-  # With `fetch`: the client checks `transactionIndex`, or warns its user.
+  # With `fetch`: whether the client checks `transactionIndex`, or warns its user.
 }
 
 struct Pin {
   # A snapshot whose contents are fixed now, and fetched later.
 
   shard @0 :UInt32;
-  # The shard.
+  # The shard id.
   indexMin @1 :UInt64;
   # The snapshot is at this index or later.
 }
 
 struct Bar {
-  # Refused as a conflict while one of the hosts is connected.
+  # A request to fence hosts (`FenceRequest` in the code). It is a `conflict` while one of the hosts is connected.
 
   hosts @0 :List(UInt32);
   # The voter hosts that are lost.
   trial @1 :Bool;
-  # Only say whether it would be refused.
+  # Whether to only check that the request would succeed.
 }
 
 struct Revive {
-  # How a new life begins.
+  # A request to force-recover a shard, which starts a new recovery epoch (`ForceRecoverRequest` in the code).
 
   lineage @0 :UInt64;
-  # The life that ends; a conflict where a later one has begun.
+  # The recovery epoch that ends. The request is a `conflict` if a later epoch has begun.
   start @1 :UInt64;
-  # Its first index and revision.
+  # The first index and revision of the new epoch.
   term @2 :UInt64;
-  # Its first term.
+  # The first term of the new epoch.
   lastReplica @3 :UInt32;
-  # Replica numbers go on above this.
+  # New replica ids are assigned above this one.
   others @4 :Common.Membership;
-  # Its members are the other replicas that survive.
+  # The other surviving replicas, in `members`.
   stagedIndex @5 :UInt64;
-  # The index of the snapshot that was staged; 0: go on from the log of this host.
+  # The index of the staged snapshot; 0 to continue from this host's log.
   stagedTerm @6 :UInt64;
-  # Its term.
+  # The term of the staged snapshot.
   stagedShard @7 :UInt32;
-  # The shard that it is a snapshot of, if that is an ancestor from before a split; otherwise 0.
+  # The shard that the staged snapshot belongs to, if that is an ancestor from before a split; otherwise 0.
 }
 
 struct Holding {
-  # What a host holds of a shard.
+  # The state of one replica (`ReplicaInfo` in the code).
 
   host @0 :UInt32;
-  # The host or learner.
+  # The id of the host or learner.
   shard @1 :UInt32;
-  # The shard.
+  # The shard id.
   lineage @2 :UInt64;
-  # The index at which its present life began, 0 in the first.
+  # The index at which the current recovery epoch began; 0 in the first epoch.
   lastTerm @3 :UInt64;
   # The term of the last entry.
   lastIndex @4 :UInt64;
-  # Its index.
+  # The index of the last entry.
   commitIndex @5 :UInt64;
-  # What is known here to be committed.
+  # The highest index that the replica knows to be committed.
   revision @6 :UInt64;
   # The count of applied operations.
   lastReplica @7 :UInt32;
-  # The highest replica number in any configuration that was applied.
+  # The highest replica id in any applied configuration.
   replica @8 :UInt32;
-  # The number of this replica; 0 on a learner.
+  # The id of this replica; 0 on a learner.
   membership @9 :Common.Membership;
   # The configuration in effect.
   mayStand @10 :Bool;
@@ -106,34 +109,34 @@ struct Holding {
   transactionIndex @12 :UInt64;
   # The last entry that began or applied a cross-shard write; 0 if none has.
   openTransactions @13 :UInt32;
-  # Unfinished cross-shard writes that this shard coordinates.
+  # The number of unfinished cross-shard writes that this shard coordinates.
   end @14 :Data;
-  # Where the range of the applied state ends.
+  # The end of the key range of the applied state.
   unfilled @15 :Bool;
-  # The shard came from a split, and this replica has no state yet.
+  # Whether the shard was created by a split, and this replica has no state yet.
   splitIndex @16 :UInt64;
   # The first entry that may split the shard and is not applied; 0 if there is none.
   knowsEnd @17 :Bool;
-  # False from versions without splits.
+  # Whether `end` is set; false from versions without splits.
 }
 
 struct RescueReply {
-  # It is done.
+  # Confirms a RescueRequest (`RecoveryReply` in the code).
 
   holdings @0 :List(Holding);
-  # To an inventory.
+  # In the reply to `inventory`: one item per replica.
   index @1 :UInt64;
-  # To a fetch: the index of the snapshot.
+  # In the reply to `fetch`: the index of the snapshot.
   term @2 :UInt64;
-  # Its term.
+  # The term of the snapshot.
   chunks @3 :UInt32;
-  # How many chunks it has.
+  # The total number of chunks in the snapshot.
   data @4 :Data;
-  # The chunk.
+  # The data of the requested chunk.
   transactionIndex @5 :UInt64;
   # The replica's `Holding.transactionIndex` when the snapshot was taken.
   end @6 :Data;
-  # Where the snapshot's range ends.
+  # The end of the snapshot's key range.
   knowsEnd @7 :Bool;
-  # False from versions without splits.
+  # Whether `end` is set; false from versions without splits.
 }
