@@ -1,11 +1,23 @@
 """A Raft-replicated, sharded key-value store with a tree of read replicas.
 
-This package is the server side: the pure core (``raft``, ``kv``, ``shards``, ``learner``,
-``host``), the two worlds that drive it (``server`` and ``sim``) and the commands (``cli``).
-Programs that use a cluster import ``shardraft_router``; its ``open_router`` is here too.
-``open_local`` and ``open_host`` let a program run its own host (docs/embedding.md).
+This package is the server side. Applications that use a cluster import ``shardraft_router``, whose ``open_router`` is
+also exported here. ``open_local`` and ``open_host`` let an application run its own host (docs/embedding.md).
 
-Importing ``shardraft`` loads neither trio nor lmdb nor pycapnp.
+- ``types``, ``errors``, ``config``, ``reporting``, ``octets``: basic values, exceptions, settings, exit codes and bulk
+  operations on byte strings.
+- ``raft``, ``kv``, ``shards``, ``learner``: one Raft group, the state machine, the shard map and the read tree.
+- ``requests``, ``placement``, ``admin``: client requests, the planner and administrative procedures. ``meta`` is the
+  former name of ``placement``.
+- ``host``: one process as a pure state machine.
+- ``wire``, ``tls``, ``tunnel``, ``transport``: message encoding, TLS, WebSocket tunnels and connections.
+- ``storage``, ``platform``: persistence, and the differences between operating systems.
+- ``server``, ``sim``: the two drivers of a host, with real I/O and in a deterministic simulation.
+- ``cli``, ``gateway``, ``bulk``: the commands, the HTTP interface, and import and export.
+- ``local``, ``embedding``, ``testing``: hosts in child processes, for development, applications and their tests.
+
+Start reading at docs/architecture.md, and then at ``raft`` and ``host``.
+
+Importing ``shardraft`` must not load trio, lmdb or pycapnp.
 """
 
 import sys
@@ -33,13 +45,13 @@ __version__: str = _BUILD_INFO.VERSION if _BUILD_INFO else RELEASE
 
 
 def build() -> str:
-    """Which build is running: ``"compiled"`` or ``"plain Python"``."""
+    """Return which build is running: ``"compiled"`` or ``"plain Python"``."""
     spec = find_spec("shardraft.types")
     return "plain Python" if spec is None or str(spec.origin).endswith(".py") else "compiled"
 
 
 def why_plain() -> str:
-    """Why this build is plain Python; empty if it is compiled."""
+    """Return the reason why this build is plain Python, or an empty string if it is compiled."""
     if build() == "compiled":
         return ""
     if _BUILD_INFO is None:

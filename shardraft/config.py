@@ -1,6 +1,7 @@
-"""Every limit and timeout, with its unit in its name and its default (docs/protocol.md, "Limits").
+"""The settings of a host: every configurable limit and timeout, with its default (docs/protocol.md, "Limits").
 
-What happens at a limit is said beside it. Values are validated once, here.
+Each name includes its unit, and each docstring describes what happens at the limit. The docstrings of the fields become
+the manual's settings reference. Values are validated once, here.
 """
 
 from __future__ import annotations
@@ -12,19 +13,19 @@ from typing import Any, Final
 import attrs
 
 CLIENT_TIMEOUT_MS_MAX: Final = 60_000
-"""A client sends the same batch again for at most this long, whatever hosts are configured to."""
+"""A client retries a batch for at most this long, whatever the hosts' settings are."""
 CLIENT_OPERATIONS_MAX: Final = 4096
-"""Operations that a client puts into one batch, even where hosts take fewer."""
+"""The maximum number of operations that a client puts into one batch, even if hosts accept fewer."""
 CLIENT_BATCH_BYTES_MAX: Final = 4 << 20
-"""Keys and values of a client's batch."""
+"""The maximum total size of the keys and values in a client's batch."""
 CLIENT_FRAME_BYTES_MAX: Final = 16 << 20
-"""A client closes the connection at a longer reply."""
+"""A client closes the connection if it receives a larger frame."""
 POSITIONS_MAX: Final = 65_535
-"""The operations of a batch are numbered with 16 bits, on the wire and in what is stored."""
+"""The maximum number of operations in a batch, because their positions are 16-bit numbers on the wire and on disk."""
 KEY_BYTES_STORED_MAX: Final = 500
-"""No state can hold a longer key."""
+"""The longest key that the storage format can hold."""
 EXPIRING_KEY_BYTES_MAX: Final = 499
-"""The longest routing key that can expire: it is stored behind its time."""
+"""The longest routing key that can have a TTL. The expiry index stores the key with its expiry time as a prefix."""
 
 FORMER_SETTINGS: Final = {
     "limits": {
@@ -52,7 +53,7 @@ FORMER_SETTINGS: Final = {
         "together_ms": "split_cooldown_ms",
     },
 }
-"""By table, the names that settings had in 0.2.0, and their current names. Files and programs may use either."""
+"""For each TOML table, maps the names that settings had in 0.2.0 to their current names. Both are accepted."""
 
 
 def _with_current_names(table: str, settings: dict[str, Any]) -> dict[str, Any]:
@@ -64,7 +65,10 @@ def _with_current_names(table: str, settings: dict[str, Any]) -> dict[str, Any]:
 
 
 def check_numbers(values: Any, may_be_zero: Collection[str] = ()) -> None:
-    """Raise ``TypeError`` for a field that is no integer, and ``ValueError`` for one below 1, or 0 if it may be 0."""
+    """Raise ``TypeError`` if a field of ``values`` is not an integer, and ``ValueError`` if it is not positive.
+
+    The fields named in ``may_be_zero`` may also be 0.
+    """
     for field in attrs.fields(type(values)):
         name, number = field.name, getattr(values, field.name)
         if not isinstance(number, int):
@@ -74,7 +78,7 @@ def check_numbers(values: Any, may_be_zero: Collection[str] = ()) -> None:
 
 
 def check_least(values: Any, name: str, least: int, why: str) -> None:
-    """Raise ``ValueError`` when the field ``name`` is too small for what other limits allow."""
+    """Raise ``ValueError``, with the reason ``why``, if the field ``name`` of ``values`` is below ``least``."""
     if getattr(values, name) < least:
         raise ValueError(f"{name} must be at least {least}: {why}")
 
@@ -86,8 +90,9 @@ class RaftConfig:
     heartbeat_ms: int = 50
     """The interval between a leader's heartbeats. At most a third of ``election_timeout_ms``."""
     election_timeout_ms: int = 500
-    """A follower that hears no leader starts an election after a random time between this and twice this. "One
-    election timeout" in a stated bound means the upper end."""
+    """A follower that receives nothing from a leader starts an election after a random time between this and twice
+    this. "One election timeout" in a stated bound means the upper end.
+    """
     commit_push_ms: int = 5
     """How long a new commit index waits to be sent along with entries before it is sent on its own."""
     pre_vote_hint_ms_max: int = 30
@@ -95,28 +100,32 @@ class RaftConfig:
     long_message_ms_max: int = 30_000
     """How long a peer counts as alive while a large message on its link delays heartbeats."""
     append_entries_max: int = 1024
-    """Entries in one AppendEntries; more wait for the next."""
+    """The maximum number of entries in one AppendEntries; further entries wait for the next message."""
     append_bytes_max: int = 2 << 20
-    """Entry bytes in one AppendEntries (a single larger entry still goes alone)."""
+    """The maximum size of the entries in one AppendEntries. A single larger entry is sent on its own."""
     in_flight_messages_max: int = 256
-    """Unacknowledged AppendEntries per follower; at the limit, replication to it pauses."""
+    """The maximum number of unacknowledged AppendEntries per follower; at the limit, replication to it pauses."""
     in_flight_bytes_max: int = 16 << 20
-    """Unacknowledged entry bytes per follower; at the limit, replication to it pauses."""
+    """The maximum size of the unacknowledged entries per follower; at the limit, replication to it pauses."""
     uncommitted_bytes_max: int = 64 << 20
-    """Entry bytes a leader holds uncommitted; above it proposals are refused as Overloaded."""
+    """The maximum size of a leader's uncommitted entries; further proposals are refused as Overloaded."""
     log_cache_bytes_max: int = 8 << 20
-    """Recent entries kept in memory per group; older ones are read from the store."""
+    """Memory per group for caching recent entries; older entries are read from disk."""
     read_indexes_max: int = 65_536
-    """Read index requests waiting for a round; above it reads are refused as Overloaded."""
+    """The maximum number of ReadIndex requests that wait for a heartbeat round; further reads are refused as
+    Overloaded.
+    """
     members_max: int = 32
-    """Replicas in one group's configuration; a change that needs more is refused as InvalidArgument."""
+    """The maximum number of replicas in one group; a membership change that needs more is refused as
+    InvalidArgument.
+    """
     preferred_after_ms: int = 5_000
     """Leadership returns to a shard's preferred leader once that has followed without interruption for this long."""
     lease_ms: int = 0
     """The leader lease: how long after a quorum's acknowledgement a leader may answer reads without a heartbeat
     round. 0 disables leases. Must be the same on all hosts."""
     rho_ppm: int = 1_000
-    """The maximum clock drift, in parts per million. Leases and proved ages rely on it."""
+    """The maximum clock drift, in parts per million. Leases and the age bounds of reads depend on it."""
 
     def __attrs_post_init__(self) -> None:
         check_numbers(self, ("commit_push_ms", "pre_vote_hint_ms_max", "lease_ms", "rho_ppm"))
@@ -133,22 +142,25 @@ class Limits:
     """Size limits, resource limits and timeouts of a host or learner."""
 
     key_bytes_max: int = 480
-    """The longest key; a longer one is InvalidArgument. The routing key adds two bytes for the slot."""
+    """The longest key; a longer one is refused as InvalidArgument. The routing key adds two bytes for the slot."""
     value_bytes_max: int = 1 << 20
-    """The largest value; a larger one is TooLarge. Must be the same on all hosts and learners."""
+    """The largest value; a larger one is refused as TooLarge. Must be the same on all hosts and learners."""
     batch_operations_max: int = 4096
-    """Operations in one batch; more is TooLarge."""
+    """The maximum number of operations in one batch; a larger batch is refused as TooLarge."""
     batch_bytes_max: int = 4 << 20
-    """Keys and values of one batch; more is TooLarge (the router never coalesces past it)."""
+    """The maximum size of the keys and values in one batch; a larger batch is refused as TooLarge. The router never
+    coalesces writes beyond it.
+    """
     frame_bytes_max: int = 16 << 20
     """The largest message on a connection, checked before any memory is allocated."""
     read_keys_max: int = 4096
-    """Keys in one read request; more is TooLarge."""
+    """The maximum number of keys in one read request; a larger request is refused as TooLarge."""
     scan_entries_max: int = 4096
-    """Keys in one page of a scan; the rest follow in further pages."""
+    """The maximum number of keys in one page of a scan; the rest follow in further pages."""
     page_bytes_max: int = 4 << 20
-    """Keys and values in one page of a scan or one read reply. A page also ends after skipping this much deleted
-    data."""
+    """The maximum size of the keys and values in one page of a scan or one read reply. A page also ends after skipping
+    this much deleted data.
+    """
     watch_bytes_max: int = 256 << 20
     """Memory for the watched key ranges of one host; further watches are refused as Overloaded."""
     history_bytes_max: int = 8 << 20
@@ -156,87 +168,107 @@ class Limits:
     deadline_ms_max: int = 60_000
     """The longest timeout of a request; a longer one is reduced to this."""
     turn_events_max: int = 1024
-    """Events processed in one turn of the main loop; the rest wait for the next."""
+    """The maximum number of events processed in one turn of the main loop; the rest wait for the next turn."""
     turn_read_bytes_max: int = 8 << 20
-    """Keys and values returned to readers in one turn; further reads wait for the next."""
+    """The maximum size of the keys and values returned to readers in one turn; further reads wait for the next turn."""
     replica_wait_ms_max: int = 250
     """How long a replica waits to satisfy a bounded or causal read before it returns TooStale or NotYet."""
     ready_grace_ms: int = 10_000
     """A shard that has had no leader for this long no longer keeps a starting host from being ready."""
     turns_in_flight_max: int = 4
-    """Turns whose log write is not durable yet; at the limit, further log writes wait."""
+    """The maximum number of turns whose log write is not durable yet; at the limit, further log writes wait."""
     hash_check_entries: int = 256
     """Replicas compare their rolling hashes after this many entries. Hosts with different values compare at common
     multiples."""
     apply_entries_max: int = 256
-    """Committed entries applied per shard in one turn; the rest follow in the next."""
+    """The maximum number of committed entries applied per shard in one turn; the rest follow in the next turn."""
     inbox_events_max: int = 65_536
-    """Events waiting for the loop; above it client connections are no longer read."""
+    """The maximum number of events waiting for the main loop; above it, the host stops reading client connections."""
     requests_in_flight_max: int = 65_536
-    """Client requests a host holds unanswered; above it a request is refused as Overloaded."""
+    """The maximum number of unanswered client requests per host; further requests are refused as Overloaded."""
     connections_max: int = 4096
-    """Open inbound connections; one more is closed with Overloaded."""
+    """The maximum number of open inbound connections; a further connection gets Overloaded and is closed."""
     outbox_bytes_max: int = 64 << 20
-    """Bytes waiting for one connection; a peer's frames are then dropped (Raft sends again), a client is closed."""
+    """The size of the send buffer of one connection. When it is full, frames to a peer are dropped (Raft resends them),
+    and a client's connection is closed.
+    """
     session_timeout_ms: int = 3_600_000
     """An idle session expires after this long. It must exceed the longest client timeout, or a retry could apply
     twice."""
     sessions_max: int = 10_000
-    """Sessions per shard. A new one evicts the least recently used if that has been idle for
-    ``session_idle_ms_min``, and is otherwise refused as Overloaded. Must be the same on all hosts."""
+    """The maximum number of sessions per shard. A new session evicts the least recently used if that has been idle for
+    ``session_idle_ms_min``, and is otherwise refused as Overloaded. Must be the same on all hosts.
+    """
     session_idle_ms_min: int = 300_000
     """How long an idle session is safe from eviction. Must be the same on all hosts."""
     session_results_bytes_max: int = 8 << 20
-    """Stored results of all sessions of a shard. Above half of this, sessions expire after ``session_idle_ms_min``;
-    at the limit, new sessions are refused as Overloaded."""
+    """The maximum size of the stored results of all sessions of a shard. Above half of this, sessions expire after
+    ``session_idle_ms_min``; at the limit, new sessions are refused as Overloaded.
+    """
     session_window_max: int = 1024
-    """Results kept per session; further batches are refused as Overloaded. Must be the same on all hosts."""
+    """The maximum number of results stored per session; further batches are refused as Overloaded. Must be the same on
+    all hosts.
+    """
     expiry_rows_max: int = 1024
-    """Keys that one log entry examines for expiry, within ``page_bytes_max`` of values."""
+    """The maximum number of keys that one log entry examines for expiry. Their values are also limited to
+    ``page_bytes_max``.
+    """
     unlogged_time_ms_max: int = 10_000
-    """An idle shard with expiring keys logs the time this often, so a restart extends a TTL by at most this."""
+    """An idle shard with expiring keys appends an empty entry this often to record the time, so that a restart extends
+    a TTL by at most this.
+    """
     log_bytes_max: int = 64 << 20
-    """Log kept per shard before it is compacted (never past the flushed ``last_applied``)."""
+    """The size at which a shard's log is compacted. Compaction never goes beyond the flushed ``last_applied``."""
     log_held_bytes_max: int = 1 << 30
-    """Log retained per shard for a lagging follower; beyond it the follower needs a snapshot. During a snapshot
-    transfer and the catch-up after it, only ``host_log_bytes_max`` applies."""
+    """The maximum log size retained per shard for a lagging follower; beyond it the follower needs a snapshot. During a
+    snapshot transfer and the catch-up after it, only ``host_log_bytes_max`` applies.
+    """
     log_hold_ms_max: int = 30_000
     """No log is retained for a follower that has been silent for this long."""
     host_log_bytes_max: int = 4 << 30
-    """Log kept by all shards of a host together; above it the largest logs are compacted early."""
+    """The maximum total size of the logs of all shards of a host; above it, the largest logs are compacted early."""
     host_log_bytes_min: int = 8 << 20
     """On low disk space the limit for all logs shrinks, but never below this."""
     state_bytes_max: int = 64 << 30
-    """The storage quota of a host. At the limit it transfers its leaderships, and accepts only deletes where it
-    cannot."""
+    """The storage quota of a host. At the limit the host transfers its leaderships, and accepts only deletes in the
+    shards that it still leads.
+    """
     disk_free_bytes_min: int = 256 << 20
-    """With less free disk space, a host acts as at ``state_bytes_max``. Free pages inside the state file count, but
-    half of this must be free on the file system."""
+    """With less free disk space, a host behaves as if it had reached ``state_bytes_max``. Free pages inside the state
+    file count as free space, but half of this amount must be free on the file system.
+    """
     disk_regained_bytes: int = 64 << 20
-    """How much more than ``disk_free_bytes_min`` must be free before a host counts as recovered."""
+    """How much more than ``disk_free_bytes_min`` must be free before a host is no longer considered low on disk
+    space.
+    """
     delete_free_bytes_min: int = 64 << 20
     """With less free disk space, deletes are refused too."""
     write_buffer_bytes_max: int = 48 << 20
-    """Applied state waiting in memory, per host; at it a flush begins, at twice it applying waits for the flush."""
+    """Memory per host for applied writes that are not flushed yet. At this size a flush begins, and at twice this size
+    the host stops applying entries until the flush completes.
+    """
     flush_age_ms_max: int = 30_000
-    """Applied state is flushed at the latest after this."""
+    """The longest time that applied state stays in memory before it is flushed."""
     snapshot_chunk_bytes: int = 256 << 10
     """The size of one chunk of a snapshot."""
     snapshot_chunks_in_flight_max: int = 4
-    """Unacknowledged chunks of one snapshot transfer."""
+    """The maximum number of unacknowledged chunks in one snapshot transfer."""
     snapshot_chunks_unstaged_max: int = 8
-    """After this many chunks, a receiver acknowledges only once they are stored. So a slow disk slows the sender
-    instead of filling memory."""
+    """Each time it has received this many chunks of a snapshot, the receiver delays its acknowledgements until they are
+    stored. So a slow disk slows the sender instead of filling memory.
+    """
     snapshots_max: int = 2
-    """Snapshots that a host sends at once; further ones wait."""
+    """The maximum number of snapshots that a host sends at once; further transfers wait."""
     snapshot_bytes_per_second_max: int = 64 << 20
     """The bandwidth of all snapshot transfers from one host; 0 means no limit. Other traffic is not limited."""
     snapshot_retry_ms: int = 1_000
-    """A chunk that was not answered for this long is sent again."""
+    """A snapshot chunk that is unacknowledged for this long is sent again."""
     snapshot_silence_ms_max: int = 10_000
     """A snapshot transfer is abandoned if its receiver is silent for this long."""
     snapshot_order_ms_max: int = 5_000
-    """If a follower that was told to send a snapshot makes no progress for this long, the leader sends it instead."""
+    """If the leader has delegated a snapshot transfer to a follower, and that follower reports no progress for this
+    long, the leader sends the snapshot itself.
+    """
     snapshot_again_ms_min: int = 5_000
     """The initial backoff after a failed snapshot transfer. Keep it above ``parent_lacks_ms_max``, so that a learner
     tries another parent meanwhile."""
@@ -245,37 +277,51 @@ class Limits:
     snapshot_keep_ms: int = 10_000
     """An unused snapshot file is kept this long, so that an interrupted transfer can resume."""
     hosts_max: int = 256
-    """Voter hosts in a cluster; further ones are refused."""
+    """The maximum number of voter hosts in a cluster; further hosts are refused."""
     children_max: int = 32
-    """Learners that one process feeds. Further ones are redirected to its children; older versions get Overloaded."""
+    """The maximum number of learners that one process feeds directly. Further learners are redirected to its children,
+    or get Overloaded if they run an older version.
+    """
     leader_children_max: int = 4
-    """Learners that a host keeps if it leads most of its shards; the others move to another configured parent."""
+    """The number of learners that a host keeps feeding if it leads most of its shards; the others move to another
+    configured parent.
+    """
     guests_max: int = 32
-    """Temporary connections from learners beyond ``children_max``, for a proof, a snapshot or a redirect."""
+    """The maximum number of temporary connections from learners, in addition to ``children_max``. They are used for a
+    freshness proof, a snapshot or a redirect.
+    """
     snapshot_referrals_max: int = 2
-    """Siblings that a learner asks for a snapshot before its parent sends one; 0 makes the parent send all."""
+    """The number of siblings from which a learner requests a snapshot before its parent sends one. With 0, the parent
+    sends all snapshots.
+    """
     snapshot_queue_ms_max: int = 10_000
     """How long a learner waits for a busy sibling before its parent sends the snapshot."""
     descendants_max: int = 4096
-    """Learners below a host that it reports to clients and in its status; further ones work but are not listed."""
+    """The maximum number of downstream learners that a host reports to clients and in its status; further learners work
+    but are not listed.
+    """
     feed_bytes_in_flight_max: int = 4 << 20
-    """Entry bytes sent to one child for one shard and not acknowledged; at it the feed pauses."""
+    """The maximum size of the unacknowledged entries per child learner and shard; at the limit, the feed pauses."""
     feed_link_bytes_in_flight_max: int = 32 << 20
-    """Unacknowledged entry bytes for one child, over all shards. Must be below ``outbox_bytes_max``."""
+    """The maximum size of the unacknowledged entries per child learner, over all shards. Must be below
+    ``outbox_bytes_max``.
+    """
     feed_message_bytes_max: int = 1 << 20
-    """Entry bytes in one FeedEntries (a single larger entry still goes alone)."""
+    """The maximum size of the entries in one message to a learner. A single larger entry is sent on its own."""
     feed_turn_bytes_max: int = 16 << 20
-    """Entry bytes given to all children in one turn; the rest follow in the next."""
+    """The maximum size of the entries sent to all child learners in one turn; the rest follow in the next turn."""
     silence_ms_max: int = 1_000
     """A learner reconnects if its parent is silent for this long."""
     parent_lacks_ms_max: int = 1_500
-    """How long a learner waits for an upstream learner that lacks a shard or a parent and, per tier, for a parent
-    that withholds committed entries. Then it tries others."""
+    """How long a learner waits before it tries other parents, if its parent is a learner that lacks a shard or has no
+    parent itself. It waits this long per tier for a parent that withholds committed entries.
+    """
     parent_hedge_ms: int = 200
     """If a connection attempt or a proof request gets no answer for this long, another parent is tried as well."""
     parent_grace_ms: int = 400
-    """Once another parent has answered, the current one has this long per tier to answer before the learner
-    switches."""
+    """Once another parent has answered, the current parent has this long per tier to answer before the learner
+    switches.
+    """
     parent_return_ms_min: int = 2_000
     """The initial wait before a learner that has failed over tries its configured parents again."""
     parent_return_ms_max: int = 60_000
@@ -287,7 +333,7 @@ class Limits:
         self.__attrs_init__(**_with_current_names("limits", settings))
 
     def replace(self, **settings: int) -> Limits:
-        """``attrs.evolve``, whose arguments mypy cannot match with this constructor."""
+        """Return a copy with other settings. It wraps ``attrs.evolve``, whose arguments mypy cannot check here."""
         return attrs.evolve(self, **settings)
 
     def __attrs_post_init__(self) -> None:
@@ -303,7 +349,7 @@ class Limits:
         check_least(self, "disk_free_bytes_min", self.delete_free_bytes_min, "deletes free disk space")
 
     def snapshot_backoff_us(self, failures: int) -> int:
-        """The wait before a copy that came to nothing so often is tried again."""
+        """Return the backoff before the next snapshot transfer, after ``failures`` consecutive failures."""
         doubled = min(failures - 1, self.snapshot_again_ms_max.bit_length())
         return min(self.snapshot_again_ms_min << doubled, self.snapshot_again_ms_max) * 1000
 
@@ -313,11 +359,11 @@ class TransportConfig:
     """Connection timeouts. They affect availability, never safety."""
 
     connect_timeout_ms: int = 2_000
-    """An attempt to connect that takes longer is given up."""
+    """The timeout of one connection attempt."""
     handshake_timeout_ms: int = 5_000
-    """A connection whose hello (or its answer) did not arrive by then is closed."""
+    """A connection is closed if the hello, or the reply to it, does not arrive within this time."""
     frame_timeout_ms: int = 30_000
-    """A connection whose frame is not complete, and has not grown by 64 KiB for this long, is closed."""
+    """A connection is closed if a partly received frame has not grown by 64 KiB for this long."""
     linger_ms: int = 1_000
     """How long a closing connection may take to send its queued data."""
     unacknowledged_ms_max: int = 10_000
@@ -333,7 +379,9 @@ class TransportConfig:
     settled_ms_min: int = 3_000
     """A connection that lasted this long resets the backoff."""
     refusals_max: int = 64
-    """Connections above ``connections_max`` that can be sent an error at a time; further ones are just closed."""
+    """The maximum number of connections above ``connections_max`` that are being sent an error at once; further
+    connections are closed without one.
+    """
 
     def __attrs_post_init__(self) -> None:
         check_numbers(self)
@@ -348,28 +396,35 @@ class PlannerConfig:
     dead_after_ms: int = 600_000
     """A host that is unreachable for this long is replaced, and so is a replica that its leader cannot reach."""
     suspect_after_ms: int = 60_000
-    """A shard with a voter that is silent for longer is only repaired, and leaders are rebalanced without that host."""
+    """If a voter has been silent for longer than this, the planner only repairs its shard, and rebalances leaders
+    without that host.
+    """
     settle_ms: int = 10_000
     """A host gets replicas and leaders once it has run for this long."""
     move_timeout_ms: int = 300_000
     """A replica move without progress is abandoned after this long, plus a second for every 2 MB of the shard."""
     target_backoff_ms: int = 300_000
-    """The target of an abandoned move gets no replicas for this long. It doubles each time, up to eightfold."""
+    """The target of an abandoned move gets no replicas for this long. The time doubles with each failure, up to
+    eightfold.
+    """
     manual_ms: int = 120_000
     """Rebalancing pauses for this long after a manual leadership transfer or membership change."""
     moves_max: int = 2
-    """Replicas that one host sends and receives at once; further moves wait."""
+    """The maximum number of replicas that one host sends and receives at once; further moves wait."""
     free_bytes_min: int = 20 << 30
     """A host gets replicas and leaders only while this much disk space stays free, or a fifth of its disk or of
-    ``state_bytes_max`` if that is less. Below half of that, they are moved away."""
+    ``state_bytes_max`` if that is less. Below half of that amount, its replicas and leaders are moved away.
+    """
     poll_ms: int = 500
-    """How often the placement coordinator collects host reports while something is moving."""
+    """How often the placement coordinator collects host reports while a move is in progress."""
     idle_poll_ms: int = 30_000
-    """How often it collects them while the cluster is idle."""
+    """How often the placement coordinator collects host reports while the cluster is idle."""
     split_bytes: int = 512 << 20
     """While reshaping is on, a shard whose keys and values reach this size is split in the middle."""
     split_cooldown_ms: int = 600_000
-    """After a split, the halves are not moved for balance for this long: watches resume from the parent's history."""
+    """After a split, the two shards are not rebalanced for this long, so that watches can resume from the history of
+    the parent shard on the same hosts.
+    """
     load_window_ms: int = 60_000
     """A shard's load is its operations per second at the leader, averaged over at least this long."""
     busy_operations_per_second: int = 10_000
@@ -379,7 +434,7 @@ class PlannerConfig:
         self.__attrs_init__(**_with_current_names("planner", settings))
 
     def replace(self, **settings: int) -> PlannerConfig:
-        """``attrs.evolve``, whose arguments mypy cannot match with this constructor."""
+        """Return a copy with other settings. It wraps ``attrs.evolve``, whose arguments mypy cannot check here."""
         return attrs.evolve(self, **settings)
 
     def __attrs_post_init__(self) -> None:
@@ -397,7 +452,7 @@ _add_former_attributes(PlannerConfig, "planner")
 
 @attrs.frozen(slots=True, kw_only=True)
 class HostConfig:
-    """All that the pure host is given besides its identity."""
+    """All settings of a host, with one attribute per table of the TOML file."""
 
     raft: RaftConfig = attrs.field(factory=RaftConfig)
     limits: Limits = attrs.field(factory=Limits)
@@ -405,7 +460,7 @@ class HostConfig:
     planner: PlannerConfig = attrs.field(factory=PlannerConfig)
 
     def __attrs_post_init__(self) -> None:
-        """Refuse limits with which connections would be closed again and again, by what is sent on them."""
+        """Reject combinations of settings that cannot work, mostly because normal traffic would close connections."""
         limits, raft = self.limits, self.raft
         sent = (
             limits.batch_bytes_max,
@@ -413,7 +468,7 @@ class HostConfig:
             limits.snapshot_chunk_bytes,
             raft.append_bytes_max,
         )
-        # A message is longer than what it carries.
+        # Allow a quarter for the overhead of encoding a message.
         frame_bytes = max(CLIENT_BATCH_BYTES_MAX, *sent) * 5 // 4
         check_least(limits, "frame_bytes_max", frame_bytes, "the largest message would not fit")
         fed_bytes = limits.feed_link_bytes_in_flight_max

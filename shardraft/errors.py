@@ -1,8 +1,8 @@
-"""The error tree: one root, and on each error whether the operation was applied.
+"""The exception hierarchy. Every ``ShardraftError`` reports whether the failed operation may have been applied.
 
-``applied`` is ``"no"`` (certainly not applied) or ``"unknown"`` (the outcome is unknown); an
-operation that was certainly applied is no error. Certainty belongs to the operation, not to
-one attempt: after an attempt of unknown outcome only the session table makes it certain again.
+``applied`` is ``"no"`` (certainly not applied) or ``"unknown"``; an operation that was certainly applied raises no
+error. It describes the operation, not its last attempt: after one attempt with an unknown outcome, only a result from
+the session table can resolve the outcome.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ Applied: TypeAlias = Literal["no", "unknown"]
 
 
 class ErrorCode(IntEnum):
-    """What an error is called on the wire. Numbers are never reused."""
+    """The code that identifies an error on the wire. Numbers are never reused."""
 
     NOT_LEADER = 1
     WRONG_SHARD = 2
@@ -40,10 +40,10 @@ def _restore(kind: type[Exception], args: tuple[Any, ...]) -> Exception:
 
 
 class _Portable(Exception):
-    """An error that can be copied and pickled whatever its class takes to be made.
+    """An exception that can be copied and pickled, whatever arguments its constructor takes.
 
-    By default Python makes the class anew from the message alone. A worker process whose error cannot be made
-    again breaks the whole pool.
+    By default Python recreates an exception by calling its class with ``args``, which holds only the message. If that
+    fails for the exception of a worker process, the whole process pool breaks.
     """
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -67,7 +67,10 @@ class ShardraftError(_Portable):
 
 
 class NotLeader(ShardraftError):
-    """This host does not lead the shard; ``leader`` is its best guess (0: none). The router retries this."""
+    """This host does not lead the shard. The router retries this.
+
+    ``leader`` is the id of the host that probably leads, or 0 if none is known.
+    """
 
     code = ErrorCode.NOT_LEADER
 
@@ -166,7 +169,10 @@ class SessionExpired(ShardraftError):
 
 
 class TooStale(ShardraftError):
-    """No replica could prove the requested age; ``age_seconds`` is the best bound of the last one, if any."""
+    """No replica could prove that its state is recent enough.
+
+    ``age_seconds`` is the best age bound of the last replica that was tried, or None if it had none.
+    """
 
     code = ErrorCode.TOO_STALE
 
@@ -275,7 +281,7 @@ class PartialWrite(ShardraftError):
 
 
 class StorageError(_Portable):
-    """A disk, identity or format problem that ends the process; the text says what to do.
+    """A disk, identity or format problem that ends the process. The message tells the operator what to do.
 
     See docs/protocol.md, "Promises".
     """
@@ -293,9 +299,9 @@ class SnapshotRefused(SnapshotFailed):
 
 
 class ProtocolError(_Portable):
-    """A peer or client sent what no correct program sends; only its own connection is closed.
+    """A peer or client violated the protocol. Only its own connection is closed.
 
-    ``code`` is sent before the close; ``str()`` of it is safe to show to the other side.
+    ``code`` is sent before the connection is closed. The message is safe to send to the other side.
     """
 
     def __init__(self, code: ErrorCode, message: str) -> None:
@@ -314,6 +320,6 @@ class UnknownRequest(ProtocolError):
         self.request_id = request_id
 
 
-# The names in 0.2.0.
+# Aliases for the names that these classes had in 0.2.0.
 CopyFailed = SnapshotFailed
 CopyRefused = SnapshotRefused

@@ -1,4 +1,4 @@
-"""Errors and keys in a form for people and scripts: one line of text, and an exit code."""
+"""Exit codes, and one-line renderings of errors and keys for command output."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Final
 from shardraft.errors import PartialWrite, ShardraftError
 
 EXIT_REFUSED: Final = 1
-"""The cluster, or the operating system, said no; nothing was applied."""
+"""The cluster or the operating system refused the operation; nothing was applied."""
 EXIT_USAGE: Final = 2
-"""The command line or its input makes no sense."""
+"""The command line or its input is invalid."""
 EXIT_UNAVAILABLE: Final = 3
 """No host that could answer was reached in time; nothing was applied."""
 EXIT_UNKNOWN: Final = 4
@@ -17,11 +17,14 @@ EXIT_UNKNOWN: Final = 4
 EXIT_INTERRUPTED: Final = 130
 
 CANNOT_LISTEN: Final = "cannot listen"
-"""Starts the error of a host that cannot bind a port. ``shardraft.testing`` finds it in the host's log and retries."""
+"""The prefix of the error of a host that cannot bind a port.
+
+``shardraft.testing`` searches the host's log for it, and retries.
+"""
 
 
 def exit_code_of(error: ShardraftError) -> int:
-    """The exit code of ``error``: an unknown outcome counts for more than its cause."""
+    """Return the exit code for ``error``. An unknown outcome takes precedence over the cause of the error."""
     if error.applied == "unknown":
         return EXIT_UNKNOWN
     if isinstance(error, PartialWrite):
@@ -30,7 +33,7 @@ def exit_code_of(error: ShardraftError) -> int:
 
 
 def line_of(error: BaseException) -> str:
-    """``error`` in one line; an unknown outcome is said, because a caller must not guess it."""
+    """Format ``error`` as one line, which states an unknown outcome explicitly so that the user need not guess it."""
     text = " ".join(str(error).split()) or type(error).__name__
     if isinstance(error, OSError) and not isinstance(error, ShardraftError) and error.strerror:
         text = f"{error.filename}: {error.strerror}" if error.filename else error.strerror
@@ -40,6 +43,6 @@ def line_of(error: BaseException) -> str:
 
 
 def shown(data: bytes) -> str:
-    """``data`` for a person, on one line: text where it is text, escapes where it is not."""
+    """Format ``data`` as one line of text, with escapes for invalid UTF-8 and unprintable characters."""
     text = data.decode("utf-8", "backslashreplace")
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
