@@ -1,4 +1,4 @@
-"""What every decoder owes to bad bytes: one typed error, in words of our own."""
+"""Assertions that a decoder rejects malformed input with a typed error whose text does not come from Cap'n Proto."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ TYPED = (ProtocolError, InvalidArgument, StorageError)
 
 
 def assert_ours(error: Exception) -> None:
-    """The decoder's own texts hold memory addresses and file names."""
+    """Assert that ``error`` leaks nothing from the Cap'n Proto library, whose texts have addresses and file names."""
     text = str(error)
     assert text
     assert not any(foreign in text for foreign in ("capnp", "kj/", "stack:", ".c++", "0x", "Traceback"))

@@ -1,4 +1,4 @@
-"""One of each message, with every field set to something that a mistake would change."""
+"""One sample of each message, with field values chosen so that an encoding bug would change the result."""
 
 from __future__ import annotations
 
@@ -449,4 +449,4 @@ FORMATS: Final[dict[str, Format]] = {
     "shard_map": Format(encode_shard_map, decode_shard_map, SHARD_MAP),
     "identity": Format(encode_identity, decode_identity, Identity(CLUSTER, 9, 4, 2**63)),
 }
-"""Everything whose samples compare by value (an ErrorReply holds an exception, which does not)."""
+"""The formats whose samples compare by value. ``ErrorReply`` is omitted, because exceptions compare by identity."""

@@ -1,4 +1,4 @@
-"""Any value of each message, as decoders return it: keys and values in lists, numbers in tuples."""
+"""Hypothesis strategies for each message, in the form that decoders return: lists of bytes, and tuples of numbers."""
 
 from __future__ import annotations
 

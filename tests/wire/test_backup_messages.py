@@ -1,4 +1,4 @@
-"""The transaction and split fields of backup and status messages survive the wire."""
+"""Round trips of the transaction and split fields of backup and status messages."""
 
 import attrs
 
@@ -17,13 +17,13 @@ from shardraft.wire.client import decode_reply, decode_request, encode_reply, en
 from tests.wire.samples import REPLIES
 
 
-def test_requests():
+def test_pin_pause_and_fetch_requests_round_trip():
     pins = tuple((shard, 2**60 + shard) for shard in range(1, 1025))
     for request in (PinRequest(1), PinRequest(1, pins), PauseRequest(1, 2), FetchRequest(1, 2, 0, 3, True)):
         assert decode_request(encode_request(request)) == request
 
 
-def test_split_fields():
+def test_split_fields_of_recovery_messages_round_trip():
     recover = ForceRecoverRequest(1, 2, 3, 4, 5, 6, (), 7, 8, staged_shard=9)
     for request in (HoldSplitsRequest(1), HoldSplitsRequest(1, is_held=True), ReplayRequest(1, 2, 3), recover):
         assert decode_request(encode_request(request)) == request
@@ -34,7 +34,7 @@ def test_split_fields():
         assert decode_reply(encode_reply(reply)) == reply
 
 
-def test_replies():
+def test_transaction_fields_of_replies_round_trip():
     holding = ReplicaInfo(*range(1, 9), applied_index=9, transaction_index=10, open_transactions=11)
     shard = attrs.evolve(REPLIES["status"].shards[0], stuck_transactions=(StuckTransactions(1, 2, 3),) * 500)
     for reply in (RecoveryReply(1, (holding,), transaction_index=12), attrs.evolve(REPLIES["status"], shards=(shard,))):

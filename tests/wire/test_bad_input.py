@@ -1,4 +1,4 @@
-"""Bad bytes get one typed error whose text is ours; what other versions send is told apart from damage."""
+"""Malformed input raises a typed error with a safe text, and messages of other versions are not mistaken for damage."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_random_bytes_are_refused(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", STORED)
-def test_damage_below_a_right_checksum_is_refused_too(name: str) -> None:
+def test_damage_under_a_valid_checksum_gives_a_value_or_a_storage_error(name: str) -> None:
     form, chance = FORMATS[name], random.Random(name)
     original = form.encode(form.sample)
     for _ in range(1_000):
@@ -83,7 +83,7 @@ def test_packed_messages_are_never_accepted() -> None:
     refused(decode_request, request.to_bytes_packed())
 
 
-# What programs of other versions send: the same schemas, altered.
+# Messages of other versions, which are built from modified copies of the schemas.
 
 
 def schema_of_another_version(folder: Path, name: str, old: str, new: str) -> Any:
@@ -101,7 +101,7 @@ def schema_with_one_more(folder: Path, struct: str, after: str, field: str) -> A
     return schema_of_another_version(folder, "client", after, f"{after}\n    {field} @{number} :Void;")
 
 
-def test_a_request_of_a_newer_program_names_its_id_and_leaves_the_connection_sound(tmp_path: Path) -> None:
+def test_a_request_of_a_newer_version_raises_unknown_request_with_its_id(tmp_path: Path) -> None:
     newer = schema_with_one_more(tmp_path, "Request", "holdLevel @14 :UInt16;", "transmogrify")
     request = newer.Request.new_message(requestId=55)
     request.transmogrify = None
@@ -120,7 +120,7 @@ def test_an_unknown_consistency_is_an_unknown_request(kind: str, consistency: in
     assert (error.request_id, error.code) == (55, ErrorCode.UNIMPLEMENTED)
 
 
-def test_a_reply_of_a_newer_program_is_refused_as_unknown(tmp_path: Path) -> None:
+def test_a_reply_of_a_newer_version_is_refused_as_unimplemented(tmp_path: Path) -> None:
     newer = schema_with_one_more(tmp_path, "Reply", "holdLevel @12 :Void;", "riddle")
     reply = newer.Reply.new_message(requestId=55)
     reply.riddle = None
@@ -129,7 +129,7 @@ def test_a_reply_of_a_newer_program_is_refused_as_unknown(tmp_path: Path) -> Non
     assert error.code is ErrorCode.UNIMPLEMENTED
 
 
-def test_a_new_field_of_a_newer_program_is_overlooked(tmp_path: Path) -> None:
+def test_a_field_from_a_newer_version_is_ignored(tmp_path: Path) -> None:
     number = len(load("client").ScanRequest.schema.fieldnames)
     newer = schema_of_another_version(
         tmp_path, "client", "  goesOn @5 :Bool;", f"  goesOn @5 :Bool;\n  colour @{number} :Text;"
@@ -140,7 +140,7 @@ def test_a_new_field_of_a_newer_program_is_overlooked(tmp_path: Path) -> None:
     assert decode_request(request.to_bytes()) == expected
 
 
-def test_a_field_that_an_older_program_does_not_send_has_its_default(tmp_path: Path) -> None:
+def test_a_field_that_an_older_version_does_not_send_has_its_default(tmp_path: Path) -> None:
     older = schema_of_another_version(
         tmp_path, "client", "  index @4 :UInt64;\n  # A replica that", "  # A replica that"
     )
@@ -150,7 +150,7 @@ def test_a_field_that_an_older_program_does_not_send_has_its_default(tmp_path: P
 
 
 @pytest.mark.parametrize(("decode", "struct_name"), [(decode_request, "Request"), (decode_reply, "Reply")])
-def test_a_message_that_says_nothing_is_refused(decode: Callable[[bytes], Any], struct_name: str) -> None:
+def test_a_message_with_an_unset_union_is_refused(decode: Callable[[bytes], Any], struct_name: str) -> None:
     message = getattr(load("client"), struct_name).new_message()
     message.none = None
     error = refused(decode, message.to_bytes())
@@ -158,7 +158,7 @@ def test_a_message_that_says_nothing_is_refused(decode: Callable[[bytes], Any], 
     assert error.code is ErrorCode.INVALID_ARGUMENT
 
 
-def test_an_unknown_outcome_of_an_order_is_refused() -> None:
+def test_an_unknown_outcome_of_a_snapshot_delegation_is_refused() -> None:
     reply = SnapshotDelegationReply(7, 4, 2, 1, order=5, index=9, outcome=SnapshotDelegationOutcome.SENDING)
     encoded = encode_peer_frame((reply,))
     place = encoded.index(struct.pack("<IIIIQ", 7, 2, 1, 1, 4)) + 12
@@ -169,7 +169,7 @@ def test_an_unknown_outcome_of_an_order_is_refused() -> None:
 
 
 @pytest.mark.parametrize("name", ["link_frame", "reply_map", "reply_status", "hello"])
-def test_bad_text_is_refused(name: str) -> None:
+def test_text_with_invalid_utf8_or_no_terminator_is_refused(name: str) -> None:
     form = FORMATS[name]
     encoded = form.encode(form.sample)
     text = b"127.0.0.1:5009" if b"127.0.0.1:5009" in encoded else b"127.0.0.1:4001"
@@ -177,7 +177,7 @@ def test_bad_text_is_refused(name: str) -> None:
     refused(form.decode, encoded.replace(text + b"\0", text + b"x"))
 
 
-# Batches whose columns do not fit together.
+# Batches with inconsistent columns.
 
 
 def batch_with(**changes: Any) -> Batch:
@@ -211,7 +211,7 @@ def batch_with(**changes: Any) -> Batch:
         ({"positions": (3, 2, 1)}, "not one per operation, ascending"),
     ],
 )
-def test_columns_that_do_not_fit_together_are_refused(changes: dict[str, Any], sentence: str) -> None:
+def test_a_batch_with_inconsistent_columns_is_refused(changes: dict[str, Any], sentence: str) -> None:
     codec = CapnpBatchCodec()
     encoded = codec.encode_batch(batch_with(**changes))
     with pytest.raises(InvalidArgument, match=sentence) as raised:
@@ -239,18 +239,18 @@ def test_a_batch_with_an_unknown_flag_is_refused(flags: int) -> None:
 
 
 @pytest.mark.parametrize("session", [b"", bytes(15), bytes(17)])
-def test_a_session_of_another_length_is_never_written(session: bytes) -> None:
+def test_a_session_id_of_the_wrong_length_is_never_encoded(session: bytes) -> None:
     with pytest.raises(AssertionError, match="a session has 16 bytes"):
         CODEC.encode_batch(batch_with(session=session))
 
 
-def test_more_operations_than_positions_can_name_are_refused() -> None:
+def test_a_batch_with_more_than_items_max_operations_is_refused() -> None:
     count = ITEMS_MAX + 1
     batch = batch_with(kinds=bytes([PUT]) * count, keys=[b""] * count, values=[b""] * count)
     refused(CODEC.decode_batch, CODEC.encode_batch(batch))
 
 
-def test_more_keys_than_any_request_may_have_are_refused_unread() -> None:
+def test_a_read_with_more_than_items_max_keys_is_refused() -> None:
     request = load("client").Request.new_message(requestId=1)
     request.init("read").keys = [b""] * (ITEMS_MAX + 1)
     refused(decode_request, request.to_bytes())

@@ -1,4 +1,4 @@
-"""The formats on the wire and on disk: fixed bytes, and every value comes back as it went."""
+"""The wire and disk formats match the golden files, and the messages of earlier versions can still be decoded."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ STORED = {"hard_state", "machine_state", "shard_map", "identity"}
 
 
 @pytest.mark.parametrize("name", sorted(GOLDEN_BYTES))
-def test_the_format_is_the_one_that_was_released(name: str) -> None:
-    """A change of these bytes breaks running clusters or disks; a new format is a new file beside the old one."""
+def test_the_encoding_matches_the_golden_file(name: str) -> None:
+    """Changing these bytes breaks running clusters or their disks. For a new format, keep the old golden file too."""
     assert GOLDEN_BYTES[name] == (GOLDEN / f"{name}.bin").read_bytes()
 
 
@@ -39,13 +39,13 @@ def test_every_golden_file_is_checked() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(FORMATS))
-def test_what_was_released_is_still_understood(name: str) -> None:
+def test_the_golden_file_decodes_to_its_sample(name: str) -> None:
     decoded = FORMATS[name].decode((GOLDEN / f"{name}.bin").read_bytes())
     assert decoded == FORMATS[name].sample
 
 
-def test_a_status_from_before_memberships_were_told_is_understood() -> None:
-    """What has only gained fields at the end stays readable: the new ones say nothing."""
+def test_a_status_from_before_memberships_were_reported_is_decoded() -> None:
+    """A struct that has only gained fields at its end stays readable, and the new fields have their defaults."""
     decoded = decode_reply((GOLDEN / "older" / "reply_status.bin").read_bytes())
     sample = samples.REPLIES["status"]
     assert isinstance(sample, StatusReply)
@@ -79,7 +79,7 @@ def test_maps_from_before_marks_are_understood() -> None:
         assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == FORMATS[name].sample
 
 
-def test_a_frame_from_before_copies_were_ordered_is_understood() -> None:
+def test_a_frame_from_before_snapshot_delegation_is_understood() -> None:
     assert FORMATS["peer_frame"].decode((GOLDEN / "older" / "peer_frame.bin").read_bytes()) == samples.PEER_MESSAGES
 
 
@@ -94,7 +94,7 @@ def test_reads_and_writes_from_before_proofs_are_understood(name: str) -> None:
     assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == FORMATS[name].sample
 
 
-def test_a_map_from_before_hosts_told_their_limit_is_understood() -> None:
+def test_a_map_reply_from_before_value_bytes_max_reports_0() -> None:
     assert decode_reply((GOLDEN / "older" / "reply_map.bin").read_bytes()).value_bytes_max == 0
 
 
@@ -103,7 +103,7 @@ def test_a_frame_from_before_feature_levels_is_understood() -> None:
         assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == messages
 
 
-def test_a_machine_state_from_before_homes_lies_under_its_shards_number() -> None:
+def test_a_machine_state_from_before_namespaces_uses_its_shard_id_as_namespace() -> None:
     older = (GOLDEN / "older" / "machine_state.bin").read_bytes()
     assert decode_machine_state(older) == attrs.evolve(samples.MACHINE_STATE, lineage=b"", splits=b"")
     assert decode_namespace(older) == (7, samples.MACHINE_STATE.key_range)
@@ -111,7 +111,7 @@ def test_a_machine_state_from_before_homes_lies_under_its_shards_number() -> Non
 
 
 @pytest.mark.parametrize("name", ["hello", "hello_reply", "hello_reply_refused"])
-def test_a_hello_from_before_feature_levels_tells_the_lowest(name: str) -> None:
+def test_a_hello_from_before_feature_levels_has_level_0(name: str) -> None:
     decoded = FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes())
     assert decoded == attrs.evolve(FORMATS[name].sample, feature_level=0)
 
@@ -123,7 +123,7 @@ def test_every_message_is_one_frame_of_one_segment(name: str) -> None:
 
 
 @pytest.mark.parametrize("error", samples.ERRORS, ids=lambda error: type(error).__name__)
-def test_an_error_arrives_as_the_same_class_with_the_same_numbers(error: ShardraftError) -> None:
+def test_an_error_round_trips_with_its_class_message_and_attributes(error: ShardraftError) -> None:
     reply = decode_reply(encode_reply(ErrorReply(8, error)))
     assert isinstance(reply, ErrorReply)
     assert reply.request_id == 8
@@ -151,12 +151,12 @@ def test_every_message_between_hosts_has_a_kind_and_a_sample() -> None:
     assert set(get_args(LinkMessage)) == set(LINK_KINDS) == {type(message) for message in (*of_links, *samples.HEALING)}
 
 
-def test_kinds_have_numbers_of_their_own() -> None:
+def test_message_kinds_have_unique_numbers() -> None:
     kinds = {**PEER_KINDS, **LINK_KINDS}
     assert len({kind.number for kind in kinds.values()}) == len(kinds)
 
 
-def test_entries_pass_through_untouched() -> None:
+def test_entries_are_sent_without_reencoding() -> None:
     frame = GOLDEN_BYTES["peer_frame"]
     assert all(entry.encoded in frame for entry in samples.ENTRIES)
 

@@ -1,4 +1,4 @@
-"""Frames are cut from the stream wherever the reads happen to end, and sizes are believed only up to the limit."""
+"""``FrameDecoder`` reassembles frames however the stream is split, and rejects announced sizes above its limit."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from shardraft.wire.framing import FrameDecoder
 
 
 def frame(*segment_words: int) -> bytes:
-    """A frame with segments of these lengths; its contents tell one place from another."""
+    """Return a frame with segments of these lengths. Its bytes vary by offset, so that misplaced data is detected."""
     table = struct.pack(f"<{1 + len(segment_words)}I", len(segment_words) - 1, *segment_words)
     table += bytes(-len(table) % 8)
     return table + bytes(place % 251 for place in range(8 * sum(segment_words)))
@@ -27,7 +27,7 @@ def fed(pieces: list[bytes], decoder: FrameDecoder) -> list[bytes]:
     return [complete for piece in pieces for complete in decoder.feed(piece)]
 
 
-def test_frames_in_one_read_come_out_together() -> None:
+def test_all_frames_of_one_read_are_returned_together() -> None:
     decoder = FrameDecoder(1 << 20)
     assert decoder.feed(b"".join(STREAM)) == STREAM
     assert decoder.pending_bytes == 0
@@ -41,20 +41,20 @@ def test_a_stream_may_be_split_anywhere() -> None:
         assert decoder.pending_bytes == 0
 
 
-def test_a_stream_may_come_byte_by_byte() -> None:
+def test_a_stream_may_arrive_byte_by_byte() -> None:
     stream = b"".join(STREAM)
     assert fed([stream[place : place + 1] for place in range(len(stream))], FrameDecoder(1 << 20)) == STREAM
 
 
 @given(st.lists(st.integers(min_value=0, max_value=sum(map(len, STREAM))), max_size=12).map(sorted))
-def test_a_stream_may_be_split_in_many_places(places: list[int]) -> None:
+def test_a_stream_may_be_split_at_many_offsets(places: list[int]) -> None:
     stream = b"".join(STREAM)
     ends = [*places, len(stream)]
     pieces = [stream[start:end] for start, end in zip([0, *places], ends, strict=True)]
     assert fed(pieces, FrameDecoder(1 << 20)) == STREAM
 
 
-def test_what_is_held_is_what_arrived_of_the_incomplete_frame() -> None:
+def test_only_the_received_part_of_an_incomplete_frame_is_buffered() -> None:
     decoder = FrameDecoder(1 << 20)
     assert decoder.feed(frame(2) + frame(40)[:100]) == [frame(2)]
     assert decoder.pending_bytes == 100
@@ -67,7 +67,7 @@ def test_a_frame_of_exactly_the_limit_is_accepted_and_one_word_more_is_not() -> 
     assert raised.value.code is ErrorCode.TOO_LARGE
 
 
-def test_the_limit_may_be_raised_once_the_other_side_is_known() -> None:
+def test_the_limit_may_be_raised_between_frames() -> None:
     decoder = FrameDecoder(64)
     assert decoder.feed(frame(2)) == [frame(2)]
     decoder.frame_bytes_max = 1 << 20
@@ -118,7 +118,7 @@ def test_a_frame_of_length_0_is_refused(words: tuple[int, ...]) -> None:
         (b"SSH-2.0-OpenSSH_9.2\r\n", "an SSH connection"),
     ],
 )
-def test_another_protocol_is_called_by_its_name(head: bytes, name: str) -> None:
+def test_the_error_names_a_recognized_foreign_protocol(head: bytes, name: str) -> None:
     with pytest.raises(ProtocolError, match=f"this is {name}") as raised:
         FrameDecoder(16 << 20).feed(head)
     assert raised.value.code is ErrorCode.INVALID_ARGUMENT

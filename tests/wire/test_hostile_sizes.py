@@ -1,4 +1,4 @@
-"""Messages that are small and claim to be large cost no more than their own length."""
+"""Decoding a small message that declares a large size takes time and memory in proportion to its real length."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def struct_pointer(offset_words: int, data_words: int, pointers: int) -> int:
 
 
 def copies_of_one_blob(count: int) -> bytes:
-    """A PeerFrame with ``count`` CopyChunks whose data is all the same 128 KiB of the message."""
+    """Return a ``PeerFrame`` with ``count`` snapshot chunks whose data pointers all refer to the same 128 KiB."""
     kinds_words = (count + 7) // 8
     records_words = count * SNAPSHOT_CHUNK_BYTES // 8
     pointers = [0] * 14
@@ -61,19 +61,19 @@ def copies_of_one_blob(count: int) -> bytes:
     )
 
 
-def test_two_pointers_to_one_place_are_read_twice() -> None:
-    """The message is well made, so what follows is refused for its size and for nothing else."""
+def test_two_pointers_to_the_same_data_are_both_decoded() -> None:
+    """This shows that the frame is well formed, so the next test's frame is refused only for its expanded size."""
     assert [len(chunk.data) for chunk in decode_peer_frame(copies_of_one_blob(2))] == [8 * BLOB_WORDS] * 2
 
 
-def test_a_thousand_pointers_to_one_place_do_not_make_a_thousand_copies() -> None:
+def test_a_thousand_pointers_to_the_same_data_are_refused_in_bounded_memory() -> None:
     message = copies_of_one_blob(1_000)
     with memory_of_at_most(4 * len(message)):
         refused(decode_peer_frame, message)
 
 
 @pytest.mark.parametrize("count", [2**20, 2**29 - 1])
-def test_a_list_of_nothing_is_not_walked(count: int) -> None:
+def test_a_huge_list_of_empty_structs_is_refused_in_bounded_memory(count: int) -> None:
     """Structs without fields take no bytes, so a short message may claim 2**29 of them."""
     segment = words(
         struct_pointer(0, 2, 1),  # Reply: requestId and the union's tag, one pointer.
@@ -81,7 +81,7 @@ def test_a_list_of_nothing_is_not_walked(count: int) -> None:
         4,  # The tag: map.
         struct_pointer(0, 0, 2),  # MapReply: shardMap and learners.
         0,
-        list_pointer(0, 7, 0),  # learners: a list of composites, of no words in all, ...
+        list_pointer(0, 7, 0),  # learners: a composite list with a total size of 0 words, ...
         count << 2,  # ... whose tag claims this many structs of size 0.
     )
     with memory_of_at_most(1 << 20):
@@ -93,7 +93,7 @@ def test_a_list_of_nothing_is_not_walked(count: int) -> None:
 )
 @pytest.mark.parametrize("size_code", range(8))
 @pytest.mark.parametrize("offset", [0, 1, 2**29 - 1, -(2**29)])
-def test_gigantic_lists_everywhere_are_refused_or_empty(
+def test_huge_lists_in_every_field_are_refused_or_decoded_as_empty(
     decode: Callable[[bytes], Any], size_code: int, offset: int
 ) -> None:
     pointer = list_pointer(offset, size_code, 2**29 - 1)
@@ -114,7 +114,7 @@ def test_a_chain_of_500_structs_is_not_followed() -> None:
     refused(decode_request, framed(words(*[struct_pointer(0, 0, 1)] * 500)))
 
 
-def test_far_pointers_in_a_circle_are_refused() -> None:
+def test_a_cycle_of_far_pointers_is_refused() -> None:
     far, double_far = 2, 2 | 4
     refused(decode_request, framed(words(far)))
     refused(decode_request, framed(words(double_far, double_far)))

@@ -1,4 +1,4 @@
-"""Frames between hosts: what is split, what is refused, and what is Raft's business."""
+"""Frames between hosts: splitting at the size limits, rejecting malformed frames, and leaving terms to Raft."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def append(*entries: Entry) -> AppendEntries:
 
 
 def frame_of(entries: list[bytes], count: int) -> bytes:
-    """A frame with one AppendEntries that speaks of ``count`` entries and carries these bytes as such."""
+    """Return a frame with one AppendEntries that declares ``count`` entries, and actually carries ``entries``."""
     frame = load("peer").PeerFrame.new_message()
     frame.kinds = b"\x05"
     frame.appendEntries = struct.pack("<IIIIQQQQ", 7, 1, 2, count, 1, 0, 0, 0)
@@ -40,7 +40,7 @@ def test_a_turn_of_many_megabytes_becomes_several_frames_in_order() -> None:
     assert tuple(message for frame in frames for message in decode_peer_frame(frame)) == messages
 
 
-def test_a_single_message_above_the_wanted_size_goes_alone() -> None:
+def test_a_message_above_the_target_frame_size_gets_its_own_frame() -> None:
     large = encode_entry(7, 2, 1, EntryKind.BATCH, 5, bytes(FRAME_BYTES_WANTED))
     messages = (append(ENTRY), append(large), append(ENTRY))
     frames = FrameDecoder(16 << 20).feed(encode_peer_frame(messages))
@@ -62,11 +62,11 @@ def test_more_messages_than_a_frame_may_hold_are_refused() -> None:
     assert raised.value.code is ErrorCode.TOO_LARGE
 
 
-def test_no_messages_are_no_bytes() -> None:
+def test_no_messages_encode_to_no_bytes() -> None:
     assert encode_peer_frame(()) == b""
 
 
-def test_a_kind_of_a_newer_program_is_refused_by_its_number() -> None:
+def test_the_error_for_an_unknown_message_kind_names_its_number() -> None:
     frame = load("peer").PeerFrame.new_message()
     frame.kinds = b"\x63"
     with pytest.raises(ProtocolError, match="unknown kind 99") as raised:
@@ -74,7 +74,7 @@ def test_a_kind_of_a_newer_program_is_refused_by_its_number() -> None:
     assert raised.value.code is ErrorCode.UNIMPLEMENTED
 
 
-def test_a_flipped_byte_in_an_entry_is_noticed_on_receipt() -> None:
+def test_a_corrupted_entry_is_detected_on_receipt() -> None:
     damaged = bytearray(ENTRY.encoded)
     damaged[-1] ^= 1
     with pytest.raises(ProtocolError, match="bad entry: the checksum") as raised:
@@ -89,13 +89,13 @@ def test_an_entry_of_another_shard_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("carried", "announced"), [(1, 0), (1, 2), (0, 1), (3, 2), (1, 2**32 - 1)])
-def test_another_number_of_entries_than_announced_is_refused(carried: int, announced: int) -> None:
+def test_an_entry_count_that_differs_from_the_declared_count_is_refused(carried: int, announced: int) -> None:
     with pytest.raises(ProtocolError, match="does not follow this protocol"):
         decode_peer_frame(frame_of([ENTRY.encoded] * carried, announced))
 
 
 @pytest.mark.parametrize(("kinds", "records_bytes"), [(b"\x09\x09", 24), (b"\x09", 48), (b"\x09", 23), (b"\x09", 0)])
-def test_another_number_of_records_than_kinds_is_refused(kinds: bytes, records_bytes: int) -> None:
+def test_a_record_count_that_differs_from_the_kinds_column_is_refused(kinds: bytes, records_bytes: int) -> None:
     frame = load("peer").PeerFrame.new_message()
     frame.kinds = kinds
     frame.timeoutNows = bytes(records_bytes)
@@ -104,7 +104,7 @@ def test_another_number_of_records_than_kinds_is_refused(kinds: bytes, records_b
 
 
 @pytest.mark.parametrize("number", [2**62 + 1, 2**64 - 1])
-def test_impossible_terms_and_indexes_are_decoded_for_raft_to_refuse(number: int) -> None:
+def test_out_of_range_terms_and_indexes_are_decoded_for_raft_to_reject(number: int) -> None:
     messages = (
         Heartbeat(7, number, 1, 2, number, number),
         AppendEntries(7, number, 1, 2, number, number, number),

@@ -1,4 +1,4 @@
-"""Reads are written and read without the Cap'n Proto library, but never otherwise than by it."""
+"""The hand-written codecs for reads agree with the Cap'n Proto library."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ REPLY = ReadReply(7, 12, None, 1, [b"value", None, b"12345678"], (5, 0, 6))
 
 
 def request_of(request: ReadRequest) -> Any:
-    """As the library writes it."""
+    """Build ``request`` with the Cap'n Proto library."""
     message = load("client").Request.new_message(ROOM)
     message.requestId, message.shard = request.request_id, request.shard
     message.epoch, message.timeoutMs = request.epoch, request.timeout_ms
@@ -50,7 +50,7 @@ def reply_of(reply: ReadReply, *, revisions_first: bool = False) -> Any:
 
 
 def read_request(frame: bytes) -> ClientRequest | None:
-    """As the library reads it; None for what is no read, or none that this program knows."""
+    """Decode with the Cap'n Proto library. Returns None unless the frame is a valid read with a known consistency."""
     try:
         message = open_message(load("client").Request, frame)
         if str(message.which()) != "read":
@@ -110,7 +110,7 @@ def test_a_message_of_several_segments_is_left_to_the_library() -> None:
     assert decode_request(frame) == REQUEST
 
 
-def test_what_flipped_bits_make_of_a_read_is_what_the_library_reads() -> None:
+def test_the_fast_decoder_agrees_with_the_library_on_flipped_bits() -> None:
     chance = random.Random(1)
     agreed = 0
     for _ in range(FLIPS):

@@ -1,4 +1,4 @@
-"""The requests of a split, and what a host reports about splits and load, survive the wire."""
+"""Round trips of split requests, and of the split and load fields in host reports."""
 
 import attrs
 import pytest
@@ -14,7 +14,7 @@ from tests.wire import samples
 
 
 @pytest.mark.parametrize("load", [None, 0, 9])
-def test_a_report_with_the_longest_boundaries(load):
+def test_a_report_with_the_longest_boundaries_round_trips(load):
     survey, key = samples.REPLIES["survey"], b"k" * (BOUNDARY_BYTES_MAX - 1)
     report = attrs.evolve(
         survey.replicas[0], end=key + b"3", measured_bytes=1, middle=key + b"1", is_measuring=True,
@@ -25,13 +25,13 @@ def test_a_report_with_the_longest_boundaries(load):
     assert decode_reply(encode_reply(reply)) == reply
 
 
-def test_a_status_with_size_and_operations():
+def test_a_status_with_size_and_operations_round_trips():
     status = samples.REPLIES["status"]
     reply = attrs.evolve(status, shards=(attrs.evolve(status.shards[0], size_bytes=5, operations=0),) * 100)
     assert decode_reply(encode_reply(reply)) == reply
 
 
-def test_the_requests_of_a_split_and_their_replies():
+def test_split_requests_and_replies_round_trip():
     for request in (
         RecordSplitRequest(1, 1, 900, 4, b"intent"),
         SplitRequest(2, 3, 900, b"intent"),
@@ -42,7 +42,7 @@ def test_the_requests_of_a_split_and_their_replies():
         assert decode_reply(encode_reply(reply)) == reply
 
 
-def test_a_map_with_splits():
+def test_a_map_with_splits_round_trips():
     founded = ShardMap.bootstrap(b"c" * 16, samples.SHARD_MAP.hosts[:3], 1)
     marks = (Mark(MarkKind.PLANNER_OFF, 0, 1, 1), Mark(MarkKind.RESHAPE, 0, 2, 1))
     request = PushMapRequest(1, attrs.evolve(founded.with_splits((Split(3, 1, 2, b"\x01\x00"),)), marks=marks))

@@ -1,4 +1,4 @@
-"""Every value comes back as it went, whatever is in it."""
+"""Decoding an encoded value returns an equal value, for arbitrary contents."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def one_frame(encoded: bytes) -> bytes:
 
 
 @given(strategies.batches())
-def test_a_batch(batch: Batch) -> None:
+def test_a_batch_round_trips(batch: Batch) -> None:
     codec = CapnpBatchCodec()
     encoded = codec.encode_batch(batch)
     assert codec.decode_batch(one_frame(encoded)) == batch
@@ -42,47 +42,47 @@ def test_a_batch(batch: Batch) -> None:
 
 
 @given(strategies.requests)
-def test_a_request(request: ClientRequest) -> None:
+def test_a_request_round_trips(request: ClientRequest) -> None:
     assert decode_request(one_frame(encode_request(request))) == request
 
 
 @given(strategies.replies)
-def test_a_reply(reply: ClientReply) -> None:
+def test_a_reply_round_trips(reply: ClientReply) -> None:
     assert decode_reply(one_frame(encode_reply(reply))) == reply
 
 
 @given(strategies.peer_messages)
-def test_messages_between_voter_hosts_in_their_order(messages: tuple[PeerMessage, ...]) -> None:
+def test_messages_between_voter_hosts_round_trip_in_order(messages: tuple[PeerMessage, ...]) -> None:
     assert decode_peer_frame(one_frame(encode_peer_frame(messages))) == messages
 
 
 @given(strategies.link_messages)
-def test_messages_of_the_read_tree_in_their_order(messages: tuple[LinkMessage, ...]) -> None:
+def test_messages_of_the_read_tree_round_trip_in_order(messages: tuple[LinkMessage, ...]) -> None:
     assert decode_link_frame(one_frame(encode_link_frame(messages))) == messages
 
 
 @given(strategies.hellos)
-def test_a_hello(hello: Hello) -> None:
+def test_a_hello_round_trips(hello: Hello) -> None:
     assert decode_hello(encode_hello(hello)) == hello
 
 
 @given(strategies.machine_states)
-def test_the_state_of_a_machine(state: MachineState) -> None:
+def test_a_machine_state_round_trips(state: MachineState) -> None:
     assert decode_machine_state(encode_machine_state(state)) == state
 
 
 @given(strategies.shard_maps)
-def test_a_shard_map(shard_map: ShardMap) -> None:
+def test_a_shard_map_round_trips(shard_map: ShardMap) -> None:
     assert decode_shard_map(encode_shard_map(shard_map)) == shard_map
 
 
 @given(strategies.u64, strategies.u32, strategies.u64)
-def test_a_hard_state(term: int, vote: int, commit: int) -> None:
+def test_a_hard_state_round_trips(term: int, vote: int, commit: int) -> None:
     hard_state = HardState(term, vote, commit)
     assert decode_hard_state(encode_hard_state(hard_state)) == hard_state
 
 
 @given(strategies.data, strategies.u32, strategies.u64, strategies.u64)
-def test_an_identity(cluster_id: bytes, host: int, incarnation: int, nonce: int) -> None:
+def test_an_identity_round_trips(cluster_id: bytes, host: int, incarnation: int, nonce: int) -> None:
     identity = Identity(cluster_id, host, incarnation, nonce)
     assert decode_identity(encode_identity(identity)) == identity

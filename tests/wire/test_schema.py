@@ -1,4 +1,4 @@
-"""The schemas are the public protocol: documented, pinned, and in step with the program."""
+"""The schemas define the public protocol, so they must be documented, keep their ids, and agree with the code."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_everything_declared_has_a_comment_below_it(path: Path) -> None:
         ("client", "Consistency", Consistency, set()),
     ],
 )
-def test_enumerants_have_the_numbers_of_the_program(file: str, name: str, enum: type[IntEnum], unset: set[str]) -> None:
+def test_enumerants_match_the_python_enums(file: str, name: str, enum: type[IntEnum], unset: set[str]) -> None:
     in_schema = getattr(load(file), name).schema.enumerants
     snake = {
         re.sub(r"([A-Z])", r"_\1", word).upper(): number for word, number in in_schema.items() if word not in unset
@@ -63,7 +63,7 @@ def test_enumerants_have_the_numbers_of_the_program(file: str, name: str, enum: 
     assert snake == {member.name: member.value for member in enum}
 
 
-def test_the_constants_have_the_values_of_the_program() -> None:
+def test_constants_match_the_python_constants() -> None:
     assert load("common").magic == hello.MAGIC
     assert load("common").protocolVersion == hello.PROTOCOL_VERSION
 

@@ -1,4 +1,4 @@
-"""How a sender knows what has left: what the kernel tells, and what follows from it."""
+"""The kernel's count of unsent bytes, and the transmission delays that ``SendQueue`` derives from it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from shardraft.platform.tcp import unsent_bytes
 from shardraft.wire.send_queue import SendQueue
 
 
-def test_the_kernel_tells_what_the_other_side_has_no_room_for() -> None:
+def test_unsent_bytes_counts_what_the_receiver_has_no_buffer_space_for() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as ours:
         theirs, _ = listener.accept()
         with theirs:
@@ -26,24 +26,24 @@ def test_the_kernel_tells_what_the_other_side_has_no_room_for() -> None:
             assert unsent_bytes(ours.fileno()) < unsent
 
 
-def test_what_is_no_connection_holds_nothing_back(tmp_path: object) -> None:
+def test_a_regular_file_has_no_unsent_bytes(tmp_path: object) -> None:
     with open(f"{tmp_path}/file", "wb") as file:
         assert unsent_bytes(file.fileno()) == 0
 
 
-def test_what_had_not_left_at_the_last_look_left_later_than_that() -> None:
+def test_data_that_was_unsent_at_the_previous_poll_is_reported_as_delayed() -> None:
     queue = SendQueue()
     queue.sent(100, 10)
     queue.sent(1000, 20)
     queue.sent(100, 30)
-    assert queue.look(1100, 50) is None  # Nobody looked before.
+    assert queue.look(1100, 50) is None  # There is no previous poll to compare with.
     assert queue.look(600, 100) == (20, 50)
     assert queue.look(100, 150) == (20, 100)
     assert queue.look(0, 200) == (30, 150)
     assert queue.look(0, 250) is None
 
 
-def test_a_queue_that_does_not_move_tells_nothing() -> None:
+def test_a_stalled_queue_reports_no_delay() -> None:
     queue = SendQueue()
     queue.sent(1000, 10)
     assert queue.look(700, 50) is None
@@ -53,14 +53,14 @@ def test_a_queue_that_does_not_move_tells_nothing() -> None:
     assert queue.look(749, 200) == (10, 150)
 
 
-def test_what_left_between_two_looks_was_not_held_up() -> None:
+def test_data_transmitted_before_the_next_poll_is_not_reported_as_delayed() -> None:
     queue = SendQueue()
     for number in range(10):
         queue.sent(100, 100 * number)
         assert queue.look(0, 100 * number + 50) is None
 
 
-def test_a_socket_that_its_event_loop_has_closed_holds_nothing() -> None:
+def test_a_closed_socket_has_no_unsent_bytes() -> None:
     closed = socket.socket()
     closed.close()
     assert unsent_bytes(closed.fileno()) == 0

@@ -1,4 +1,4 @@
-"""What lies on the own disk: damage and newer formats end the process with a sentence that says what to do."""
+"""Stored records that are damaged or have a newer format raise a ``StorageError`` with advice for the operator."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def encoded(name: str) -> bytearray:
 
 
 @pytest.mark.parametrize("name", STORED)
-def test_any_single_flipped_bit_is_noticed(name: str) -> None:
+def test_any_single_flipped_bit_is_detected(name: str) -> None:
     original = encoded(name)
     for bit in range(8 * len(original)):
         damaged = original.copy()
@@ -31,13 +31,13 @@ def test_any_single_flipped_bit_is_noticed(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", STORED)
-def test_damage_is_refused_with_what_to_do_about_it(name: str) -> None:
+def test_the_error_for_a_damaged_record_advises_the_operator(name: str) -> None:
     with pytest.raises(StorageError, match=r"is damaged .*: do not start this host from this directory"):
         FORMATS[name].decode(b"")
 
 
 @pytest.mark.parametrize("name", STORED)
-def test_a_newer_format_is_refused_with_a_sentence(name: str) -> None:
+def test_the_error_for_a_newer_format_names_both_formats(name: str) -> None:
     newer = encoded(name)
     newer[4] = 2
     newer[:4] = struct.pack("<I", zlib.crc32(newer[4:]))
@@ -45,17 +45,17 @@ def test_a_newer_format_is_refused_with_a_sentence(name: str) -> None:
         FORMATS[name].decode(bytes(newer))
 
 
-def test_one_stored_thing_is_not_taken_for_another() -> None:
+def test_a_record_of_another_kind_is_refused() -> None:
     with pytest.raises(StorageError, match="the stored identity is damaged"):
         decode_identity(encode_hard_state(HardState(1, 1, 1)))
 
 
-def test_a_hard_state_of_another_length_is_refused() -> None:
+def test_a_hard_state_of_the_wrong_length_is_refused() -> None:
     longer = encode_hard_state(HardState(1, 1, 1)) + bytes(8)
     longer = struct.pack("<I", zlib.crc32(longer[4:])) + longer[4:]
     with pytest.raises(StorageError, match="the stored hard state is damaged"):
         decode_hard_state(longer)
 
 
-def test_a_hard_state_is_small_enough_for_every_turn() -> None:
+def test_a_hard_state_takes_32_bytes() -> None:
     assert len(encode_hard_state(HardState(2**62, 2**32 - 1, 2**62))) == 32

@@ -1,4 +1,4 @@
-"""Writes, batches and frames between hosts do without the Cap'n Proto library, but are never otherwise than by it."""
+"""The hand-written codecs for writes, batches and frames between hosts agree with the Cap'n Proto library."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ MESSAGES = (
 
 
 def request_of(request: WriteRequest) -> bytes:
-    """As the library writes it."""
+    """Encode ``request`` with the Cap'n Proto library."""
     message = load("client").Request.new_message(ROOM)
     message.requestId, message.shard = request.request_id, request.shard
     message.epoch, message.timeoutMs = request.epoch, request.timeout_ms
@@ -92,7 +92,7 @@ def batch_of(batch: Batch, *, head_last: bool = False) -> bytes:
 
 
 def slow_request(frame: bytes) -> Any:
-    """As the library reads it; None for what is no write."""
+    """Decode with the Cap'n Proto library. Returns None if the request is not a write."""
     message = open_message(load("client").Request, frame)
     if str(message.which()) != "write":
         return None
@@ -167,7 +167,7 @@ def test_a_frame_is_written_as_the_library_writes_it(messages: tuple[Any, ...]) 
 
 
 @given(strategies.link_messages)
-def test_a_frame_of_the_read_tree_is_quick_unless_it_holds_a_hello(messages: tuple[Any, ...]) -> None:
+def test_a_link_frame_uses_the_fast_decoder_unless_it_has_a_hello_or_referral(messages: tuple[Any, ...]) -> None:
     if not messages:
         return
     found = peer._decode_quickly(peer._LINK_FORM, peer._LINK_BY_NUMBER, peer.encode_link_frame(messages))
@@ -175,13 +175,13 @@ def test_a_frame_of_the_read_tree_is_quick_unless_it_holds_a_hello(messages: tup
     assert found == (None if slow else messages)
 
 
-def test_fields_in_another_order_are_read_as_well() -> None:
+def test_the_fast_decoder_accepts_fields_in_another_order() -> None:
     frame = batch_of(BATCH, head_last=True)
     assert frame != CODEC.encode_batch(BATCH)
     assert quick_batch(frame) == BATCH
 
 
-def test_fields_that_a_later_program_added_are_passed_over() -> None:
+def test_the_fast_decoder_ignores_fields_from_a_newer_version() -> None:
     layout = layout_of(load("client").Batch)
     places = {**layout.places, "later": len(layout.kinds) + 1}
     later = QuickWriter(Layout(layout.kinds + bytes((IN_BYTES, IN_BYTES)), places))
@@ -194,7 +194,7 @@ def test_fields_that_a_later_program_added_are_passed_over() -> None:
     assert (found.keys, found.values, found.conditions) == ([b"key"], [b"value"], ())
 
 
-def test_a_struct_of_an_earlier_program_has_none_of_the_later_fields() -> None:
+def test_fields_that_an_older_version_lacks_are_read_as_empty() -> None:
     earlier = Layout(bytes((IN_BYTES,)), {"first": 0})
     later = Layout(bytes((IN_BYTES, OF_POINTERS, IN_BYTES)), {"first": 0, "second": 1, "third": 2})
     reader = QuickReader(later, QuickWriter(earlier).framed())
@@ -218,12 +218,13 @@ def test_fields_that_together_are_larger_than_their_message_are_left_to_the_libr
     writer.put_data("first", bytes(1000))
     message = bytearray(writer.framed())
     offset, target = struct.unpack_from("<iI", message, 16)
-    struct.pack_into("<iI", message, 24, offset - (1 << 2), target)  # The second is where the first is.
+    # Make the second field point to the first field's data.
+    struct.pack_into("<iI", message, 24, offset - (1 << 2), target)
     with pytest.raises(OtherLayout):
         QuickReader(layout, bytes(message))
 
 
-def test_a_list_of_more_items_than_are_wanted_is_left_to_the_library() -> None:
+def test_a_list_above_the_item_limit_is_left_to_the_library() -> None:
     layout = Layout(bytes((OF_POINTERS,)), {"items": 0})
     for count, items_max in ((3, 3), (ITEMS_MAX, ITEMS_MAX)):
         writer = QuickWriter(layout)
@@ -236,7 +237,7 @@ def test_a_list_of_more_items_than_are_wanted_is_left_to_the_library() -> None:
             QuickReader(layout, writer.framed()).items("items", items_max)
 
 
-def test_a_struct_with_numbers_in_it_has_no_such_layout() -> None:
+def test_layout_of_rejects_a_struct_with_a_data_section() -> None:
     with pytest.raises(AssertionError, match="numbers"):
         layout_of(load("client").Request)
 
@@ -250,7 +251,7 @@ FORMS: list[tuple[bytes, Callable[[bytes], Any], Callable[[bytes], Any], Callabl
 
 
 def outcome(read: Callable[[bytes], Any], frame: bytes) -> Any:
-    """What was read, or that it was refused."""
+    """Return the decoded value, or "refused" if decoding raises an expected error."""
     try:
         return read(frame)
     except (*MALFORMED, ProtocolError, InvalidArgument):
@@ -258,7 +259,7 @@ def outcome(read: Callable[[bytes], Any], frame: bytes) -> Any:
 
 
 def damage(original: bytes, chance: random.Random) -> bytes:
-    """Flip a bit, or let a pointer point elsewhere, at more or less, at something else, or where another points."""
+    """Flip a bit, or change a pointer's offset, length or element type, or redirect it to another pointer's target."""
     damaged = bytearray(original)
     if chance.random() < 0.5:
         damaged[chance.randrange(len(damaged))] ^= 1 << chance.randrange(8)
@@ -285,7 +286,7 @@ def damage(original: bytes, chance: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize("place", range(len(FORMS)))
-def test_what_damage_makes_of_a_message_is_what_the_library_reads(place: int) -> None:
+def test_the_fast_decoder_agrees_with_the_library_on_damaged_messages(place: int) -> None:
     original, quick, slow, door = FORMS[place]
     chance, agreed = random.Random(place), 0
     for _ in range(FLIPS):
