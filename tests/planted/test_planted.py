@@ -241,7 +241,7 @@ def harmless(old: str, new: str) -> PlantedBug:
     return PlantedBug("harmless", "none.", "nothing.", ("election safety",), "--shards 1 --seconds 1", (hunk,))
 
 
-DOCSTRING = '    """What the votes that have come in so far decide."""'
+DOCSTRING = '    """The outcome of an election, given the votes received so far."""'
 
 
 def test_a_patch_for_other_lines_is_refused(tmp_path: Path) -> None:
