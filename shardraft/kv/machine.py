@@ -185,11 +185,6 @@ class ShardStateMachine:
     def session_count(self) -> int:
         return len(self._sessions)
 
-    @property
-    def results_bytes(self) -> int:
-        """The approximate stored size of the sessions and their results."""
-        return self._sessions.size_bytes
-
     def state(self) -> MachineState:
         """Return the state as of ``last_applied``. The cost grows with the number of sessions."""
         return MachineState(

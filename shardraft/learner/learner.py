@@ -275,11 +275,6 @@ class Learner:
         """The current shard map, or None if this learner has never received one."""
         return self._sources.shard_map
 
-    @property
-    def is_attached(self) -> bool:
-        """Whether the learner has an open link, other than as a guest, on which a parent has sent its hello."""
-        return self.parent != NO_HOST
-
     def is_linked_by(self, connection: int) -> bool:
         """Returns whether ``connection`` is one that this learner opened to a parent or as a guest."""
         return connection in self._links

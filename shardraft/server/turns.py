@@ -44,7 +44,6 @@ class Network:
         """The outbound connection to each peer that is currently connected."""
         self.connections: dict[int, Closable] = {}
         """The connections of clients, children and parents, by connection number."""
-        self.frames_dropped = 0
 
     def send(self, messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...]) -> None:
         """Send each peer its messages in one frame. A frame that does not fit is dropped, and Raft retries."""
@@ -53,8 +52,8 @@ class Network:
             by_host[host] = by_host[host] + of_host if host in by_host else of_host
         for host, of_host in by_host.items():
             peer = self.peers.get(host)
-            if peer is None or not peer.send(encode_peer_frame(of_host) if of_host else SIGN_OF_LIFE):
-                self.frames_dropped += 1
+            if peer is not None:
+                peer.send(encode_peer_frame(of_host) if of_host else SIGN_OF_LIFE)
 
     def send_links(self, messages: tuple[tuple[int, tuple[LinkMessage, ...]], ...]) -> None:
         """Send messages to parents and children.

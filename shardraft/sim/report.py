@@ -6,15 +6,12 @@ from typing import Final
 
 import attrs
 
-from shardraft.sim.faults.crash_points import Point
-
+# Effects that a fault may have, depending on its timing. Reports count them among the faults.
 TORN: Final = "torn batch"
 STOPPED: Final = "stop at a damaged record"
 FULL: Final = "stop at a full disk"
 REFUSED: Final = "refusal of a disk"
 SENT_BY_FOLLOWER: Final = "copy sent by a follower"
-HAPPENINGS: Final = (TORN, STOPPED, REFUSED, SENT_BY_FOLLOWER, *[point.crash for point in Point])
-"""Effects that a fault may have, depending on its timing. ``World.effect_counts`` counts them."""
 
 
 @attrs.frozen(slots=True, kw_only=True)

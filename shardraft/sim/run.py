@@ -44,20 +44,6 @@ RUNS_MAX: Final = 200
 """The maximum number of simulations that ``shrink`` runs. It then returns the smallest failing one so far."""
 
 
-def run_seed(
-    seed: int,
-    *,
-    hosts: int = 3,
-    shards: int = 2,
-    learners: tuple[int, ...] = (1, 1),
-    seconds: float = 20.0,
-    verbose: bool = False,
-) -> Report:
-    """Run one seed; ``verbose`` prints every event. Raises ``SimulationFailure``."""
-    options = SimulationOptions(seed=seed, hosts=hosts, shards=shards, learners=learners, seconds=seconds)
-    return simulate(options, listener=print if verbose else None)
-
-
 def simulate(options: SimulationOptions, progress: Progress | None = None, listener: Listener | None = None) -> Report:
     """Run one simulation and report what was checked.
 

@@ -169,11 +169,6 @@ class Trace:
         return self._hash.hexdigest()
 
 
-def flatten(value: object) -> Any:
-    """Convert ``value`` to nested tuples of numbers and bytes. Equal values give equal results."""
-    return _FLATTENERS[type(value)](value)
-
-
 class _Flatteners(dict[type, Callable[[Any], Any]]):
     """The flattening function of each class, created on first use."""
 

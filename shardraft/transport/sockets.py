@@ -53,7 +53,7 @@ def _is_loopback(host: str) -> bool:
 
 
 async def open_listeners(endpoint: Endpoint, *, insecure: bool = False) -> list[trio.SocketListener]:
-    """Listen on every address of ``endpoint``. Port 0 selects a free port (see ``bound_endpoint``).
+    """Listen on every address of ``endpoint``. Port 0 selects a free port.
 
     Raises ``InvalidArgument`` as ``check_listen_address`` does, and ``OSError`` if the port is in use.
     """
@@ -85,12 +85,6 @@ class EagerListener(trio.abc.Listener[trio.SocketStream]):
     async def aclose(self) -> None:
         self._socket.close()
         await self._listener.aclose()
-
-
-def bound_endpoint(listener: trio.SocketListener) -> Endpoint:
-    """Return the address that ``listener`` is bound to."""
-    address = listener.socket.getsockname()
-    return Endpoint(address[0], address[1])
 
 
 async def connect_tcp(endpoint: Endpoint) -> trio.SocketStream:

@@ -62,14 +62,6 @@ class _Columns:
     revisions: bytes
 
 
-def encode_hard_state(hard_state: HardState) -> bytes:
-    """Encode the 32-byte hard state record of the log format that predates segments (docs/storage.md, "The log")."""
-    body = _HARD_STATE_BODY.pack(
-        FORMAT_VERSION, _HARD_STATE, 0, hard_state.current_term, hard_state.commit_index, hard_state.voted_for, 0
-    )
-    return _CHECKSUM.pack(crc32(body)) + body
-
-
 def decode_hard_state(stored: bytes) -> HardState:
     _check_envelope(stored, _HARD_STATE)
     if len(stored) != _HARD_STATE_WHOLE.size:

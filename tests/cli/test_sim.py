@@ -12,9 +12,9 @@ import pytest
 
 from shardraft.cli import main
 from shardraft.sim.failure import SimulationFailure
-from shardraft.sim.report import HAPPENINGS
 from shardraft.sim.run import Shrunk
 from tests.dev_cluster import SHARDRAFT
+from tests.sim.effects import FAULT_EFFECTS
 
 Captured = pytest.CaptureFixture[str]
 SHORT = ("sim", "--seed", "7", "--hosts", "3", "--seconds", "2")
@@ -97,7 +97,7 @@ def test_kinds_limits_the_kinds_of_faults(capsys: Captured) -> None:
     assert main.run(["sim", "--seed", "3", "--seconds", "10", "--kinds", "crash leader, flap", "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
     assert report["faults"] > 0
-    assert set(report["faults_by_kind"]) - set(HAPPENINGS) == {"crash leader", "flap"}
+    assert set(report["faults_by_kind"]) - set(FAULT_EFFECTS) == {"crash leader", "flap"}
 
 
 def test_the_replay_command_includes_kinds_and_spares(monkeypatch: pytest.MonkeyPatch, capsys: Captured) -> None:

@@ -146,7 +146,6 @@ def test_the_leader_sends_the_snapshot_at_once_if_the_source_is_at_its_transfer_
 
 def test_a_transfer_resumes_after_the_link_to_the_source_recovers() -> None:
     story = Orders(attrs.evolve(SLOW, snapshot_chunk_bytes=500))
-    story.slow.store = story.slow.store
     story.come_back()
     while len(story.sent) < 3:
         story.cluster.run(0.1)

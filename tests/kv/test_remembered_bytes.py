@@ -25,7 +25,7 @@ def stored_bytes(replica: Replica) -> int:
 def fill(replica: Replica) -> None:
     """Write batches in one session until its results reach ``session_results_bytes_max``."""
     sequence = 0
-    while replica.machine.results_bytes < LIMITS.session_results_bytes_max:
+    while replica.machine._sessions.size_bytes < LIMITS.session_results_bytes_max:
         replica.write(*[put(b"%d" % number) for number in range(50)], sequence=sequence)
         sequence += 1
 
@@ -44,9 +44,9 @@ def test_results_bytes_matches_the_encoded_size_of_the_sessions(seed: int) -> No
         replica.apply(batch_of(*operations, sequence=sequence, session=session, answered_below=answered_below))
         if random.random() < 0.05:
             replica.expire(replica.time_us - 200_000_000)
-        assert abs(stored_bytes(replica) - replica.machine.results_bytes) < 48
+        assert abs(stored_bytes(replica) - replica.machine._sessions.size_bytes) < 48
     replica.machine.restore(replica.machine.state())
-    assert abs(stored_bytes(replica) - replica.machine.results_bytes) < 48
+    assert abs(stored_bytes(replica) - replica.machine._sessions.size_bytes) < 48
 
 
 def test_at_the_results_limit_new_sessions_are_refused_and_existing_ones_are_served() -> None:
@@ -68,4 +68,4 @@ def test_idle_sessions_expire_early_when_results_are_large() -> None:
     before_us = replica.machine.expirable_before(later_us)
     assert before_us is not None
     assert replica.expire(before_us) == 1
-    assert replica.machine.results_bytes == 0
+    assert replica.machine._sessions.size_bytes == 0

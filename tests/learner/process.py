@@ -30,7 +30,7 @@ from shardraft.raft.entry import Entry
 from shardraft.raft.log import RaftLog
 from shardraft.raft.ready import LogSummary, LogWrite
 from shardraft.shards.shard_map import HostAddress, ShardMap
-from shardraft.types import HostId, Index, ShardId, Term
+from shardraft.types import NO_HOST, HostId, Index, ShardId, Term
 
 SHARDS: tuple[ShardId, ...] = (1, 2)
 SHARD_MAP = ShardMap.bootstrap(b"c" * 16, (HostAddress(1, "one:1"),), shards=len(SHARDS))
@@ -358,7 +358,7 @@ class Process:
         assert reply is not None
         self.learner.snapshot_installed(shard)
         self.feed.committed(shard, command.index)
-        if self.learner.is_attached:
+        if self.learner.parent != NO_HOST:
             self.send(self.link_up, (reply,))
 
     def store_snapshot(self, replica: Replica, command: InstallSnapshot) -> None:

@@ -21,7 +21,7 @@ from shardraft.learner.messages import (
 )
 from shardraft.learner.ready import Following, LearnerReady
 from shardraft.shards.shard_map import HostAddress, ShardMap
-from shardraft.types import FEATURE_LEVEL, Index
+from shardraft.types import FEATURE_LEVEL, NO_HOST, Index
 from tests.learner.logs import SHARD, ListLog, ListShard, entries, entry
 
 US, PARENT, GRANDPARENT = 50, 20, 1
@@ -91,7 +91,7 @@ def test_a_learner_sends_its_hello_first_and_attaches_after_the_reply() -> None:
     child.shard.applied_hash = 0xABC
     child.connect()
     assert child.said == [ChildHello(US, "us:1", (), FEATURE_LEVEL, 1_000)]
-    assert not child.learner.is_attached
+    assert child.learner.parent == NO_HOST
     child.hear(HELLO)
     assert child.said[1:] == [Attach(SHARD, 5, 1, 0xABC, 3)]
     assert child.learner.parent == PARENT
@@ -126,7 +126,7 @@ def test_a_learner_disconnects_if_it_is_in_its_parents_path() -> None:
     child.connect()
     child.hear(ParentHello(PARENT, 2, (GRANDPARENT, US, PARENT), SHARD_MAP))
     assert child.ready.closes == (1,)
-    assert not child.learner.is_attached
+    assert child.learner.parent == NO_HOST
     assert child.learner.hello is None
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.learner.messages import FeedEntries
+from shardraft.types import NO_HOST
 from tests.learner.process import SHARDS, Link
 from tests.learner.tree import Tree
 
@@ -185,7 +186,7 @@ def test_grandchildren_stay_attached_while_their_parent_is_disconnected() -> Non
         tree.now_us += 50_000
         run_links(tree, doubling=0.0)
         run_processes(tree)
-    assert not tree.processes[2].learner.is_attached
+    assert tree.processes[2].learner.parent == NO_HOST
     assert [tree.processes[host].learner.parent for host in (4, 5)] == attached == [2, 2]
 
 

@@ -16,6 +16,7 @@ from shardraft_router.core import ReadGroup, RouterLimits
 from shardraft_router.core.calls import UNPROVED_US
 from shardraft_router.core.prefix_deletion import PrefixDeletion
 from tests.router.cluster import FakeCluster, World, learner_at
+from tests.router.scanning import start_scan
 
 
 def fill(seen: World, keys: list[bytes]) -> None:
@@ -37,7 +38,9 @@ def scan(
     between: Callable[[], object] = lambda: None,
 ) -> list[tuple[bytes, bytes]]:
     """Run a scan to its end and return its entries. ``between`` is called before each wait."""
-    cursor = seen.core.scan(prefix=prefix, start=start, end=end, limit=limit, ordered=ordered, consistency=consistency)
+    cursor = start_scan(
+        seen.core, prefix=prefix, start=start, end=end, limit=limit, ordered=ordered, consistency=consistency
+    )
     entries: list[tuple[bytes, bytes]] = []
     while True:
         while (call := cursor.step(seen.deadline())) is not None:
@@ -168,8 +171,8 @@ def test_a_key_present_throughout_appears_exactly_once_though_shards_split_meanw
 def test_a_merged_scan_returns_the_revision_that_matches_each_value() -> None:
     world = World(FakeCluster(shards=2), limits=RouterLimits(page_entries_max=2)).ready()
     fill(world, KEYS)
-    cursor = world.core.scan(
-        prefix=b"", start=None, end=None, limit=3, ordered=True, consistency=Consistency.LINEARIZABLE
+    cursor = start_scan(
+        world.core, prefix=b"", start=None, end=None, limit=3, ordered=True, consistency=Consistency.LINEARIZABLE
     )
     while (call := cursor.step(world.deadline())) is not None:
         if isinstance(call, ReadGroup):  # The keys are listed, the values not yet read.
@@ -199,8 +202,8 @@ def test_a_scan_continues_after_an_empty_page() -> None:
 def test_pages_are_prefetched_up_to_pages_in_flight_max() -> None:
     world = World(FakeCluster(shards=8), limits=RouterLimits(pages_in_flight_max=5)).ready()
     fill(world, KEYS)
-    cursor = world.core.scan(
-        prefix=b"a/", start=None, end=None, limit=None, ordered=False, consistency=Consistency.LINEARIZABLE
+    cursor = start_scan(
+        world.core, prefix=b"a/", start=None, end=None, limit=None, ordered=False, consistency=Consistency.LINEARIZABLE
     )
     world.holding = True
     assert cursor.step(world.deadline()) is not None
@@ -241,8 +244,8 @@ def test_a_page_that_fails_ends_the_scan_with_its_error(ordered: bool) -> None:
     world = World(FakeCluster(shards=2)).ready()
     fill(world, KEYS)
     world.cluster.lead(0)
-    cursor = world.core.scan(
-        prefix=b"", start=None, end=None, limit=None, ordered=ordered, consistency=Consistency.LINEARIZABLE
+    cursor = start_scan(
+        world.core, prefix=b"", start=None, end=None, limit=None, ordered=ordered, consistency=Consistency.LINEARIZABLE
     )
     call = cursor.step(world.deadline(0.5))
     assert call is not None
@@ -264,7 +267,9 @@ def test_a_result_from_several_shards_has_the_age_of_its_oldest_reply(oldest_us:
 
     seen = World(Aged(shards=3)).ready()
     group = seen.core.read_many(KEYS, Consistency.STALE, seen.deadline())
-    cursor = seen.core.scan(prefix=b"k", start=None, end=None, limit=None, ordered=True, consistency=Consistency.STALE)
+    cursor = start_scan(
+        seen.core, prefix=b"k", start=None, end=None, limit=None, ordered=True, consistency=Consistency.STALE
+    )
     while cursor.step(seen.deadline()) is not None:
         seen.settle()
     expected = UNPROVED_US if oldest_us is None else pytest.approx(seen.now_us - oldest_us, abs=100)
@@ -273,8 +278,8 @@ def test_a_result_from_several_shards_has_the_age_of_its_oldest_reply(oldest_us:
 
 @pytest.mark.parametrize("ordered", [True, False])
 def test_time_spent_by_the_consumer_does_not_count_against_the_timeout(seen, ordered):
-    cursor = seen.core.scan(
-        prefix=b"", start=None, end=None, limit=None, ordered=ordered, consistency=Consistency.LINEARIZABLE
+    cursor = start_scan(
+        seen.core, prefix=b"", start=None, end=None, limit=None, ordered=ordered, consistency=Consistency.LINEARIZABLE
     )
     found = []
     while not cursor.finished:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -103,8 +104,8 @@ def test_ctrl_c_while_connecting_is_raised_in_the_main_task_and_the_router_conti
 
 @pytest.mark.anyio
 async def test_opening_does_not_wait_for_a_connection() -> None:
-    with anyio.fail_after(1):
-        async with open_router(["127.0.0.1:1", "192.0.2.1:7001"]):
+    with socket.create_server(("127.0.0.1", 0)) as silent, anyio.fail_after(1):
+        async with open_router([f"127.0.0.1:{silent.getsockname()[1]}"]):
             pass
 
 

@@ -13,9 +13,9 @@ from shardraft.errors import Conflict, Overloaded, ShardraftError
 from shardraft.host.events import Event, RequestReceived
 from shardraft.requests import AddressRequest
 from shardraft.server.joining import CHECKS_AT_ONCE_MAX, AddressChecks
-from shardraft.transport.sockets import bound_endpoint
 from shardraft.types import Identity
 from shardraft.wire.hello import HelloReply, encode_hello_reply
+from tests.transport.streams import bound_endpoint
 
 pytestmark = pytest.mark.trio
 HERE = Identity(b"c" * 16, 1, 1, 1)

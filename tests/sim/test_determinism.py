@@ -6,7 +6,11 @@ import os
 import subprocess
 import sys
 
-PROGRAM = "from shardraft.sim.run import run_seed; print(run_seed({seed}, seconds=10.0).trace_hash)"
+PROGRAM = """
+from shardraft.sim.options import SimulationOptions
+from shardraft.sim.run import simulate
+print(simulate(SimulationOptions(seed={seed}, seconds=10.0)).trace_hash)
+"""
 
 
 def trace_hash(seed: int, hash_seed: str) -> str:

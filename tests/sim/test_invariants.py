@@ -27,7 +27,7 @@ from shardraft.raft.messages import (
 from shardraft.raft.ready import BecameLeader, HardState, LogWrite, Ready
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.options import SimulationOptions
-from shardraft.sim.run import Simulation, run_seed
+from shardraft.sim.run import Simulation, simulate
 from shardraft.sim.store import SimStore
 from shardraft.sim.world import World
 from shardraft.types import HostId
@@ -362,7 +362,7 @@ def test_an_unexpected_exception_is_a_failure_with_a_replay_command(monkeypatch:
 
     monkeypatch.setattr(RaftLog, "add", bug)
     with pytest.raises(SimulationFailure) as caught:
-        run_seed(12, hosts=5, shards=3, learners=(), seconds=7)
+        simulate(SimulationOptions(seed=12, hosts=5, shards=3, learners=(), seconds=7))
     assert caught.value.reason == "KeyError: 'a bug'"
     assert caught.value.replay == "shardraft sim --seed 12 --hosts 5 --seconds 7 --shards 3 --learners 0"
     assert caught.value.replay in str(caught.value)

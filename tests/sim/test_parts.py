@@ -21,7 +21,7 @@ from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.clock import Agenda, DriftingClock, drawing
 from shardraft.sim.codec import PlainCodec
 from shardraft.sim.network import LinkQuality, Network, StreamEnd
-from shardraft.sim.trace import Trace, flatten
+from shardraft.sim.trace import _FLATTENERS, Trace
 
 SESSION = b"s" * 16
 SHARD_MAP = ShardMap.bootstrap(b"c" * 16, (HostAddress(1, "h1:1"),), 1)
@@ -276,6 +276,9 @@ def test_equal_traces_have_equal_hashes_and_different_traces_do_not() -> None:
 
 
 def test_flatten_reduces_a_value_to_numbers_and_bytes() -> None:
+    def flatten(value):
+        return _FLATTENERS[type(value)](value)
+
     assert flatten(HardState(1, 2, 3))[1:] == (1, 2, 3)
     assert flatten([b"k", None, "text", True]) == (b"k", None, b"text", 1)
     assert flatten(NotLeader(applied="unknown")) == (1, b"unknown")

@@ -9,9 +9,10 @@ import pytest
 
 from shardraft.sim.faults.schedule import Faults, name_of
 from shardraft.sim.options import SimulationOptions
-from shardraft.sim.report import HAPPENINGS, Report
-from shardraft.sim.run import RECOVERY_ELECTION_TIMEOUTS_MAX, run_seed, simulate
+from shardraft.sim.report import Report
+from shardraft.sim.run import RECOVERY_ELECTION_TIMEOUTS_MAX, simulate
 from shardraft.sim.world import World
+from tests.sim.effects import FAULT_EFFECTS
 
 SEEDS = 200
 SEEDS_PER_TEST = 5
@@ -49,7 +50,9 @@ def every_kind() -> set[str]:
     timing.
     """
     world = World(SimulationOptions(seed=0))
-    return {name_of(fault) for fault in Faults(world).kinds()} | set(HAPPENINGS) | {"loss", "doubling", "late frames"}
+    return (
+        {name_of(fault) for fault in Faults(world).kinds()} | set(FAULT_EFFECTS) | {"loss", "doubling", "late frames"}
+    )
 
 
 def kinds_in(report: Report) -> set[str]:
@@ -62,7 +65,7 @@ def kinds_in(report: Report) -> set[str]:
 def test_invariants_hold_and_the_seeds_together_cover_every_kind_of_fault(first: int, kinds_seen: Path) -> None:
     kinds: set[str] = set()
     for seed in range(first, first + SEEDS_PER_TEST):
-        report = run_seed(seed, seconds=14.0)
+        report = simulate(SimulationOptions(seed=seed, seconds=14.0))
         must_have_been_tested(report)
         kinds |= kinds_in(report)
     if (seed := first // SEEDS_PER_TEST) in SNAPSHOT_SEEDS:
@@ -79,9 +82,9 @@ def test_invariants_hold_and_the_seeds_together_cover_every_kind_of_fault(first:
 
 def test_invariants_hold_with_five_voters() -> None:
     for seed in range(3):
-        must_have_been_tested(run_seed(seed, hosts=5, shards=3, learners=(2, 2), seconds=10.0))
+        must_have_been_tested(simulate(SimulationOptions(seed=seed, hosts=5, shards=3, learners=(2, 2), seconds=10.0)))
 
 
 def test_invariants_hold_with_a_single_voter() -> None:
     for seed in range(3):
-        assert run_seed(seed, hosts=1, shards=1, learners=(1,), seconds=10.0).acknowledged > 0
+        assert simulate(SimulationOptions(seed=seed, hosts=1, shards=1, learners=(1,), seconds=10.0)).acknowledged > 0

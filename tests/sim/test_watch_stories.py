@@ -15,6 +15,7 @@ from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.watches.cohorts import Watcher
+from tests.router.scanning import start_scan
 from tests.sim.cluster import Cluster
 
 LEARNER = 101
@@ -75,8 +76,14 @@ def test_a_small_prefix_takes_one_request_for_each_shard() -> None:
     client.pump()
     cluster.wait(written)
     scans = requests_to(cluster, 1, ScanRequest)
-    scan = client.core.scan(
-        prefix=b"config/", start=None, end=None, limit=None, ordered=True, consistency=Consistency.LINEARIZABLE
+    scan = start_scan(
+        client.core,
+        prefix=b"config/",
+        start=None,
+        end=None,
+        limit=None,
+        ordered=True,
+        consistency=Consistency.LINEARIZABLE,
     )
     while (call := scan.step(client.clock.now_us() + 10_000_000)) is not None:
         client.pump()

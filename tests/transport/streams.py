@@ -13,6 +13,7 @@ from shardraft.requests import StatusRequest
 from shardraft.transport.connection import Connection
 from shardraft.transport.listener import Handler, Listener
 from shardraft.transport.log_events import TransportLogEvent
+from shardraft.types import Endpoint
 from shardraft.wire.client import encode_request
 from shardraft.wire.hello import Hello, HelloReply, Role, decode_hello_reply, encode_hello
 
@@ -105,3 +106,9 @@ def server_in(
     log_events: list[TransportLogEvent] = []
     listener = Listener(admit_everybody, handle, limits=limits or Limits(), timing=timing, record=log_events.append)
     return Server(nursery, listener, log_events)
+
+
+def bound_endpoint(listener: trio.SocketListener) -> Endpoint:
+    """Return the address that ``listener`` is bound to."""
+    address = listener.socket.getsockname()
+    return Endpoint(address[0], address[1])

@@ -11,12 +11,12 @@ from shardraft.errors import DeadlineExceeded, ErrorCode, InvalidArgument, Proto
 from shardraft.requests import ErrorReply
 from shardraft.transport.connection import Connection
 from shardraft.transport.log_events import ConnectionRefused, HandlerFailed
-from shardraft.transport.sockets import bound_endpoint, check_listen_address, connect_tcp, open_listeners
+from shardraft.transport.sockets import check_listen_address, connect_tcp, open_listeners
 from shardraft.types import Endpoint
 from shardraft.wire.client import decode_reply
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import Hello, HelloReply, Role, decode_hello_reply, encode_hello
-from tests.transport.streams import FRAMES, TIMING, NobodyCalls, echo, read_to_end, server_in
+from tests.transport.streams import FRAMES, TIMING, NobodyCalls, bound_endpoint, echo, read_to_end, server_in
 
 pytestmark = pytest.mark.trio
 

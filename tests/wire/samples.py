@@ -153,11 +153,11 @@ from shardraft.wire.stored import (
     decode_identity,
     decode_machine_state,
     decode_shard_map,
-    encode_hard_state,
     encode_identity,
     encode_machine_state,
     encode_shard_map,
 )
+from tests.wire.hard_state import encode_hard_state
 
 CLUSTER: Final = bytes(range(16))
 SESSION: Final = bytes(range(16, 32))

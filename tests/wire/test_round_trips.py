@@ -20,12 +20,12 @@ from shardraft.wire.stored import (
     decode_identity,
     decode_machine_state,
     decode_shard_map,
-    encode_hard_state,
     encode_identity,
     encode_machine_state,
     encode_shard_map,
 )
 from tests.wire import strategies
+from tests.wire.hard_state import encode_hard_state
 
 
 def one_frame(encoded: bytes) -> bytes:

@@ -9,7 +9,8 @@ import pytest
 
 from shardraft.errors import StorageError
 from shardraft.raft.ready import HardState
-from shardraft.wire.stored import decode_hard_state, decode_identity, encode_hard_state
+from shardraft.wire.stored import decode_hard_state, decode_identity
+from tests.wire.hard_state import encode_hard_state
 from tests.wire.samples import FORMATS
 
 STORED = ("hard_state", "identity", "machine_state", "shard_map")

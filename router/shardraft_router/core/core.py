@@ -39,7 +39,6 @@ from shardraft_router.core.reads import ReadWave
 from shardraft_router.core.routing.host_calls import HostAttempt, HostCalls, MapSource
 from shardraft_router.core.routing.links import Attempt, Link, Links, LinkState
 from shardraft_router.core.routing.replicas import Replicas
-from shardraft_router.core.scans import Scan, plan_scan, wanted_range
 from shardraft_router.core.tasks import CoreTasks
 from shardraft_router.core.transactions.reservations import ReserveAttempt
 from shardraft_router.core.transactions.runs import Transactions
@@ -229,21 +228,6 @@ class RouterCore:
         call = Call(deadline_us)
         self._start(call)
         return call
-
-    def scan(
-        self,
-        *,
-        prefix: bytes,
-        start: bytes | None,
-        end: bytes | None,
-        limit: int | None,
-        ordered: bool,
-        consistency: Freshness,
-    ) -> Scan:
-        """Plan a scan of user keys. The shard map must be known."""
-        assert self._lanes is not None, "a scan is planned on a shard map"
-        wanted = wanted_range(prefix, start, end)
-        return plan_scan(self, self._lanes.shard_map, wanted, ordered, limit, consistency)
 
     def submit_page(self, call: PageCall) -> None:
         """Read one page of a scan."""
