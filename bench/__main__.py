@@ -45,7 +45,11 @@ def main(arguments: list[str] | None = None) -> int:
         print(sentence)
     directory = Path(tempfile.mkdtemp(prefix="run-", dir=out))
     outcomes = run_blocks(
-        plan, systems, directory, seconds_max=60 * scale.minutes_max, report=lambda *seen: _say(len(plan), *seen)
+        plan,
+        systems,
+        directory,
+        seconds_max=60 * scale.minutes_max,
+        report=lambda *seen: _print_progress(len(plan), *seen),
     )
     results = Results(outcomes)
     minutes = (time.monotonic() - begun) / 60
@@ -88,7 +92,7 @@ def usable(systems: dict[str, System], wanted: list[str]) -> tuple[dict[str, Sys
     return found, sentences
 
 
-def _say(blocks: int, block: Block, outcome: Outcome) -> None:
+def _print_progress(blocks: int, block: Block, outcome: Outcome) -> None:
     """Print one line for a finished row, so that a long run shows progress."""
     found = outcome.measurement
     what = f"FAILED: {outcome.failure}" if found is None else "done"

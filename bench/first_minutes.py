@@ -49,7 +49,7 @@ def start_etcd(stack: ExitStack) -> Putting:
 
     servers = EtcdServers(Path(stack.enter_context(tempfile.TemporaryDirectory())), Cluster())
     stack.callback(servers.stop)
-    leader = servers.endpoints[asyncio.run(asyncio.wait_for(servers.wait_until_whole(), 30))]
+    leader = servers.endpoints[asyncio.run(asyncio.wait_for(servers.wait_until_healthy(), 30))]
     put = stack.enter_context(grpc.insecure_channel(leader)).unary_unary(etcd_messages.PUT)
     return lambda key, value: put(etcd_messages.put_request(key, value))
 

@@ -34,7 +34,7 @@ class Sent:
 
     frames: int = 0
     octets: int = 0
-    copies: Counter[HostId] = attrs.field(factory=Counter)
+    snapshots: Counter[HostId] = attrs.field(factory=Counter)
     """The number of snapshot transfers started by each process of the cluster."""
 
     def add(self, frame: bytes) -> None:
@@ -54,7 +54,9 @@ def count_sent(cluster: Cluster, host: HostId) -> Sent:
 
     def count_turn(process: Process, turn: Turn) -> None:
         for _, messages in turn.link_messages:
-            sent.copies[process.node] += sum(isinstance(each, SnapshotChunk) and not each.number for each in messages)
+            sent.snapshots[process.node] += sum(
+                isinstance(each, SnapshotChunk) and not each.number for each in messages
+            )
             if process.node == host:
                 sent.add(encode_link_frame(messages))
         turn_begun(process, turn)
@@ -97,12 +99,12 @@ def cold_start(tiers: tuple[int, ...]) -> tuple[int, int]:
     for number in range(40):
         cluster.write(b"k%d" % number, b"v" * 500)
     cluster.run(seconds=1)
-    copies = count_sent(cluster, 0).copies
+    snapshots = count_sent(cluster, 0).snapshots
     cluster.restart(*cluster.learners())
     cluster.settle()
     assert cluster.get_everywhere(b"k0") == b"v" * 500
-    by_voters = sum(copies[host] for host in cluster.members())
-    return by_voters, copies.total() - by_voters
+    by_voters = sum(snapshots[host] for host in cluster.members())
+    return by_voters, snapshots.total() - by_voters
 
 
 def idle_turns() -> list[float]:

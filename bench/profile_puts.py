@@ -102,8 +102,8 @@ async def _sample(roles: dict[str, int], put: Operation, options: argparse.Names
         for thread, (total, counts) in stacks_by_thread(path.read_text()).items():
             print(f"{role}, {thread}: share of its {total} samples, callees included")
             # Skip functions that appear in every sample: they only start the thread.
-            telling = [(function, count) for function, count in counts.most_common() if count < total]
-            for function, count in telling[:FUNCTIONS_SHOWN]:
+            informative = [(function, count) for function, count in counts.most_common() if count < total]
+            for function, count in informative[:FUNCTIONS_SHOWN]:
                 print(f"  {count / total:6.1%}  {function}")
 
 

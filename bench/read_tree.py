@@ -48,7 +48,7 @@ ROUNDS = 5
 
 
 @attrs.frozen
-class Door:
+class Connection:
     """A client connected to one server process of any of the systems."""
 
     put: Callable[[bytes, bytes], Awaitable[object]]
@@ -57,7 +57,7 @@ class Door:
 
 
 @asynccontextmanager
-async def door_to(system: str, endpoint: str) -> AsyncIterator[Door]:
+async def connect_to(system: str, endpoint: str) -> AsyncIterator[Connection]:
     if system in ("shardraft", "follower"):
         async with open_router([endpoint]) as router:
             router.prefer(endpoint)
@@ -66,7 +66,7 @@ async def door_to(system: str, endpoint: str) -> AsyncIterator[Door]:
                 reading = await router.read(KEY, policy=Stale())
                 return reading.value if reading.served_by == endpoint else None
 
-            yield Door(router.put, read, router)
+            yield Connection(router.put, read, router)
     elif system == "etcd":
         import grpc
 
@@ -77,12 +77,12 @@ async def door_to(system: str, endpoint: str) -> AsyncIterator[Door]:
                 reply = await get(etcd_messages.get_request(KEY, serializable=True), wait_for_ready=True)
                 return dict(etcd_messages.read_entries(reply)).get(KEY)
 
-            yield Door(lambda key, value: put(etcd_messages.put_request(key, value)), ranged)
+            yield Connection(lambda key, value: put(etcd_messages.put_request(key, value)), ranged)
     else:
         import redis.asyncio
 
         client: Any = redis.asyncio.Redis.from_url(f"redis://{endpoint}", max_connections=1_000)
-        yield Door(client.set, lambda: client.get(KEY))
+        yield Connection(client.set, lambda: client.get(KEY))
         await client.aclose()
 
 
@@ -103,7 +103,7 @@ async def etcd_with_learner(directory: Path) -> AsyncIterator[list[str]]:
 
     servers = EtcdServers(directory, Cluster())
     try:
-        leader = servers.endpoints[await servers.wait_until_whole()]
+        leader = servers.endpoints[await servers.wait_until_healthy()]
         client, peer = (f"http://{LOOPBACK}:{port}" for port in free_ports(2))
         async with grpc.aio.insecure_channel(leader) as channel, asyncio.timeout(WAIT_SECONDS_MAX):
             while True:
@@ -115,7 +115,12 @@ async def etcd_with_learner(directory: Path) -> AsyncIterator[list[str]]:
         command = [str(etcd_program()), "--name", "learner", "--data-dir", "learner.data", "--log-level", "error"]
         command += ["--listen-client-urls", client, "--advertise-client-urls", client]
         command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
-        command += ["--initial-cluster", f"{servers.everyone},learner={peer}", "--initial-cluster-state", "existing"]
+        command += [
+            "--initial-cluster",
+            f"{servers.initial_cluster},learner={peer}",
+            "--initial-cluster-state",
+            "existing",
+        ]
         servers.start("learner", command)
         yield [leader, client.removeprefix("http://")]
     finally:
@@ -127,7 +132,7 @@ async def etcd_with_learner(directory: Path) -> AsyncIterator[list[str]]:
 async def redis_chain(directory: Path) -> AsyncIterator[list[str]]:
     servers = RedisServers(directory, Cluster(members=4))
     try:
-        await servers.wait_until_whole()
+        await servers.wait_until_healthy()
         yield [f"{LOOPBACK}:{port}" for port in servers.ports]
     finally:
         servers.stop()
@@ -147,20 +152,20 @@ SYSTEMS: dict[str, Callable[[Path], AbstractAsyncContextManager[list[str]]]] = {
 def write_steadily(system: str, endpoint: str, rate: int, written: Any) -> None:
     """Put ``rate`` keys per second, with up to 256 in flight, and count the acknowledged puts in ``written``."""
 
-    async def put(door: Door, number: int, places: asyncio.Semaphore) -> None:
-        await door.put(b"load-%d" % (number % 1_000), VALUE)
+    async def put(connection: Connection, number: int, slots: asyncio.Semaphore) -> None:
+        await connection.put(b"load-%d" % (number % 1_000), VALUE)
         written.value += 1
-        places.release()
+        slots.release()
 
     async def run() -> None:
-        places = asyncio.Semaphore(256)
-        async with door_to(system, endpoint) as door, asyncio.TaskGroup() as tasks:
-            await door.put(b"load-0", VALUE)
+        slots = asyncio.Semaphore(256)
+        async with connect_to(system, endpoint) as connection, asyncio.TaskGroup() as tasks:
+            await connection.put(b"load-0", VALUE)
             began = time.perf_counter()
             for number in itertools.count():
                 await asyncio.sleep(began + number / rate - time.perf_counter())
-                await places.acquire()
-                tasks.create_task(put(door, number, places))
+                await slots.acquire()
+                tasks.create_task(put(connection, number, slots))
 
     asyncio.run(run())
 
@@ -187,7 +192,7 @@ async def load(system: str, endpoint: str, rate: int) -> AsyncIterator[Callable[
         process.join()
 
 
-async def probe(writer: Door, replica: Door) -> tuple[float, float, float, float | None]:
+async def probe(writer: Connection, replica: Connection) -> tuple[float, float, float, float | None]:
     """Write a value and poll ``replica`` until it returns that value.
 
     Returns, in seconds: the write latency, the delay until the value is visible, the latency of one read, and the age
@@ -225,15 +230,15 @@ async def measure(systems: Sequence[str], rate: int, seconds: float) -> None:
         for system in systems:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="read-tree-")))
             endpoints = await stack.enter_async_context(SYSTEMS[system](directory))
-            doors = [await stack.enter_async_context(door_to(system, each)) for each in endpoints]
-            for replica in doors[1:]:
-                await probe(doors[0], replica)
-            chains[system] = endpoints[0], doors
+            connections = [await stack.enter_async_context(connect_to(system, each)) for each in endpoints]
+            for replica in connections[1:]:
+                await probe(connections[0], replica)
+            chains[system] = endpoints[0], connections
         for writes in (0, rate):
-            await take_turns(chains, writes, seconds)
+            await measure_interleaved(chains, writes, seconds)
 
 
-async def take_turns(chains: dict[str, tuple[str, list[Door]]], writes: int, seconds: float) -> None:
+async def measure_interleaved(chains: dict[str, tuple[str, list[Connection]]], writes: int, seconds: float) -> None:
     samples = defaultdict(list)
     rates = dict.fromkeys(chains, 0.0)
     for system, (endpoint, (writer, *replicas)) in list(chains.items()) * ROUNDS:

@@ -81,9 +81,9 @@ def main() -> None:
                     if cluster.poll() is not None:
                         sys.exit("the cluster did not start")
                     time.sleep(0.1)
-                places = json.loads(ready.read_text())
-                pids = [place["pid"] for place in places["hosts"] + places["learners"]]
-                trio.run(measure, places["hosts"][0]["endpoint"], pids, options)
+                layout = json.loads(ready.read_text())
+                pids = [process["pid"] for process in layout["hosts"] + layout["learners"]]
+                trio.run(measure, layout["hosts"][0]["endpoint"], pids, options)
             finally:
                 cluster.terminate()
 

@@ -51,7 +51,7 @@ async def measure(router: Router, keys: int) -> Round:
             await router.put(b"key/%d" % writer, VALUE)
             slowest = max(slowest, time.perf_counter() - began)
 
-    def note(_: Progress) -> None:
+    def record_progress(_: Progress) -> None:
         progress_times.append(time.perf_counter())
 
     async with trio.open_nursery() as nursery:
@@ -59,7 +59,7 @@ async def measure(router: Router, keys: int) -> Round:
             nursery.start_soon(write, writer)
         await trio.sleep(AROUND_SECONDS)
         usual, slowest = slowest, 0.0
-        await router.admin.split(1, on_progress=note)
+        await router.admin.split(1, on_progress=record_progress)
         ended = time.perf_counter()
         await trio.sleep(AROUND_SECONDS)
         is_over = True

@@ -50,7 +50,7 @@ async def campaigns(router: Router) -> int:
     return sum(dict(reply.counters)["raft_campaigns_total"] for reply in replies)
 
 
-def rush(endpoint: Endpoint, certificates: Path) -> int:
+def connect_all(endpoint: Endpoint, certificates: Path) -> int:
     """Connect ``CLIENTS`` clients at once, and return the total number of attempts until all were accepted.
 
     The clients time out and retry as routers do. They are threads, because the tasks of one busy event loop would
@@ -59,7 +59,7 @@ def rush(endpoint: Endpoint, certificates: Path) -> int:
     context, hello = Credentials(certificates).dialing, encode_hello(Hello(role=Role.CLIENT))
     start = threading.Barrier(CLIENTS)
 
-    def come(_: int) -> int:
+    def connect(_: int) -> int:
         start.wait()
         for attempt in range(1, ATTEMPTS_MAX + 1):
             deadline = time.monotonic() + CONNECT_SECONDS_MAX
@@ -76,7 +76,7 @@ def rush(endpoint: Endpoint, certificates: Path) -> int:
         raise TimeoutError(f"a client was not let in after {ATTEMPTS_MAX} attempts")
 
     with ThreadPoolExecutor(CLIENTS) as pool:
-        return sum(pool.map(come, range(CLIENTS)))
+        return sum(pool.map(connect, range(CLIENTS)))
 
 
 async def main() -> None:
@@ -94,7 +94,9 @@ async def main() -> None:
         print(f"TLS keeps {statistics.median(ratios):.2f} of the rate (median)")
         assert secure.certificates
         leader, earlier, began = await secure.leader(), await campaigns(router), time.monotonic()
-        attempts = await trio.to_thread.run_sync(rush, Endpoint.of(secure.endpoint_of(leader)), secure.certificates)
+        attempts = await trio.to_thread.run_sync(
+            connect_all, Endpoint.of(secure.endpoint_of(leader)), secure.certificates
+        )
         seconds, caused = time.monotonic() - began, await campaigns(router) - earlier
         print(f"{CLIENTS} clients got in at a leader in {seconds:.1f} s, {attempts} attempts; campaigns: {caused}")
 

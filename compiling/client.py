@@ -25,24 +25,26 @@ _SHARED: Final = ("requires-python", "license", "license-files", "keywords")
 
 def make_wheel(root: Path, into: Path) -> Path:
     """Build the wheel from the source tree at ``root``."""
-    whole = tomllib.loads((root / "pyproject.toml").read_text())["project"]
-    project: dict[str, Any] = {name: whole[name] for name in _SHARED} | {
+    full_project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
+    project: dict[str, Any] = {name: full_project[name] for name in _SHARED} | {
         "name": "shardraft-client",
         "version": source_version(root),
         "description": "The client of shardraft, a Raft-replicated, sharded key-value store. shardraft includes it.",
-        "dependencies": [line.replace("[trio]", "") for line in whole["dependencies"] if line.startswith(NEEDED)],
+        "dependencies": [
+            line.replace("[trio]", "") for line in full_project["dependencies"] if line.startswith(NEEDED)
+        ],
         "optional-dependencies": {
-            **whole["optional-dependencies"],
-            "trio": [line for line in whole["dependencies"] if line.startswith(FOR_TRIO)],
+            **full_project["optional-dependencies"],
+            "trio": [line for line in full_project["dependencies"] if line.startswith(FOR_TRIO)],
         },
     }
     config = {"project": project, "tool": {"hatch": {"build": {"packages": list(PACKAGES)}}}}
     with tempfile.TemporaryDirectory() as scratch:
         files = _imported_files(root)
-        for package, place in PACKAGES.items():
-            for path in [root / place / "py.typed", *files]:
-                if path.is_relative_to(root / place):
-                    target = Path(scratch, package, path.relative_to(root / place))
+        for package, source in PACKAGES.items():
+            for path in [root / source / "py.typed", *files]:
+                if path.is_relative_to(root / source):
+                    target = Path(scratch, package, path.relative_to(root / source))
                     target.parent.mkdir(parents=True, exist_ok=True)
                     shutil.copy(path, target)
         shutil.copytree(root / SCHEMA, Path(scratch, "shardraft", "schema"))
@@ -62,8 +64,8 @@ def _imported_files(root: Path) -> set[Path]:
             found.add(path)
             for package, *parts in (name.split(".") for name in _imports_of(path)):
                 for count in range(1, len(parts) + 1 if package in PACKAGES else 0):
-                    place = root.joinpath(PACKAGES[package], *parts[:count])
-                    waiting += [place / "__init__.py", place.with_suffix(".py"), place.with_suffix(".pyi")]
+                    source = root.joinpath(PACKAGES[package], *parts[:count])
+                    waiting += [source / "__init__.py", source.with_suffix(".py"), source.with_suffix(".pyi")]
     return found
 
 

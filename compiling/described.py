@@ -13,7 +13,7 @@ import attrs
 Member: TypeAlias = "tuple[str, Any, Any, bool, bool]"
 """A field: its name, its annotation as text, its default, whether ``__init__`` takes it, and if it is keyword-only."""
 
-MADE: Final[Any] = object()
+FROM_FACTORY: Final[Any] = object()
 """Marks a field whose default comes from a factory. Its parameter in ``__init__`` defaults to None."""
 
 
@@ -22,9 +22,11 @@ def describe(kind: Any, source: str, namespace: dict[str, Any], is_frozen: bool)
 
     ``source`` is a generated list of members. It is evaluated here because compiling such lists to C is slow.
     """
-    members: list[Member] = eval(source, dict(namespace, _MADE=MADE, attrs=attrs))
+    members: list[Member] = eval(source, dict(namespace, _MADE=FROM_FACTORY, attrs=attrs))
     fields = {
-        name: attrs.field(default=None if default is MADE else default, init=init, kw_only=kw_only, type=annotation)
+        name: attrs.field(
+            default=None if default is FROM_FACTORY else default, init=init, kw_only=kw_only, type=annotation
+        )
         for name, annotation, default, init, kw_only in members
     }
     described: Any = attrs.make_class(kind.__name__, fields)

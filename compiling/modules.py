@@ -11,7 +11,7 @@ PACKAGES: Final = {"shardraft": Path("shardraft"), "shardraft_router": Path("rou
 SCHEMA: Final = Path("schema")
 """The directory of the schemas in the source tree. In a wheel they are in ``shardraft/schema``."""
 
-ROOMS: Final = (
+COMPILED_PATHS: Final = (
     "shardraft/types.py",
     "shardraft/config.py",
     "shardraft/requests",
@@ -53,7 +53,7 @@ WRITTEN_IN_C: Final = (
 A source tree uses Python equivalents instead (``octets.functions``, ``storage.log.writers``, ``transport.at_once``).
 """
 
-LEFT_AS_THEY_ARE: Final = {
+NOT_COMPILED: Final = {
     "shardraft/sim/failure.py": "mypyc makes no subclass of AssertionError",
     "shardraft/sim/workloads/machines.py": "it marks a method as a command, and inherits from a plain class",
     "shardraft_router/core/machines/": "it inspects and runs the program's own classes",
@@ -77,7 +77,7 @@ def generated_files(tree: Path) -> list[Path]:
 def compiled_modules(tree: Path) -> list[str]:
     """The modules to compile in a tree laid out like a wheel, relative to it, sorted."""
     found = []
-    for room in ROOMS:
-        paths = [tree / room] if room.endswith(".py") else sorted((tree / room).rglob("*.py"))
+    for package in COMPILED_PATHS:
+        paths = [tree / package] if package.endswith(".py") else sorted((tree / package).rglob("*.py"))
         found += [str(path.relative_to(tree)) for path in paths if path.name != "__init__.py"]
-    return [module for module in found if not module.startswith(tuple(LEFT_AS_THEY_ARE))]
+    return [module for module in found if not module.startswith(tuple(NOT_COMPILED))]

@@ -24,14 +24,14 @@ _IMPORT: Final = "from typing import Final"
 
 
 @attrs.frozen(slots=True)
-class _Named:
+class _Bindable:
     """The module-level names that can get an alias: imported C functions, and ``Struct`` constants."""
 
     functions: frozenset[str]
     structs: frozenset[str]
 
-    def without(self, names: frozenset[str]) -> _Named:
-        return _Named(self.functions - names, self.structs - names)
+    def without(self, names: frozenset[str]) -> _Bindable:
+        return _Bindable(self.functions - names, self.structs - names)
 
 
 @attrs.frozen(slots=True)
@@ -57,15 +57,15 @@ def bind(text: str) -> str:
     tree = ast.parse(text)
     functions = {name: _last_line(node) for node in tree.body for name in _functions_of(node)}
     structs = {name: _last_line(node) for node in tree.body for name in _structs_of(node)}
-    named = _Named(frozenset(functions), frozenset(structs))
+    named = _Bindable(frozenset(functions), frozenset(structs))
     uses = [use for node in tree.body for use in _uses_in(node, named, False)]
     if not uses:
         return text
     lines = _replaced(text, {use: use.bound for use in uses})
     known = functions | structs
     bindings = {use.bound: (known[use.name], use.text) for use in uses}
-    for bound, (last_line, said) in sorted(bindings.items(), key=lambda binding: binding[1], reverse=True):
-        lines.insert(last_line, f"{bound}: Final = {said}".encode())
+    for bound, (last_line, expression) in sorted(bindings.items(), key=lambda binding: binding[1], reverse=True):
+        lines.insert(last_line, f"{bound}: Final = {expression}".encode())
     lines.insert(lines.index(_HEAD.encode()) + 1, _IMPORT.encode())
     return b"\n".join(lines).decode()
 
@@ -112,11 +112,11 @@ def _structs_of(node: ast.stmt) -> Iterator[str]:
         yield from [node.target.id] if ast.unparse(node.value.func) == "struct.Struct" else []
 
 
-def _uses_in(node: ast.AST, named: _Named, inside: bool) -> Iterator[_Use]:
+def _uses_in(node: ast.AST, named: _Bindable, inside: bool) -> Iterator[_Use]:
     """Yield the uses of ``named`` inside functions, except in functions that shadow the name."""
     if isinstance(node, ast.FunctionDef | ast.Lambda):
         inside = True
-        named = named.without(frozenset(_names_given_in(node)))
+        named = named.without(frozenset(_local_names_of(node)))
     if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
         if inside and node.value.id in named.structs:
             yield _use(node, f"{node.value.id}.{node.attr}")
@@ -127,7 +127,7 @@ def _uses_in(node: ast.AST, named: _Named, inside: bool) -> Iterator[_Use]:
         yield from _uses_in(part, named, inside)
 
 
-def _names_given_in(node: ast.AST) -> Iterator[str]:
+def _local_names_of(node: ast.AST) -> Iterator[str]:
     for part in ast.walk(node):
         if isinstance(part, ast.arg):
             yield part.arg

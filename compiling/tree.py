@@ -27,7 +27,7 @@ def bring_up_to_date(root: Path, into: Path, scratch: Path, for_wheel: bool = Fa
 
     ``scratch`` is a cache, which one process uses at a time. Raises ``SystemExit`` if compilation fails.
     """
-    with _alone(scratch):
+    with _locked(scratch):
         if not is_up_to_date(root, into, for_wheel):
             stamp = _stamp(root, for_wheel)
             _make_tree(root, into, scratch, for_wheel)
@@ -45,7 +45,7 @@ def is_up_to_date(root: Path, into: Path, for_wheel: bool = False) -> bool:
 
 
 @contextmanager
-def _alone(scratch: Path) -> Iterator[None]:
+def _locked(scratch: Path) -> Iterator[None]:
     scratch.mkdir(parents=True, exist_ok=True)
     with (scratch / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -89,6 +89,6 @@ def _make_tree(root: Path, into: Path, scratch: Path, for_wheel: bool) -> None:
 
 def _copy_packages(root: Path, into: Path) -> None:
     ignored = shutil.ignore_patterns("__pycache__", f"*{SUFFIX}")
-    for package, place in PACKAGES.items():
-        shutil.copytree(root / place, into / package, ignore=ignored)
+    for package, directory in PACKAGES.items():
+        shutil.copytree(root / directory, into / package, ignore=ignored)
     shutil.copytree(root / SCHEMA, into / "shardraft" / "schema")

@@ -63,7 +63,7 @@ class Field:
 
 
 @attrs.frozen(slots=True)
-class Value:
+class AttrsClass:
     """One attrs class."""
 
     name: str
@@ -164,7 +164,7 @@ class Plain:
         lines.insert(lines.index(HEAD) + 1, IMPORTS)
         return "\n".join([*lines, *(value.description() for value in values), ""])
 
-    def _value(self, node: ast.stmt) -> Value | None:
+    def _value(self, node: ast.stmt) -> AttrsClass | None:
         if not isinstance(node, ast.ClassDef):
             return None
         for decorator in node.decorator_list:
@@ -175,10 +175,10 @@ class Plain:
                 return self._read(node, decorator, KINDS[kind], options)
         return None
 
-    def _read(self, node: ast.ClassDef, decorator: ast.expr, is_frozen: bool, options: dict[str, bool]) -> Value:
+    def _read(self, node: ast.ClassDef, decorator: ast.expr, is_frozen: bool, options: dict[str, bool]) -> AttrsClass:
         if len(node.decorator_list) > 1 or options.keys() - {"slots", "eq", "kw_only", "init"}:
             raise UnknownForm(f"{node.name}: {ast.unparse(decorator)}")
-        value = Value(
+        value = AttrsClass(
             name=node.name,
             is_frozen=is_frozen,
             has_eq=options.get("eq", True),

@@ -63,13 +63,13 @@ class Gaps:
     def shard_of(self, key: bytes) -> int:
         """Return the index of the key's shard, assuming the cluster's initial shard map."""
         routed = routing_key(key, Partitioning.HASH, SLOTS_DEFAULT)
-        return next(place for place, held in enumerate(self._ranges) if held.holds(routed))
+        return next(index for index, held in enumerate(self._ranges) if held.holds(routed))
 
     def succeeded(self, key: bytes, now: float) -> None:
         """Record that a write of ``key`` was acknowledged at ``now``."""
-        place = self.shard_of(key)
-        self.longest_seconds[place] = max(self.longest_seconds[place], now - self._last[place])
-        self._last[place] = now
+        index = self.shard_of(key)
+        self.longest_seconds[index] = max(self.longest_seconds[index], now - self._last[index])
+        self._last[index] = now
 
 
 def standard_library() -> dict[bytes, bytes]:
@@ -170,24 +170,24 @@ async def run(directory: Path, files: dict[bytes, bytes]) -> int:
     """Run the demo on a new cluster in ``directory``, and return the exit code."""
     cluster = LocalCluster(directory, "--no-restart")
     try:
-        return await tell(await cluster.ready(), files)
+        return await demonstrate(await cluster.ready(), files)
     finally:
         code = cluster.stop()
         console.print("the cluster stopped cleanly" if code == 0 else f"THE CLUSTER STOPPED WITH EXIT CODE {code}")
 
 
-async def tell(places: dict[str, Any], files: dict[bytes, bytes]) -> int:
+async def demonstrate(layout: dict[str, Any], files: dict[bytes, bytes]) -> int:
     """Import the files, kill a host halfway, then read back and compare. Returns the exit code."""
-    pids = {host["id"]: host["pid"] for host in places["hosts"]}
-    console.print(f"{len(pids)} hosts, {places['shards']} shards and {len(places['learners'])} learners are up")
-    async with open_router([host["endpoint"] for host in places["hosts"]], timeout_seconds=30.0) as router:
-        done = Imported(Gaps(places["shards"], time.perf_counter()))
+    pids = {host["id"]: host["pid"] for host in layout["hosts"]}
+    console.print(f"{len(pids)} hosts, {layout['shards']} shards and {len(layout['learners'])} learners are up")
+    async with open_router([host["endpoint"] for host in layout["hosts"]], timeout_seconds=30.0) as router:
+        done = Imported(Gaps(layout["shards"], time.perf_counter()))
 
         async def kill_busiest() -> None:
             ((host, count),) = (await leaders_of(router)).most_common(1)
             os.kill(pids[host], signal.SIGKILL)
             after = f"after {len(done.acknowledged):,} files"
-            done.killed = f"host {host}, which led {count} of {places['shards']} shards, {after}"
+            done.killed = f"host {host}, which led {count} of {layout['shards']} shards, {after}"
 
         await import_all(router, files, done, kill_busiest)
         done.retried = router.writes_retried

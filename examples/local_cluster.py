@@ -32,8 +32,8 @@ class LocalCluster:
         with trio.move_on_after(START_SECONDS_MAX):
             while self.process.poll() is None:
                 if self.ready_file.exists():
-                    places: dict[str, Any] = json.loads(self.ready_file.read_text())
-                    return places
+                    layout: dict[str, Any] = json.loads(self.ready_file.read_text())
+                    return layout
                 await trio.sleep(0.05)
         raise SystemExit(f"error: the cluster did not start:\n{self.log_path.read_text()}")
 

@@ -74,18 +74,18 @@ async def read_many(read: Callable[[bytes], Awaitable[Reading]], phase: Phase, p
     return phase
 
 
-async def followed(router: Router, learners: int) -> None:
+async def wait_for_learners(router: Router, learners: int) -> None:
     """Wait until ``learners`` learners have applied all committed entries."""
     with trio.fail_after(JOIN_SECONDS_MAX):
         while True:
             replies = [reply for reply in await router.status() if isinstance(reply, StatusReply)]
             committed = {s.shard: s.commit_index for reply in replies for s in reply.shards if s.role == "leader"}
-            level = [
+            caught_up = [
                 reply
                 for reply in replies
                 if reply.tier > 0 and {s.shard: s.applied_index for s in reply.shards} == committed
             ]
-            if len(level) == learners:
+            if len(caught_up) == learners:
                 return
             await trio.sleep(0.05)
 
@@ -97,14 +97,14 @@ def free_port() -> int:
         return port
 
 
-async def newcomer_serves(directory: Path, router: Router, parent: str, learners: int) -> int:
+async def add_learner(directory: Path, router: Router, parent: str, learners: int) -> int:
     """Start another learner below ``parent``, and return how many of ``KEYS`` reads it serves once it has joined."""
     command = [sys.executable, "-P", "-m", "shardraft", "learner", "--id", str(NEWCOMER)]
     command += ["--listen", f"127.0.0.1:{free_port()}"]
     command += ["--parent", parent, "--data-dir", str(directory / "newcomer"), "--log-level", "error"]
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL)
     try:
-        await followed(router, learners + 1)
+        await wait_for_learners(router, learners + 1)
         served = 0
         with trio.fail_after(JOIN_SECONDS_MAX):
             while not served:  # The router discovers new learners every few seconds.
@@ -131,26 +131,26 @@ async def run(directory: Path) -> int:
     """Run the example on a new cluster in ``directory``, and return the exit code."""
     cluster = LocalCluster(directory, "--hosts", "3", "--shards", "8", "--learners", "2,4")
     try:
-        await tell(directory, await cluster.ready())
+        await demonstrate(directory, await cluster.ready())
     finally:
         code = cluster.stop()
     return code
 
 
-async def tell(directory: Path, places: dict[str, Any]) -> None:
+async def demonstrate(directory: Path, layout: dict[str, Any]) -> None:
     """Write the keys, read them from the leaders and from the tree, print the results, and add a learner."""
-    processes = [{**host, "tier": 0} for host in places["hosts"]] + places["learners"]
+    processes = [{**host, "tier": 0} for host in layout["hosts"]] + layout["learners"]
     pids = {process["endpoint"]: process["pid"] for process in processes}
-    async with open_router([host["endpoint"] for host in places["hosts"]]) as router:
+    async with open_router([host["endpoint"] for host in layout["hosts"]]) as router:
         await router.put_many({b"example/%d" % n: b"value of example/%d" % n for n in range(KEYS)})
-        await followed(router, len(places["learners"]))
+        await wait_for_learners(router, len(layout["learners"]))
         phases = [
             await read_many(router.read, Phase("from the leaders"), pids),
             await read_many(lambda key: router.read(key, Stale()), Phase("from the tree"), pids),
         ]
         show(phases, {process["endpoint"]: process["tier"] for process in processes})
-        parent = places["learners"][-1]["endpoint"]
-        served = await newcomer_serves(directory, router, parent, len(places["learners"]))
+        parent = layout["learners"][-1]["endpoint"]
+        served = await add_learner(directory, router, parent, len(layout["learners"]))
     console.print(f"a new learner below {parent} joined and answered {served} of {KEYS} reads", soft_wrap=True)
 
 

@@ -53,11 +53,11 @@ larger integers takes a function call.
 """
 NEVER_US: Final = TERM_MAX
 """The deadline of a timer that is not set."""
-NAME_LETTERS_MAX: Final = 253
+NAME_CHARS_MAX: Final = 253
 """The maximum length of a host name, excluding a trailing dot. This is the DNS limit (RFC 1035)."""
-LABEL_LETTERS_MAX: Final = 63
+LABEL_CHARS_MAX: Final = 63
 """The maximum length of one dot-separated label of a host name (RFC 1035)."""
-_ENDPOINT_LETTERS_SHOWN: Final = 80
+_ENDPOINT_CHARS_SHOWN: Final = 80
 _JOINERS: Final = "\u200c\u200d"
 """The zero-width non-joiner and joiner. They are not printable, but host names in some scripts need them."""
 
@@ -158,7 +158,7 @@ class Endpoint:
         raise ValueError(f"{_shown(text)} is not of the form HOST:PORT, like 10.0.0.1:7400 or [::1]:7400: {fault}")
 
     @property
-    def is_everywhere(self) -> bool:
+    def is_wildcard(self) -> bool:
         """Whether the host is a wildcard address (0.0.0.0 or ::), which can be listened on but not advertised
         to peers.
         """
@@ -204,7 +204,7 @@ def _is_name(host: str) -> bool:
     name = host if host.isascii() else normalize("NFKC", host).replace("\u3002", ".")
     name = name.removesuffix(".")
     labels = name.split(".")
-    if len(name) > NAME_LETTERS_MAX or not all(map(_is_label, labels)):
+    if len(name) > NAME_CHARS_MAX or not all(map(_is_label, labels)):
         return False
     is_ipv4 = len(labels) == 4 and name.replace(".", "").isdecimal()
     # A leading zero means octal, as in 0377.
@@ -217,10 +217,10 @@ def _is_label(label: str) -> bool:
         if not (letter.isalnum() or letter in "-_" or is_foreign):
             return False
     sent = label if label.isascii() else "xn--" + label.encode("punycode").decode()
-    return 0 < len(sent) <= LABEL_LETTERS_MAX
+    return 0 < len(sent) <= LABEL_CHARS_MAX
 
 
 def _shown(text: str) -> str:
     """Return ``text`` shortened, and escaped if necessary, for a one-line error message."""
-    short = text if len(text) <= _ENDPOINT_LETTERS_SHOWN else text[:_ENDPOINT_LETTERS_SHOWN] + "..."
+    short = text if len(text) <= _ENDPOINT_CHARS_SHOWN else text[:_ENDPOINT_CHARS_SHOWN] + "..."
     return short if short and short.isprintable() else repr(short)

@@ -18,7 +18,7 @@ SHARDRAFT = (sys.executable, "-m", "shardraft")
 STOP_SECONDS_MAX = 30.0
 
 
-def runs(pid: int) -> bool:
+def is_running(pid: int) -> bool:
     """Returns whether the process is running. A zombie does not count as running."""
     try:
         status = Path(f"/proc/{pid}/stat").read_text()
@@ -41,8 +41,8 @@ class DevCluster:
         # A killed supervisor leaves its ready file behind. The new supervisor would remove that file too late for
         # ``wait_until_ready``.
         self.ready_file.unlink(missing_ok=True)
-        places = ["--data-dir", str(self.data_dir), "--ready-file", str(self.ready_file)]
-        command = [*SHARDRAFT, "dev", *places, *arguments]
+        paths = ["--data-dir", str(self.data_dir), "--ready-file", str(self.ready_file)]
+        command = [*SHARDRAFT, "dev", *paths, *arguments]
         with open(self.output, "ab") as output:
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
 
@@ -58,10 +58,10 @@ class DevCluster:
         try:
             eventually(ready_or_dead, within_seconds=within_seconds)
         except AssertionError as error:
-            raise AssertionError(self.story()) from error
+            raise AssertionError(self.diagnostics()) from error
         assert self.process.poll() is None, self.output.read_text()
 
-    def story(self) -> str:
+    def diagnostics(self) -> str:
         """Return the supervisor's output, the cluster's status and the end of each log, for a failure message."""
         layout = json.loads((self.data_dir / "cluster.json").read_text())
         endpoints = ",".join(host["endpoint"] for host in layout["hosts"])
@@ -72,17 +72,17 @@ class DevCluster:
         return "\n".join([self.output.read_text(), status.stdout, status.stderr, *logs])
 
     @property
-    def places(self) -> dict[str, Any]:
+    def ready_info(self) -> dict[str, Any]:
         value: dict[str, Any] = json.loads(self.ready_file.read_text())
         return value
 
     @property
     def endpoints(self) -> list[str]:
-        return [host["endpoint"] for host in self.places["hosts"]]
+        return [host["endpoint"] for host in self.ready_info["hosts"]]
 
     @property
     def pids(self) -> list[int]:
-        return [place["pid"] for place in self.places["hosts"] + self.places["learners"]]
+        return [process["pid"] for process in self.ready_info["hosts"] + self.ready_info["learners"]]
 
     @property
     def environment(self) -> dict[str, str]:

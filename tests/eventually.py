@@ -12,19 +12,19 @@ Found = TypeVar("Found")
 POLL_SECONDS = 0.02
 
 
-def eventually(ask: Callable[[], Found], *, within_seconds: float = 30.0) -> Found:
+def eventually(check: Callable[[], Found], *, within_seconds: float = 30.0) -> Found:
     """Call ``check`` until its result is truthy, and return that result. Fails with the last result on a timeout."""
     deadline = time.monotonic() + within_seconds
-    while not (found := ask()):
+    while not (found := check()):
         assert time.monotonic() < deadline, f"still {found!r} after {within_seconds} s"
         time.sleep(POLL_SECONDS)
     return found
 
 
-async def eventually_async(ask: Callable[[], Awaitable[Found]], *, within_seconds: float = 30.0) -> Found:
+async def eventually_async(check: Callable[[], Awaitable[Found]], *, within_seconds: float = 30.0) -> Found:
     """Like ``eventually``, for an async function. Works on both asyncio and trio."""
     deadline = time.monotonic() + within_seconds
-    while not (found := await ask()):
+    while not (found := await check()):
         assert time.monotonic() < deadline, f"still {found!r} after {within_seconds} s"
         await anyio.sleep(POLL_SECONDS)
     return found

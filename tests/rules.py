@@ -13,11 +13,11 @@ ROOT = Path(__file__).resolve().parent.parent
 BASE = frozenset({"types", "errors", "config", "octets", "reporting"})
 KEYS = BASE | {"shards", "kv"}
 CORE = KEYS | {"requests", "raft", "learner", "placement", "admin", "host"}
-SHELL = CORE | {"wire", "tls", "tunnel", "storage", "transport", "server", "platform"}
+SERVER = CORE | {"wire", "tls", "tunnel", "storage", "transport", "server", "platform"}
 ROUTER_CORE = "router.core"
-ROUTER_FACES = "router"
+ROUTER_API = "router"
 
-ROOMS: dict[str, frozenset[str]] = {
+ALLOWED_IMPORTS: dict[str, frozenset[str]] = {
     "types": frozenset(),
     "errors": frozenset({"types"}),
     "config": frozenset({"types", "errors"}),
@@ -38,20 +38,20 @@ ROOMS: dict[str, frozenset[str]] = {
     "tls": KEYS | {"requests", "wire", "platform"},
     "tunnel": BASE | {"tls"},
     "transport": CORE | {"wire", "tls", "tunnel", "platform"},
-    "server": SHELL,
+    "server": SERVER,
     "sim": CORE | {ROUTER_CORE},
-    "gateway": KEYS | {"requests", "placement", "admin", "tls", "tunnel", "platform", ROUTER_FACES},
-    "bulk": KEYS | {ROUTER_FACES, ROUTER_CORE},
-    "local": SHELL | {ROUTER_FACES},
-    "cli": SHELL | {"sim", "gateway", "bulk", "local", ROUTER_FACES, ROUTER_CORE},
-    "embedding": SHELL | {"local", ROUTER_FACES},
-    "testing": SHELL | {"local", ROUTER_FACES},
+    "gateway": KEYS | {"requests", "placement", "admin", "tls", "tunnel", "platform", ROUTER_API},
+    "bulk": KEYS | {ROUTER_API, ROUTER_CORE},
+    "local": SERVER | {ROUTER_API},
+    "cli": SERVER | {"sim", "gateway", "bulk", "local", ROUTER_API, ROUTER_CORE},
+    "embedding": SERVER | {"local", ROUTER_API},
+    "testing": SERVER | {"local", ROUTER_API},
     ROUTER_CORE: KEYS | {"requests"},
-    ROUTER_FACES: KEYS | {"requests", "placement", "admin", ROUTER_CORE, "wire", "tls", "tunnel", "platform"},
+    ROUTER_API: KEYS | {"requests", "placement", "admin", ROUTER_CORE, "wire", "tls", "tunnel", "platform"},
 }
 """The packages that each package may import, besides itself and ``ALWAYS_IMPORTABLE``."""
 
-OF_ALL_ROOMS = frozenset(
+ALWAYS_IMPORTABLE = frozenset(
     {"shardraft", "shardraft.__version__", "shardraft.build", "shardraft.why_plain", "shardraft._import_lazily"}
 )
 """The names of the top-level package that every package may import."""
@@ -85,8 +85,8 @@ class Module:
         return _parse(self.text)
 
     @property
-    def room(self) -> str:
-        return room_of(self.name)
+    def package(self) -> str:
+        return package_of(self.name)
 
 
 @cache
@@ -94,11 +94,11 @@ def _parse(text: str) -> ast.Module:
     return ast.parse(text)
 
 
-def room_of(name: str) -> str:
+def package_of(name: str) -> str:
     """Return the key in ``ALLOWED_IMPORTS`` for one of our dotted module names, or "" for ``shardraft`` itself."""
     parts = name.split(".")
     if parts[0] == "shardraft_router":
-        return ROUTER_CORE if parts[1:2] == ["core"] else ROUTER_FACES
+        return ROUTER_CORE if parts[1:2] == ["core"] else ROUTER_API
     return parts[1] if len(parts) > 1 else ""
 
 
@@ -132,12 +132,12 @@ def upward_imports(module: Module) -> list[str]:
     """Return the imports of ``module`` that violate the layering (docs/architecture.md, "Packages")."""
     if module.name in ("shardraft.__main__", "shardraft"):
         return []
-    allowed = ROOMS[module.room] | {module.room}
+    allowed = ALLOWED_IMPORTS[module.package] | {module.package}
     problems = []
     for line, name in imports_of(module):
         ours = name.split(".")[0] in ("shardraft", "shardraft_router")
-        if ours and name not in OF_ALL_ROOMS and room_of(name) not in allowed:
-            problems.append(f"{module.name}:{line} imports {name}: {module.room} may not know {room_of(name)}")
+        if ours and name not in ALWAYS_IMPORTABLE and package_of(name) not in allowed:
+            problems.append(f"{module.name}:{line} imports {name}: {module.package} may not know {package_of(name)}")
     return problems
 
 

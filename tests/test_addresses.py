@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from shardraft.types import LABEL_LETTERS_MAX, NAME_LETTERS_MAX, Endpoint, is_endpoint
+from shardraft.types import LABEL_CHARS_MAX, NAME_CHARS_MAX, Endpoint, is_endpoint
 
-LONGEST_LABEL = "a" * LABEL_LETTERS_MAX
-LONGEST_NAME = ".".join([LONGEST_LABEL] * 3 + ["a" * (NAME_LETTERS_MAX - 3 * (LABEL_LETTERS_MAX + 1))])
+LONGEST_LABEL = "a" * LABEL_CHARS_MAX
+LONGEST_NAME = ".".join([LONGEST_LABEL] * 3 + ["a" * (NAME_CHARS_MAX - 3 * (LABEL_CHARS_MAX + 1))])
 
 
 @pytest.mark.parametrize(
@@ -82,9 +82,9 @@ def test_an_endpoint_without_a_host_is_refused(host: str) -> None:
         "a..b",
         "a..",
         "ü..b",
-        "a" * (LABEL_LETTERS_MAX + 1),
-        "ü" * (LABEL_LETTERS_MAX + 1),
-        "aü" * (LABEL_LETTERS_MAX // 2),
+        "a" * (LABEL_CHARS_MAX + 1),
+        "ü" * (LABEL_CHARS_MAX + 1),
+        "aü" * (LABEL_CHARS_MAX // 2),
         f"{LONGEST_NAME}a",
         "ü" * 1_000_000,
         "10.0.0.256",

@@ -114,7 +114,9 @@ def environment(cluster: DevCluster) -> dict[str, str]:
 def run(block: Block, cluster: DevCluster, directory: Path) -> subprocess.CompletedProcess[str]:
     """Run a block of Python or shell against the cluster, and require that it succeeds."""
     assert not re.search(r"10\.0\.0\.\d+:", block.text), "it would connect to other machines"
-    text = block.text.replace("127.0.0.1:7400", cluster.endpoints[0]).replace("127.0.0.1:7480", cluster.places["http"])
+    text = block.text.replace("127.0.0.1:7400", cluster.endpoints[0]).replace(
+        "127.0.0.1:7480", cluster.ready_info["http"]
+    )
     if block.language == "python" and re.search(r"^(async with|(\w+ = )?await) router", text, re.MULTILINE):
         text = WITH_A_ROUTER.format(endpoint=cluster.endpoints[0], body=textwrap.indent(text, 8 * " "))
     command = [sys.executable, "-c", text] if block.language == "python" else ["bash", "-euc", text]
@@ -133,7 +135,7 @@ def test_every_block_is_run_or_listed_with_a_reason() -> None:
 @pytest.mark.slow
 def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, desk: Path) -> None:
     """The blocks run in order, starting with the README, because a block may use what an earlier block stored."""
-    said = []
+    printed = []
     for block in BLOCKS:
         if block.is_server or block.first_line in NOT_RUN or block.language not in ("sh", "python"):
             continue
@@ -141,8 +143,8 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, desk: Path) -> 
             continue
         ran = run(block, cluster, desk)
         if block.language == "python":
-            said += ran.stdout.splitlines()
-    first, second, reading, conflict = said
+            printed += ran.stdout.splitlines()
+    first, second, reading, conflict = printed
     assert (first, second) == ("b'hello'", "1000")
     assert reading.startswith("Reading(")
     assert conflict.startswith("taken, at revision ")
@@ -368,8 +370,8 @@ def test_the_demo_loses_a_host_and_nothing_else() -> None:
         [sys.executable, "examples/demo.py"], cwd=ROOT, capture_output=True, text=True, timeout=120, check=False
     )
     assert ran.returncode == 0, ran.stdout + ran.stderr
-    said = " ".join(ran.stdout.split())
-    assert re.search(r"acknowledged writes lost │ 0 │", said)
-    assert re.search(r"killed with SIGKILL │ host \d", said)
-    assert re.search(r"longest gap without a successful │ \d+\.\d\d s, on the worst of 8 shards │", said)
-    assert "the cluster stopped cleanly" in said
+    printed = " ".join(ran.stdout.split())
+    assert re.search(r"acknowledged writes lost │ 0 │", printed)
+    assert re.search(r"killed with SIGKILL │ host \d", printed)
+    assert re.search(r"longest gap without a successful │ \d+\.\d\d s, on the worst of 8 shards │", printed)
+    assert "the cluster stopped cleanly" in printed

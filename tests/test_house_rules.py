@@ -59,17 +59,17 @@ def test_an_import_that_points_up_or_sideways_is_found(name: str, text: str) -> 
 
 
 def test_every_package_is_in_the_import_table() -> None:
-    assert {module.room for module in PRODUCT} - {"", "__main__"} <= set(rules.ROOMS)
+    assert {module.package for module in PRODUCT} - {"", "__main__"} <= set(rules.ALLOWED_IMPORTS)
 
 
 def test_no_two_packages_may_import_each_other() -> None:
-    for room, below in rules.ROOMS.items():
-        for other in below - {room}:
-            assert room not in rules.ROOMS[other] - {other}, f"{room} and {other} may import each other"
+    for package, below in rules.ALLOWED_IMPORTS.items():
+        for other in below - {package}:
+            assert package not in rules.ALLOWED_IMPORTS[other] - {other}, f"{package} and {other} may import each other"
 
 
 def test_the_core_has_no_clock_entropy_thread_log_or_io() -> None:
-    pure = [module for module in PRODUCT if module.room in rules.PURE]
+    pure = [module for module in PRODUCT if module.package in rules.PURE]
     assert [problem for module in pure for problem in rules.impurities(module)] == []
 
 
@@ -96,7 +96,7 @@ def test_a_seeded_generator_is_pure() -> None:
 
 
 def test_the_simulator_reaches_no_trio_lmdb_or_capnp() -> None:
-    starts = [module.name for module in PRODUCT if module.room == "sim"]
+    starts = [module.name for module in PRODUCT if module.package == "sim"]
     assert starts
     forbidden = {"trio", "lmdb", "capnp", "anyio", "asyncio", "threading"}
     for start in starts:
@@ -114,12 +114,12 @@ def test_imports_are_followed_transitively() -> None:
 
 
 def test_the_router_reaches_only_the_packages_that_a_client_needs() -> None:
-    starts = [module.name for module in PRODUCT if module.room in ("router", "router.core")]
+    starts = [module.name for module in PRODUCT if module.package in ("router", "router.core")]
     reached = {name for start in starts for name in rules.reachable(start, MODULES)}
     assert "shardraft_router.core.core" in reached
-    rooms = {rules.room_of(name) for name in reached if name in MODULES}
+    packages = {rules.package_of(name) for name in reached if name in MODULES}
     base = {"", "types", "errors", "config", "octets", "reporting", "platform", "tunnel"}
-    assert rooms <= base | {"shards", "kv", "requests", "placement", "admin", "wire", "tls", "router", "router.core"}
+    assert packages <= base | {"shards", "kv", "requests", "placement", "admin", "wire", "tls", "router", "router.core"}
     assert "lmdb" not in reached
     assert "cryptography" not in reached
 

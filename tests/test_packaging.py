@@ -82,12 +82,14 @@ def test_the_clients_wheel_holds_what_a_router_needs_and_no_server(tmp_path: Pat
     metadata = (tmp_path / f"shardraft_client-{VERSION}.dist-info" / "METADATA").read_text()
     assert re.findall(r"Requires-Dist: (\w+)[<>][^;\n]+\n", metadata) == ["anyio", "attrs", "pycapnp", "websockets"]
     assert re.search(r"Requires-Dist: trio.*>=.*extra == .trio.", metadata)
-    assert not any((tmp_path / "shardraft" / room).exists() for room in ("cli", "host", "raft", "storage", "testing"))
+    assert not any(
+        (tmp_path / "shardraft" / package).exists() for package in ("cli", "host", "raft", "storage", "testing")
+    )
     program = (
         "import sys; sys.modules.update(dict.fromkeys(['lmdb', 'rich', 'click', 'trio'])); import shardraft; "
         "from shardraft_router import *; from shardraft_router.blocking import *; "
         "print(shardraft.__file__, open_router(sys.argv[1]).put(b'key', b''))"
     )
     with cluster(hosts=1) as running:
-        said = subprocess.check_output([sys.executable, "-Ec", program, running.endpoint], cwd=tmp_path, timeout=60)
-    assert said.decode() == f"{tmp_path}/shardraft/__init__.py 1\n"
+        printed = subprocess.check_output([sys.executable, "-Ec", program, running.endpoint], cwd=tmp_path, timeout=60)
+    assert printed.decode() == f"{tmp_path}/shardraft/__init__.py 1\n"

@@ -11,11 +11,11 @@ import anyio
 import pytest
 
 import shardraft
-from shardraft.local.layout import LOOPBACK, settle
+from shardraft.local.layout import LOOPBACK, ensure_layout
 from shardraft.testing import AsyncCluster, BlockingCluster, cluster
 from shardraft.testing.fixtures import shardraft_cluster  # noqa: F401
 from shardraft_router.blocking import DeadlineExceeded, InvalidArgument, Put, Stale, TooLarge, Unavailable, open_router
-from tests.dev_cluster import runs
+from tests.dev_cluster import is_running
 from tests.eventually import eventually
 
 
@@ -26,11 +26,11 @@ def test_a_cluster_survives_the_loss_of_its_leader_and_cleans_up_on_exit(backend
             pids = running.pids
             await router.put(b"key", b"value")
             killed = await running.kill_leader(b"key")
-            assert not runs(pids[killed])
+            assert not is_running(pids[killed])
             assert "became-leader" in running.log_of(killed)
             assert await running.leader(b"key") != killed
             assert await router.get(b"key") == b"value"
-        assert not any(map(runs, pids.values()))
+        assert not any(map(is_running, pids.values()))
         assert not running.data_dir.exists()
 
     anyio.run(main, backend=backend)
@@ -39,14 +39,14 @@ def test_a_cluster_survives_the_loss_of_its_leader_and_cleans_up_on_exit(backend
 def test_a_cluster_starts_again_if_a_port_is_taken_before_its_host_listens(monkeypatch) -> None:
     layouts = []
 
-    def settle_and_take_the_first_port(data_dir, wish):
-        layouts.append(settle(data_dir, wish))
+    def settle_and_take_the_first_port(data_dir, requested):
+        layouts.append(ensure_layout(data_dir, requested))
         if len(layouts) == 1:
             intruder.bind((LOOPBACK, layouts[0].hosts[0].endpoint.port))
             intruder.listen()
         return layouts[-1]
 
-    monkeypatch.setattr("shardraft.testing.clusters.settle", settle_and_take_the_first_port)
+    monkeypatch.setattr("shardraft.testing.clusters.ensure_layout", settle_and_take_the_first_port)
     with socket.socket() as intruder, cluster(hosts=1, shards=1) as running, open_router(running.endpoints) as router:
         router.put(b"key", b"value")
     assert len(layouts) == 2

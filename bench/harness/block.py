@@ -35,13 +35,13 @@ Loading the records has a separate allowance.
 
 def main() -> int:
     block = Block.from_json(json.loads(sys.stdin.readline()))
-    threading.Thread(target=_die_with_the_run, daemon=True).start()
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
     system = find_system(block.system)
     runner = BlockRunner(block, system)
     try:
         servers = system.start(Path(sys.argv[1]), block.cluster)
     except (StartError, OSError) as error:
-        runner.fail_rest(f"it did not start: {error}")
+        runner.fail_remaining(f"it did not start: {error}")
         return 0
     try:
         anyio.run(runner.run, servers, backend=system.loop)
@@ -50,7 +50,7 @@ def main() -> int:
     return 0
 
 
-def _die_with_the_run() -> None:
+def _exit_with_parent() -> None:
     sys.stdin.read()
     os.killpg(0, signal.SIGKILL)
 
@@ -69,7 +69,7 @@ class BlockRunner:
             with anyio.fail_after(CONNECT_SECONDS_MAX):
                 client = await self._system.connect(servers)
         except (Exception, TimeoutError) as error:
-            self.fail_rest(f"it did not come to work: {describe(error)}")
+            self.fail_remaining(f"it did not come to work: {describe(error)}")
             return
         stage = Stage(self._system, servers, client)
         gc.collect()
@@ -95,7 +95,7 @@ class BlockRunner:
             return await run_driven_row(stage, row, self._system.driver(stage.servers, stage.client))
         return await run_row(stage, row)
 
-    def fail_rest(self, failure: str) -> None:
+    def fail_remaining(self, failure: str) -> None:
         for row in self._remaining:
             self.report(self._outcome(row, failure=failure))
         self._remaining.clear()

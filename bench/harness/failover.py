@@ -50,7 +50,7 @@ class _Puts:
         self.latencies_ns.append(time.perf_counter_ns() - begun)
         self.acknowledged.append(time.monotonic())
 
-    async def acknowledges_since(self, moment: float) -> None:
+    async def wait_for_ack_after(self, moment: float) -> None:
         """Wait for a put to be acknowledged after ``moment``."""
         while not self.acknowledged or self.acknowledged[-1] <= moment:
             if time.monotonic() - moment > GAP_SECONDS_MAX:
@@ -87,7 +87,7 @@ async def failover(stage: Stage, row: Row) -> tuple[Load, Usage, list[float], in
             killed = time.monotonic()
             name = await servers.kill_leader()
             # Ignore acknowledgements that were already in flight when the leader was killed.
-            await puts.acknowledges_since(killed + CALM_SECONDS)
+            await puts.wait_for_ack_after(killed + CALM_SECONDS)
             await servers.restart(name)
             await anyio.sleep(CALM_SECONDS)
             # Include the restart: a rejoining process can disrupt writes as much as a failing one.

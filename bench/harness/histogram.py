@@ -13,7 +13,7 @@ LATENCY_US_MAX = 60_000_000
 _SIGNIFICANT_DIGITS = 3
 
 
-def fold(latencies_ns: array[int]) -> str:
+def encode_latencies(latencies_ns: array[int]) -> str:
     """Return an encoded histogram of latencies in nanoseconds. Values below one microsecond are rounded up."""
     histogram = _empty()
     counts = Counter(min(max(1, nanoseconds // 1000), LATENCY_US_MAX) for nanoseconds in latencies_ns)
@@ -22,7 +22,7 @@ def fold(latencies_ns: array[int]) -> str:
     return _text(histogram)
 
 
-def fold_counts(counts: Iterable[tuple[float, int]]) -> str:
+def encode_counts(counts: Iterable[tuple[float, int]]) -> str:
     """Return an encoded histogram of (milliseconds, count) pairs, as reported by external load generators."""
     histogram = _empty()
     for milliseconds, count in counts:

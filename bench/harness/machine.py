@@ -17,9 +17,9 @@ def file_system_of(directory: Path) -> str:
     path = directory.resolve()
     best = ("", "unknown")
     for line in Path("/proc/mounts").read_text().splitlines():
-        _, place, kind, *_ = line.split()
-        if path.is_relative_to(place) and len(place) >= len(best[0]):
-            best = (place, kind)
+        _, mount_point, kind, *_ = line.split()
+        if path.is_relative_to(mount_point) and len(mount_point) >= len(best[0]):
+            best = (mount_point, kind)
     return best[1]
 
 

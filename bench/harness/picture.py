@@ -22,14 +22,14 @@ def draw(results: Results, path: Path, caption: str) -> str:
     mpl.use("Agg")
     from matplotlib import pyplot
 
-    figure, places = pyplot.subplots(2, 2, figsize=(15, 12))
+    figure, subplots = pyplot.subplots(2, 2, figsize=(15, 12))
     colours = colours_of(results)
-    _throughput(places[0][0], results, colours, "puts", "puts per second")
-    _throughput(places[0][1], results, colours, "stale-gets", "stale gets per second")
-    _latencies(places[1][0], results, colours, "puts-256")
-    _shards(places[1][1], results, colours)
+    _throughput(subplots[0][0], results, colours, "puts", "puts per second")
+    _throughput(subplots[0][1], results, colours, "stale-gets", "stale gets per second")
+    _latencies(subplots[1][0], results, colours, "puts-256")
+    _shards(subplots[1][1], results, colours)
     figure.suptitle(caption, fontsize=9)
-    _legend(figure, [axes for row in places for axes in row])
+    _legend(figure, [axes for row in subplots for axes in row])
     figure.savefig(path, dpi=110)
     pyplot.close(figure)
     return f"Picture: {path}"
@@ -84,8 +84,8 @@ def _shards(axes: Any, results: Results, colours: dict[str, str]) -> None:
         numbers = [f"{number}" for number, _ in points]
         costs = [line.cpu_us_per_operation or 0.0 for _, line in points]
         axes.bar(numbers, costs, color=colours["shardraft"], label=label_of(points[0][1]))
-        for place, (_, line) in enumerate(points):
-            axes.annotate(f"{line.per_second:,.0f} puts/s", (place, 0), ha="center", va="bottom", color="white")
+        for index, (_, line) in enumerate(points):
+            axes.annotate(f"{line.per_second:,.0f} puts/s", (index, 0), ha="center", va="bottom", color="white")
     axes.set(xlabel="shards", ylabel="server CPU us per put", title="cost by number of shards, puts, 256 in flight")
 
 

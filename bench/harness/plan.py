@@ -87,10 +87,10 @@ def make_plan(scale: Scale, systems: dict[str, System], *, kinds: Iterable[str] 
 
     ``kinds`` selects rows by key prefix; if it is empty, all rows are selected.
     """
-    parts = (_puts, _reads, _mixes, _workers, _contenders, _variations, _rest, _simulated)
-    wishes = [wish for part in parts for wish in part(scale)]
+    parts = (_puts, _reads, _mixes, _workers, _contenders, _variations, _failover_idle_memory, _simulated)
+    layouts = [layout for part in parts for layout in part(scale)]
     blocks: list[Block] = []
-    for name, cluster, rows in wishes:
+    for name, cluster, rows in layouts:
         system = systems.get(name)
         if system is None:
             continue
@@ -118,7 +118,7 @@ def _seconds(row: Row) -> float:
     return row.warm_up_seconds + row.seconds + ROW_SECONDS_EXTRA * max(1, row.times) + row.records / 1_000
 
 
-def _turns(scale: Scale, names: Sequence[str]) -> list[str]:
+def _interleave(scale: Scale, names: Sequence[str]) -> list[str]:
     """Repeat ``names`` once per round, reversing the order in every second round."""
     return [name for turn in range(scale.rounds) for name in (names if turn % 2 == 0 else names[::-1])]
 
@@ -142,12 +142,12 @@ def _puts(scale: Scale) -> list[LayoutOptions]:
     rows.append(_batch_row(scale, 100, kind=Kind.ATOMIC_BATCHES))
     slow_rows = [_put_row(scale, in_flight, "-slow-sync") for in_flight in scale.in_flight]
     slow_rows += [_batch_row(scale, size, "-slow-sync") for size in scale.batches]
-    wishes: list[LayoutOptions] = []
-    for name in _turns(scale, scale.putters):
-        wishes.append((name, Cluster(), rows))
+    layouts: list[LayoutOptions] = []
+    for name in _interleave(scale, scale.putters):
+        layouts.append((name, Cluster(), rows))
         if name == "shardraft" and find_program("cc"):  # The slow disk is a preloaded library that must be compiled.
-            wishes.append((name, Cluster(sync_delay_ms=SYNC_DELAY_MS), slow_rows))
-    return wishes
+            layouts.append((name, Cluster(sync_delay_ms=SYNC_DELAY_MS), slow_rows))
+    return layouts
 
 
 def _reads(scale: Scale) -> list[LayoutOptions]:
@@ -159,7 +159,7 @@ def _reads(scale: Scale) -> list[LayoutOptions]:
     rows.append(Row(key="get-many-100", kind=Kind.GET_MANY, in_flight=16, batch=100))
     rows.append(Row(key="scan", kind=Kind.SCAN))
     rows = [_timed(scale, attrs.evolve(row, records=scale.records)) for row in rows]
-    return [(name, Cluster(readers=1), rows) for name in _turns(scale, scale.readers)]
+    return [(name, Cluster(readers=1), rows) for name in _interleave(scale, scale.readers)]
 
 
 def _mixes(scale: Scale) -> list[LayoutOptions]:
@@ -176,7 +176,7 @@ def _workers(scale: Scale) -> list[LayoutOptions]:
     rows = [attrs.evolve(one, key=f"workers-{mix}", mix=mix, in_flight=WORKERS) for mix in mixes]
     rows.append(attrs.evolve(one, key="workers-free-lock", mix="lock"))
     rows.append(attrs.evolve(one, key="workers-first-keys", mix="first-keys", records=scale.records // 2))
-    return [(name, Cluster(), rows) for name in _turns(scale, ("shardraft", "etcd"))]
+    return [(name, Cluster(), rows) for name in _interleave(scale, ("shardraft", "etcd"))]
 
 
 def _contenders(scale: Scale) -> list[LayoutOptions]:
@@ -192,26 +192,26 @@ def _contenders(scale: Scale) -> list[LayoutOptions]:
 
 
 def _variations(scale: Scale) -> list[LayoutOptions]:
-    wishes: list[LayoutOptions] = []
-    for shards in _turns(scale, [str(count) for count in scale.shards]):
+    layouts: list[LayoutOptions] = []
+    for shards in _interleave(scale, [str(count) for count in scale.shards]):
         row = _put_row(scale, 256, f"-shards-{shards}")
-        wishes.append(("shardraft", Cluster(shards=int(shards)), [row]))
+        layouts.append(("shardraft", Cluster(shards=int(shards)), [row]))
     for voters in scale.voters:
         row = _put_row(scale, 256, f"-voters-{voters}")
-        wishes += [(name, Cluster(members=voters), [row]) for name in scale.voters_systems]
+        layouts += [(name, Cluster(members=voters), [row]) for name in scale.voters_systems]
     steady = attrs.evolve(_put_row(scale, 256, "-steady"), seconds=scale.steady_seconds)
-    return [*wishes, ("shardraft", Cluster(), [steady])]
+    return [*layouts, ("shardraft", Cluster(), [steady])]
 
 
-def _rest(scale: Scale) -> list[LayoutOptions]:
+def _failover_idle_memory(scale: Scale) -> list[LayoutOptions]:
     failover = Row(key="failover", kind=Kind.FAILOVER, times=scale.failovers)
-    wishes: list[LayoutOptions] = [(name, Cluster(shards=1), [failover]) for name in ("shardraft", "etcd")]
+    layouts: list[LayoutOptions] = [(name, Cluster(shards=1), [failover]) for name in ("shardraft", "etcd")]
     idle = Row(key="idle", kind=Kind.IDLE, seconds=scale.idle_seconds, warm_up_seconds=scale.idle_settle_seconds)
-    wishes += [(name, Cluster(), [idle]) for name in scale.idlers]
+    layouts += [(name, Cluster(), [idle]) for name in scale.idlers]
     many = attrs.evolve(idle, key=f"idle-shards-{IDLE_SHARDS}")
-    wishes.append(("shardraft", Cluster(shards=IDLE_SHARDS), [many]))
+    layouts.append(("shardraft", Cluster(shards=IDLE_SHARDS), [many]))
     memory = Row(key="memory", kind=Kind.MEMORY, records=MEMORY_RECORDS)
-    return [*wishes, *((name, Cluster(), [memory]) for name in scale.memory_systems)]
+    return [*layouts, *((name, Cluster(), [memory]) for name in scale.memory_systems)]
 
 
 def _simulated(scale: Scale) -> list[LayoutOptions]:

@@ -60,7 +60,7 @@ class Results:
         grouped: dict[tuple[str, str], list[Outcome]] = {}
         for outcome in outcomes:
             grouped.setdefault((outcome.key, outcome.system), []).append(outcome)
-        self._lines = {place: _join(group) for place, group in grouped.items()}
+        self._lines = {row_and_system: _join(group) for row_and_system, group in grouped.items()}
 
     def __iter__(self) -> Iterator[Line]:
         return iter(self._lines.values())

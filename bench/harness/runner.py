@@ -66,11 +66,11 @@ def _run_block(
         )
     seen: set[str] = set()
     try:
-        _tell(process, block)
+        _send_block(process, block)
         for outcome in _outcomes(process, min(deadline, time.monotonic() + block.seconds_max)):
             seen.add(outcome.key)
             yield outcome
-        reason = _last_words(process, directory / "client.log")
+        reason = _exit_reason(process, directory / "client.log")
     finally:
         _kill(process)
     yield from failures(block, system, seen, reason)
@@ -78,7 +78,7 @@ def _run_block(
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def _tell(process: subprocess.Popen[bytes], block: Block) -> None:
+def _send_block(process: subprocess.Popen[bytes], block: Block) -> None:
     assert process.stdin is not None
     try:
         process.stdin.write(json.dumps(block.to_json()).encode() + b"\n")
@@ -110,7 +110,7 @@ def _outcomes(process: subprocess.Popen[bytes], deadline: float) -> Iterator[Out
         yield Outcome.from_json(json.loads(line))
 
 
-def _last_words(process: subprocess.Popen[bytes], log: Path) -> str:
+def _exit_reason(process: subprocess.Popen[bytes], log: Path) -> str:
     try:
         code = process.wait(STOP_SECONDS_MAX)
     except subprocess.TimeoutExpired:

@@ -104,7 +104,7 @@ def _against(key: str, system: str, bound: float, text: str, other_key: str = ""
     return Target(key, text, rate, bound, True, (other_key or key, system))
 
 
-_OF_A_CLIENT = (
+_PER_CLIENT_TARGETS = (
     _against("puts-64", "etcd", 4.0, "rate / etcd's"),
     _against("puts-256", "etcd", 5.0, "rate / etcd's"),
     _against("puts-64", "etcd-h2load", 2.0, "rate / etcd's with h2load"),
@@ -120,7 +120,7 @@ _OF_A_CLIENT = (
 )
 TARGETS = (
     Target("puts-1", "p50 / etcd's", p50, 1.0, False, ("puts-1", "etcd")),
-    *(attrs.evolve(target, system=client) for client in OWN_CLIENTS for target in _OF_A_CLIENT),
+    *(attrs.evolve(target, system=client) for client in OWN_CLIENTS for target in _PER_CLIENT_TARGETS),
     Target("puts-256", "CPU / etcd's", cpu, 0.4, False, ("puts-256", "etcd")),
     Target("puts-256-steady", "p99 / p50", tail, 4.0, False),
     _against("puts-256-shards-64", OWN, 0.75, "rate / that of 1 shard", "puts-256-shards-1"),

@@ -71,13 +71,13 @@ async def run_workers(stage: Stage, row: Row) -> tuple[Load, Usage, int, int]:
     listed = [PREFIX + key_of(number) for number in range(row.records)]
     await stage.write((key, value_of(key)) for key in listed)
     with _workers(await stage.system.blocking_client(stage.servers), row) as pipes:
-        await _ask_all(pipes, 0)  # Returns when all are connected.
-        await _ask_all(pipes, time.monotonic_ns() + int(row.warm_up_seconds * 1e9))
+        await _run_all(pipes, 0)  # Returns when all are connected.
+        await _run_all(pipes, time.monotonic_ns() + int(row.warm_up_seconds * 1e9))
         meter = Meter(stage.servers.pids)
         meter.begin()
-        reports: list[_Report] = await _ask_all(pipes, time.monotonic_ns() + int(row.seconds * 1e9))
+        reports: list[_Report] = await _run_all(pipes, time.monotonic_ns() + int(row.seconds * 1e9))
         usage = meter.end()
-        results = [result for each in await _ask_all(pipes, None) for result in each]
+        results = [result for each in await _run_all(pipes, None) for result in each]
     stage.servers.check()
     latencies = array("q", [latency for report in reports for latency in report.latencies_ns])
     cpu_seconds = sum(report.cpu_seconds for report in reports)
@@ -137,7 +137,7 @@ def _workers(connect: Callable[[], BlockingClient], row: Row) -> Iterator[list[C
             pipe.close()
 
 
-async def _ask_all(pipes: list[Connection], end_ns: int | None) -> list[Any]:
+async def _run_all(pipes: list[Connection], end_ns: int | None) -> list[Any]:
     """Run all workers until ``end_ns`` and return their reports. With None, collect the results of all calls."""
     for pipe in pipes:
         pipe.send(end_ns)

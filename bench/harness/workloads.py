@@ -11,7 +11,7 @@ import attrs
 
 from bench.harness.contenders import run_contenders
 from bench.harness.failover import failover
-from bench.harness.histogram import count_of, fold
+from bench.harness.histogram import count_of, encode_latencies
 from bench.harness.keys import value_of
 from bench.harness.load import Load
 from bench.harness.ports import Driver
@@ -78,7 +78,7 @@ async def _atomic_batches(stage: Stage, row: Row) -> Measurement:
 
     async def put_batch() -> int:
         tag = keys.take()[:8]
-        taken = [b"{%b}%06x" % (tag, place) for place in range(row.batch)]
+        taken = [b"{%b}%06x" % (tag, index) for index in range(row.batch)]
         await client.put_atomic([(key, value_of(key)) for key in taken])
         batches.append(taken)
         return row.batch
@@ -171,7 +171,7 @@ def measurement(
         operations=load.operations if load else 0,
         calls=len(load.latencies_ns) if load else 0,
         seconds=load.seconds if load else usage.seconds,
-        histogram=fold(load.latencies_ns) if load else "",
+        histogram=encode_latencies(load.latencies_ns) if load else "",
         cpu_seconds=usage.cpu_seconds,
         client_cpu_seconds=usage.client_cpu_seconds,
         disk_bytes=usage.disk_bytes,

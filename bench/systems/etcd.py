@@ -53,7 +53,7 @@ class EtcdServers(Processes):
         ports = free_ports(2 * cluster.members)
         self.endpoints = [f"{LOOPBACK}:{port}" for port in ports[: cluster.members]]
         peers = [f"http://{LOOPBACK}:{port}" for port in ports[cluster.members :]]
-        self.everyone = ",".join(f"etcd-{number}={peer}" for number, peer in enumerate(peers))
+        self.initial_cluster = ",".join(f"etcd-{number}={peer}" for number, peer in enumerate(peers))
         program = etcd_program()
         assert program is not None, "a system that is missing is not started"
         for number, (endpoint, peer) in enumerate(zip(self.endpoints, peers, strict=True)):
@@ -61,7 +61,7 @@ class EtcdServers(Processes):
             command = [program, "--name", name, "--data-dir", f"{name}.data", "--log-level", "error"]
             command += ["--listen-client-urls", url, "--advertise-client-urls", url]
             command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
-            command += ["--initial-cluster", self.everyone, "--max-txn-ops", str(TXN_OPERATIONS_MAX)]
+            command += ["--initial-cluster", self.initial_cluster, "--max-txn-ops", str(TXN_OPERATIONS_MAX)]
             self.start(name, command)
 
     async def statuses(self) -> list[messages.EtcdStatus | None]:
@@ -77,7 +77,7 @@ class EtcdServers(Processes):
 
         return list(await asyncio.gather(*map(ask, self.endpoints)))
 
-    async def wait_until_whole(self) -> int:
+    async def wait_until_healthy(self) -> int:
         """Wait until all members reply and agree on a leader. Returns the leader's index in ``endpoints``."""
         while True:
             self.check()
@@ -88,13 +88,13 @@ class EtcdServers(Processes):
             await asyncio.sleep(POLL_SECONDS)
 
     async def kill_leader(self) -> str:
-        name = f"etcd-{await self.wait_until_whole()}"
+        name = f"etcd-{await self.wait_until_healthy()}"
         self.kill(name)
         return name
 
     async def restart(self, name: str) -> None:
         self.start_again(name)
-        await self.wait_until_whole()
+        await self.wait_until_healthy()
 
 
 class EtcdClient:
@@ -233,11 +233,11 @@ class Etcd:
 
     async def blocking_client(self, servers: Servers) -> Callable[[], BlockingClient]:
         assert isinstance(servers, EtcdServers)
-        return partial(EtcdWorker, servers.endpoints[await servers.wait_until_whole()])
+        return partial(EtcdWorker, servers.endpoints[await servers.wait_until_healthy()])
 
     async def connect(self, servers: Servers) -> EtcdClient:
         assert isinstance(servers, EtcdServers)
-        return EtcdClient(servers, await servers.wait_until_whole())
+        return EtcdClient(servers, await servers.wait_until_healthy())
 
 
 def etcd_version() -> str:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal
 
-from bench.harness.histogram import fold_counts
+from bench.harness.histogram import encode_counts
 from bench.harness.keys import Keys, value_of
 from bench.harness.launching import find_program, output_of
 from bench.harness.ports import Client, Driven, DriverError, Servers
@@ -48,7 +48,7 @@ class H2loadDriver:
         if process.returncode or found is None or found.group(1) != found.group(2) or int(found.group(1)) == 0:
             raise DriverError(f"h2load failed: {' '.join(output.split())[-200:]}")
         durations = Counter(int(line.rsplit("\t", 1)[1]) for line in log.read_text().splitlines())
-        histogram = fold_counts((microseconds / 1000, count) for microseconds, count in durations.items())
+        histogram = encode_counts((microseconds / 1000, count) for microseconds, count in durations.items())
         return Driven(int(found.group(1)), seconds, histogram)
 
     def _command(self, row: Row, seconds: float, log: Path) -> list[str]:

@@ -12,7 +12,7 @@ from typing import Any, Literal
 from bench.harness.launching import LOOPBACK, Processes, find_program, free_ports, output_of
 from bench.harness.ports import Servers
 from bench.harness.rows import Cluster, Kind
-from bench.systems.unoffered import NothingOffered
+from bench.systems.unoffered import BaseClient
 
 BUCKET = "bench"
 POLL_SECONDS = 0.2
@@ -38,7 +38,7 @@ class NatsServers(Processes):
         for number in range(cluster.members):
             name = f"nats-{number}"
             configuration = directory / f"{name}.conf"
-            client, route = (f"{LOOPBACK}:{ports[place]}" for place in (number, cluster.members + number))
+            client, route = (f"{LOOPBACK}:{ports[index]}" for index in (number, cluster.members + number))
             store = directory / f"{name}.data"
             configuration.write_text(
                 _CONFIGURATION.format(name=name, client=client, route=route, routes=routes, store=store)
@@ -46,7 +46,7 @@ class NatsServers(Processes):
             self.start(name, [program, "-c", str(configuration)])
 
 
-class NatsClient(NothingOffered):
+class NatsClient(BaseClient):
     """nats-py's key-value view of the bucket."""
 
     def __init__(self, connection: Any, bucket: Any) -> None:

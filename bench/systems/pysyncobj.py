@@ -20,7 +20,7 @@ from typing import Any, Literal
 from bench.harness.launching import LOOPBACK, Processes, free_ports
 from bench.harness.ports import Servers
 from bench.harness.rows import Cluster, Kind
-from bench.systems.unoffered import NothingOffered
+from bench.systems.unoffered import BaseClient
 
 ELECTION_SECONDS = (0.4, 0.8)
 """The client's election timeout range. It is shorter than that of the other members, so that the client becomes leader
@@ -72,7 +72,7 @@ class PySyncObjServers(Processes):
         return [*super().pids, os.getpid()]
 
 
-class PySyncObjClient(NothingOffered):
+class PySyncObjClient(BaseClient):
     """Calls the member in this process. PySyncObj runs the completion callbacks on its own thread."""
 
     def __init__(self, table: Any) -> None:

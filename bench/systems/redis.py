@@ -12,7 +12,7 @@ from typing import Any, Literal
 from bench.harness.launching import LOOPBACK, Processes, find_program, free_ports, output_of
 from bench.harness.ports import Servers
 from bench.harness.rows import Cluster, Kind
-from bench.systems.unoffered import NothingOffered
+from bench.systems.unoffered import BaseClient
 
 POLL_SECONDS = 0.05
 SCAN_PAGE_ENTRIES = 1_000
@@ -36,7 +36,7 @@ class RedisServers(Processes):
                 command += ["--replicaof", f"{LOOPBACK} {self.ports[number - 1]}"]
             self.start(f"redis-{number}", command)
 
-    async def wait_until_whole(self) -> None:
+    async def wait_until_healthy(self) -> None:
         """Wait until the replication link of every replica is up."""
         from redis.asyncio import Redis
         from redis.exceptions import RedisError
@@ -55,7 +55,7 @@ class RedisServers(Processes):
             await connection.aclose()
 
 
-class RedisClient(NothingOffered):
+class RedisClient(BaseClient):
     """redis-py on asyncio. Its pool uses one connection for each call in flight."""
 
     def __init__(self, servers: RedisServers) -> None:
@@ -139,7 +139,7 @@ class Redis:
 
     async def connect(self, servers: Servers) -> RedisClient:
         assert isinstance(servers, RedisServers)
-        await servers.wait_until_whole()
+        await servers.wait_until_healthy()
         return RedisClient(servers)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Literal
 
-from bench.harness.histogram import fold_counts
+from bench.harness.histogram import encode_counts
 from bench.harness.launching import LOOPBACK, find_program
 from bench.harness.ports import Client, Driven, DriverError, Servers
 from bench.harness.rows import Cluster, Kind, Row
@@ -55,7 +55,7 @@ class RedisBenchmarkDriver:
         if process.returncode or rate is None or not counts:
             raise DriverError(f"redis-benchmark failed: {' '.join(output.split())[-200:]}")
         self._per_second = float(rate.group(1))
-        return Driven(requests, requests / self._per_second, fold_counts(_single(counts)))
+        return Driven(requests, requests / self._per_second, encode_counts(_bucket_counts(counts)))
 
     async def check(self, row: Row, driven: Sequence[Driven]) -> tuple[int, int]:
         operations = sum(each.operations for each in driven)
@@ -66,7 +66,7 @@ class RedisBenchmarkDriver:
         return int((await self._client.information(of_last=True))["keyspace_hits"])
 
 
-def _single(cumulative: Sequence[tuple[float, int]]) -> list[tuple[float, int]]:
+def _bucket_counts(cumulative: Sequence[tuple[float, int]]) -> list[tuple[float, int]]:
     """Convert cumulative (milliseconds, count) pairs into counts per bucket.
 
     redis-benchmark prints two distributions of the same samples, so the input contains duplicates.

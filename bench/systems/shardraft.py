@@ -58,7 +58,7 @@ class ShardraftServers(Processes):
         answers = [answer for answer in await router.status() if isinstance(answer, StatusReply)]
         return view_of(answers) if len(answers) == self.cluster.members + self.cluster.readers else None
 
-    async def wait_until_whole(self) -> None:
+    async def wait_until_healthy(self) -> None:
         """Wait until all processes reply, every shard has a leader, and every learner's lag is known."""
         while True:
             self.check()
@@ -67,7 +67,7 @@ class ShardraftServers(Processes):
                     view = await self.view(router)
                 except ShardraftError:
                     view = None
-            if view is not None and _is_whole(view, self.cluster):
+            if view is not None and _is_healthy(view, self.cluster):
                 return
             await anyio.sleep(POLL_SECONDS)
 
@@ -86,10 +86,10 @@ class ShardraftServers(Processes):
 
     async def restart(self, name: str) -> None:
         self.start_again(name)
-        await self.wait_until_whole()
+        await self.wait_until_healthy()
 
 
-def _is_whole(view: ClusterView, cluster: Cluster) -> bool:
+def _is_healthy(view: ClusterView, cluster: Cluster) -> bool:
     return (
         view.all_led
         and len(view.shards) == cluster.shards
@@ -194,7 +194,7 @@ class Shardraft:
 
     async def connect(self, servers: Servers) -> ShardraftClient:
         assert isinstance(servers, ShardraftServers)
-        await servers.wait_until_whole()
+        await servers.wait_until_healthy()
         resources = AsyncExitStack()
         router = await resources.enter_async_context(open_router(servers.endpoints, timeout_seconds=CALL_SECONDS_MAX))
         return ShardraftClient(router, resources)

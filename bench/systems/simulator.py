@@ -14,7 +14,7 @@ from bench.harness.ports import Client, Driven, DriverError, Servers
 from bench.harness.rows import SIMULATED, Cluster, Kind, Row
 from bench.systems.shardraft import hosts_in_words
 from bench.systems.simulating import Simulated
-from bench.systems.unoffered import NothingOffered
+from bench.systems.unoffered import BaseClient
 from shardraft import __version__, build
 
 
@@ -87,7 +87,7 @@ class Simulator:
         return NoServers(cluster)
 
     async def connect(self, servers: Servers) -> Client:
-        return NothingOffered()
+        return BaseClient()
 
     def driver(self, servers: Servers, client: Client) -> SimulatorDriver:
         assert isinstance(servers, NoServers)

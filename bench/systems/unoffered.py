@@ -10,7 +10,7 @@ def _refuse(what: str) -> NoReturn:
     raise NotImplementedError(f"this system offers no {what}")
 
 
-class NothingOffered:
+class BaseClient:
     """The base class of clients that support only some calls."""
 
     async def put(self, key: bytes, value: bytes) -> None:

@@ -239,7 +239,7 @@ _MODULES: Final = {
         "AtLeast Bounded Causal Delete HostUnreachable Keep Linearizable Put ReadPolicy Stale UntaggedBatchWarning"
     ),
 }
-_MODULE_OF: Final = {name: home for home, names in _MODULES.items() for name in names.split()}
+_MODULE_OF: Final = {name: module for module, names in _MODULES.items() for name in names.split()}
 
 
 def _matching_path() -> list[str]:
@@ -258,10 +258,10 @@ __path__ = _matching_path()
 
 
 def __getattr__(name: str) -> object:
-    home = _MODULE_OF.get(name)
-    if home is None:
+    module = _MODULE_OF.get(name)
+    if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = globals()[name] = getattr(_import_lazily(home), name)
+    value = globals()[name] = getattr(_import_lazily(module), name)
     return value
 
 

@@ -24,7 +24,7 @@ from shardraft.requests import (
     TransferReply,
 )
 from shardraft.requests.placement import HostReport
-from shardraft.shards.marks import AWAY_MS_MAX, MarkKind
+from shardraft.shards.marks import MAINTENANCE_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
 from shardraft_router.core.keys import Key, encode_key
@@ -133,7 +133,7 @@ class Admin:
     async def addresses(self, *, timeout_seconds: float | None = None) -> dict[HostId, str]:
         """The address of every voter host, including those that are down."""
         shard_map = await self._map(self._driver.begin(timeout_seconds))
-        return {place.host: place.endpoint for place in shard_map.hosts}
+        return {address.host: address.endpoint for address in shard_map.hosts}
 
     async def set_address(
         self, host: HostId, endpoint: str, *, timeout_seconds: float | None = None
@@ -190,9 +190,9 @@ class Admin:
         _check_ids(host=host)
         if seconds < 0:
             raise InvalidArgument(f"seconds must be 0 or more, not {seconds}")
-        if not seconds * 1000 <= AWAY_MS_MAX:
+        if not seconds * 1000 <= MAINTENANCE_MS_MAX:
             raise InvalidArgument(
-                f"maintenance can last at most {AWAY_MS_MAX // 86_400_000} days: drain the host instead"
+                f"maintenance can last at most {MAINTENANCE_MS_MAX // 86_400_000} days: drain the host instead"
             )
         precondition = checks.check_maintenance if check and seconds else None
         await self._run(operations.set_mark(MarkKind.AWAY, host, round(seconds * 1000), precondition), timeout_seconds)

@@ -111,7 +111,7 @@ class Lease:
         else:
             error = claim.loss("it was released") if claim.is_ended or self._is_released else claim.loss()
         if (scope := self._scope) is not None:
-            scope.note_raised(error)
+            scope.record_raised(error)
         return error
 
     async def put(
@@ -138,7 +138,7 @@ class Lease:
         self.check()
         operations = [operation_of(write) for write in writes]
         claim, dispatcher = self._acquired(), self._driver.dispatcher
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
         call = claim.write(operations, deadline_us)
         await dispatcher.wait(call)
         if call.conflict_at == 0:
@@ -212,7 +212,7 @@ class Lease:
             await self._release(claim)
         if was_cancelled:
             raise claim.error or claim.loss() from None
-        if loss is not None and (error is None or _says_only_lost(error)):
+        if loss is not None and (error is None or _is_only_lease_lost(error)):
             raise loss from None
 
     def _loss_at_release(self, claim: Claim) -> ShardraftError | None:
@@ -238,7 +238,7 @@ class Lease:
         The holder may lose the lock at any time, so use the key only with ``if_revision=fencing``, or to delete it.
         """
         dispatcher, timeout_seconds = self._driver.dispatcher, self._timeout_seconds
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
         call = self._driver.core.locks.queue(self._lock, deadline_us, fencing)
         await dispatcher.wait(call)
         if call.error is not None:
@@ -345,6 +345,6 @@ def _check_entered() -> None:
                 lease.check()
 
 
-def _says_only_lost(error: BaseException) -> bool:
+def _is_only_lease_lost(error: BaseException) -> bool:
     """Returns whether ``error`` is an exception group that contains only ``LeaseLost`` errors."""
     return isinstance(error, BaseExceptionGroup) and error.split(LeaseLost)[1] is None

@@ -97,7 +97,7 @@ class Machine(Generic[State]):
         """
         driver, writer = self._driver, self._check_open()
         text = self._definition.encode_command(command, arguments, call_id)
-        deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.take_turn(timeout_seconds)
+        deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
         pending = writer.submit(text, deadline_us)
         await driver.wait(pending.call)
         result: Result = writer.result_of(pending)
@@ -120,7 +120,7 @@ class Machine(Generic[State]):
         freshness = consistency_of(policy, driver.core)
         deadline_us = driver.dispatcher.begin(timeout_seconds)
         if not local.is_fresh(freshness, now_us()):
-            await self._run(local.catch_up(freshness, deadline_us or await driver.take_turn(timeout_seconds)))
+            await self._run(local.catch_up(freshness, deadline_us or await driver.wait_for_slot(timeout_seconds)))
         result = function(local.state.instance)
         if type(result) in IMMUTABLE_SCALARS:
             return result

@@ -25,7 +25,7 @@ from shardraft_router.machine import Machine, State
 from shardraft_router.readings import Reading, items_of, reading_of
 from shardraft_router.registration import Registration
 from shardraft_router.replica import Replica
-from shardraft_router.runtime.cluster_view import PROVE_AGES_MS, ask_hosts, ask_statuses, discover
+from shardraft_router.runtime.cluster_view import PROVE_AGES_MS, call_hosts, discover, request_statuses
 from shardraft_router.runtime.driver import Driver
 from shardraft_router.scan import Scan, delete_prefix, first_page
 from shardraft_router.transaction import Result, Transaction, transact
@@ -91,7 +91,7 @@ class Router:
         if type(key) is not bytes:
             key = encode_key(key)
         dispatcher = self._dispatcher
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
         call = self._core.read(key, _LINEARIZABLE, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
@@ -110,7 +110,7 @@ class Router:
             key = encode_key(key)
         dispatcher = self._dispatcher
         consistency = consistency_of(policy, self._core)
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
         call = self._core.read(key, consistency, deadline_us)
         call.wants_ttl = True
         await dispatcher.wait(call)
@@ -147,7 +147,7 @@ class Router:
         kind = PUT
         if ttl_seconds is not None:
             kind, value = PUT_EXPIRING, expiring(value, ttl_ms_of(ttl_seconds))
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
         if not self._knows_limits:
             await self._learn_limits([value], deadline_us)
         call = self._core.write(kind, key, value, condition, deadline_us)
@@ -172,7 +172,7 @@ class Router:
         key = encode_key(key)
         warn_if_unconditional(if_revision, False, if_unchanged)
         condition = condition_of(key, if_revision, False, if_unchanged)
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
         call = self._core.write(DELETE, key, b"", condition, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
@@ -196,7 +196,7 @@ class Router:
         key = encode_key(key)
         warn_if_unconditional(if_revision, False, if_unchanged)
         condition, ttl = condition_of(key, if_revision, False, if_unchanged), with_ttl(ttl_ms_of(ttl_seconds))
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
         call = self._core.write(KEEP, key, ttl, condition, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
@@ -242,7 +242,7 @@ class Router:
         deadline_us = dispatcher.begin(timeout_seconds)
         if not wanted:
             return {}
-        deadline_us = deadline_us or await self._driver.take_turn(timeout_seconds)
+        deadline_us = deadline_us or await self._driver.wait_for_slot(timeout_seconds)
         group = self._core.read_many(wanted, consistency, deadline_us)
         await dispatcher.wait(group)
         if group.error is not None:
@@ -268,7 +268,7 @@ class Router:
         if not items:
             return {}
         keys, values = encode_items(items)
-        deadline_us = deadline_us or await self._driver.take_turn(timeout_seconds)
+        deadline_us = deadline_us or await self._driver.wait_for_slot(timeout_seconds)
         await self._learn_limits(values, deadline_us)
         group = self._core.put_many(keys, values, deadline_us, 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds))
         await dispatcher.wait(group)
@@ -287,7 +287,7 @@ class Router:
         """
         operations = [operation_of(write) for write in writes]
         dispatcher = self._dispatcher
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
         await self._learn_limits([value for _, _, value, _ in operations], deadline_us)
         call = self._core.write_atomic(operations, deadline_us)
         await dispatcher.wait(call)
@@ -379,7 +379,7 @@ class Router:
         """
         key = encode_key(key)
         ttl_ms = 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds)
-        deadline_us = self._dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        deadline_us = self._dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
         call = self._core.additions.add(key, amount, ttl_ms, deadline_us)
         await self._dispatcher.wait(call)
         if call.error is not None:
@@ -512,7 +512,7 @@ class Router:
         """List the holder of a lock or leader of an election, then the waiters in order. Empty if it is free."""
         lock = encode_key(lock, "lock")
         dispatcher = self._dispatcher
-        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.take_turn(timeout_seconds)
+        deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
         call = self._core.locks.queue(lock, deadline_us)
         await dispatcher.wait(call)
         if call.error is not None:
@@ -544,16 +544,18 @@ class Router:
         first; otherwise they report the bound that they last obtained for a read.
         """
         deadline_us = self._driver.begin(timeout_seconds)
-        _, calls = await ask_statuses(self._driver, deadline_us, prove_ages=prove_ages)
+        _, calls = await request_statuses(self._driver, deadline_us, prove_ages=prove_ages)
         return tuple(map(_status_of, calls))
 
     async def status_of(
         self, endpoint: str, *, prove_ages: bool = False, timeout_seconds: float | None = None
     ) -> StatusReply | HostUnreachable:
         """Return the status of the host or learner at ``endpoint``, without contacting any other."""
-        place, deadline_us = str(parse_endpoint(endpoint)), self._driver.begin(timeout_seconds)
+        address, deadline_us = str(parse_endpoint(endpoint)), self._driver.begin(timeout_seconds)
         timeout_ms = PROVE_AGES_MS if prove_ages else 0
-        (call,) = await ask_hosts(self._driver, [place], lambda number: StatusRequest(number, timeout_ms), deadline_us)
+        (call,) = await call_hosts(
+            self._driver, [address], lambda number: StatusRequest(number, timeout_ms), deadline_us
+        )
         return _status_of(call)
 
     @property

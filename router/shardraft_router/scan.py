@@ -84,7 +84,7 @@ class Scan:
     async def _read_page(self) -> list[Row]:
         driver = self._driver
         timeout_seconds = self._timeout_seconds
-        deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.take_turn(timeout_seconds)
+        deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
         if self._cursor is None:
             self._cursor = self._plan(await self._shard_map(deadline_us))
         while (call := self._cursor.step(deadline_us)) is not None:
@@ -156,7 +156,7 @@ async def delete_prefix(driver: Driver, prefix: bytes, timeout_seconds: float | 
     check_scan(prefix, None, None, None)
     if not prefix:
         raise InvalidArgument("an empty prefix would delete every key")
-    await driver.await_map(driver.dispatcher.begin(timeout_seconds) or await driver.take_turn(timeout_seconds))
+    await driver.await_map(driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds))
     deletion = PrefixDeletion(driver.core, prefix)
     try:
         for call in deletion.run(lambda: driver.begin(timeout_seconds)):

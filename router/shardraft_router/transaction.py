@@ -81,7 +81,7 @@ class Transaction:
         """
         if self._run.attempts > 1:
             await self._perform(self._run.read(self._workspace, [key]))
-        self._workspace.note_read(key, b"", revision)
+        self._workspace.record_read(key, b"", revision)
         return self._workspace.reads[key][1] == revision
 
     def _check(self, key: bytes) -> None:
@@ -94,7 +94,7 @@ class Transaction:
         if left_seconds <= 0:
             raise DeadlineExceeded("the deadline passed before the transaction could commit; it was not applied")
         if not driver.dispatcher.begin(left_seconds):
-            await driver.take_turn(left_seconds)
+            await driver.wait_for_slot(left_seconds)
         await _wait_for(steps, driver, self._signal)
 
     async def _call(self, function: Callable[[Transaction], Awaitable[Result]]) -> Result:

@@ -140,7 +140,7 @@ class _Backup:
         yield from hold_splits(self._found, is_held=True)
         if not self._stale:
             yield from self._retry(self._check_map)
-        shard_map = _held_map(self._found) if self._stale else self._found.shard_map
+        shard_map = _stale_map(self._found) if self._stale else self._found.shard_map
         self._shards = shard_map.shards
         yield from invoke(self._begin, shard_map)
         if self._needs_cut:
@@ -244,14 +244,14 @@ class _Backup:
         else:
             yield from hold_splits(self._found, is_held=True)
 
-    def _check(self, place: Shard, snapshot: RecoveryReply) -> None:
+    def _check(self, mapped: Shard, snapshot: RecoveryReply) -> None:
         """Raise ``_Restart`` if ``snapshot`` does not belong in this backup.
 
         A later snapshot can replace the pinned snapshot, unless a split or a transaction has changed the shard in
         between.
         """
-        shard = place.shard
-        if snapshot.end not in (None, place.key_range.end):
+        shard = mapped.shard
+        if snapshot.end not in (None, mapped.key_range.end):
             raise _RangeMoved(f"shard {shard} was split")
         point = self._cut.get(shard)
         if point is None:
@@ -262,7 +262,7 @@ class _Backup:
             raise _Restart(f"the snapshot of shard {shard} was lost: host {point.pinned_on} failed or lacks disk space")
 
 
-def _held_map(found: Inventory) -> ShardMap:
+def _stale_map(found: Inventory) -> ShardMap:
     """Return the shard map for a stale backup.
 
     A split is undone in this map if one of its halves has no reachable replica, but a replica from before the split is
@@ -278,8 +278,8 @@ def _held_map(found: Inventory) -> ShardMap:
         parents = [each for each in holdings if each.shard == split.parent]
         has_child = any(each.shard == split.child for each in holdings)
         is_narrowed = any(each.end and each.end <= split.boundary for each in parents)
-        is_whole = any(not each.end or each.end > split.boundary for each in parents)
-        if is_whole and not (has_child and is_narrowed):
+        has_unsplit_parent = any(not each.end or each.end > split.boundary for each in parents)
+        if has_unsplit_parent and not (has_child and is_narrowed):
             unsplit.update((split.parent, split.child))
         else:
             kept = (*kept, split)

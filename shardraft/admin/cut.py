@@ -15,7 +15,7 @@ from typing import Final
 import attrs
 
 from shardraft.admin.inventory import Inventory
-from shardraft.admin.procedure import Procedure, Receive, Send, Sleep, ask_all, expect, now
+from shardraft.admin.procedure import Procedure, Receive, Send, Sleep, expect, now, request_all
 from shardraft.errors import ShardraftError, Unavailable
 from shardraft.requests import Consistency, ReadReply, ReadRequest
 from shardraft.requests.admin import named
@@ -63,7 +63,7 @@ def pin_cut(found: Inventory, pause_ms: int, failures: Counter[HostId]) -> Proce
 def notify(found: Inventory, hosts: Iterable[HostId], request: PauseRequest | PinRequest) -> Procedure[None]:
     """Send a request whose loss is harmless, since pauses and pins expire."""
     endpoints = [found.nodes[host].endpoint for host in sorted(hosts) if host in found.nodes]
-    yield from ask_all(endpoints, request)
+    yield from request_all(endpoints, request)
 
 
 def _drain(found: Inventory, deadline_us: int) -> Procedure[list[ReplicaInfo]]:
@@ -141,7 +141,7 @@ def _read_states(found: Inventory) -> Procedure[list[ReplicaInfo]]:
     """
     leaders = yield from read_indexes(found, found.shard_map.shards)
     endpoints = sorted({found.nodes[host].endpoint for host, _ in leaders.values()})
-    outcomes = yield from ask_all(endpoints, InventoryRequest(0))
+    outcomes = yield from request_all(endpoints, InventoryRequest(0))
     held = {(each.shard, each.host): each for outcome in outcomes for each in expect(outcome, RecoveryReply).holdings}
     states = []
     for shard in found.shard_map.shards:

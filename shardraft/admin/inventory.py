@@ -8,7 +8,7 @@ from typing import Final
 
 import attrs
 
-from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, ask, ask_all, expect
+from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, expect, request_all, request_one
 from shardraft.errors import Conflict, Unavailable, Unimplemented
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
 from shardraft.requests.error_texts import is_cluster_mismatch
@@ -18,7 +18,7 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId, is_endpoint, is_url
 
 CHUNKS_IN_FLIGHT_MAX: Final = 4
-_QUESTIONS: Final = (MapRequest(0), StatusRequest(0), InventoryRequest(0))
+_REQUESTS: Final = (MapRequest(0), StatusRequest(0), InventoryRequest(0))
 
 
 @attrs.frozen(slots=True)
@@ -117,7 +117,7 @@ def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
 def _query(endpoints: Sequence[str]) -> Procedure[dict[str, list[Outcome]]]:
     sent = []
     for endpoint in endpoints:
-        for request in _QUESTIONS:
+        for request in _REQUESTS:
             sent.append(Send(endpoint, request))
             yield sent[-1]
     outcomes: dict[str, list[Outcome]] = {}
@@ -137,7 +137,7 @@ def _node_of(endpoint: str, outcomes: list[Outcome]) -> Node:
 def hold_splits(found: Inventory, *, is_held: bool) -> Procedure[None]:
     """Start, renew or end a hold on splits. Errors are ignored, so callers must still expect a split."""
     if found.shard_map.may_split:
-        yield from ask_all([found.nodes[host].endpoint for host in found.hosts], HoldSplitsRequest(0, is_held))
+        yield from request_all([found.nodes[host].endpoint for host in found.hosts], HoldSplitsRequest(0, is_held))
 
 
 def fetch_snapshot(
@@ -151,7 +151,9 @@ def fetch_snapshot(
 
     Returns the first reply, which has the snapshot's index and term. ``check`` may reject it before the download.
     """
-    first = yield from ask(endpoint, FetchRequest(0, shard, 0, index_min, knows_transactions=True), RecoveryReply)
+    first = yield from request_one(
+        endpoint, FetchRequest(0, shard, 0, index_min, knows_transactions=True), RecoveryReply
+    )
     check(first)
     yield from take(0, first.data)
     in_flight: deque[Send] = deque()

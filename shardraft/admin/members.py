@@ -15,12 +15,12 @@ from shardraft.admin.procedure import (
     OnProgress,
     Procedure,
     Sleep,
-    ask_all,
     known_map,
     listed,
     new_deadline,
     now,
     report,
+    request_all,
 )
 from shardraft.admin.view import ClusterView, ShardView, change_of, view_of
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError
@@ -121,10 +121,10 @@ def _view() -> Procedure[ClusterView]:
     """Return the cluster view. Fetches new shard maps first, as the router's may lack a host that has just joined."""
     deadline_us = yield from new_deadline()
     shard_map = yield from known_map(deadline_us)
-    replies = yield from ask_all([each.endpoint for each in shard_map.hosts], MapRequest(0), deadline_us)
+    replies = yield from request_all([each.endpoint for each in shard_map.hosts], MapRequest(0), deadline_us)
     maps = [reply.shard_map for reply in replies if isinstance(reply, MapReply)]
     endpoints = sorted({host.endpoint for each in maps for host in each.hosts})
-    statuses = yield from ask_all(endpoints, StatusRequest(0), (yield from new_deadline()))
+    statuses = yield from request_all(endpoints, StatusRequest(0), (yield from new_deadline()))
     merged = reduce(ShardMap.joined_with, maps or [shard_map])
     return view_of([each for each in statuses if isinstance(each, StatusReply)], merged)
 

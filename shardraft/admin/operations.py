@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import reduce
 from typing import Final
 
-from shardraft.admin.procedure import Outcome, Procedure, Sleep, ask_all, expect, known_map, new_deadline, now
+from shardraft.admin.procedure import Outcome, Procedure, Sleep, expect, known_map, new_deadline, now, request_all
 from shardraft.errors import (
     Applied,
     Conflict,
@@ -35,7 +35,7 @@ from shardraft.requests import (
     TransferReply,
     TransferRequest,
 )
-from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_of, map_to_tell
+from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_of, map_to_push
 from shardraft.shards.marks import MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, ShardId
@@ -46,12 +46,12 @@ _RETRY_US: Final = 50_000
 
 
 def transfer(shard: ShardId, host: HostId) -> Procedure[TransferReply]:
-    reply = yield from ask_leader(shard, TransferRequest(0, shard, ATTEMPT_MS, host))
+    reply = yield from request_leader(shard, TransferRequest(0, shard, ATTEMPT_MS, host))
     return expect(reply, TransferReply)
 
 
 def change_members(shard: ShardId, add: HostId, remove: HostId) -> Procedure[ChangeMembersReply]:
-    reply = yield from ask_leader(shard, ChangeMembersRequest(0, shard, ATTEMPT_MS, add, remove))
+    reply = yield from request_leader(shard, ChangeMembersRequest(0, shard, ATTEMPT_MS, add, remove))
     return expect(reply, ChangeMembersReply)
 
 
@@ -102,7 +102,9 @@ def host_reports() -> Procedure[tuple[HostReport, ...]]:
     maps = [(yield from known_map(deadline_us))]
     outcomes: dict[str, Outcome] = {}
     while endpoints := sorted({host.endpoint for each in maps for host in each.hosts} - outcomes.keys()):
-        outcomes.update(zip(endpoints, (yield from ask_all(endpoints, HostReportRequest(0), deadline_us)), strict=True))
+        outcomes.update(
+            zip(endpoints, (yield from request_all(endpoints, HostReportRequest(0), deadline_us)), strict=True)
+        )
         maps = [each.shard_map for each in outcomes.values() if isinstance(each, HostReport)]
     replies = {each.host: each for each in outcomes.values() if isinstance(each, HostReport)}
     if not replies:
@@ -125,9 +127,9 @@ def set_mark(
     if kind in (MarkKind.DRAIN, MarkKind.AWAY) and shard_map.host_by_id(host) is None:
         raise _unknown_host(host)
     reachable = {reply.host for reply in replies}
-    request = PushMapRequest(0, map_to_tell(replies, (kind, host, value)))
+    request = PushMapRequest(0, map_to_push(replies, (kind, host, value)))
     endpoints = [each.endpoint for each in shard_map.hosts if each.host in reachable]
-    outcomes = yield from ask_all(endpoints, request, deadline_us, changes=True)
+    outcomes = yield from request_all(endpoints, request, deadline_us, changes=True)
     if not any(isinstance(outcome, AddressReply) for outcome in outcomes):
         raise _most_informative(outcomes)
 
@@ -140,13 +142,13 @@ def unknown_shard(shard: ShardId) -> InvalidArgument:
     return InvalidArgument(f"shard {shard} is not in this cluster (see shardraft shards)", shard=shard)
 
 
-def ask_leader(shard: ShardId, request: ClientRequest, shard_map: ShardMap | None = None) -> Procedure[ClientReply]:
+def request_leader(shard: ShardId, request: ClientRequest, shard_map: ShardMap | None = None) -> Procedure[ClientReply]:
     """Send a request to the leader of ``shard``, with retries. Uses ``shard_map``, or by default the driver's map."""
     deadline_us = yield from new_deadline()
     shard_map = shard_map or (yield from known_map(deadline_us))
     if shard_map.shard_by_id(shard) is None:
         # A split may have created the shard since the driver last read the map.
-        outcomes = yield from ask_all([each.endpoint for each in shard_map.hosts], MapRequest(0), deadline_us)
+        outcomes = yield from request_all([each.endpoint for each in shard_map.hosts], MapRequest(0), deadline_us)
         maps = [each.shard_map for each in outcomes if isinstance(each, MapReply)]
         shard_map = reduce(ShardMap.joined_with, maps, shard_map)
     found = shard_map.shard_by_id(shard)
@@ -176,7 +178,7 @@ def _retry(
             raise outcome
         if isinstance(outcome, NotLeader) and outcome.leader != NO_HOST and addresses:
             if outcome.leader not in addresses:
-                (newer,) = yield from ask_all([endpoint], MapRequest(0), deadline_us)
+                (newer,) = yield from request_all([endpoint], MapRequest(0), deadline_us)
                 if isinstance(newer, MapReply):
                     addresses.update((each.host, each.endpoint) for each in newer.shard_map.hosts)
             hint = addresses.get(outcome.leader)
@@ -189,7 +191,7 @@ def _retry(
 
 
 def _attempt(endpoint: str, request: ClientRequest, deadline_us: int) -> Procedure[Outcome]:
-    return (yield from ask_all([endpoint], request, deadline_us, changes=True))[0]
+    return (yield from request_all([endpoint], request, deadline_us, changes=True))[0]
 
 
 def _back_off(error: ShardraftError, deadline_us: int, cause: ShardraftError, applied: Applied) -> Procedure[None]:

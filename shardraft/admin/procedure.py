@@ -92,7 +92,7 @@ class Progress:
 OnProgress: TypeAlias = Callable[[Progress], object] | None
 
 
-def ask_all(
+def request_all(
     endpoints: Iterable[str], request: ClientRequest, deadline_us: int = NEVER_US, *, changes: bool = False
 ) -> Procedure[list[Outcome]]:
     """Send a request to several endpoints concurrently. Errors are returned, not raised."""
@@ -104,9 +104,9 @@ def ask_all(
     return outcomes
 
 
-def ask(endpoint: str, request: ClientRequest, reply_class: type[Result]) -> Procedure[Result]:
+def request_one(endpoint: str, request: ClientRequest, reply_class: type[Result]) -> Procedure[Result]:
     """Send a request without a deadline, and return its reply or raise its error."""
-    (outcome,) = yield from ask_all([endpoint], request)
+    (outcome,) = yield from request_all([endpoint], request)
     return expect(outcome, reply_class)
 
 

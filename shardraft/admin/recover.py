@@ -12,16 +12,16 @@ from shardraft.admin.procedure import (
     OnProgress,
     Procedure,
     Sleep,
-    ask,
-    ask_all,
     expect,
     invoke,
     listed,
     new_deadline,
     now,
     report,
+    request_all,
+    request_one,
 )
-from shardraft.admin.recover_splits import POLL_US, final_inventory, recovered_map, settled_inventory, tell_ranges
+from shardraft.admin.recover_splits import POLL_US, final_inventory, push_ranges, recovered_map, settled_inventory
 from shardraft.config import CLIENT_TIMEOUT_MS_MAX
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable, Unimplemented
 from shardraft.requests import AddressReply, AddressRequest
@@ -137,7 +137,7 @@ def recover(
         plan = plan_recovery(after, backup, wall_us)
         _check_lost(after, plan, lost, allow_empty)
         if plan.shards:
-            yield from tell_ranges(after, _map_for(after, backup))
+            yield from push_ranges(after, _map_for(after, backup))
         results = yield from _recover_shards(plan, after, backup, on_progress)
     except Exception:
         yield from hold_splits(before, is_held=False)
@@ -148,7 +148,7 @@ def recover(
     if not plan.healthy_shards:
         for host in lost:
             # Errors are ignored: a host that is still catching up refuses, and "member remove" can finish the job.
-            yield from ask_all(_host_endpoints(after), AddressRequest(0, host, ""))
+            yield from request_all(_host_endpoints(after), AddressRequest(0, host, ""))
     return attrs.evolve(plan, shards=tuple(results))
 
 
@@ -183,7 +183,7 @@ def _retry_window_ms(found: Inventory, lost: Sequence[HostId]) -> Procedure[int]
     if not any(each.transaction_index for each in found.holdings):
         return 0
     silent_ms = [CLIENT_TIMEOUT_MS_MAX]
-    for reply in (yield from ask_all(_host_endpoints(found), HostReportRequest(0))):
+    for reply in (yield from request_all(_host_endpoints(found), HostReportRequest(0))):
         if not isinstance(reply, HostReport):
             return CLIENT_TIMEOUT_MS_MAX
         silent_ms += [reply.uptime_ms, *[each.silent_ms for each in reply.heard if each.host in lost]]
@@ -196,7 +196,7 @@ def _fence(found: Inventory, lost: Sequence[HostId]) -> Procedure[None]:
     Fencing cannot be undone, so a trial round first checks that no survivor is still connected to a lost host.
     """
     for is_trial in (True, False):
-        for outcome in (yield from ask_all(_host_endpoints(found), FenceRequest(0, tuple(lost), is_trial))):
+        for outcome in (yield from request_all(_host_endpoints(found), FenceRequest(0, tuple(lost), is_trial))):
             expect(outcome, RecoveryReply)
 
 
@@ -212,7 +212,7 @@ def _mark_lost(found: Inventory, lost: Sequence[HostId]) -> Procedure[bool]:
     for node in nodes:
         # Each host gets its own map back. A newer one could make it delete a replica that recovery needs.
         request = PushMapRequest(0, attrs.evolve(node.map_reply.shard_map, marks=marks))
-        outcomes += yield from ask_all([node.endpoint], request)
+        outcomes += yield from request_all([node.endpoint], request)
     return any(isinstance(outcome, AddressReply) for outcome in outcomes)
 
 
@@ -247,7 +247,7 @@ def _recover_shard(
     shard = request.staged_shard or step.shard
 
     def upload(number: int, chunk: bytes) -> Procedure[None]:
-        yield from ask(target, StageRequest(0, shard, number, chunk), RecoveryReply)
+        yield from request_one(target, StageRequest(0, shard, number, chunk), RecoveryReply)
         yield from report(on_progress, size_bytes=len(chunk))
 
     if source is not None and source.host == NO_HOST:
@@ -265,7 +265,7 @@ def _recover_shard(
             index = yield from _replay(endpoint, shard, step.shard)
         snapshot = yield from fetch_snapshot(endpoint, shard, index, upload)
         request = attrs.evolve(request, staged_index=snapshot.index, staged_term=snapshot.term)
-    yield from ask(target, request, RecoveryReply)
+    yield from request_one(target, request, RecoveryReply)
 
 
 def _replay(endpoint: str, ancestor: ShardId, child: ShardId) -> Procedure[Index]:
@@ -274,7 +274,7 @@ def _replay(endpoint: str, ancestor: ShardId, child: ShardId) -> Procedure[Index
     Without a leader, a voter never applies the end of its log, which may contain acknowledged writes for ``child``.
     """
     deadline_us = yield from new_deadline()
-    while not (index := (yield from ask(endpoint, ReplayRequest(0, ancestor, child), RecoveryReply)).index):
+    while not (index := (yield from request_one(endpoint, ReplayRequest(0, ancestor, child), RecoveryReply)).index):
         if (yield from now()) >= deadline_us:
             raise Unavailable(f"the host at {endpoint} is still applying shard {ancestor}: run the command again")
         yield Sleep(POLL_US)

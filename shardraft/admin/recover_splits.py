@@ -13,8 +13,8 @@ from typing import Final
 import attrs
 
 from shardraft.admin.inventory import Inventory, take_inventory
-from shardraft.admin.operations import ATTEMPT_MS, ask_leader
-from shardraft.admin.procedure import Procedure, Sleep, ask, ask_all, new_deadline, now
+from shardraft.admin.operations import ATTEMPT_MS, request_leader
+from shardraft.admin.procedure import Procedure, Sleep, new_deadline, now, request_all, request_one
 from shardraft.errors import Conflict, Unavailable
 from shardraft.placement.splits import finishing_request
 from shardraft.requests import AddressReply
@@ -54,12 +54,12 @@ def final_inventory(before: Inventory, serving: Sequence[ShardId]) -> Procedure[
     """
     replies: list[HostReport] = []
     if before.shard_map.may_split:
-        outcomes = yield from ask_all([before.nodes[host].endpoint for host in before.hosts], HostReportRequest(0))
+        outcomes = yield from request_all([before.nodes[host].endpoint for host in before.hosts], HostReportRequest(0))
         replies = [each for each in outcomes if isinstance(each, HostReport)]
     request = finishing_request(replies, ATTEMPT_MS)
     if request is not None and request.shard in serving:
         with suppress(Conflict):  # The expected outcome: the hold makes the leader cancel the split.
-            yield from ask_leader(request.shard, request, before.shard_map)
+            yield from request_leader(request.shard, request, before.shard_map)
     epochs = [each.epoch for each in latest_intent(replies)]
     epochs += [each.epoch for reply in replies for each in reply.replicas]
     found = yield from settled_inventory(before.endpoints, serving)
@@ -91,7 +91,7 @@ def recovered_map(found: Inventory, backup_map: ShardMap | None, holdings: Seque
     return shard_map
 
 
-def tell_ranges(found: Inventory, shard_map: ShardMap) -> Procedure[None]:
+def push_ranges(found: Inventory, shard_map: ShardMap) -> Procedure[None]:
     """Send the ranges of ``shard_map`` to every host that has an older epoch.
 
     Each host keeps the memberships of its own map, because newer memberships could make it delete a replica.
@@ -101,4 +101,4 @@ def tell_ranges(found: Inventory, shard_map: ShardMap) -> Procedure[None]:
         own = node.map_reply.shard_map
         if own.epoch < shard_map.epoch:
             request = PushMapRequest(0, own.with_splits(shard_map.splits, shard_map.epoch))
-            yield from ask(node.endpoint, request, AddressReply)
+            yield from request_one(node.endpoint, request, AddressReply)

@@ -7,24 +7,24 @@ from typing import Final
 
 import attrs
 
-from shardraft.admin.operations import ATTEMPT_MS, ask_leader, host_reports, set_mark, unknown_shard
+from shardraft.admin.operations import ATTEMPT_MS, host_reports, request_leader, set_mark, unknown_shard
 from shardraft.admin.procedure import (
     OnProgress,
     Procedure,
     Sleep,
-    ask_all,
     expect,
     known_map,
     new_deadline,
     now,
     report,
+    request_all,
 )
 from shardraft.admin.view import ClusterView, level_in_words, view_of
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, Unavailable
 from shardraft.placement.splits import finishing_request, starting_request, unfinished_split
 from shardraft.reporting import shown
 from shardraft.requests import StatusReply, StatusRequest
-from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_of, map_to_tell
+from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_of, map_to_push
 from shardraft.requests.splits import MeasureReply, MeasureRequest, SplitRequest
 from shardraft.shards.keyspace import SLOT_BYTES, Partitioning
 from shardraft.shards.marks import MarkKind
@@ -115,7 +115,7 @@ def split(shard: ShardId, key: bytes | None = None, on_progress: OnProgress = No
             yield from _try_to_split(replies, shard, boundary, deadline_us, on_progress)
         replies = yield from host_reports()
         shard_map = map_of(replies)
-    yield from _tell_hosts(replies, map_to_tell(replies))
+    yield from _push_map(replies, map_to_push(replies))
     yield from _await_leader(replies, done.child, on_progress)
     return _result(shard_map, done, already_done=done.epoch <= earlier_epoch)
 
@@ -128,7 +128,7 @@ def _check_level() -> Procedure[None]:
     deadline_us = yield from new_deadline()
     endpoints = [each.endpoint for each in (yield from known_map(deadline_us)).hosts]
     while True:
-        outcomes = yield from ask_all(endpoints, StatusRequest(0), deadline_us)
+        outcomes = yield from request_all(endpoints, StatusRequest(0), deadline_us)
         replies = [each for each in outcomes if isinstance(each, StatusReply)]
         level = view_of(replies).level
         if not replies or level.in_use >= SPLITS_LEVEL:
@@ -196,7 +196,7 @@ def _middle_of(shard_map: ShardMap, shard: ShardId, on_progress: OnProgress) -> 
     until_us = (yield from now()) + MEASURE_US_MAX
     while True:
         try:
-            reply = yield from ask_leader(shard, MeasureRequest(0, shard, ATTEMPT_MS), shard_map)
+            reply = yield from request_leader(shard, MeasureRequest(0, shard, ATTEMPT_MS), shard_map)
         except DeadlineExceeded as error:
             if not _is_led((yield from host_reports()), shard):
                 text = f"shard {shard} was not split, because it has no leader (see shardraft health)"
@@ -223,7 +223,7 @@ def _try_to_split(
     shard_map, request = map_of(replies), starting_request(replies, shard, boundary, ATTEMPT_MS)
     intended = _result(shard_map, decode_splits(request.intent)[-1])
     try:
-        yield from ask_leader(request.shard, request, shard_map)
+        yield from request_leader(request.shard, request, shard_map)
     except Conflict:
         if (yield from now()) >= deadline_us:
             raise
@@ -249,9 +249,9 @@ def _finish_pending(replies: Sequence[HostReport], request: SplitRequest, on_pro
 
 def _finish(replies: Sequence[HostReport], request: SplitRequest) -> Procedure[None]:
     """Make the parent's leader carry out a recorded split. Raises ``Conflict`` if it cancels the split instead."""
-    shard_map = map_to_tell(replies)
+    shard_map = map_to_push(replies)
     try:
-        yield from ask_leader(request.shard, request, shard_map)
+        yield from request_leader(request.shard, request, shard_map)
     except DeadlineExceeded as error:
         raise DeadlineExceeded(
             f"the split of shard {request.shard} is recorded but not finished, and no other split can start before it: "
@@ -261,7 +261,7 @@ def _finish(replies: Sequence[HostReport], request: SplitRequest) -> Procedure[N
         ) from error
     # Hosts without a replica of the parent would keep redirecting clients to the parent until the placement
     # coordinator's next round.
-    yield from _tell_hosts(replies, shard_map.with_splits(decode_splits(request.intent)))
+    yield from _push_map(replies, shard_map.with_splits(decode_splits(request.intent)))
 
 
 def _reachable(replies: Sequence[HostReport]) -> list[str]:
@@ -269,10 +269,10 @@ def _reachable(replies: Sequence[HostReport]) -> list[str]:
     return [each.endpoint for each in map_of(replies).hosts if each.host in answered]
 
 
-def _tell_hosts(replies: Sequence[HostReport], shard_map: ShardMap) -> Procedure[None]:
+def _push_map(replies: Sequence[HostReport], shard_map: ShardMap) -> Procedure[None]:
     """Send the map to all reachable hosts. Errors are ignored: the placement coordinator updates any missed host."""
     deadline_us = yield from new_deadline()
-    yield from ask_all(_reachable(replies), PushMapRequest(0, shard_map), deadline_us)
+    yield from request_all(_reachable(replies), PushMapRequest(0, shard_map), deadline_us)
 
 
 def _await_leader(replies: Sequence[HostReport], shard: ShardId, on_progress: OnProgress) -> Procedure[None]:
@@ -284,7 +284,7 @@ def _await_leader(replies: Sequence[HostReport], shard: ShardId, on_progress: On
             yield from report(on_progress, f"shard {shard} has no leader yet (see shardraft health)")
             return
         yield Sleep(_POLL_US)
-        outcomes = yield from ask_all(endpoints, HostReportRequest(0), deadline_us)
+        outcomes = yield from request_all(endpoints, HostReportRequest(0), deadline_us)
         replies = [each for each in outcomes if isinstance(each, HostReport)]
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final, TextIO
 
 from shardraft.bulk.records import RECORD_CHARACTERS_MAX, UNDECODABLE, ImportWarnings, UnreadableSource
 
-DAMAGE: Final = (EOFError, zlib.error, gzip.BadGzipFile)
+GZIP_ERRORS: Final = (EOFError, zlib.error, gzip.BadGzipFile)
 """The exceptions raised when reading a corrupt or truncated gzip file."""
 
 _MARKS: Final = (
@@ -71,22 +71,22 @@ class _Rewound(io.RawIOBase):
 
 
 def open_text(
-    file: io.BufferedIOBase, encoding: str | None, remarks: ImportWarnings | None = None
+    file: io.BufferedIOBase, encoding: str | None, warnings: ImportWarnings | None = None
 ) -> tuple[TextIO, str]:
     """Return ``file`` as a text stream, and a description of its encoding and compression.
 
     Bytes that are invalid in the encoding are replaced with ``UNDECODABLE``.
     """
-    place = file.tell() if file.seekable() else None
+    offset = file.tell() if file.seekable() else None
     data, start, packing = _unpacked(file)
     if start in _NO_TEXT:
         raise UnreadableSource(f"this is {_NO_TEXT[start]}")
     marked = next((name for mark, name in _MARKS if start.startswith(mark)), None)
     encoding = marked or encoding or _BY_ZEROS.get(tuple(index for index, byte in enumerate(start) if not byte))
-    if encoding is None and place is not None:
-        if _is_western(iter(partial(data.readline, RECORD_CHARACTERS_MAX), b""), remarks or ImportWarnings()):
+    if encoding is None and offset is not None:
+        if _is_western(iter(partial(data.readline, RECORD_CHARACTERS_MAX), b""), warnings or ImportWarnings()):
             encoding = "Windows-1252"
-        file.seek(place)
+        file.seek(offset)
         data, _, _ = _unpacked(file)
     encoding = encoding or "UTF-8"
     text = io.TextIOWrapper(data, "utf-8-sig" if encoding == "UTF-8" else encoding, "shardraft.mark", newline="")
@@ -101,7 +101,7 @@ def _unpacked(file: io.BufferedIOBase) -> tuple[io.BufferedReader[_Rewound], byt
     return io.BufferedReader(_Rewound(start, file)), start, packing
 
 
-def _is_western(lines: Iterable[bytes], remarks: ImportWarnings) -> bool:
+def _is_western(lines: Iterable[bytes], warnings: ImportWarnings) -> bool:
     """Returns whether the text is plausible as Windows-1252.
 
     This is only a guess, so sample words are added to ``warnings`` for the user to check.
@@ -128,9 +128,9 @@ def _is_western(lines: Iterable[bytes], remarks: ImportWarnings) -> bool:
     else:
         if is_settled or not is_ambiguous:
             for word in samples:
-                remarks.add(_GUESSED, word.decode("cp1252"), len(samples))
+                warnings.add(_GUESSED, word.decode("cp1252"), len(samples))
             return bool(samples)
     for name in _CANDIDATES:
         sample = b" ".join(samples[-2:]).decode(name, "replace")
-        remarks.add("note: the file is not UTF-8; candidates for --encoding", f'{name} "{sample}"')
+        warnings.add("note: the file is not UTF-8; candidates for --encoding", f'{name} "{sample}"')
     return False

@@ -26,29 +26,29 @@ def is_excluded(path: str, patterns: Sequence[str]) -> bool:
     return any(fnmatchcase(part, pattern) for pattern in plain for part in parts)
 
 
-def files_below(directory: Path, excluded: Sequence[str], remarks: ImportWarnings) -> Iterator[Path]:
+def files_below(directory: Path, excluded: Sequence[str], warnings: ImportWarnings) -> Iterator[Path]:
     """Yield every regular file below ``directory`` that is not excluded.
 
     Raises ``OSError`` if a subdirectory cannot be listed, because an import that skipped it would appear complete.
     """
     waiting = [""]
     while waiting:
-        place = waiting.pop()
-        entries = sorted(os.scandir(directory / place), key=lambda entry: entry.name)
-        if place and not entries:
-            remarks.add("left out: empty directories", os.fsencode(place))
+        parent = waiting.pop()
+        entries = sorted(os.scandir(directory / parent), key=lambda entry: entry.name)
+        if parent and not entries:
+            warnings.add("left out: empty directories", os.fsencode(parent))
         for entry in entries:
-            name = place + entry.name
+            name = parent + entry.name
             if is_excluded(name, excluded):
-                remarks.add(EXCLUDED, os.fsencode(name))
+                warnings.add(EXCLUDED, os.fsencode(name))
             elif entry.is_symlink():
-                remarks.add("left out: symlinks", os.fsencode(name))
+                warnings.add("left out: symlinks", os.fsencode(name))
             elif entry.is_dir():
                 waiting.append(f"{name}/")
             elif entry.is_file():
                 yield directory / name
             else:
-                remarks.add("left out: pipes, sockets and devices", os.fsencode(name))
+                warnings.add("left out: pipes, sockets and devices", os.fsencode(name))
 
 
 def records_of_directory(directory: Path, paths: Iterable[Path]) -> Iterator[Record]:

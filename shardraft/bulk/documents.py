@@ -25,12 +25,12 @@ _LIST_NAMES: Final = frozenset({"data", "entries", "items", "kvs", "records", "r
 
 def records_of_lines(lines: Iterable[str | None], reading: FileReading) -> Iterator[Record | BadRecord]:
     """Yield the records of a JSON lines file. None in ``lines`` stands for a line that is too long."""
-    reading.taken_for = "JSON lines"
+    reading.detected_format = "JSON lines"
     for number, line in enumerate(lines, start=1):
         if line is None:
             yield BadRecord(number, f"longer than the limit of {records.RECORD_CHARACTERS_MAX} characters")
         elif (text := line.strip(" \t\r\n\ufeff\x1a\x1e,")).startswith(("#", "//")):
-            reading.remarks.add("left out: comments", f"line {number}")
+            reading.warnings.add("left out: comments", f"line {number}")
         elif text:
             yield _record(parse_json(text, number), number, reading)
 
@@ -40,14 +40,14 @@ def records_of_document(start: str, rest: TextIO, reading: FileReading) -> Itera
 
     An array is read element by element, so it may be of any size.
     """
-    reading.taken_for = "JSON"
+    reading.detected_format = "JSON"
     scanner = JsonScanner(start, rest)
     is_first = True
-    while sign := scanner.peek():
-        if sign == "[":
-            reading.taken_for = "a JSON array"
+    while char := scanner.peek():
+        if char == "[":
+            reading.detected_format = "a JSON array"
             yield from (_record(value, line, reading) for line, value in scanner.elements())
-        elif sign == ",":
+        elif char == ",":
             scanner.advance(1)
         elif (is_first or reading.origin == ETCD) and reading.format != "object" and scanner.take(ETCD_HEADER):
             yield from _records_of_etcd(scanner, reading)
@@ -72,7 +72,7 @@ def _records_of_etcd(scanner: JsonScanner, reading: FileReading) -> Iterator[Rec
     if not end:
         raise UnreadableSource('the etcd dump is truncated, or is not the output of "etcdctl get -w json"')
     if "true" in end:
-        reading.remarks.add("warning: the etcd dump is incomplete; repeat it without --limit", '"more": true')
+        reading.warnings.add("warning: the etcd dump is incomplete; repeat it without --limit", '"more": true')
 
 
 def _is_record(value: object, reading: FileReading) -> bool:
@@ -98,8 +98,8 @@ def _records_of_object(members: Any, line: int, reading: FileReading) -> Iterato
             _refuse_ambiguous("a key and a value", others, line, reading)
             yield _record(members, line, reading)
             return
-    reading.taken_for = "a JSON object of keys and values"
-    as_members = FileReading(remarks=reading.remarks, values=reading.values)
+    reading.detected_format = "a JSON object of keys and values"
+    as_members = FileReading(warnings=reading.warnings, values=reading.values)
     for name, value in members:
         yield _record((("key", name), ("value", value)), line, as_members)
 
@@ -110,12 +110,12 @@ def _records_of_wrapper(members: Any, lists: set[str], line: int, reading: FileR
         others = [name for name in others if not _ENVELOPE.fullmatch(plain_name(name))]
     listed = repr(", ".join(sorted(lists))[:200])[1:-1]
     _refuse_ambiguous(f"a list of records in '{listed}'", others, line, reading)
-    reading.taken_for = f"JSON with records in {listed}"
+    reading.detected_format = f"JSON with records in {listed}"
     for name, value in members:
         if name in lists and isinstance(value, list):
             yield from (_record(each, line, reading) for each in value)
         else:
-            reading.remarks.add("left out: unknown fields", name)
+            reading.warnings.add("left out: unknown fields", name)
 
 
 def _refuse_ambiguous(found: str, others: list[str], line: int, reading: FileReading) -> None:
@@ -167,7 +167,7 @@ def _record_of_members(members: tuple[tuple[str, Any], ...], reading: FileReadin
         record = decoded_record(fields, extras, reading)
     for name, _ in members if extras else ():
         if plain_name(name) in extras:
-            reading.remarks.add("left out: unknown fields", name)
+            reading.warnings.add("left out: unknown fields", name)
     if is_converted:
-        reading.remarks.add("note: values that are not strings are stored as JSON text", record.key)
+        reading.warnings.add("note: values that are not strings are stored as JSON text", record.key)
     return record

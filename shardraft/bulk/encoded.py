@@ -76,12 +76,12 @@ def foreign_record(fields: Mapping[str, str], extras: dict[str, object], reading
             raise _mixed(origin)
         reading.origin = origin
     elif origin == ETCD:
-        reading.remarks.add("note: keys without a value in the dump are stored with an empty one", record.key)
+        reading.warnings.add("note: keys without a value in the dump are stored with an empty one", record.key)
     if extras.get(lease) not in (None, "", "0"):
         warning = f"warning: keys that had a {lease} are imported without it; --exclude skips them"
-        reading.remarks.add(warning, record.key, LEASED_NAMED_MAX)
+        reading.warnings.add(warning, record.key, LEASED_NAMED_MAX)
     if origin == CONSUL and extras["flags"] != "0":
-        reading.remarks.add("left out: Consul flags", record.key)
+        reading.warnings.add("left out: Consul flags", record.key)
     for name in metadata:
         extras.pop(name, None)
     return record

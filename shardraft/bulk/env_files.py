@@ -17,7 +17,7 @@ _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "
 
 def records_of_env(lines: Iterable[str | None], reading: FileReading) -> Iterator[Record | BadRecord]:
     """Yield the records of a ``.env`` file. None in ``lines`` stands for a line that is too long."""
-    reading.taken_for = "a .env file"
+    reading.detected_format = "a .env file"
     numbered = enumerate(lines, start=1)
     for number, line in numbered:
         if line is None:
@@ -40,9 +40,9 @@ def _value(name: str, text: str, number: int, rest: Iterator[tuple[int, str | No
         value, *comment = re.split(r"[ \t]#", text, maxsplit=1)
         value = value.strip(" \t\r\n")
         if comment:
-            reading.remarks.add("left out: comments after unquoted values", name)
+            reading.warnings.add("left out: comments after unquoted values", name)
     if quote != "'" and re.search(r"(?<!\\)\$[{A-Za-z_]", value):
-        reading.remarks.add("warning: references such as ${NAME} are stored as written, not expanded", name)
+        reading.warnings.add("warning: references such as ${NAME} are stored as written, not expanded", name)
     if quote == '"':
         if re.match(r"[A-Za-z]:\\(?!\\)", value) and re.search(r"\\[nrt]", value):
             raise ValueError(f"the backslashes in {name} could be escapes or part of a path: use single quotes")

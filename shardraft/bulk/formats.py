@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Final, TextIO
 
 from shardraft.bulk import records
-from shardraft.bulk.decoding import DAMAGE, open_text
+from shardraft.bulk.decoding import GZIP_ERRORS, open_text
 from shardraft.bulk.documents import ETCD_HEADER, records_of_document, records_of_lines
 from shardraft.bulk.env_files import ASSIGNMENT, records_of_env
 from shardraft.bulk.json_values import PIECE_CHARACTERS
@@ -28,10 +28,10 @@ _OBJECT: Final = re.compile(r"""[\s\ufeff]*\{\s*(["'}]|$)""")
 def records_of_file(file: io.BufferedIOBase, reading: FileReading, name: str = "") -> Iterator[Record | BadRecord]:
     """Detect the format of ``file`` and yield its records lazily. Any iteration may raise ``UnreadableSource``."""
     try:
-        text, reading.encoding = open_text(file, reading.encoding, reading.remarks)
+        text, reading.encoding = open_text(file, reading.encoding, reading.warnings)
         with text:
             yield from _recognize(text, reading, name.lower().removesuffix(".gz"))
-    except (*DAMAGE, UnicodeError) as error:
+    except (*GZIP_ERRORS, UnicodeError) as error:
         raise UnreadableSource(f"the file is damaged or cut short: {error}") from None
 
 
@@ -52,7 +52,7 @@ def _recognize(text: TextIO, reading: FileReading, name: str) -> Iterator[Record
         if not is_env and (is_object or _ARRAY.match(line)):
             above = len(seen) - 1
             is_document = not is_object or reading.format == "object" or ETCD_HEADER.match(line)
-            if not is_document and _has_one_a_line(seen, text, name.endswith(".json") or bool(reading.format)):
+            if not is_document and _is_json_lines(seen, text, name.endswith(".json") or bool(reading.format)):
                 return records_of_lines(_lines(seen, text), reading)
             _leave_out(titles, reading)
             return records_of_document("\n" * above + "".join(seen[above:]), text, reading)
@@ -69,7 +69,7 @@ def _recognize(text: TextIO, reading: FileReading, name: str) -> Iterator[Record
             f"line {number}: not JSON, and no header with the columns key and value: {title[:60]!r}; add a header, or "
             'name the columns with --key-field and --value-field ("put --file" stores a whole file as one value)'
         )
-    reading.taken_for = "an empty file"
+    reading.detected_format = "an empty file"
     return iter(())
 
 
@@ -83,10 +83,10 @@ def _read_ahead(seen: list[str], text: TextIO) -> str:
 
 def _leave_out(titles: dict[int, str], reading: FileReading) -> None:
     for number, title in titles.items():
-        reading.remarks.add("left out: title lines", f"line {number} {title[:40]!r}")
+        reading.warnings.add("left out: title lines", f"line {number} {title[:40]!r}")
 
 
-def _has_one_a_line(seen: list[str], text: TextIO, is_named_json: bool) -> bool:
+def _is_json_lines(seen: list[str], text: TextIO, is_named_json: bool) -> bool:
     """Returns whether the object that begins in the last line of ``seen`` starts a JSON lines file.
 
     The line itself need not be valid JSON. This reads ahead to the next non-blank line, appending to ``seen``.

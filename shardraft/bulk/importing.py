@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 Chunk: TypeAlias = dict[bytes, tuple[bytes, float | None]]
 """Records that are written together: key -> (value, TTL in seconds or None)."""
-Culprit: TypeAlias = bytes | tuple[int, int]
+FailureId: TypeAlias = bytes | tuple[int, int]
 """Identifies a failure: the key, or the line number and record number of input that could not be parsed."""
 
 NOT_WRITTEN: Final = "not written"
@@ -49,20 +49,20 @@ class Import:
         self.written = 0
         """The number of records that were written."""
         self.bytes_written = 0
-        self.taken = 0
+        self.records_read = 0
         """The number of records read from the source, including invalid ones."""
-        self.failures: dict[Culprit, tuple[str, str]] = {}
+        self.failures: dict[FailureId, tuple[str, str]] = {}
         """The outcome (``NOT_WRITTEN`` or ``UNKNOWN``) and the reason of each failed record."""
         self.exit_code = 0
         self.stopped: Exception | None = None
         """The error that ended the import early, or None. No more records are read once it is set."""
         self._records = records
         self.advance: Callable[[int], None] = lambda _bytes: None
-        self._turn = trio.Lock()
+        self._source_lock = trio.Lock()
         self._in_flight: set[bytes] = set()
         """The keys being written. Two chunks in flight never share a key, so the last value in the source wins."""
         self._bytes_in_flight = 0
-        self._landed = trio.lowlevel.ParkingLot()
+        self._chunk_done = trio.lowlevel.ParkingLot()
 
     def count(self, outcome: str) -> int:
         """Return the number of failures with ``outcome``, which is ``NOT_WRITTEN`` or ``UNKNOWN``."""
@@ -84,11 +84,11 @@ class Import:
     async def _work(self, router: Router) -> None:
         while True:
             # The lock starts chunks in source order, so that the last value of a duplicate key is written last.
-            async with self._turn:
+            async with self._source_lock:
                 chunk = self._take_chunk()
                 size = sum(len(key) + len(value) for key, (value, _) in chunk.items())
-                while not self._has_room(size) or not self._in_flight.isdisjoint(chunk):
-                    await self._landed.park()
+                while not self._has_capacity(size) or not self._in_flight.isdisjoint(chunk):
+                    await self._chunk_done.park()
                 self._in_flight.update(chunk)
                 self._bytes_in_flight += size
             if not chunk:
@@ -96,12 +96,12 @@ class Import:
             await self._write_chunk(router, chunk)
             self._in_flight.difference_update(chunk)
             self._bytes_in_flight -= size
-            self._landed.unpark_all()
+            self._chunk_done.unpark_all()
 
-    def _has_room(self, size: int) -> bool:
+    def _has_capacity(self, size: int) -> bool:
         return not self._in_flight or self._bytes_in_flight + size <= BYTES_IN_FLIGHT_MAX
 
-    def rehearse(self, show: Callable[[bytes, bytes, float | None], None]) -> None:
+    def dry_run(self, show: Callable[[bytes, bytes, float | None], None]) -> None:
         """Validate all records against the default limits and pass the valid ones to ``show``, without writing any."""
         limits = RouterLimits()
         while chunk := self._take_chunk():
@@ -127,9 +127,9 @@ class Import:
             except (UnreadableSource, OSError) as error:  # The records read so far are still written and counted.
                 self.stopped = error
                 break
-            self.taken += 1
+            self.records_read += 1
             if isinstance(record, BadRecord):
-                self._failed((record.line, self.taken), NOT_WRITTEN, InvalidArgument(record.reason))
+                self._failed((record.line, self.records_read), NOT_WRITTEN, InvalidArgument(record.reason))
             elif isinstance(record.value, ShardraftError):
                 self._failed(record.key, NOT_WRITTEN, record.value)
             else:
@@ -154,7 +154,7 @@ class Import:
             failed = {key: (NOT_WRITTEN, each) for key, each in error.not_applied.items()}
             failed |= {key: (UNKNOWN, each) for key, each in error.unknown.items()}
         except ShardraftError as error:
-            if len(chunk) > 1 and _is_about_one_record(error):
+            if len(chunk) > 1 and _is_record_error(error):
                 # One invalid record caused the whole call to be rejected. Retry the records one by one to find it.
                 for key, value in chunk.items():
                     await self._write(router, {key: value}, ttl_seconds)
@@ -172,16 +172,16 @@ class Import:
         self.written += 1
         self.bytes_written += len(key) + len(value)
 
-    def _failed(self, what: Culprit, outcome: str, error: ShardraftError) -> None:
+    def _failed(self, what: FailureId, outcome: str, error: ShardraftError) -> None:
         self.failures[what] = (outcome, line_of(error))
         self.exit_code = max(self.exit_code, EXIT_UNKNOWN if outcome == UNKNOWN else exit_code_of(error))
-        if not _is_about_one_record(error) and self.stopped is None:
+        if not _is_record_error(error) and self.stopped is None:
             self.stopped = error
         elif len(self.failures) >= FAILURES_MAX and self.stopped is None:
             self.stopped = UnreadableSource(f"{FAILURES_MAX} records have failed")
 
 
-def _is_about_one_record(error: ShardraftError) -> bool:
+def _is_record_error(error: ShardraftError) -> bool:
     """Returns whether ``error`` is specific to a record (it is too large, say), so that the import can continue.
 
     An error such as an unreachable cluster would affect the other records too.
@@ -194,7 +194,7 @@ def prepared(
     prefix: bytes,
     excluded: Sequence[str],
     ttl_seconds: float | None,
-    remarks: ImportWarnings,
+    warnings: ImportWarnings,
 ) -> Iterator[Record | BadRecord]:
     """Apply ``--exclude``, ``--prefix`` and ``--ttl`` to the records, and add a warning for each duplicate key."""
     seen: set[int] = set()
@@ -202,10 +202,10 @@ def prepared(
         if isinstance(record, BadRecord):
             yield record
         elif excluded and is_excluded(os.fsdecode(record.key), excluded):
-            remarks.add(EXCLUDED, record.key)
+            warnings.add(EXCLUDED, record.key)
         else:
             if hash(record.key) in seen:
-                remarks.add("left out: values that a later record of the same key replaces", record.key)
+                warnings.add("left out: values that a later record of the same key replaces", record.key)
             elif len(seen) < KEYS_REMEMBERED_MAX:
                 seen.add(hash(record.key))
             yield Record(prefix + record.key, record.value, record.ttl_seconds or ttl_seconds)

@@ -40,7 +40,7 @@ class JsonScanner:
         self._at = 0
         self._line = 1
 
-    def _read_on(self) -> bool:
+    def _read_more(self) -> bool:
         kept = self._text[self._at :]
         if len(kept) > records.RECORD_CHARACTERS_MAX:
             raise records.too_long(self._line)
@@ -57,7 +57,7 @@ class JsonScanner:
     def peek(self) -> str:
         """Skip whitespace and return the next character without consuming it, or "" at the end of the input."""
         while (found := _NOT_SPACE.search(self._text, self._at)) is None:
-            if not self._read_on():
+            if not self._read_more():
                 return ""
         self.advance(found.start() - self._at)
         return found[0]
@@ -65,7 +65,7 @@ class JsonScanner:
     def take(self, pattern: re.Pattern[str]) -> str:
         """Consume and return a short match at the current position, or return ""."""
         if len(self._text) - self._at < _LOOKAHEAD_CHARACTERS:
-            self._read_on()
+            self._read_more()
         found = pattern.match(self._text, self._at, self._at + _LOOKAHEAD_CHARACTERS)
         text = found[0] if found else ""
         self.advance(len(text))
@@ -73,10 +73,10 @@ class JsonScanner:
 
     def elements(self) -> Iterator[tuple[int, Any]]:
         self.advance(1)
-        while (sign := self.peek()) != "]":
-            if not sign:
+        while (char := self.peek()) != "]":
+            if not char:
                 raise UnreadableSource(f"line {self._line}: the file ends inside its array; was it cut short?")
-            if sign == ",":
+            if char == ",":
                 self.advance(1)
             else:
                 yield self.take_value()
@@ -84,7 +84,7 @@ class JsonScanner:
 
     def take_value(self) -> tuple[int, Any]:
         while (end := self._end_of_value()) is None:
-            if not self._read_on():
+            if not self._read_more():
                 raise UnreadableSource(f"line {self._line}: what begins here is not JSON, or is cut short")
         line, text = self._line, self._text[self._at : end]
         self.advance(len(text))
@@ -93,17 +93,17 @@ class JsonScanner:
     def _end_of_value(self) -> int | None:
         depth = 0
         for token in _TOKEN.finditer(self._text, self._at):
-            sign = token[0]
-            if sign == '"':
+            char = token[0]
+            if char == '"':
                 if self._text.find("\n", token.end()) < 0:
                     return None
                 self.advance(token.start() - self._at)
                 raise UnreadableSource(f"line {self._line}: a quote is not closed")
-            if sign in "[{":
+            if char in "[{":
                 depth += 1
-            elif sign in "]}," and depth == 0:
+            elif char in "]}," and depth == 0:
                 return max(token.start(), self._at + 1)
-            elif sign in "]}" and (depth := depth - 1) == 0:
+            elif char in "]}" and (depth := depth - 1) == 0:
                 return token.end()
         return None
 

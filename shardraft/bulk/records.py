@@ -117,9 +117,9 @@ class FileReading:
     encoding: str | None = None
     """``--encoding``. Once the file is open, a description of the encoding and compression that were used."""
     quoting: str | None = None
-    taken_for: str = ""
+    detected_format: str = ""
     """A description of the detected format, for the summary."""
-    remarks: ImportWarnings = attrs.field(factory=ImportWarnings)
+    warnings: ImportWarnings = attrs.field(factory=ImportWarnings)
     format: str | None = None
     """``--format``: "records", "object" or "env"."""
     values: str | None = None

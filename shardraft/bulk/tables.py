@@ -54,7 +54,9 @@ def records_of_table(
     header: TableHeader, header_line: int, lines: Iterable[str | None], reading: FileReading
 ) -> Iterator[Record | BadRecord]:
     """Yield the records in ``lines``, which are the lines below the header. None stands for a line that is too long."""
-    reading.taken_for = DELIMITERS[header.delimiter] + (" and a space before each cell" if header.is_spaced else "")
+    reading.detected_format = DELIMITERS[header.delimiter] + (
+        " and a space before each cell" if header.is_spaced else ""
+    )
     for role in filter(None, header.roles):
         if header.roles.count(role) > 1:
             raise UnreadableSource(f"line {header_line}: the header has two columns for the {role}")
@@ -99,9 +101,9 @@ def _is_data(cells: list[str], header: TableHeader, number: int, reading: FileRe
     if not "".join(cells).strip(" \t\x1a"):
         return False
     if cells[1:] == header.names[1:] and plain_name(cells[0]) == plain_name(header.names[0]):
-        reading.remarks.add("left out: repeated headers", f"line {number}")
+        reading.warnings.add("left out: repeated headers", f"line {number}")
     elif len(cells) == 1 and cells[0].startswith("#"):
-        reading.remarks.add("left out: comments", f"line {number}")
+        reading.warnings.add("left out: comments", f"line {number}")
     else:
         return True
     return False
@@ -141,7 +143,7 @@ def _record(cells: list[str], header: TableHeader, reading: FileReading) -> Reco
         if text is not None and encoded is not None and not (text and encoded):
             del fields[name if encoded else f"{name}_base64"]
         if text and text != text.strip(" \xa0"):
-            reading.remarks.add(
+            reading.warnings.add(
                 f"note: {name}s that begin or end with a space are stored with it", fields.get("key", "")
             )
     if re.fullmatch(r"[1-9]\d{0,2}\.\d{3}", ttl := fields.get("ttl_seconds", "").strip()):
@@ -151,5 +153,5 @@ def _record(cells: list[str], header: TableHeader, reading: FileReading) -> Reco
     record = decoded_record(fields, extras, reading)
     for name in header.names if extras else ():
         if plain_name(name) in extras:
-            reading.remarks.add("left out: cells of unknown columns", name or "(unnamed)")
+            reading.warnings.add("left out: cells of unknown columns", name or "(unnamed)")
     return record

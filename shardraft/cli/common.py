@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 import attrs
 import click
 
-from shardraft.cli.failures import discard_output, leaf_of
+from shardraft.cli.failures import discard_output, most_severe
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import check_host_count
 from shardraft.types import Endpoint, HostId
@@ -62,10 +62,10 @@ def endpoint(text: str | Endpoint) -> Endpoint:
 
 def peer(text: str) -> tuple[HostId, Endpoint]:
     """Parse ID=HOST:PORT into the id and address of a voter host."""
-    number, separator, place = text.partition("=")
+    number, separator, address = text.partition("=")
     if not separator or not number.isdecimal() or not 0 < int(number) < 2**32:
         raise click.BadParameter(f"{text} is not of the form ID=HOST:PORT, with an ID from 1 to {2**32 - 1}")
-    return int(number), endpoint(place)
+    return int(number), endpoint(address)
 
 
 def host_count(text: str) -> int:
@@ -76,7 +76,7 @@ def host_count(text: str) -> int:
     return int(text)
 
 
-def insist_on_assertions(who: str) -> None:
+def require_assertions(who: str) -> None:
     """Raise ``click.UsageError`` if assertions are disabled, as with ``python -O``.
 
     Assertions check the invariants that the guarantees depend on. Without them, a bug could go unnoticed and corrupt
@@ -184,7 +184,7 @@ def with_router(target: Target, body: Callable[[Router], Awaitable[Result]]) -> 
         return trio.run(run)
     except BaseExceptionGroup as errors:
         # Unwrap the group, so that callers can distinguish a closed pipe from a disk error by the exception's type.
-        raise leaf_of(errors) from errors
+        raise most_severe(errors) from errors
 
 
 def bytes_of(text: str, *, is_base64: bool) -> bytes:

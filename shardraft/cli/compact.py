@@ -75,7 +75,7 @@ async def _replicas(router: Router, shard: ShardId | None, report: Report) -> li
 
 async def _compact(router: Router, replica: _Replica, report: Report) -> None:
     what = f"shard {replica.shard} on host {replica.host}"
-    report.say(f"{what}: flushing")
+    report.print_progress(f"{what}: flushing")
     try:
         reply = await router.admin.compact(replica.shard, replica.host)
     except ShardraftError as error:

@@ -22,17 +22,17 @@ from shardraft.cli.common import endpoint, host_count, log_format_option, log_le
 from shardraft.cli.serve import config_of
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.local.layout import (
-    ASK_SECONDS_MAX,
     DEFAULT_LEARNERS,
     LOOPBACK,
+    STATUS_SECONDS_MAX,
     Layout,
     LayoutOptions,
     LocalNode,
-    all_work,
     check_layout_options,
+    ensure_layout,
+    is_cluster_ready,
     parts_of,
     remove,
-    settle,
     write_atomically,
 )
 from shardraft.local.sizes import tiers
@@ -57,7 +57,7 @@ class DevOptions:
     """The command-line options of ``shardraft dev``."""
 
     data_dir: Path
-    wish: LayoutOptions
+    requested: LayoutOptions
     ready_file: Path | None
     restart: bool
     log_level: str
@@ -139,8 +139,8 @@ def dev_command(
     data_dir = data_dir or default_data_dir()
     if data_dir is None:
         raise click.UsageError("this user has no home directory to keep a cluster in: name another with --data-dir")
-    wish = LayoutOptions(hosts, shards, learners, port, partitioning)
-    options = DevOptions(data_dir.absolute(), wish, restart=not no_restart, serves_http=not no_http, **given)
+    requested = LayoutOptions(hosts, shards, learners, port, partitioning)
+    options = DevOptions(data_dir.absolute(), requested, restart=not no_restart, serves_http=not no_http, **given)
     if no_http and options.http is not None:
         raise click.UsageError("give either --http or --no-http")
     if no_http and options.http_tunnel:
@@ -150,14 +150,14 @@ def dev_command(
     return trio.run(_dev, options)
 
 
-def command_of(place: LocalNode, layout: Layout, options: DevOptions) -> ChildCommand:
+def command_of(node: LocalNode, layout: Layout, options: DevOptions) -> ChildCommand:
     """Return the supervisor's command for one host or learner."""
-    command = [*layout.command_of(place, options.data_dir), *options.tls_arguments(place.name)]
+    command = [*layout.command_of(node, options.data_dir), *options.tls_arguments(node.name)]
     command += ["--log-level", options.log_level, "--log-format", options.log_format]
     if options.config is not None:
         command += ["--config", str(options.config.absolute())]
-    log_path = options.data_dir / "logs" / f"{place.name}.log"
-    return ChildCommand(place.name, tuple(command), log_path, layout.parents_of(place) if place.tier else ())
+    log_path = options.data_dir / "logs" / f"{node.name}.log"
+    return ChildCommand(node.name, tuple(command), log_path, layout.parents_of(node) if node.tier else ())
 
 
 async def _dev(options: DevOptions) -> int:
@@ -172,10 +172,10 @@ async def _dev(options: DevOptions) -> int:
         with _http_listener(options) or nullcontext() as listener:
             # A layout file without any host's data was left by an interrupted start, and is discarded.
             if data_dir / "cluster.json" in found and (options.fresh or not any(data_dir.glob("host-*"))):
-                check_layout_options(options.wish)
+                check_layout_options(options.requested)
                 remove(found)
                 found.clear()
-            dev = Dev(options, settle(data_dir, options.wish), lock, listener)
+            dev = Dev(options, ensure_layout(data_dir, options.requested), lock, listener)
             if options.tls:
                 from shardraft.local.certificates import certify_local_cluster
 
@@ -194,8 +194,8 @@ def _http_listener(options: DevOptions) -> socket.socket | None:
     if not options.serves_http:
         return None
     if options.http is None:
-        first = options.wish.port
-        if first is None or not first <= HTTP_PORT < first + 5 + sum(options.wish.learners or DEFAULT_LEARNERS):
+        first = options.requested.port
+        if first is None or not first <= HTTP_PORT < first + 5 + sum(options.requested.learners or DEFAULT_LEARNERS):
             with suppress(OSError):
                 return listen_for_http(Endpoint(LOOPBACK, HTTP_PORT))
         return listen_for_http(Endpoint(LOOPBACK, 0))
@@ -212,13 +212,13 @@ async def is_ready(layout: Layout, certificates: Certificates = False) -> bool:
     """Request the status of every process in ``layout``. Returns whether the whole cluster is ready."""
     from shardraft_router import open_router
 
-    endpoints = [str(place.endpoint) for place in layout.hosts]
+    endpoints = [str(node.endpoint) for node in layout.hosts]
     try:
-        async with open_router(endpoints, timeout_seconds=ASK_SECONDS_MAX, certificates=certificates) as router:
+        async with open_router(endpoints, timeout_seconds=STATUS_SECONDS_MAX, certificates=certificates) as router:
             answers = await router.status()
     except ShardraftError:
         return False
-    return all_work(layout, [answer for answer in answers if isinstance(answer, StatusReply)])
+    return is_cluster_ready(layout, [answer for answer in answers if isinstance(answer, StatusReply)])
 
 
 async def gateway_answers(http: Endpoint, certificates: Certificates) -> bool:
@@ -226,7 +226,7 @@ async def gateway_answers(http: Endpoint, certificates: Certificates) -> bool:
 
     An open port proves nothing, because this process holds the listening socket.
     """
-    with trio.move_on_after(ASK_SECONDS_MAX), suppress(OSError, trio.BrokenResourceError):
+    with trio.move_on_after(STATUS_SECONDS_MAX), suppress(OSError, trio.BrokenResourceError):
         async with await trio.open_tcp_stream(http.host, http.port) as tcp:
             credentials = find_credentials(certificates)
             stream: trio.abc.Stream = trio.SSLStream(tcp, credentials.dialing) if credentials else tcp
@@ -241,26 +241,26 @@ class Dev:
     def __init__(self, options: DevOptions, layout: Layout, lock: int, listener: socket.socket | None) -> None:
         self.options = options
         self.layout = layout
-        self.endpoints = ",".join(str(place.endpoint) for place in layout.hosts)
+        self.endpoints = ",".join(str(node.endpoint) for node in layout.hosts)
         self.admin: Certificates = options.certificates_of("admin") if options.tls else False
         arguments = ["--endpoint", self.endpoints, *options.tls_arguments("gateway")]
         if options.http_tunnel:
-            arguments += ["--http-tunnel", *(f"--http-tunnel-allow={place.endpoint}" for place in layout.nodes)]
-        self.gateway = None if listener is None else GatewayProcess(listener, arguments, say)
+            arguments += ["--http-tunnel", *(f"--http-tunnel-allow={node.endpoint}" for node in layout.nodes)]
+        self.gateway = None if listener is None else GatewayProcess(listener, arguments, print_line)
         self.ready = False
         self.exit_code = 0
         self.finished = trio.Event()
         self.supervisor = Supervisor(
-            [command_of(place, layout, options) for place in layout.nodes],
+            [command_of(node, layout, options) for node in layout.nodes],
             lock=lock,
             restart=options.restart,
-            say=say,
+            print_line=print_line,
             changed=self.write_ready_file,
         )
 
     async def run(self) -> int:
         """Run the cluster until a stop signal arrives or startup fails, and return the exit code."""
-        say(
+        print_line(
             f"starting {len(self.layout.hosts)} hosts, {self.layout.shards} shards and "
             f"{len(self.layout.learners)} learners; data in {self.options.data_dir}"
         )
@@ -278,21 +278,21 @@ class Dev:
                 if not await self.supervisor.stop():
                     self.exit_code = EXIT_REFUSED
                 nursery.cancel_scope.cancel()
-        say("stopped")
+        print_line("stopped")
         return self.exit_code
 
     async def watch_signals(self, signals: AsyncIterator[int], scope: trio.CancelScope) -> None:
         """Stop the cluster gracefully at the first signal, and kill the remaining processes at the second."""
         async for number in signals:
             if self.finished.is_set():
-                say("killing what is left")
+                print_line("killing what is left")
                 scope.cancel()
-            say(f"{signal.Signals(number).name}: stopping the cluster")
+            print_line(f"{signal.Signals(number).name}: stopping the cluster")
             self.finished.set()
 
     async def run_gateway(self) -> None:
         # A gateway that came up before the hosts would fill the first screen with warnings about them.
-        while self.gateway is not None and not all(is_listening(place.endpoint.port) for place in self.layout.hosts):
+        while self.gateway is not None and not all(is_listening(node.endpoint.port) for node in self.layout.hosts):
             await trio.sleep(READY_POLL_SECONDS)
         if self.gateway is not None and not self.finished.is_set():
             await self.gateway.run()
@@ -310,9 +310,9 @@ class Dev:
     async def watch_start(self) -> None:
         """Wait until the cluster and its gateway are ready, and announce them. Fail if a process cannot start."""
         started = time.monotonic()
-        patience = SLOW_START_SECONDS
+        warn_after = SLOW_START_SECONDS
         while not self.finished.is_set():
-            dead = self.supervisor.deaths_before_use()
+            dead = self.supervisor.find_failed_child()
             if dead is not None:
                 self.fail(f"{dead.name} does not start: {dead.last_line}")
                 return
@@ -320,40 +320,44 @@ class Dev:
                 self.ready = True
                 # Show warnings from here on. During startup, warnings about peers that are not yet listening are
                 # expected.
-                self.supervisor.alarming = LEVELS[2:]
+                self.supervisor.echoed_levels = LEVELS[2:]
                 self.announce(time.monotonic() - started)
                 self.write_ready_file()
                 return
-            if time.monotonic() - started > patience:
-                say(f"still not ready after {patience:.0f} s; the logs are in {self.options.data_dir / 'logs'}")
-                patience *= 2
+            if time.monotonic() - started > warn_after:
+                print_line(
+                    f"still not ready after {warn_after:.0f} s; the logs are in {self.options.data_dir / 'logs'}"
+                )
+                warn_after *= 2
             await trio.sleep(READY_POLL_SECONDS)
 
     def announce(self, seconds: float) -> None:
         """Print the address of each process, and some commands to try."""
-        for place in self.layout.nodes:
-            role = f"tier {place.tier} below {place.parent}" if place.tier else "voter"
-            pid = self.supervisor.children[place.name].pid
-            say(f"  {place.name:<12} {place.endpoint!s:<18} pid {pid:<8} {role}")
+        for node in self.layout.nodes:
+            role = f"tier {node.tier} below {node.parent}" if node.tier else "voter"
+            pid = self.supervisor.children[node.name].pid
+            print_line(f"  {node.name:<12} {node.endpoint!s:<18} pid {pid:<8} {role}")
         if reason := why_plain():
-            say(f"  this is the slower plain Python build: {reason}")
-        say(f"ready after {seconds:.1f} s. Try, in another terminal:")
+            print_line(f"  this is the slower plain Python build: {reason}")
+        print_line(f"ready after {seconds:.1f} s. Try, in another terminal:")
         if self.options.data_dir != default_data_dir():
-            say(f"  export SHARDRAFT_ENDPOINT={self.endpoints}")
+            print_line(f"  export SHARDRAFT_ENDPOINT={self.endpoints}")
         curl = "curl "
         if self.admin:
-            say(f"  C={shlex.quote(str(self.admin))}")
-            say('  export SHARDRAFT_CERTIFICATES="$C"')
+            print_line(f"  C={shlex.quote(str(self.admin))}")
+            print_line('  export SHARDRAFT_CERTIFICATES="$C"')
             curl = 'curl --cacert "$C/ca.crt" --cert "$C/tls.crt" --key "$C/tls.key" https://'
-        say("  shardraft put hello world && shardraft get hello")
+        print_line("  shardraft put hello world && shardraft get hello")
         if self.gateway is not None:
-            say(f"  {curl}{self.gateway.endpoint}/v1/kv/hello")
-        say("  shardraft status")
+            print_line(f"  {curl}{self.gateway.endpoint}/v1/kv/hello")
+        print_line("  shardraft status")
         if self.gateway is not None and self.admin:
-            say(f"Status page: https://{self.gateway.endpoint}/ui/ (needs a client certificate: docs/status-page.md)")
+            print_line(
+                f"Status page: https://{self.gateway.endpoint}/ui/ (needs a client certificate: docs/status-page.md)"
+            )
         elif self.gateway is not None:
-            say(f"Status page: http://{self.gateway.endpoint}/ui/")
-        say("Ctrl-C stops the cluster and keeps its data.")
+            print_line(f"Status page: http://{self.gateway.endpoint}/ui/")
+        print_line("Ctrl-C stops the cluster and keeps its data.")
 
     def write_ready_file(self) -> None:
         """Write the ready file once the cluster is ready. Also called after each restart, to update the process ids."""
@@ -361,22 +365,22 @@ class Dev:
             return
         hosts = [
             {
-                "id": place.host,
-                "endpoint": str(place.endpoint),
-                "pid": self.supervisor.children[place.name].pid,
-                "data_dir": str(self.options.data_dir / place.name),
+                "id": node.host,
+                "endpoint": str(node.endpoint),
+                "pid": self.supervisor.children[node.name].pid,
+                "data_dir": str(self.options.data_dir / node.name),
             }
-            for place in self.layout.hosts
+            for node in self.layout.hosts
         ]
         learners = [
             {
-                "id": place.host,
-                "tier": place.tier,
-                "parent": place.parent,
-                "endpoint": str(place.endpoint),
-                "pid": self.supervisor.children[place.name].pid,
+                "id": node.host,
+                "tier": node.tier,
+                "parent": node.parent,
+                "endpoint": str(node.endpoint),
+                "pid": self.supervisor.children[node.name].pid,
             }
-            for place in self.layout.learners
+            for node in self.layout.learners
         ]
         value = {"hosts": hosts, "learners": learners, "shards": self.layout.shards}
         if self.gateway is not None:
@@ -392,7 +396,7 @@ def stop_signals() -> tuple[signal.Signals, ...]:
     return stops if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (*stops, signal.SIGHUP)
 
 
-def say(line: str) -> None:
+def print_line(line: str) -> None:
     """Print one line. Write errors are ignored, because a closed terminal must not stop the cluster."""
     try:
         print(line, flush=True)

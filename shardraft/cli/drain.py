@@ -79,7 +79,7 @@ async def _await_empty(router: Router, host: HostId, within_seconds: float | Non
     import trio
 
     began = time.monotonic()
-    said: set[str] = set()
+    printed: set[str] = set()
     held: set[ShardId] | None = None
     while True:
         state = state_of(await router.admin.survey())
@@ -95,9 +95,9 @@ async def _await_empty(router: Router, host: HostId, within_seconds: float | Non
         waits = [step for step in plan(state) if step.action is Action.WAIT]
         lines += [describe(step) for step in waits if step.shard in held or step.remove == (host,)]
         for line in lines:
-            if line not in said:
+            if line not in printed:
                 print(line, file=sys.stderr, flush=True)
-        said.update(lines)
+        printed.update(lines)
         if within_seconds is not None and time.monotonic() - began >= within_seconds:
             raise DeadlineExceeded(f"{lines[0]}; the drain continues")
         await trio.sleep(_POLL_SECONDS)

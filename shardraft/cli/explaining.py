@@ -18,7 +18,7 @@ from shardraft_router.runtime.cluster_view import address_problem
 if TYPE_CHECKING:
     from shardraft_router import HostUnreachable, Router
 
-PATIENCE_SECONDS: Final = 0.1
+EXPLAIN_AFTER_SECONDS: Final = 0.1
 """The cluster is diagnosed once a command has waited this long."""
 TIMEOUT_SECONDS_MIN: Final = 0.9
 """A command with at most this timeout is not diagnosed, because its own error soon gives the reason."""
@@ -39,7 +39,7 @@ async def explain_waiting(router: Router, timeout_seconds: float) -> None:
     """
     if timeout_seconds <= TIMEOUT_SECONDS_MIN:
         return
-    await trio.sleep(PATIENCE_SECONDS)
+    await trio.sleep(EXPLAIN_AFTER_SECONDS)
     try:
         answers = await router.status(timeout_seconds=POLL_SECONDS_MAX)
         errors = [answer.error for answer in answers if not isinstance(answer, StatusReply)]
@@ -47,12 +47,12 @@ async def explain_waiting(router: Router, timeout_seconds: float) -> None:
             answers = await router.status(timeout_seconds=SECOND_POLL_SECONDS_MAX)
     except ShardraftError:
         return
-    missing = what_is_missing(answers)
-    if missing:
-        print(f"{missing}; trying for {timeout_seconds:g} s", file=sys.stderr, flush=True)
+    outage = diagnose_outage(answers)
+    if outage:
+        print(f"{outage}; trying for {timeout_seconds:g} s", file=sys.stderr, flush=True)
 
 
-def what_is_missing(answers: Answers) -> str:
+def diagnose_outage(answers: Answers) -> str:
     """Return the cause and remedy of an outage, given the hosts' answers to a status request.
 
     Returns "" if every shard has a leader, or enough reachable voters to elect one.
@@ -67,16 +67,18 @@ def why_unavailable(view: ClusterView) -> str:
     """Return the cause and remedy of the outage that ``view`` shows, or "" if it shows none."""
     if view.address_problem:
         return view.address_problem
-    places = ", ".join(map(str, view.unreachable))
+    unreachable = ", ".join(map(str, view.unreachable))
     if not view.processes:
-        if any(cause in places for cause in ("certificate", "answered HTTP 4", "HTTPS to")):  # A server did respond.
-            return f"no host can be reached ({places})"
-        return f"no host can be reached ({places}): is the cluster running? shardraft dev starts a local one"
+        if any(
+            cause in unreachable for cause in ("certificate", "answered HTTP 4", "HTTPS to")
+        ):  # A server did respond.
+            return f"no host can be reached ({unreachable})"
+        return f"no host can be reached ({unreachable}): is the cluster running? shardraft dev starts a local one"
     running = {host.host for host in view.hosts}
     for shard in view.shards:
         if shard.leader == NO_HOST and shard.voters and not shard.is_quorum(running):
             voters, left = (" ".join(map(str, sorted(hosts))) for hosts in (shard.voting, shard.voting & running))
             reached, rest = (f"only {left}", "the others") if left else ("none", "them")
-            cause = f"of hosts {voters} {reached} can be reached ({places})"
+            cause = f"of hosts {voters} {reached} can be reached ({unreachable})"
             return f"there is no majority for shard {shard.shard}: {cause}; start {rest}"
     return ""

@@ -19,7 +19,7 @@ def discard_output() -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), _STDOUT)
 
 
-def leaf_of(errors: BaseExceptionGroup[BaseException]) -> BaseException:
+def most_severe(errors: BaseExceptionGroup[BaseException]) -> BaseException:
     """Return the error to report from a possibly nested exception group.
 
     An interrupt has priority, then an unexpected error (a bug), then the expected error with the highest exit code.

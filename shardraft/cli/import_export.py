@@ -132,10 +132,10 @@ def import_command(
         failed_path.write_bytes(b"")  # Fail before importing anything if this file is not writable.
     started, interrupted = time.monotonic(), False
     with _records(source, excluded, reading) as (found, bytes_total):
-        records = prepared(found, bytes_of(prefix, is_base64=False), excluded, options["ttl"], reading.remarks)
+        records = prepared(found, bytes_of(prefix, is_base64=False), excluded, options["ttl"], reading.warnings)
         task = Import(records)
         if target is None:
-            task.rehearse(_preview)
+            task.dry_run(_preview)
         else:
             with progress("importing", bytes_total) as task.advance:
                 try:
@@ -146,14 +146,13 @@ def import_command(
         _write_failures(task, failed_path)
     if interrupted:
         return _report_interruption(task)
-    if isinstance(task.stopped, UnreadableSource) and not task.taken:
+    if isinstance(task.stopped, UnreadableSource) and not task.records_read:
         print(f"error: {_named(source)}: {task.stopped}", file=sys.stderr)
         return EXIT_USAGE
     _report_work(task, None if dry_run else time.monotonic() - started)
-    print_done(
-        f"read {_named(source)} as {', '.join(filter(None, [reading.origin or reading.taken_for, reading.encoding]))}"
-    )
-    _report_remarks(reading.remarks)
+    read_as = ", ".join(filter(None, [reading.origin or reading.detected_format, reading.encoding]))
+    print_done(f"read {_named(source)} as {read_as}")
+    _report_warnings(reading.warnings)
     return _report_failures(task, "would be written" if dry_run else "written")
 
 
@@ -163,8 +162,8 @@ def _records(
 ) -> Iterator[tuple[Iterator[Record | BadRecord], int | None]]:
     """Yield an iterator over the records of ``source``, and their approximate total size in bytes (None if unknown)."""
     if source != "-" and Path(source).is_dir():
-        reading.taken_for, reading.encoding = "a directory", None
-        paths = sorted(files_below(Path(source), excluded, reading.remarks))
+        reading.detected_format, reading.encoding = "a directory", None
+        paths = sorted(files_below(Path(source), excluded, reading.warnings))
         yield records_of_directory(Path(source), paths), sum(path.stat().st_size for path in paths)
         return
     with open(0 if source == "-" else source, "rb", closefd=source != "-") as file:
@@ -194,7 +193,7 @@ def _report_interruption(task: Import) -> int:
     not_written = task.count(NOT_WRITTEN)
     print(
         f"error: interrupted: {task.written} written, {not_written} not written, "
-        f"{task.taken - task.written - not_written} unknown; importing again is safe",
+        f"{task.records_read - task.written - not_written} unknown; importing again is safe",
         file=sys.stderr,
     )
     return EXIT_INTERRUPTED
@@ -213,8 +212,8 @@ def _report_work(task: Import, seconds: float | None) -> None:
         print_done(f"written {amount}, in {seconds:.1f} s ({megabytes / seconds:.1f} MB/s)")
 
 
-def _report_remarks(remarks: ImportWarnings) -> None:
-    for line in remarks.lines():
+def _report_warnings(warnings: ImportWarnings) -> None:
+    for line in warnings.lines():
         print(line, file=sys.stderr)
 
 
@@ -228,7 +227,7 @@ def _report_failures(task: Import, written: str) -> int:
         return 0
     parts = [f"{task.written} {written}", f"{task.count(NOT_WRITTEN)} not written", f"{task.count(UNKNOWN)} unknown"]
     if task.stopped is not None:
-        parts.append(f"nothing sent after record {task.taken}: {line_of(task.stopped)}")
+        parts.append(f"nothing sent after record {task.records_read}: {line_of(task.stopped)}")
     print(f"error: incomplete import: {', '.join(parts)}", file=sys.stderr)
     return task.exit_code or (EXIT_USAGE if isinstance(task.stopped, UnreadableSource) else EXIT_REFUSED)
 
@@ -254,7 +253,7 @@ def export_command(
     the --prefix.
     """
     start = bytes_of(prefix, is_base64=False)
-    remarks = ImportWarnings()
+    warnings = ImportWarnings()
 
     async def export(router: Router, sink: Sink) -> tuple[int, int]:
         from shardraft_router import Linearizable, Stale
@@ -267,9 +266,9 @@ def export_command(
                 async for item in pages.items():
                     advance(len(item.key) + len(item.value))
                     if excluded and is_excluded(os.fsdecode(item.key), excluded):
-                        remarks.add(EXCLUDED, item.key)
+                        warnings.add(EXCLUDED, item.key)
                     elif item.ttl_seconds is not None and _LOCK_KEY.search(item.key):
-                        remarks.add("left out: the keys of locks, which nobody would hold after an import", item.key)
+                        warnings.add("left out: the keys of locks, which nobody would hold after an import", item.key)
                     else:
                         count += 1
                         written += sink(item.key, item.value, item.ttl_seconds)
@@ -277,11 +276,11 @@ def export_command(
 
     target = target_of(endpoints, timeout_seconds)
     is_directory = file != "-" and (file.endswith("/") or Path(file).is_dir())
-    with _into_directory(Path(file), start, remarks) if is_directory else _into_lines(file) as sink:
+    with _into_directory(Path(file), start, warnings) if is_directory else _into_lines(file) as sink:
         written, failed = with_router(target, lambda router: export(router, sink))
     if file != "-":
         print(f"exported {_keys(written)} to {file}", file=sys.stderr)
-    _report_remarks(remarks)
+    _report_warnings(warnings)
     if failed:
         print(f"error: incomplete export: {_keys(failed)} cannot be files; JSON lines hold any key", file=sys.stderr)
     return EXIT_REFUSED if failed else 0
@@ -297,7 +296,7 @@ def _into_lines(file: str) -> Iterator[Sink]:
 
 
 @contextmanager
-def _into_directory(path: Path, prefix: bytes, remarks: ImportWarnings) -> Iterator[Sink]:
+def _into_directory(path: Path, prefix: bytes, warnings: ImportWarnings) -> Iterator[Sink]:
     if path.exists() and any(path.iterdir()):
         raise click.UsageError(f"{path} is not empty, and an export overwrites nothing: name a new directory")
     # If the prefix ends inside a word, strip it only up to its last slash: "rep" must not turn "report" into "ort".
@@ -306,18 +305,18 @@ def _into_directory(path: Path, prefix: bytes, remarks: ImportWarnings) -> Itera
     def write(key: bytes, value: bytes, ttl_seconds: float | None) -> bool:
         is_written = write_file(directory, key[skipped:], value)
         if not is_written:
-            remarks.add("left out: keys that are not relative paths, or that are both a file and a directory", key)
+            warnings.add("left out: keys that are not relative paths, or that are both a file and a directory", key)
         elif ttl_seconds is not None:
-            remarks.add("left out: the time to live of keys that expire", key)
+            warnings.add("left out: the time to live of keys that expire", key)
         return is_written
 
-    with _appearing(path) as directory:
+    with _staged_directory(path) as directory:
         directory.mkdir(parents=True, exist_ok=True)
         yield write
 
 
 @contextmanager
-def _appearing(path: Path) -> Iterator[Path]:
+def _staged_directory(path: Path) -> Iterator[Path]:
     """Yield the directory to export into.
 
     If ``path`` does not exist, this is a temporary directory that is renamed to ``path`` only on success.

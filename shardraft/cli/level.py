@@ -45,7 +45,7 @@ def level_command(
 
     async def change(router: Router) -> int:
         for each in await router.admin.hold_level(hold):
-            report.say(f"could not update {each.endpoint} ({line_of(each.error)}): repeat the command later")
+            report.print_progress(f"could not update {each.endpoint} ({line_of(each.error)}): repeat the command later")
         level = (await router.admin.view(learners=False)).level
         what = "released" if hold is None else f"held at {hold}"
         report.done(Done(f"{what}; {level_in_words(level)}", {"hold": hold, "in_use": level.in_use}))

@@ -13,7 +13,7 @@ import click
 
 from shardraft import __version__, build
 from shardraft.cli.escaping import escape_if_terminal
-from shardraft.cli.failures import discard_output, leaf_of
+from shardraft.cli.failures import discard_output, most_severe
 from shardraft.errors import ShardraftError, StorageError
 from shardraft.platform.processes import NEEDS_WSL
 from shardraft.reporting import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, exit_code_of, line_of
@@ -147,7 +147,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except (KeyboardInterrupt, click.Abort):
         return _fail("interrupted", EXIT_INTERRUPTED)
     except BaseExceptionGroup as errors:
-        return _fail_with(leaf_of(errors))
+        return _fail_with(most_severe(errors))
     except (ShardraftError, StorageError, OSError) as error:
         return _fail_with(error)
     return result if isinstance(result, int) else 0

@@ -124,7 +124,7 @@ def _change(
     def show(event: Progress) -> None:
         result = event.result
         if not isinstance(result, ShardChange):
-            report.say(event.message)
+            report.print_progress(event.message)
         elif result.error is not None:
             report.failed(f"shard {result.shard}", {"shard": result.shard}, result.error)
         else:

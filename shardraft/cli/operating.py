@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import attrs
 
 from shardraft.cli.common import Target, json_of, print_done, with_router
-from shardraft.cli.failures import leaf_of
+from shardraft.cli.failures import most_severe
 from shardraft.errors import ShardraftError
 from shardraft.reporting import EXIT_INTERRUPTED, exit_code_of, line_of
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 Item = TypeVar("Item")
 
-AT_ONCE_MAX: Final = 8
+CONCURRENCY_MAX: Final = 8
 """The maximum number of shards or replicas that ``for_each`` processes concurrently."""
 
 
@@ -43,7 +43,7 @@ class Report:
         self.exit_code = 0
         """The highest exit code of any failure so far, or 0."""
 
-    def say(self, line: str) -> None:
+    def print_progress(self, line: str) -> None:
         """Print a progress message on standard error."""
         print(line, file=sys.stderr, flush=True)
 
@@ -75,7 +75,7 @@ def operate(target: Target, body: Callable[[Router], Awaitable[int]], hint: str 
     except KeyboardInterrupt:
         return _interrupted(hint)
     except BaseExceptionGroup as errors:
-        if isinstance(leaf_of(errors), KeyboardInterrupt):
+        if isinstance(most_severe(errors), KeyboardInterrupt):
             return _interrupted(hint)
         raise
 
@@ -89,10 +89,10 @@ async def for_each(items: Sequence[Item], work: Callable[[Item], Awaitable[None]
     """Run ``work`` for every item, with at most ``CONCURRENCY_MAX`` running at a time."""
     import trio
 
-    room = trio.CapacityLimiter(AT_ONCE_MAX)
+    limiter = trio.CapacityLimiter(CONCURRENCY_MAX)
 
     async def one(item: Item) -> None:
-        async with room:
+        async with limiter:
             await work(item)
 
     async with trio.open_nursery() as nursery:

@@ -37,12 +37,12 @@ def plan_command(on: bool | None, as_json: bool, endpoints: tuple[str, ...], tim
     shards while reshaping is on. While it is off it starts no moves or splits; those in progress continue.
     """
 
-    async def look(router: Router) -> ClusterState:
+    async def fetch(router: Router) -> ClusterState:
         if on is not None:
             await router.admin.switch_planner(on=on)
         return state_of(await router.admin.survey())
 
-    state = with_router(target_of(endpoints, timeout_seconds), look)
+    state = with_router(target_of(endpoints, timeout_seconds), fetch)
     steps, switch = plan(state), "off" if state.is_off else "on"
     usable = {host for host, each in state.hosts.items() if each.answers and not each.drain}
     can_heal = all(len(shard.voters) > 2 and usable - {*shard.voters} for shard in state.shards)

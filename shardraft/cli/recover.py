@@ -77,13 +77,13 @@ def recover_command(
     except ShardraftError:
         if not report.exit_code:  # Errors of single shards have been printed already.
             raise
-        report.say("run the command again for the shards that failed")
+        report.print_progress("run the command again for the shards that failed")
         return report.end()
     for step in () if named else plan.shards:
         report.done(_describe(step, backup))
     if plan.shards and plan.healthy_shards:
-        report.say(f"left alone, since they have a quorum: shards {listed(plan.healthy_shards, ',')}")
-    report.say(_next_step(plan))
+        report.print_progress(f"left alone, since they have a quorum: shards {listed(plan.healthy_shards, ',')}")
+    report.print_progress(_next_step(plan))
     return report.end()
 
 
@@ -104,7 +104,7 @@ class _Printer:
         self.bar.close()  # An open bar would redirect standard output to the terminal.
         self.advance, step = None, event.result
         if not isinstance(step, ShardRecovery):
-            self.report.say(event.message)
+            self.report.print_progress(event.message)
         elif step.error is not None:
             self.report.failed(f"shard {step.shard}", {"shard": step.shard}, step.error)
         else:

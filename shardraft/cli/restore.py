@@ -23,7 +23,7 @@ from shardraft.cli.common import (
 from shardraft.cli.terminal import progress
 from shardraft.config import Limits
 from shardraft.errors import StorageError
-from shardraft.local.layout import LayoutOptions, settle
+from shardraft.local.layout import LayoutOptions, ensure_layout
 from shardraft.server.config_file import read_config
 from shardraft.shards.shard_map import HostAddress
 from shardraft.storage.restore import Restore, check_vacant, discard, finish
@@ -85,17 +85,21 @@ def restore_command(path: Path, data_dir: Path, config_path: Path | None, as_jso
     backup = checked_backup(path)
     if is_local:
         partitioning = backup.shard_map.partitioning.name.lower()
-        layout = settle(data_dir, LayoutOptions(wanted["hosts"], len(backup.shards), partitioning=partitioning))
-        peers = [(place.host, place.endpoint) for place in layout.hosts]
-    places = [HostAddress(number, str(endpoint)) for number, endpoint in sorted(peers)] or list(backup.shard_map.hosts)
-    ids = [place.host for place in places]
+        layout = ensure_layout(data_dir, LayoutOptions(wanted["hosts"], len(backup.shards), partitioning=partitioning))
+        peers = [(node.host, node.endpoint) for node in layout.hosts]
+    addresses = [HostAddress(number, str(endpoint)) for number, endpoint in sorted(peers)] or list(
+        backup.shard_map.hosts
+    )
+    ids = [node.host for node in addresses]
     if host is not None and host not in ids:
         raise click.UsageError(
             f"--id {host} is not one of the hosts {', '.join(map(str, ids))}; name other hosts with --peer"
         )
     now_us = time.time_ns() // 1000
     restore = (
-        Restore.draw(backup, places, now_us) if ticket is None else Restore.of_ticket(backup, places, ticket, now_us)
+        Restore.generate(backup, addresses, now_us)
+        if ticket is None
+        else Restore.from_ticket(backup, addresses, ticket, now_us)
     )
     directories = {host: data_dir} if host is not None else {each: data_dir / f"host-{each}" for each in ids}
     _fill(restore, directories, limits)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from shardraft.cli.common import endpoint, insist_on_assertions, log_format_option, log_level_option, peer
+from shardraft.cli.common import endpoint, log_format_option, log_level_option, peer, require_assertions
 from shardraft.cli.environment import EnvironmentCommand
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import check_host_count
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
-DOMAIN_LETTERS_MAX = 100
+DOMAIN_CHARS_MAX = 100
 STOP_SECONDS_MAX = 15.0
 """After its supervisor has exited, a process has this long to stop gracefully before it exits immediately."""
 
@@ -275,8 +275,8 @@ def learner_command(**options: Any) -> int:
 
 
 def _checked_domain(label: str) -> str:
-    if len(label) > DOMAIN_LETTERS_MAX or not label.isprintable():
-        raise click.BadParameter(f"a domain is at most {DOMAIN_LETTERS_MAX} printable characters")
+    if len(label) > DOMAIN_CHARS_MAX or not label.isprintable():
+        raise click.BadParameter(f"a domain is at most {DOMAIN_CHARS_MAX} printable characters")
     return label
 
 
@@ -287,16 +287,18 @@ def _endpoints(given: tuple[str, ...], option: str) -> tuple[Endpoint, ...]:
     return named
 
 
-def check_reachable(place: Endpoint) -> None:
+def check_reachable(address: Endpoint) -> None:
     """Raise ``click.UsageError`` for a wildcard such as 0.0.0.0, because other hosts must connect to this address."""
-    if place.is_everywhere:
-        raise click.UsageError(f"others cannot connect to {place}: give this host's reachable address with --advertise")
+    if address.is_wildcard:
+        raise click.UsageError(
+            f"others cannot connect to {address}: give this host's reachable address with --advertise"
+        )
 
 
 def _serve(
     *, exit_with_parent: bool, config_path: Path | None, certificates: Path | None, tls: str | None, **options: Any
 ) -> int:
-    insist_on_assertions("a host")
+    require_assertions("a host")
     from shardraft.server.app import run
     from shardraft.server.options import ServerOptions
     from shardraft.tls.credentials import Credentials

@@ -39,18 +39,18 @@ def shards_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
     the slot or key under "from", and end where the next higher shard's begin.
     """
 
-    async def look(router: Router) -> list[dict[str, Any]]:
+    async def fetch(router: Router) -> list[dict[str, Any]]:
         state, loads = await measure_load(router)
         # Fetch the map last, so that it includes every shard in ``state``.
         shard_map = map_of(await router.admin.survey())
         starts = {shard.shard: _start_value(shard_map, shard) for shard in shard_map.shards}
         return [_shard_value(state, shard, loads[shard.shard]) | starts.get(shard.shard, {}) for shard in state.shards]
 
-    values = with_router(target_of(endpoints, timeout_seconds), look)
+    values = with_router(target_of(endpoints, timeout_seconds), fetch)
     if as_json:
         print_json({"shards": values})
         return
-    notes = ("staging", "leaving", "stopped", "silent")
+    conditions = ("staging", "leaving", "stopped", "silent")
     rows = [
         [
             each["shard"],
@@ -58,7 +58,7 @@ def shards_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
             listed(each["voters"]),
             format_size(each["size_bytes"]),
             f"{each['writes_per_second']:,}",
-            ", ".join(f"{listed(each[name])} {name}" for name in notes if each[name]) or "ok",
+            ", ".join(f"{listed(each[name])} {name}" for name in conditions if each[name]) or "ok",
             f"slot {each['first_slot']}" if "first_slot" in each else each.get("start", "?") or "(lowest key)",
         ]
         for each in values

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import attrs
 import click
 
-from shardraft.cli.common import host_count, insist_on_assertions, json_flag, print_json
-from shardraft.cli.terminal import counting, portion
+from shardraft.cli.common import host_count, json_flag, print_json, require_assertions
+from shardraft.cli.terminal import fraction_progress, spinner
 from shardraft.local.sizes import tiers
 from shardraft.reporting import EXIT_REFUSED
 from shardraft.shards.splits import SHARDS_MAX
@@ -117,11 +117,11 @@ def sim_command(seed: int, seeds: int, trace: bool, shrink: bool, as_json: bool,
     so the same options give the same trace hash. On a violation the exit code is 1, and the command that reproduces it
     is printed.
     """
-    insist_on_assertions("the simulator")
-    from shardraft.server.collector import spare_the_collector
+    require_assertions("the simulator")
+    from shardraft.server.collector import tune_collector
     from shardraft.sim.options import SimulationOptions
 
-    spare_the_collector()
+    tune_collector()
     failed = 0
     for number in range(seed, seed + seeds):
         options = SimulationOptions(seed=number, **world)
@@ -143,12 +143,12 @@ def _shrink(options: SimulationOptions) -> Report | None:
     """Return the report if the simulation passes. Otherwise print its smallest failing variant, and return None."""
     from shardraft.sim.run import shrink
 
-    with counting("worlds tried") as tried:
+    with spinner("worlds tried") as tried:
         shrunk = shrink(options, lambda runs, left: tried(runs, f"{left} faults left"))
     if shrunk is None:
         return _run(options, None)
     left = len(shrunk.options.only_faults or ())
-    print(f"{shrunk.struck} faults shrunk to {left} in {shrunk.runs} runs", file=sys.stderr)
+    print(f"{shrunk.faults_drawn} faults shrunk to {left} in {shrunk.runs} runs", file=sys.stderr)
     print(f"error: {shrunk.failure}", file=sys.stderr)
     return None
 
@@ -159,7 +159,7 @@ def _run(options: SimulationOptions, listener: Callable[[str], None] | None) -> 
     from shardraft.sim.run import simulate
 
     try:
-        with portion(f"seed {options.seed}") as progress:
+        with fraction_progress(f"seed {options.seed}") as progress:
             return simulate(options, progress, listener)
     except SimulationFailure as failure:
         print(f"error: {failure}", file=sys.stderr)

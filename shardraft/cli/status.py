@@ -44,9 +44,9 @@ def status_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
             _print_tls(tls)
         for warning in domain_warnings(view):
             print(f"warning: {warning.reason}", file=sys.stderr)
-    missing = why_unavailable(view)
-    if missing:
-        print(f"error: {missing}", file=sys.stderr)
+    outage = why_unavailable(view)
+    if outage:
+        print(f"error: {outage}", file=sys.stderr)
     return 0 if view.all_led else EXIT_UNAVAILABLE
 
 

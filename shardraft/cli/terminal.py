@@ -61,10 +61,10 @@ def print_table(console: Console, columns: Sequence[str], rows: Sequence[Sequenc
     shown: list[int] = []
     for number in range(1, len(columns)):
         if shown and _width(console, _table(columns, rows, [0, *shown, number])) > width:
-            _print_whole(console, _table(columns, rows, [0, *shown]))
+            _print_untruncated(console, _table(columns, rows, [0, *shown]))
             shown = []
         shown.append(number)
-    _print_whole(console, _table(columns, rows, [0, *shown]))
+    _print_untruncated(console, _table(columns, rows, [0, *shown]))
 
 
 def _table(columns: Sequence[str], rows: Sequence[Sequence[str]], shown: Sequence[int]) -> Table:
@@ -76,7 +76,7 @@ def _table(columns: Sequence[str], rows: Sequence[Sequence[str]], shown: Sequenc
     return table
 
 
-def _print_whole(console: Console, table: Table) -> None:
+def _print_untruncated(console: Console, table: Table) -> None:
     """Print ``table`` with the console temporarily widened to fit it, because rich would otherwise truncate numbers."""
     before = console.width
     console.width = max(before, _width(console, table))
@@ -106,7 +106,7 @@ def progress(what: str, bytes_total: int | None) -> Iterator[Callable[[int], Non
 
 
 @contextmanager
-def portion(what: str) -> Iterator[Callable[[float], None]]:
+def fraction_progress(what: str) -> Iterator[Callable[[float], None]]:
     """Show a progress bar on standard error, and yield a function that sets the completed fraction, from 0 to 1.
 
     Nothing is drawn if standard error is not a terminal.
@@ -123,7 +123,7 @@ def portion(what: str) -> Iterator[Callable[[float], None]]:
 
 
 @contextmanager
-def counting(what: str) -> Iterator[Callable[[int, str], None]]:
+def spinner(what: str) -> Iterator[Callable[[int, str], None]]:
     """Show a spinner on standard error, and yield a function that sets its count of ``what`` and a detail text.
 
     Nothing is drawn if standard error is not a terminal.

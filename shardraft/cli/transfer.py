@@ -64,7 +64,7 @@ async def _shards_on(router: Router, host: HostId) -> list[ShardId]:
 
 
 async def _transfer(router: Router, shard: ShardId, host: HostId, report: Report) -> None:
-    report.say(f"shard {shard}: transferring leadership to host {host}")
+    report.print_progress(f"shard {shard}: transferring leadership to host {host}")
     began = time.monotonic()
     try:
         reply = await router.admin.transfer(shard, host)

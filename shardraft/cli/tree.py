@@ -83,7 +83,7 @@ def _as_text(view: ClusterView) -> str:
     return text if sys.stdout.encoding.lower() == "utf-8" else text.translate(str.maketrans("└├│─", "`||-"))
 
 
-async def _look(router: Router) -> ClusterView:
+async def _fetch_view(router: Router) -> ClusterView:
     return await router.admin.view(prove_ages=True)
 
 
@@ -116,7 +116,7 @@ def tree_command(
         with _screen(as_json=as_json) as show:
             with_router(target, lambda router: _watch(router, interval, show))
         return 0
-    view = with_router(target, _look)
+    view = with_router(target, _fetch_view)
     if as_json:
         print_json(_as_value(view))
     else:
@@ -129,7 +129,7 @@ async def _watch(router: Router, interval: float, show: Callable[[ClusterView], 
 
     async def keep_showing() -> None:
         while True:
-            show(await _look(router))
+            show(await _fetch_view(router))
             await trio.sleep(interval)
 
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:

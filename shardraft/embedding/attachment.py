@@ -209,7 +209,7 @@ def _prepare(directory: Directory) -> None:
 def _choose_endpoint(options: Options, previous: str) -> str:
     if options["kind"] != "local":
         listen = Endpoint.of(options["listen"])
-        return str(Endpoint("::1" if ":" in listen.host else LOOPBACK, listen.port) if listen.is_everywhere else listen)
+        return str(Endpoint("::1" if ":" in listen.host else LOOPBACK, listen.port) if listen.is_wildcard else listen)
     port = Endpoint.of(previous).port if is_endpoint(previous) else 0
     return f"{LOOPBACK}:{port if port and port_is_free(port) else next(free_ports(()))}"
 

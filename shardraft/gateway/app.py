@@ -11,7 +11,16 @@ from anyio.lowlevel import RunVar
 
 from shardraft.errors import ShardraftError, Unavailable
 from shardraft.gateway.admission import AdmissionPolicy
-from shardraft.gateway.exchange import Backend, CallerLeft, HttpRequest, HttpResponse, Problem, Receive, Scope, Send
+from shardraft.gateway.exchange import (
+    Backend,
+    CallerDisconnected,
+    HttpRequest,
+    HttpResponse,
+    Problem,
+    Receive,
+    Scope,
+    Send,
+)
 from shardraft.gateway.limits import GatewayLimits, Usage
 from shardraft.gateway.routes import Access, HttpRoute, find_route
 from shardraft.gateway.tunnel import Tunnel, refuse_websocket, tunnel_refusal
@@ -139,7 +148,7 @@ class Gateway:
             else:
                 await self._within_limits(request, route)
             return
-        except CallerLeft:
+        except CallerDisconnected:
             return
         except ShardraftError as error:
             refusal = Problem.of(error).response
@@ -161,7 +170,7 @@ class Gateway:
             if response is not None:
                 request.hold(len(response.body))
                 await request.respond(response)
-            elif request.is_answering:
+            elif request.response_started:
                 await request.write(b"", is_last=True)
             else:
                 raise Unavailable("this gateway is stopping; ask another")
@@ -176,7 +185,7 @@ class Gateway:
             return None
 
         async def end_with_caller(scope: anyio.CancelScope) -> None:
-            await request.until_caller_leaves()
+            await request.wait_for_disconnect()
             scope.cancel()
 
         async with anyio.create_task_group() as tasks:

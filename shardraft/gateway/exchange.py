@@ -33,7 +33,7 @@ TEXT: Final = "text/plain; charset=utf-8"
 
 # Sent with every response. A browser must not run or render a stored value, and a cache must not make a read staler
 # than the response reports.
-_ALWAYS: Final = (
+_COMMON_HEADERS: Final = (
     (b"cache-control", b"no-store"),
     (b"x-content-type-options", b"nosniff"),
     (b"cross-origin-resource-policy", b"same-origin"),
@@ -107,7 +107,7 @@ class Problem(Exception):
         return HttpResponse(self.status, PROBLEM, json.dumps(self.document).encode() + b"\n", self.headers)
 
 
-class CallerLeft(Exception):
+class CallerDisconnected(Exception):
     """The caller disconnected before its request was complete, so no response is sent."""
 
 
@@ -145,7 +145,7 @@ class HttpRequest:
         """Raises ``PermissionDenied`` unless the caller may use these keys. Set only for ``Touches.BODY``."""
         self.caller: Principal | None = None
         """Set at admission if the caller has a certificate."""
-        self.is_answering = False
+        self.response_started = False
         self._receive = receive
         self._send = send
         self._held_bytes = 0
@@ -181,7 +181,7 @@ class HttpRequest:
             if waiting.cancelled_caught:
                 break
             if message["type"] == "http.disconnect":
-                raise CallerLeft
+                raise CallerDisconnected
             body += message.get("body", b"")
             if len(body) > bytes_max:
                 raise TooLarge(f"the body is above the limit of {bytes_max} bytes")
@@ -190,7 +190,7 @@ class HttpRequest:
                 return bytes(body)
         raise Problem(408, "request_timeout", f"the body did not arrive in time; {len(body)} bytes of it came")
 
-    async def until_caller_leaves(self) -> None:
+    async def wait_for_disconnect(self) -> None:
         """Wait until the caller disconnects. ASGI's ``send`` cannot detect that: it silently discards the data."""
         while (await self._receive())["type"] != "http.disconnect":
             pass
@@ -201,8 +201,8 @@ class HttpRequest:
         await self.write(b"" if self.method == "HEAD" else response.body, is_last=True)
 
     async def begin(self, status: int, media_type: str, headers: Headers) -> None:
-        self.is_answering = True
-        headers = [(b"content-type", media_type.encode()), *headers, *_ALWAYS]
+        self.response_started = True
+        headers = [(b"content-type", media_type.encode()), *headers, *_COMMON_HEADERS]
         await self._send({"type": "http.response.start", "status": status, "headers": headers})
 
     async def write(self, data: bytes, *, is_last: bool = False) -> None:

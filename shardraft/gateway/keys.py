@@ -26,7 +26,7 @@ from shardraft_router import (
     Stale,
 )
 
-_TURN_SECONDS_MAX: Final = 10.0
+_SLOT_WAIT_SECONDS_MAX: Final = 10.0
 
 
 async def get_key(request: HttpRequest) -> HttpResponse:
@@ -48,7 +48,7 @@ async def get_key(request: HttpRequest) -> HttpResponse:
 async def listing_slot(request: HttpRequest) -> AsyncIterator[None]:
     """Acquire a listing slot, to limit how many pages of keys are in memory. Raises ``Overloaded`` on timeout."""
     listings = request.backend.listings
-    with anyio.move_on_after(request.timeout_seconds or _TURN_SECONDS_MAX) as waiting:
+    with anyio.move_on_after(request.timeout_seconds or _SLOT_WAIT_SECONDS_MAX) as waiting:
         await listings.acquire()
     if waiting.cancelled_caught:
         raise Overloaded("timed out: too many concurrent list requests")

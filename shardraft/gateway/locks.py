@@ -56,10 +56,12 @@ async def release_lock(request: HttpRequest) -> HttpResponse:
 
 
 async def get_lock(request: HttpRequest) -> HttpResponse:
-    line = await request.router.contenders(request.key, timeout_seconds=request.timeout_seconds)
-    if not line:
+    queue = await request.router.contenders(request.key, timeout_seconds=request.timeout_seconds)
+    if not queue:
         raise Problem(404, "not_found", "nobody holds this lock")
-    return json_response({**text_field("holder", line[0].name), "fencing": line[0].fencing, "waiting": len(line) - 1})
+    return json_response(
+        {**text_field("holder", queue[0].name), "fencing": queue[0].fencing, "waiting": len(queue) - 1}
+    )
 
 
 async def write_guarded(request: HttpRequest, write: Put | Delete, *conditions: Keep) -> int:

@@ -112,9 +112,9 @@ async def tree(request: HttpRequest) -> HttpResponse:
 
 
 def _process(reply: StatusReply) -> dict[str, Any]:
-    told = attrs.asdict(reply, value_serializer=_plain)
-    del told["request_id"]
-    return {"id": told.pop("host"), **told, "build": reply.build or None, "counters": dict(reply.counters)}
+    fields = attrs.asdict(reply, value_serializer=_plain)
+    del fields["request_id"]
+    return {"id": fields.pop("host"), **fields, "build": reply.build or None, "counters": dict(reply.counters)}
 
 
 def _plain(_owner: object, _field: object, value: object) -> object:

@@ -119,33 +119,33 @@ _REVISION: Final = ("ETag", "Shardraft-Revision")
 _PROVENANCE: Final = ("Shardraft-Index", "Shardraft-Tier", "Shardraft-Age")
 
 
-def _answer(description: str, schema: Json, *headers: str, media_type: str = JSON) -> Json:
+def _response(description: str, schema: Json, *headers: str, media_type: str = JSON) -> Json:
     described = {name: {"schema": _HEADERS[name][0], "description": _HEADERS[name][1]} for name in headers}
     return {"description": description, "headers": described, "content": {media_type: {"schema": schema}}}
 
 
-ANSWERS: Final = {
-    "Value": _answer("The value, byte for byte.", _BINARY, *_REVISION, *_PROVENANCE, media_type=OCTETS),
-    "Written": _answer("A majority has it on disk.", _named("Written"), *_REVISION, "Shardraft-Token"),
-    "Deleted": _answer("The key is gone; `deleted` says whether it was there.", _named("Deleted"), "Shardraft-Token"),
-    "Page": _answer("Keys in order; `cursor` is null on the last page.", _named("Page"), "Shardraft-Age"),
-    "Revisions": _answer(
+RESPONSES: Final = {
+    "Value": _response("The value, byte for byte.", _BINARY, *_REVISION, *_PROVENANCE, media_type=OCTETS),
+    "Written": _response("A majority has it on disk.", _named("Written"), *_REVISION, "Shardraft-Token"),
+    "Deleted": _response("The key is gone; `deleted` says whether it was there.", _named("Deleted"), "Shardraft-Token"),
+    "Page": _response("Keys in order; `cursor` is null on the last page.", _named("Page"), "Shardraft-Age"),
+    "Revisions": _response(
         "The batch was applied; one revision per operation.", _object({"revisions": _list(_INTEGER)}), "Shardraft-Token"
     ),
-    "Kept": _answer("The key has the new TTL.", _object({"ttl_seconds": _NUMBER})),
-    "Total": _answer(
+    "Kept": _response("The key has the new TTL.", _object({"ttl_seconds": _NUMBER})),
+    "Total": _response(
         "The number right after the addition.", _object({"value": {"type": "integer"}}), "Shardraft-Token"
     ),
-    "Events": _answer(
+    "Events": _response(
         "`ready`, then `put` and `delete` with an Item, or `error` with a Problem.", {}, media_type=EVENTS
     ),
-    "Lease": _answer("The lock is held for the TTL, counted from when the request was sent.", _named("Lease")),
-    "Holder": _answer("Who holds the lock, and how many wait.", _named("Holder")),
-    "Tree": _answer("Every host and learner that answers.", _named("Tree")),
-    "Status": _answer("The leaders, and the status of each process.", _named("Status")),
-    "Health": _answer("The verdict, also when it is a bad one.", _named("Health")),
-    "Text": _answer("Lines of text.", _TEXT, media_type="text/plain"),
-    "Document": _answer("A description of this interface.", {"type": "object"}),
+    "Lease": _response("The lock is held for the TTL, counted from when the request was sent.", _named("Lease")),
+    "Holder": _response("Who holds the lock, and how many wait.", _named("Holder")),
+    "Tree": _response("Every host and learner that answers.", _named("Tree")),
+    "Status": _response("The leaders, and the status of each process.", _named("Status")),
+    "Health": _response("The verdict, also when it is a bad one.", _named("Health")),
+    "Text": _response("Lines of text.", _TEXT, media_type="text/plain"),
+    "Document": _response("A description of this interface.", {"type": "object"}),
 }
 _PROBLEMS: Final = {
     400: "The request is malformed, or has an unsupported header.",
@@ -171,14 +171,14 @@ def document_of(routes: Sequence[HttpRoute], root: str) -> Json:
     for route in routes:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)
     problems = {
-        f"Problem{status}": _answer(text, _named("Problem"), media_type=PROBLEM) for status, text in _PROBLEMS.items()
+        f"Problem{status}": _response(text, _named("Problem"), media_type=PROBLEM) for status, text in _PROBLEMS.items()
     }
     return {
         "openapi": "3.1.0",
         "info": {"title": "shardraft", "version": __version__, "summary": "A replicated, sharded key-value store."},
         "servers": [{"url": root or "/"}],
         "paths": paths,
-        "components": {"schemas": SCHEMAS, "responses": ANSWERS | problems},
+        "components": {"schemas": SCHEMAS, "responses": RESPONSES | problems},
     }
 
 
@@ -195,9 +195,9 @@ def _operation(route: HttpRoute) -> Json:
         }
         for each in route.parameters
     ]
-    responses = {"200": {"$ref": f"#/components/responses/{route.answer}"}}
-    if route.answer == "Value":
-        responses["206"] = ANSWERS["Value"] | {"description": "The part of the value that `Range` selects."}
+    responses = {"200": {"$ref": f"#/components/responses/{route.response}"}}
+    if route.response == "Value":
+        responses["206"] = RESPONSES["Value"] | {"description": "The part of the value that `Range` selects."}
         responses["304"] = {"description": "The key is still at that revision."}
     responses |= {str(status): {"$ref": f"#/components/responses/Problem{status}"} for status in _refusals(route)}
     operation = {
@@ -207,7 +207,7 @@ def _operation(route: HttpRoute) -> Json:
         "parameters": parameters,
         "responses": responses,
     }
-    if route.answer == "Revisions":
+    if route.response == "Revisions":
         return operation | {"requestBody": {"required": True, "content": {JSON: {"schema": _named("Batch")}}}}
     return operation | ({"requestBody": {"content": {OCTETS: {"schema": _BINARY}}}} if route.takes_value else {})
 

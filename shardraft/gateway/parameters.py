@@ -50,7 +50,7 @@ class Parameter:
         raise InvalidArgument(f"{self.name} must be {syntax.expected}, not {shown(text)}")
 
 
-def _whole(least: int, most: int) -> Syntax:
+def _integer(least: int, most: int) -> Syntax:
     schema = {"type": "integer", "format": "int64", "minimum": least, "maximum": most}
     return Syntax(f"a whole number from {least} to {most}", rb"-?\d{1,20}", int, schema)
 
@@ -97,7 +97,7 @@ POLICY: Final = Parameter(
 MAX_AGE: Final = Parameter("max_age", _seconds(0, 10**9), "The maximum age of the data, in seconds.")
 AT_LEAST: Final = Parameter("at_least", _OPAQUE, "Not older than the write whose answer had this `Shardraft-Token`.")
 LIMIT: Final = Parameter(
-    "limit", _whole(1, 10_000), "The maximum number of keys in a page, 1,000 by default; fewer if values are large."
+    "limit", _integer(1, 10_000), "The maximum number of keys in a page, 1,000 by default; fewer if values are large."
 )
 CURSOR: Final = Parameter("cursor", _OPAQUE, "Continue after the page that returned this cursor.")
 KEYS_ONLY: Final = Parameter("keys_only", _FLAG, "Leave the values out.")
@@ -111,16 +111,18 @@ HEARTBEAT: Final = Parameter(
 TTL: Final = Parameter("ttl", _TTL, "Seconds until it expires.")
 NEW_TTL: Final = attrs.evolve(TTL, is_required=True)
 LOCK_TTL: Final = Parameter("ttl", _seconds(0.1, TTL_MS_MAX // 1000), "Seconds until the lock expires, 10 by default.")
-BY: Final = Parameter("by", _whole(-INTEGER_MAX, INTEGER_MAX), "What to add, 1 by default.")
-CAN_STOP: Final = Parameter("can_stop", _whole(1, 2**32 - 1), "Also check whether this host can be stopped now.")
+BY: Final = Parameter("by", _integer(-INTEGER_MAX, INTEGER_MAX), "What to add, 1 by default.")
+CAN_STOP: Final = Parameter("can_stop", _integer(1, 2**32 - 1), "Also check whether this host can be stopped now.")
 WAIT: Final = Parameter("wait", _seconds(0, 86_400), "Seconds to wait in line; by default not at all.")
 HOLDER: Final = Parameter("holder", _BYTES, "What others are told of who holds the lock.")
 LOCK: Final = Parameter("lock", _NAME, "Only while this lock is held under `fencing`.")
 FENCING: Final = Parameter(
-    "fencing", _whole(1, INTEGER_MAX), "The fencing number that was returned when the lock was acquired."
+    "fencing", _integer(1, INTEGER_MAX), "The fencing number that was returned when the lock was acquired."
 )
 OWN_FENCING: Final = attrs.evolve(FENCING, is_required=True)
-IF_REVISION: Final = Parameter("if_revision", _whole(0, INTEGER_MAX), "Only if the key is at this revision; 0: absent.")
+IF_REVISION: Final = Parameter(
+    "if_revision", _integer(0, INTEGER_MAX), "Only if the key is at this revision; 0: absent."
+)
 IF_ABSENT: Final = Parameter("if_absent", _FLAG, "Only if the key does not exist.")
 IF_MATCH: Final = Parameter(
     "If-Match", _ETAG, "Only if the key is at this revision; `*`: if it exists.", is_header=True

@@ -52,7 +52,7 @@ class HttpRoute:
     handle: Callable[[HttpRequest], Awaitable[HttpResponse | None]]
     """The handler. It returns None if it has sent the response itself."""
     summary: str
-    answer: str
+    response: str
     """The name of the successful response in ``openapi.RESPONSES``."""
     parameters: tuple[p.Parameter, ...] = ()
     takes_value: bool = False

@@ -47,7 +47,7 @@ _UNSENT_BYTES_MAX: Final = 64 << 10
 """The limit on unsent data in a socket. The kernel would otherwise buffer megabytes for each stalled reader."""
 
 
-class _EnoughRequests(Exception):
+class _PipelineFull(Exception):
     """Stops the parser at the first request beyond ``pipelined_max``."""
 
 
@@ -64,9 +64,9 @@ class BoundedProtocol(HttpToolsProtocol):
     """One HTTP connection, with limits on request heads, pipelining, idle time and unread responses."""
 
     def __init__(
-        self, limits: GatewayLimits, connections_max: int, idle: dict[BoundedProtocol, None], **uvicorns: Any
+        self, limits: GatewayLimits, connections_max: int, idle: dict[BoundedProtocol, None], **uvicorn_options: Any
     ) -> None:
-        super().__init__(**uvicorns)
+        super().__init__(**uvicorn_options)
         self._limits = limits
         self._connections_max = connections_max
         self._idle = idle
@@ -78,7 +78,7 @@ class BoundedProtocol(HttpToolsProtocol):
         self._head_bytes = 0
         self._unparsed_bytes = 0
         self._wants_keep_alive = False
-        self._is_deaf = False
+        self._ignores_input = False
         """Whether the connection accepts no further requests, and discards incoming data."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
@@ -107,7 +107,7 @@ class BoundedProtocol(HttpToolsProtocol):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        if self._is_deaf:
+        if self._ignores_input:
             return
         if self.upgraded is not None:
             self.upgraded.data_received(data)
@@ -158,7 +158,7 @@ class BoundedProtocol(HttpToolsProtocol):
 
     def on_message_begin(self) -> None:
         if len(self.pipeline) >= self._limits.pipelined_max:
-            raise _EnoughRequests
+            raise _PipelineFull
         self._head_bytes = 0
         super().on_message_begin()
 
@@ -210,7 +210,7 @@ class BoundedProtocol(HttpToolsProtocol):
         self._active = None
         self._idle[self] = None
         super().on_response_complete()
-        if self._active is None and self.scope is not self.cycle.scope and not self._is_deaf:
+        if self._active is None and self.scope is not self.cycle.scope and not self._ignores_input:
             self._start_head_timer()  # Part of the next request has already arrived.
 
     def shutdown(self) -> None:
@@ -249,7 +249,7 @@ class BoundedProtocol(HttpToolsProtocol):
         If the caller would mistake ``problem`` for the response to an earlier request, it is not sent, and the
         connection closes after the pending responses.
         """
-        self._is_deaf = True
+        self._ignores_input = True
         active = self._active
         if active is not None and (active.response_started or not active.more_body):
             self.cycle.keep_alive = False
@@ -265,7 +265,7 @@ class BoundedProtocol(HttpToolsProtocol):
 
         Closing a socket with unread data resets the connection, and the caller may then lose the response.
         """
-        self._is_deaf = True
+        self._ignores_input = True
         self._stop_head_timer()
         self.pipeline.clear()
         self.flow.resume_reading()
@@ -280,8 +280,8 @@ class BoundedProtocol(HttpToolsProtocol):
 class TlsProtocol(BoundedProtocol):
     """A ``BoundedProtocol`` with TLS. The handshake counts against ``head_ms_max`` of the first request."""
 
-    def __init__(self, policy: AdmissionPolicy, *bounds: Any, **uvicorns: Any) -> None:
-        super().__init__(*bounds, **uvicorns)
+    def __init__(self, policy: AdmissionPolicy, *bounds: Any, **uvicorn_options: Any) -> None:
+        super().__init__(*bounds, **uvicorn_options)
         self._policy = policy
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
@@ -290,7 +290,7 @@ class TlsProtocol(BoundedProtocol):
         super().connection_made(cast("asyncio.Transport", self._tls))
 
     def data_received(self, data: bytes) -> None:
-        if self._is_deaf:
+        if self._ignores_input:
             return
         try:
             plain = self._tls.open(data)

@@ -36,7 +36,7 @@ class _EventStream:
         self._limits = request.backend.limits
         # A reconnecting browser repeats the original URL, so the header is more recent than the query parameter.
         self._token: str | None = request.arguments.get("Last-Event-ID") or request.arguments.get("token")
-        self._lags = False
+        self._is_lagging = False
 
     async def run(self, key: bytes | None, prefix: bytes) -> None:
         request = self._request
@@ -45,20 +45,20 @@ class _EventStream:
                 async with request.router.watch(
                     key=key, prefix=prefix, token=self._token, timeout_seconds=request.timeout_seconds
                 ) as watch:
-                    if not request.is_answering:
+                    if not request.response_started:
                         await request.begin(200, EVENTS, _UNBUFFERED)
                         if request.method == "HEAD":
                             return
                         await request.write(_event("ready", watch.token, {}))
                     await self._relay(watch)
         except ShardraftError as error:
-            if not request.is_answering:
+            if not request.response_started:
                 raise
             await request.write(_event("error", None, Problem.of(error).document))
 
     async def _relay(self, watch: Watch) -> None:
-        self._lags = False
-        while not self._lags:
+        self._is_lagging = False
+        while not self._is_lagging:
             change = await watch.next(self._limits.heartbeat_ms / 1000)
             if change is None:
                 await self._request.write(self._heartbeat(watch.token))
@@ -75,7 +75,7 @@ class _EventStream:
 
     async def _close_when_lagging(self, watch: Watch) -> None:
         await anyio.sleep(self._limits.lag_ms_max / 1000)
-        self._lags = True
+        self._is_lagging = True
         await watch.aclose()
 
     async def _send(self, first: Change, watch: Watch) -> None:

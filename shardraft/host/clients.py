@@ -42,7 +42,7 @@ from shardraft.requests.placement import HostReportRequest, MoveRequest, PushMap
 from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import ShardId
 
-_MEETING_US: Final = 5_000_000
+_LEVEL_AGREEMENT_US: Final = 5_000_000
 """The hosts are expected to agree on their feature level within this time after the last of them has connected."""
 
 _PROBES_MAX: Final = 16
@@ -97,17 +97,17 @@ class Clients:
         self._proofs = context.proofs
         self._probes = _AgeProbes(context.proofs, context.replicas, self._answer_status)
         self._tree = context.tree
-        self._places = context.addresses
+        self._addresses = context.addresses
         self._lifecycle = context.lifecycle
         self._levels = context.levels
-        self._room = context.disk_space
-        self._surveys = context.reporter
+        self._disk_space = context.disk_space
+        self._reporter = context.reporter
         self._readiness = context.readiness
         self._transactions = context.transactions
         self._reservations = context.reservations
         self._touch = context.touch
         self._started_us = now_us
-        self._met_us = now_us
+        self._peer_connected_us = now_us
         """When a peer last connected, or when this host started if none has."""
         self._dispatch: dict[type, Callable[..., None]] = {
             WriteRequest: self._write,
@@ -121,10 +121,10 @@ class Clients:
             CompactRequest: context.administration.compact,
             ChangeMembersRequest: context.administration.change_members,
             MoveRequest: context.administration.change_members,
-            HostReportRequest: context.reporter.asked,
-            PushMapRequest: context.reporter.told,
-            AddressRequest: context.addresses.asked,
-            HoldLevelRequest: context.levels.asked,
+            HostReportRequest: context.reporter.report_requested,
+            PushMapRequest: context.reporter.map_pushed,
+            AddressRequest: context.addresses.address_requested,
+            HoldLevelRequest: context.levels.hold_requested,
         }
 
     def route(self, kind: type, take: Callable[..., None]) -> None:
@@ -132,7 +132,7 @@ class Clients:
         self._dispatch[kind] = take
 
     def peer_connected(self, now_us: int) -> None:
-        self._met_us = now_us
+        self._peer_connected_us = now_us
 
     def requested(self, event: RequestReceived) -> None:
         self._dispatch[type(event.request)](event.connection, event.request, event.now_us)
@@ -143,9 +143,9 @@ class Clients:
         if voter is None:
             self._pending.refuse(connection, request, self._no_voter(request.shard, request.epoch))
             return
-        if self._room.is_low:
+        if self._disk_space.is_low:
             # Refuse writes before the disk is full, because a failed log write would end the process.
-            error = self._room.refusal(voter, request)
+            error = self._disk_space.refusal(voter, request)
             if error is not None:
                 self._pending.refuse(connection, request, error)
                 return
@@ -174,7 +174,9 @@ class Clients:
         do not fail.
         """
         status = self._levels.status()
-        may_rise_soon = min(status.known, status.hold) >= needed and now_us - self._met_us < _MEETING_US
+        may_rise_soon = (
+            min(status.known, status.hold) >= needed and now_us - self._peer_connected_us < _LEVEL_AGREEMENT_US
+        )
         return Overloaded(text) if status.raised >= needed or may_rise_soon else InvalidArgument(text)
 
     def _no_voter(self, shard: int, epoch: int) -> ShardraftError:
@@ -188,9 +190,9 @@ class Clients:
         If the shard is in this host's map, or the client's map is newer, the error is ``NotLeader``: the shard is on
         other hosts, and a new map would not help the client. Otherwise it is ``WrongShard``.
         """
-        shard_map = self._places.shard_map
+        shard_map = self._addresses.shard_map
         if shard_map is not None and (shard_map.shard_by_id(shard) is not None or epoch > shard_map.epoch):
-            leader = self._places.redirect_target(shard, self._lifecycle.leader_hint(shard))
+            leader = self._addresses.redirect_target(shard, self._lifecycle.leader_hint(shard))
             return NotLeader("this host does not hold the shard", leader=leader, shard=shard)
         return WrongShard("this host does not hold the shard", epoch=shard_map.epoch if shard_map else 0, shard=shard)
 
@@ -221,7 +223,7 @@ class Clients:
         self._touch(replica)
 
     def _may_split(self) -> bool:
-        shard_map = self._places.shard_map
+        shard_map = self._addresses.shard_map
         return shard_map is not None and (shard_map.epoch > FIRST_EPOCH or shard_map.is_reshaping)
 
     def _read_snapshot(self, replica: Replica, pending: Pending, now_us: int) -> None:
@@ -248,7 +250,7 @@ class Clients:
         return lineage_refusal(replica, request.index_min) if request.index_min else None
 
     def _map(self, connection: int, request: MapRequest, now_us: int) -> None:
-        shard_map = self._places.present or self._places.shard_map
+        shard_map = self._addresses.present or self._addresses.shard_map
         if shard_map is None:
             error = Unavailable("this learner has not received the shard map yet")
             self._pending.refuse(connection, request, error)
@@ -264,7 +266,7 @@ class Clients:
     def _answer_status(self, connection: int, request: StatusRequest, now_us: int) -> None:
         tree, replicas = self._tree, self._replicas
         shards = [
-            _shard_status(replicas[shard], self._proofs, self._transactions, self._surveys.size_of(shard), now_us)
+            _shard_status(replicas[shard], self._proofs, self._transactions, self._reporter.size_of(shard), now_us)
             for shard in sorted(replicas)
         ]
         buffered = sum(replica.machine.buffer_bytes for replica in replicas.values())
@@ -284,11 +286,11 @@ class Clients:
             tree.with_parents(shards),
             tree.children(),
             self._levels.status(),
-            self._room.status(),
+            self._disk_space.status(),
             self._outbox.counters.named(gauges),
             _BUILD,
             self._readiness.probe(now_us),
-            self._surveys.domain,
+            self._reporter.domain,
             tree.feed.former_descendants,
         )
         self._outbox.reply(connection, reply)

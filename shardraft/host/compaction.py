@@ -23,7 +23,7 @@ from shardraft.types import NO_REPLICA, Index, ReplicaId, ShardId, Term
 _POLL_AGAIN_US: Final = 100_000
 """An oversized log that could not be compacted is checked again after this time, or after the next flush."""
 
-_SHARE_WORTH_A_CUT: Final = 16
+_COMPACTED_SHARE_MIN: Final = 16
 """A log with retained entries is compacted once 1/16 of its entries can be dropped, rather than entry by entry."""
 
 _DISK_BYTES_OF_LOG: Final = 3
@@ -39,7 +39,7 @@ class Compaction:
 
     def __init__(self, context: HostContext) -> None:
         self._limits = context.config.limits
-        self._flushing = context.flusher
+        self._flusher = context.flusher
         self._snapshots = context.snapshots
         self._compact = context.commits.compact
         self._outbox = context.outbox
@@ -50,13 +50,13 @@ class Compaction:
         """The current limit for all logs together: ``host_log_bytes_max``, or less on low disk space."""
         self.log_bytes_max = context.config.limits.log_bytes_max
         """The current size above which a shard's log is compacted."""
-        self.room_bytes = context.config.limits.host_log_bytes_max
+        self.retained_bytes_max = context.config.limits.host_log_bytes_max
         """The current upper limit for one log, including the entries that are retained for other replicas."""
 
-    def space_measured(self, room: DiskUsage) -> bool:
+    def space_measured(self, usage: DiskUsage) -> bool:
         """Derive the limit for all logs from the disk usage. Returns whether it is below ``host_log_bytes_max``."""
         limits = self._limits
-        for_files = room.disk_bytes + room.log_bytes - limits.disk_free_bytes_min - limits.disk_regained_bytes
+        for_files = usage.disk_bytes + usage.log_bytes - limits.disk_free_bytes_min - limits.disk_regained_bytes
         bytes_max = max(for_files // _DISK_BYTES_OF_LOG, limits.host_log_bytes_min)
         self._logs_bytes_max = min(bytes_max, limits.host_log_bytes_max)
         return bytes_max < limits.host_log_bytes_max
@@ -67,16 +67,16 @@ class Compaction:
         The largest logs shrink first: small logs keep their size, and the remaining space is shared evenly.
         """
         limits = self._limits
-        self.log_bytes_max, self.room_bytes = limits.log_bytes_max, self._logs_bytes_max
-        room, ascending = self._logs_bytes_max, sorted(logs_bytes)
-        for place, log_bytes in enumerate(ascending):
-            share = room // (len(ascending) - place)
+        self.log_bytes_max, self.retained_bytes_max = limits.log_bytes_max, self._logs_bytes_max
+        bytes_left, ascending = self._logs_bytes_max, sorted(logs_bytes)
+        for position, log_bytes in enumerate(ascending):
+            share = bytes_left // (len(ascending) - position)
             if log_bytes > share:
-                self.log_bytes_max, self.room_bytes = min(share, limits.log_bytes_max), share
+                self.log_bytes_max, self.retained_bytes_max = min(share, limits.log_bytes_max), share
                 return
-            room -= log_bytes
+            bytes_left -= log_bytes
 
-    def look(self, replica: Replica, now_us: int) -> None:
+    def poll(self, replica: Replica, now_us: int) -> None:
         """Call ``consider`` for the oversized log of ``replica``, unless a recent attempt compacted nothing."""
         if now_us >= replica.compaction_due_us:
             self.consider(replica, now_us)
@@ -87,18 +87,18 @@ class Compaction:
         if replica.installing or log.log_bytes <= self.log_bytes_max:
             return
         needs = self._needs(replica, now_us)
-        held_above = min(needs.values(), default=None)
-        if held_above is None or not self._is_held(replica) or _is_worth_a_cut(log, held_above):
-            compaction = compaction_at(replica, self._cut_of(replica, held_above))
+        retained_above = min(needs.values(), default=None)
+        if retained_above is None or not self._may_retain(replica) or _is_worth_compacting(log, retained_above):
+            compaction = compaction_at(replica, self._compaction_index(replica, retained_above))
             if compaction is not None:
-                self._tell_lost(replica, needs, compaction[1])
+                self._log_dropped_followers(replica, needs, compaction[1])
                 replica.compact(compaction[1])
                 replica.compaction_due_us = 0
                 self._compact(compaction)
                 return
         replica.compaction_due_us = now_us + _POLL_AGAIN_US
 
-    def _cut_of(self, replica: Replica, held_above: Index | None) -> Index:
+    def _compaction_index(self, replica: Replica, retained_above: Index | None) -> Index:
         """Return the last index to drop, which is below the log's first index if nothing can be dropped.
 
         The result never exceeds the flushed index. If that prevents a compaction, a flush is requested.
@@ -107,29 +107,29 @@ class Compaction:
         # Compact to three quarters of the limit. That keeps compactions rare, and leaves enough entries for a replica
         # that was briefly disconnected.
         wanted = log.cut_for_bytes(bytes_max - bytes_max // 4)
-        if held_above is None or held_above >= wanted:
+        if retained_above is None or retained_above >= wanted:
             self._snapshot_receivers.pop(replica.shard, None)  # The snapshot receivers have caught up.
-        elif self._is_held(replica):
-            wanted = held_above
+        elif self._may_retain(replica):
+            wanted = retained_above
         else:
-            wanted = max(held_above, log.cut_for_bytes(self._held_bytes_max(replica) - bytes_max // 4))
+            wanted = max(retained_above, log.cut_for_bytes(self._retention_limit(replica) - bytes_max // 4))
         cut = min(wanted, replica.machine.flushed_index)
         if cut < wanted:
-            self._flushing.want()
+            self._flusher.want()
         return cut
 
-    def _is_held(self, replica: Replica) -> bool:
-        return replica.log.log_bytes <= self._held_bytes_max(replica)
+    def _may_retain(self, replica: Replica) -> bool:
+        return replica.log.log_bytes <= self._retention_limit(replica)
 
-    def _held_bytes_max(self, replica: Replica) -> int:
+    def _retention_limit(self, replica: Replica) -> int:
         """Return the size up to which the log of ``replica`` may grow to retain entries for other replicas.
 
         While a replica receives a snapshot or catches up after one, only the host's limit applies. A lower limit could
         be exceeded during every transfer, so the receiver would need one snapshot after another.
         """
         if replica.shard in self._snapshot_receivers or self._snapshots.needed_above(replica.shard) is not None:
-            return self.room_bytes
-        return max(self.log_bytes_max, min(self.room_bytes, self._limits.log_held_bytes_max))
+            return self.retained_bytes_max
+        return max(self.log_bytes_max, min(self.retained_bytes_max, self._limits.log_held_bytes_max))
 
     def _needs(self, replica: Replica, now_us: int) -> dict[ReplicaId, Index]:
         """Return, for each follower that responded recently, the index above which it needs the entries.
@@ -137,32 +137,32 @@ class Compaction:
         The key ``NO_REPLICA`` stands for the receivers of snapshots that this replica sends. Also updates
         ``_snapshot_receivers``.
         """
-        shard, copying = replica.shard, self._snapshots
+        shard, snapshots = replica.shard, self._snapshots
         needs = {}
-        above = copying.needed_above(shard)
+        above = snapshots.needed_above(shard)
         if above is not None:
             needs[NO_REPLICA] = above
         if not isinstance(replica, Voter) or replica.raft.leading is None:
             self._snapshot_receivers.pop(shard, None)
             return needs
         leader = replica.raft.leading
-        alive = [each for each in leader.followers if now_us - leader.quiescence.heard_us(each) < self._hold_us]
+        alive = [each for each in leader.followers if now_us - leader.quiescence.active_us(each) < self._hold_us]
         for progress in alive:
             needs[progress.replica] = progress.match_index
-            if progress.copying and not copying.is_on_its_way_to(shard, progress.replica):
+            if progress.in_snapshot and not snapshots.is_in_flight_to(shard, progress.replica):
                 del needs[progress.replica]  # It will need a new snapshot, whatever is retained.
-            elif progress.copying:
+            elif progress.in_snapshot:
                 # The follower will continue after the snapshot's index. While that is unknown (0), retain everything
                 # above its match index.
                 needs[progress.replica] = max(
-                    progress.match_index, copying.index_on_its_way_to(shard, progress.replica)
+                    progress.match_index, snapshots.index_in_flight_to(shard, progress.replica)
                 )
                 self._snapshot_receivers.setdefault(shard, set()).add(progress.replica)
         if shard in self._snapshot_receivers and not self._snapshot_receivers[shard].intersection(needs):
             del self._snapshot_receivers[shard]
         return needs
 
-    def _tell_lost(self, replica: Replica, needs: dict[ReplicaId, Index], cut: Index) -> None:
+    def _log_dropped_followers(self, replica: Replica, needs: dict[ReplicaId, Index], cut: Index) -> None:
         """Log each follower that will need a snapshot because the log is compacted up to ``cut``.
 
         An operator can prevent that with a higher limit, or with a faster disk for the follower.
@@ -188,5 +188,5 @@ def compaction_at(replica: Replica, cut: Index) -> tuple[ShardId, Index, Term] |
     return replica.shard, cut, term
 
 
-def _is_worth_a_cut(log: RaftLog, held_above: Index) -> bool:
-    return (held_above - log.first_index + 1) * _SHARE_WORTH_A_CUT >= log.last_index - log.first_index + 1
+def _is_worth_compacting(log: RaftLog, retained_above: Index) -> bool:
+    return (retained_above - log.first_index + 1) * _COMPACTED_SHARE_MIN >= log.last_index - log.first_index + 1

@@ -62,7 +62,7 @@ class Counters:
         self.planned_transfers = 0
         self.planned_moves = 0
         self.outdated_backup_us: int | None = None
-        self.of_tls: dict[str, int] = {}
+        self.tls_gauges: dict[str, int] = {}
         """Gauges about TLS, which the server sets if it has certificates."""
         self._sync_us = 0
         self._syncs = [0] * (SYNC_BUCKETS + 1)
@@ -108,5 +108,5 @@ class Counters:
             named[f"log_sync_us_le_{SYNC_US_FIRST << bucket}"] = sum(self._syncs[: bucket + 1])
         named.update(self._rare)
         named.update(gauges)
-        named.update(self.of_tls)
+        named.update(self.tls_gauges)
         return tuple(named.items())

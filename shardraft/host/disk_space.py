@@ -58,26 +58,26 @@ class DiskSpaceMonitor:
         """Free disk space above the reserve; positive until it has been measured."""
         return 1 if self.usage is None else self.usage.disk_bytes - self._limits.disk_free_bytes_min
 
-    def measured(self, room: DiskUsage, now_us: int) -> None:
+    def measured(self, usage: DiskUsage, now_us: int) -> None:
         """Update ``is_low`` from a new measurement, with hysteresis, and notify the voters of a change."""
         limits = self._limits
         was_low = self.is_low
-        self.usage = room
+        self.usage = usage
         regained_bytes = limits.disk_regained_bytes if self._disk_is_low else 0
         disk_bytes_min = limits.disk_free_bytes_min + regained_bytes
-        is_outside_low = room.disk_bytes < limits.disk_free_bytes_min // 2 + regained_bytes
-        self._disk_is_low = is_outside_low or room.disk_bytes + room.unused_bytes < disk_bytes_min
-        self._deletes_fit = room.disk_bytes >= limits.delete_free_bytes_min
+        is_outside_low = usage.disk_bytes < limits.disk_free_bytes_min // 2 + regained_bytes
+        self._disk_is_low = is_outside_low or usage.disk_bytes + usage.unused_bytes < disk_bytes_min
+        self._deletes_fit = usage.disk_bytes >= limits.delete_free_bytes_min
         state_bytes_max = limits.state_bytes_max
         if self._state_is_full:
             state_bytes_max -= min(limits.disk_regained_bytes, state_bytes_max // _STATE_SHARE_REGAINED)
-        self._state_is_full = room.state_bytes >= state_bytes_max
+        self._state_is_full = usage.state_bytes >= state_bytes_max
         for voter in self._voters.values():
-            self.tell(voter, now_us)
+            self.notify(voter, now_us)
         if self.is_low is not was_low:
-            self._outbox.log_events.append(DiskSpaceLogEvent(self.is_low, self._free_bytes(room), self._reason()))
+            self._outbox.log_events.append(DiskSpaceLogEvent(self.is_low, self._free_bytes(usage), self._reason()))
 
-    def tell(self, voter: Voter, now_us: int) -> None:
+    def notify(self, voter: Voter, now_us: int) -> None:
         """Notify ``voter`` if its view of whether the host is low on disk space is outdated."""
         if voter.raft.lacks_space is not self.is_low:
             voter.raft.space_changed(self.is_low, now_us)
@@ -97,26 +97,26 @@ class DiskSpaceMonitor:
         return Overloaded(text, retry_after_ms=RETRY_MS, shard=voter.shard)
 
     def _reason(self) -> str:
-        room, limits = self.usage, self._limits
-        if room is None or not self.is_low:
+        usage, limits = self.usage, self._limits
+        if usage is None or not self.is_low:
             return ""
         if not self._disk_is_low:
-            return f"its state holds {_mib(room.state_bytes)} of {_mib(limits.state_bytes_max)} (state_bytes_max)"
-        unused = f" and {_mib(room.unused_bytes)} in the state's file" if room.unused_bytes >> 20 else ""
-        return f"its disk has {_mib(room.disk_bytes)} left{unused}, and {_mib(limits.disk_free_bytes_min)} are needed"
+            return f"its state holds {_mib(usage.state_bytes)} of {_mib(limits.state_bytes_max)} (state_bytes_max)"
+        unused = f" and {_mib(usage.unused_bytes)} in the state's file" if usage.unused_bytes >> 20 else ""
+        return f"its disk has {_mib(usage.disk_bytes)} left{unused}, and {_mib(limits.disk_free_bytes_min)} are needed"
 
     def status(self) -> DiskStatus:
         """Return the free space, and which writes this host refuses in shards that no other host can lead."""
-        room = self.usage
-        if room is None:
+        usage = self.usage
+        if usage is None:
             return DiskStatus()
         refused = Refused.NOTHING
         if self.is_low and self._voters:
             refused = Refused.PUTS if self._deletes_fit else Refused.WRITES
-        return DiskStatus(self._free_bytes(room), refused, self._reason())
+        return DiskStatus(self._free_bytes(usage), refused, self._reason())
 
-    def _free_bytes(self, room: DiskUsage) -> int:
-        return min(room.disk_bytes + room.unused_bytes, max(0, self._limits.state_bytes_max - room.state_bytes))
+    def _free_bytes(self, usage: DiskUsage) -> int:
+        return min(usage.disk_bytes + usage.unused_bytes, max(0, self._limits.state_bytes_max - usage.state_bytes))
 
 
 def _mib(size: int) -> str:

@@ -271,7 +271,7 @@ class DiskSpace:
 
 
 @attrs.frozen(slots=True)
-class StopAsked:
+class StopRequested:
     """The process will stop soon. The host transfers its leaderships (``Host.departure``) and keeps serving."""
 
     now_us: int
@@ -306,5 +306,5 @@ Event: TypeAlias = (
     | LevelHeld
     | HostsFenced
     | DiskSpace
-    | StopAsked
+    | StopRequested
 )

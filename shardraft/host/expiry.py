@@ -67,7 +67,7 @@ class ExpiryTimer:
             keys_us = _next_multiple(now_us, _TICK_US)
             if due_us < keys_us and self._may_propose(now_us):
                 keys_us = min(keys_us, _next_multiple(due_us, _GATHER_US))
-        raft.clock.is_watched = keys_us < NEVER_US
+        raft.clock.is_polled = keys_us < NEVER_US
         self.deadline_us = min(self._sessions_us, max(keys_us, now_us))
 
     def tick(self, now_us: int) -> None:

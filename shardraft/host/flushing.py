@@ -126,11 +126,11 @@ class Flusher:
             self.buffer_bytes += machine.buffer_bytes - buffered
         return flush.replicas
 
-    def set_aside(self, replica: Replica) -> None:
+    def suspend(self, replica: Replica) -> None:
         """Exclude ``replica`` from the next flush, which would overwrite the snapshot that is about to be installed."""
         self._dirty.pop(replica.shard, None)
 
-    def take_back(self, replica: Replica, now_us: int) -> None:
+    def resume(self, replica: Replica, now_us: int) -> None:
         """Undo ``suspend`` after a failed snapshot install, so that the buffer of ``replica`` is flushed after all."""
         if replica.machine.last_applied > replica.machine.flushed_index:
             self.mark_dirty(replica, now_us)
@@ -139,9 +139,9 @@ class Flusher:
         """Stop counting the buffer of ``replica``, which is about to be dropped because a snapshot was installed."""
         self.buffer_bytes -= replica.machine.buffer_bytes
 
-    def left(self, replica: Replica) -> None:
+    def remove(self, replica: Replica) -> None:
         """Forget ``replica`` and its buffer, because the replica is about to be removed."""
-        self.set_aside(replica)
+        self.suspend(replica)
         self.replaced(replica)
 
     def mark_dirty(self, replica: Replica, now_us: int) -> None:

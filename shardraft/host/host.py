@@ -100,7 +100,7 @@ class Host:
         self.config = config
         context = self._context = HostContext(self.host, recovered.identity.incarnation, config, store, codec)
         self.outbox, self.pending, self.reads = context.outbox, context.pending, context.reads
-        self.flushing, self.commits = context.flusher, context.commits
+        self.flusher, self.commits = context.flusher, context.commits
         self.voters, self.replicas = context.voters, context.replicas
         self._deadlines = Deadlines(self.voters)
         self._piggybacking = Piggybacking(self.outbox)
@@ -112,7 +112,9 @@ class Host:
         self._maker = context.maker = ReplicaMaker(context, random)
         self.reservations = context.reservations = Reservations(context)
         self.tree = context.tree = Tree(context, known_map, learner, feature_level)
-        self.addresses = context.addresses = AddressBook(context, None if is_learner else known_map, self.tree.tell_map)
+        self.addresses = context.addresses = AddressBook(
+            context, None if is_learner else known_map, self.tree.announce_map
+        )
         self.addresses.followed_map = known_map if is_learner else None
         self.lifecycle = context.lifecycle = ReplicaLifecycle(context)
         self.splits = LocalSplits(context)
@@ -191,7 +193,7 @@ class Host:
             events.PeerIsSending: lambda event: self.rounds.peer_is_sending(event.host, event.now_us),
             events.PeerIsReceiving: self._peer_is_receiving,
             events.PeerConnected: self._peer_connected,
-            events.HostDiscovered: self.addresses.met,
+            events.HostDiscovered: self.addresses.host_discovered,
             events.PeerDisconnected: self._peer_disconnected,
             events.RequestReceived: self.clients.requested,
             events.ConnectionClosed: self._connection_closed,
@@ -201,20 +203,20 @@ class Host:
             events.LinkIsSending: lambda event: self.tree.link_is_sending(event.connection, event.now_us),
             events.LinkIsReceiving: lambda event: self.snapshots.link_is_receiving(event.connection, event.now_us),
             events.StateFlushed: self._state_flushed,
-            events.SnapshotSpooled: _either(self.backups.takes, self.snapshots.spooled),
-            events.SnapshotNotSpooled: _either(self.backups.takes, self.snapshots.not_spooled),
-            events.SnapshotNotStaged: _either(self.recovery.takes_staged, self.snapshots.not_staged),
-            events.ChunkStaged: _either(self.recovery.takes_staged, self.snapshots.staged),
+            events.SnapshotSpooled: _either(self.backups.handles_spooled, self.snapshots.spooled),
+            events.SnapshotNotSpooled: _either(self.backups.handles_spooled, self.snapshots.not_spooled),
+            events.SnapshotNotStaged: _either(self.recovery.handles_staged, self.snapshots.not_staged),
+            events.ChunkStaged: _either(self.recovery.handles_staged, self.snapshots.staged),
             events.SnapshotInstalled: self._snapshot_installed,
-            events.SnapshotRejected: _either(self.recovery.takes_installed, self.snapshots.rejected),
+            events.SnapshotRejected: _either(self.recovery.handles_installed, self.snapshots.rejected),
             events.ReplicaCreated: self._replica_created,
             events.ReplicaRemoved: self._replica_removed,
-            events.ShardMapPersisted: self._shard_map_kept,
+            events.ShardMapPersisted: self._shard_map_persisted,
             events.LevelRaised: self._level_raised,
-            events.LevelHeld: self.levels.held,
+            events.LevelHeld: self.levels.hold_persisted,
             events.HostsFenced: self.fencing.fenced,
             events.DiskSpace: self._disk_space,
-            events.StopAsked: self.departure.asked,
+            events.StopRequested: self.departure.stop_requested,
         }
 
     def step(self, event: events.Event) -> None:
@@ -229,26 +231,26 @@ class Host:
         self.reporter.heard_us[event.host] = event.now_us
         # Drop the messages of a peer that uses a feature level to which this host is not raised yet. That is safe,
         # because Raft and the host-level rounds retransmit.
-        is_heard = event.host not in self.levels.blocked_until_level
+        is_accepted = event.host not in self.levels.blocked_until_level
         for message in event.messages:
             if isinstance(message, ShardMessage):
-                if is_heard:
+                if is_accepted:
                     self._peer_message(event.host, message, event.now_us)
             elif isinstance(message, Round):
-                if is_heard:
+                if is_accepted:
                     self.rounds.received(event.host, message, event.now_us)
             elif isinstance(message, RoundReply):
-                if is_heard:
+                if is_accepted:
                     self.rounds.answered(event.host, message, event.now_us)
             elif isinstance(message, (Ask, Proof)):
-                if is_heard:
+                if is_accepted:
                     self.proofs.received(event.host, 0, message, event.now_us)
             elif isinstance(message, TransactionMessage):
-                if is_heard:
+                if is_accepted:
                     self.transactions.received(message)
             else:
-                self.levels.heard(event.host, message)
-                is_heard = event.host not in self.levels.blocked_until_level
+                self.levels.notice_received(event.host, message)
+                is_accepted = event.host not in self.levels.blocked_until_level
 
     def _peer_is_receiving(self, event: events.PeerIsReceiving) -> None:
         self.rounds.peer_is_receiving(event.host, event.now_us)
@@ -259,8 +261,8 @@ class Host:
         if voter is None or message.to_replica != voter.raft.replica:
             self.lifecycle.misdirected(host, message, now_us)
             return
-        if not voter.hears(message, host):
-            self.lifecycle.stranger(voter, host, message)
+        if not voter.accepts_message(message, host):
+            self.lifecycle.sender_rejected(voter, host, message)
             return
         if voter.stopped:
             return
@@ -272,16 +274,16 @@ class Host:
         elif isinstance(message, SnapshotChunkReply):
             self.snapshots.reply_of_follower(host, message, now_us)
         elif isinstance(message, SnapshotDelegation):
-            self.snapshots.ordered(voter, host, message, now_us)
+            self.snapshots.delegation_received(voter, host, message, now_us)
         elif isinstance(message, SnapshotDelegationReply):
-            self.snapshots.orders.answered(voter, message, now_us)
+            self.snapshots.delegations.answered(voter, message, now_us)
         elif isinstance(message, HashCheck):
             voter.check_hash(message, host)
         elif isinstance(message, RemovalNotice):
-            self.lifecycle.told(voter, host, now_us)
+            self.lifecycle.removal_notified(voter, host, now_us)
         else:
             if type(message) is RequestPreVote:
-                self.lifecycle.asked_for_vote(voter, host, message.from_replica)
+                self.lifecycle.vote_requested(voter, host, message.from_replica)
             voter.raft.step(message, now_us)
 
     def _peer_connected(self, event: events.PeerConnected) -> None:
@@ -311,10 +313,10 @@ class Host:
         self.polls.connection_closed(event.connection)
         self.reservations.connection_closed(event.connection, event.now_us)
 
-    def _shard_map_kept(self, event: events.ShardMapPersisted) -> None:
+    def _shard_map_persisted(self, event: events.ShardMapPersisted) -> None:
         """Handle a persisted shard map. A learner starts to follow each new shard, with an empty replica."""
         if self.tree.learner is None:
-            self.addresses.kept(event)
+            self.addresses.map_persisted(event)
             return
         self.addresses.followed_map = event.shard_map
         for replica in self.replicas.values():
@@ -328,7 +330,7 @@ class Host:
                 self._add_followed(RecoveredShard(shard.shard, HardState(), LogSummary(), state), event.now_us)
 
     def _link_frame(self, event: events.LinkFrameReceived) -> None:
-        if self.levels.has_to_wait(event):
+        if self.levels.defers(event):
             return
         for message in event.messages:
             if isinstance(message, LevelNotice):
@@ -343,9 +345,9 @@ class Host:
                 self.tree.received(event.connection, message, event.now_us)
 
     def _state_flushed(self, event: events.StateFlushed) -> None:
-        self.flushing.flushed(event.number)
+        self.flusher.flushed(event.number)
         self.outbox.counters.flushes += 1
-        self._cut_logs(event.now_us)
+        self._compact_logs(event.now_us)
         for voter in self.voters.values():
             if voter.applied_behind:
                 self._context.touched[voter.shard] = voter
@@ -353,7 +355,7 @@ class Host:
     def _level_of_parent(self, connection: int, notice: LevelNotice) -> None:
         learner = self.tree.learner
         if learner is not None and learner.is_linked_by(connection):
-            self.levels.heard_from_parent(connection, notice)
+            self.levels.parent_notice_received(connection, notice)
         else:
             self.outbox.closes.append(connection)  # Only a parent may send a ``LevelNotice``.
 
@@ -361,7 +363,7 @@ class Host:
         for waiting in self.levels.raised_to(event):
             self._link_frame(waiting)
 
-    def _cut_logs(self, now_us: int) -> None:
+    def _compact_logs(self, now_us: int) -> None:
         self.compaction.share_space(replica.log.log_bytes for replica in self.replicas.values())
         for replica in self.replicas.values():
             self.compaction.consider(replica, now_us)
@@ -370,23 +372,23 @@ class Host:
         self.lifecycle.created(event)
         voter = self.voters.get(event.shard)
         if voter is not None:
-            self.disk_space.tell(voter, event.now_us)
+            self.disk_space.notify(voter, event.now_us)
 
     def _replica_removed(self, event: events.ReplicaRemoved) -> None:
         self.proofs.forget(event.shard)
         self.lifecycle.removed(event)
 
     def _snapshot_installed(self, event: events.SnapshotInstalled) -> None:
-        if self.recovery.takes_installed(event):
-            self.disk_space.tell(self.voters[event.shard], event.now_us)
-        elif not self.splits.takes_installed(event):
+        if self.recovery.handles_installed(event):
+            self.disk_space.notify(self.voters[event.shard], event.now_us)
+        elif not self.splits.handles_installed(event):
             self.snapshots.installed(event)
 
     def _disk_space(self, event: events.DiskSpace) -> None:
         self.disk_space.measured(event.usage, event.now_us)
-        self.flushing.space_changed(self.disk_space.is_low)
+        self.flusher.space_changed(self.disk_space.is_low)
         if self.compaction.space_measured(event.usage):
-            self._cut_logs(event.now_us)
+            self._compact_logs(event.now_us)
 
     # Turns.
 
@@ -452,7 +454,7 @@ class Host:
     def _flush_and_split(self, now_us: int) -> StateBatch | None:
         if self.splits.noticed:
             self.splits.before_flush()
-        state_batch = self.flushing.take(now_us)
+        state_batch = self.flusher.take(now_us)
         if self.splits.noticed:
             self.splits.after_flush(now_us)
         if self.split_leader.deadline_us != NEVER_US:
@@ -470,7 +472,7 @@ class Host:
             state_batch=state_batch,
             snapshots=outbox.take_snapshots(),
             replicas=self.lifecycle.take_commands(),
-            shard_map=self.addresses.take_map() or self.tree.take_map_heard(),
+            shard_map=self.addresses.take_map() or self.tree.take_received_map(),
             addresses=self.addresses.take_addresses(),
             closes=outbox.take_closes(),
             log_events=outbox.take_log_events(),
@@ -495,10 +497,10 @@ class Host:
         if voter.collect(now_us):
             self.snapshots.leadership_lost(voter.shard, now_us)
         if voter.stopped:
-            self._give_to_nobody(voter, now_us)
+            self._isolate_stopped(voter, now_us)
             return
         if voter.is_unanswered:
-            self.lifecycle.ask_elsewhere(voter, self.addresses.others)
+            self.lifecycle.probe_other_host(voter, self.addresses.others)
         self._piggybacking.turn_of(voter)
         for replica in voter.take_snapshots_wanted():
             self.snapshots.wanted_by_follower(voter, replica, now_us)
@@ -506,28 +508,28 @@ class Host:
             self._apply(voter, now_us)
             if voter.machine.expiries.earliest_ms < NEVER_MS and voter.raft.leading is not None:
                 voter.expiry.plan(now_us)
-        if voter.machine.membership is not voter.judged_membership:
-            self.lifecycle.judge(voter, now_us)
+        if voter.machine.membership is not voter.checked_membership:
+            self.lifecycle.check_removed(voter, now_us)
             if voter.stopped:
                 return
-        voter.compare()
+        voter.compare_hashes()
         if voter.stopped:
-            self._give_to_nobody(voter, now_us)
+            self._isolate_stopped(voter, now_us)
             return
         voter.pass_on_reads(self.reads)
         self.tree.committed(voter)
         if voter.log.log_bytes > self.compaction.log_bytes_max:
-            self.compaction.look(voter, now_us)
+            self.compaction.poll(voter, now_us)
 
-    def _give_to_nobody(self, voter: Voter, now_us: int) -> None:
+    def _isolate_stopped(self, voter: Voter, now_us: int) -> None:
         """Stop feeding learners and sending snapshots from a stopped voter, because its data may be wrong."""
         self.tree.committed(voter)
         self.snapshots.stop_sending(voter.shard, now_us)
 
     def _apply(self, voter: Voter, now_us: int) -> None:
-        if self.flushing.stalled or voter.installing:
+        if self.flusher.stalled or voter.installing:
             return  # The voter is touched again when the flush or the snapshot install completes.
-        self.flushing.apply(voter, now_us)
+        self.flusher.apply(voter, now_us)
         if voter.applied_behind:
             self._context.touched[voter.shard] = voter
 

@@ -112,7 +112,7 @@ class ReplicaLifecycle:
     """
 
     def __init__(self, context: HostContext) -> None:
-        self._places = context.addresses
+        self._addresses = context.addresses
         self.former_leaders: dict[ShardId, HostId] = {}
         """For each shard that was removed from this host: its leader at the time, or a host that probably knows it."""
         self.may_be_lost: Callable[[ShardId, ReplicaId], bool] = lambda shard, replica: False
@@ -122,7 +122,7 @@ class ReplicaLifecycle:
         self._replicas = context.replicas
         self._maker = context.maker
         self._outbox = context.outbox
-        self._flushing = context.flusher
+        self._flusher = context.flusher
         self._tree = context.tree
         self._touch = context.touch
         self._tombstones: dict[ShardId, ReplicaId] = {}
@@ -146,19 +146,19 @@ class ReplicaLifecycle:
             shard = self._shard_of(stored.shard)
             assert shard is not None, "a host holds shards of its map only"
             if stored.replica or shard.membership.replica_on(self.host):
-                self._settle(self._maker.voter(shard, stored, now_us, self._slot_bytes))
+                self._register(self._maker.voter(shard, stored, now_us, self._slot_bytes))
 
     @property
     def _slot_bytes(self) -> int:
-        assert self._places.shard_map is not None, "a voter host starts from a shard map"
-        return self._places.shard_map.partitioning.slot_bytes
+        assert self._addresses.shard_map is not None, "a voter host starts from a shard map"
+        return self._addresses.shard_map.partitioning.slot_bytes
 
     def _shard_of(self, shard: ShardId) -> Shard | None:
-        if self._places.shard_map is None:
+        if self._addresses.shard_map is None:
             return None
-        return self._places.shard_map.shard_by_id(shard)
+        return self._addresses.shard_map.shard_by_id(shard)
 
-    def _settle(self, voter: Voter) -> None:
+    def _register(self, voter: Voter) -> None:
         self._voters[voter.shard] = self._replicas[voter.shard] = voter
         self._touch(voter)  # Its first turn adds it to the feed for children.
 
@@ -171,7 +171,7 @@ class ReplicaLifecycle:
         voter = self._voters.get(shard)
         if voter is not None and isinstance(message, RequestPreVote | RequestVote):
             if not voter.stopped:
-                self.asked_for_vote(voter, host, message.from_replica)
+                self.vote_requested(voter, host, message.from_replica)
             return
         if self.may_be_lost(shard, replica) or replica <= self._tombstones.get(shard, NO_REPLICA):
             if isinstance(message, SnapshotChunk):
@@ -183,7 +183,7 @@ class ReplicaLifecycle:
             return
         if not self._may_create(shard, replica):
             return
-        shard_map = self._places.shard_map
+        shard_map = self._addresses.shard_map
         is_of_leader = type(message) in (AppendEntries, Heartbeat, SnapshotChunk)
         if shard_map is None or shard_map.shard_by_id(shard) is None:
             # During reshaping, a map with the new shard may be in flight.
@@ -198,10 +198,10 @@ class ReplicaLifecycle:
             # A host gets a second replica id only after the removal of the first is committed. But a replica that may
             # still be needed as a leader leaves only once a member confirms its removal, so request that from the
             # sender.
-            if voter.stopped or not voter.raft.may_stand():
+            if voter.stopped or not voter.raft.is_electable():
                 self._leave(voter, now_us)
             else:
-                self._ask(voter, host, message.from_replica)
+                self._send_pre_vote(voter, host, message.from_replica)
         else:
             self.create(shard, replica)
 
@@ -213,15 +213,15 @@ class ReplicaLifecycle:
         """
         if shard in self._withdrawn or shard in self._creating or shard in self._removing:
             return False
-        shard_map = self._places.shard_map
+        shard_map = self._addresses.shard_map
         lineage = [shard] if shard_map is None else [shard, *shard_map.ancestors_of(shard)]
         return replica > self.tombstone_of(shard) and not any(self.may_be_lost(each, replica) for each in lineage)
 
     def create(self, shard: ShardId, replica: ReplicaId) -> None:
         """Have the store create an empty replica of a shard in the map, unless one exists or ``_may_create`` fails."""
         if shard not in self._voters and self._may_create(shard, replica):
-            assert self._places.shard_map is not None, "the shard is in the map"
-            self._creating[shard] = command = CreateReplica(replica, empty_state(self._places.shard_map, shard))
+            assert self._addresses.shard_map is not None, "the shard is in the map"
+            self._creating[shard] = command = CreateReplica(replica, empty_state(self._addresses.shard_map, shard))
             self._commands.append(command)
 
     def created(self, event: ReplicaCreated) -> None:
@@ -235,18 +235,18 @@ class ReplicaLifecycle:
         if voter.awaits_split_state:
             # Let it vote at once: no leader lease depends on a new replica, and writes wait for the child's first
             # election.
-            voter.raft.promised_until_us = 0
-        self._settle(voter)
+            voter.raft.no_vote_until_us = 0
+        self._register(voter)
         self._outbox.log_events.append(ReplicaJoined(event.shard, command.replica))
 
     # Forced recovery (``host.control.recovery``).
 
     def empty_state(self, shard: ShardId) -> MachineState | None:
         """Return the initial state of a replica created for a recovery, or None if the map lacks the shard or host."""
-        place, shard_map = self._shard_of(shard), self._places.shard_map
-        if place is None or shard_map is None or shard_map.host_by_id(self.host) is None:
+        mapped, shard_map = self._shard_of(shard), self._addresses.shard_map
+        if mapped is None or shard_map is None or shard_map.host_by_id(self.host) is None:
             return None
-        return attrs.evolve(empty_state(shard_map, shard), key_range=place.key_range, epoch=shard_map.epoch)
+        return attrs.evolve(empty_state(shard_map, shard), key_range=mapped.key_range, epoch=shard_map.epoch)
 
     def is_changing(self, shard: ShardId) -> bool:
         """Returns whether a replica of ``shard`` is being created or removed."""
@@ -267,11 +267,11 @@ class ReplicaLifecycle:
         assert shard is not None, "a shard leaves no map"
         self._withdrawn.remove(stored.shard)
         self._tombstones.pop(stored.shard, None)
-        self._settle(self._maker.voter(shard, stored, now_us, self._slot_bytes))
+        self._register(self._maker.voter(shard, stored, now_us, self._slot_bytes))
 
     # Removing replicas.
 
-    def judge(self, voter: Voter, now_us: int) -> None:
+    def check_removed(self, voter: Voter, now_us: int) -> None:
         """Remove ``voter`` if the configuration that it has just applied excludes it.
 
         A configuration from before its replica id was assigned does not count. A leader is removed only after it has
@@ -280,11 +280,11 @@ class ReplicaLifecycle:
         has_left = _has_left(voter, voter.raft.replica, self.host)
         if has_left and voter.raft.role is Role.LEADER:
             return
-        voter.judged_membership = voter.machine.membership
+        voter.checked_membership = voter.machine.membership
         if has_left:
             self._leave(voter, now_us)
 
-    def stranger(self, voter: Voter, host: HostId, message: ShardMessage) -> None:
+    def sender_rejected(self, voter: Voter, host: HostId, message: ShardMessage) -> None:
         """Handle a message whose sender ``voter`` does not accept from ``host``.
 
         If the sender is a removed replica that requests votes, it has missed its removal and is sent a
@@ -292,11 +292,11 @@ class ReplicaLifecycle:
         """
         if voter.has_removed(message.from_replica):
             if isinstance(message, RequestPreVote | RequestVote) and not voter.stopped:
-                self._tell(voter, host, message.from_replica)
+                self._send_removal_notice(voter, host, message.from_replica)
             return
         self._outbox.log_events.append(Refused(voter.shard, f"a message of host {host} for another replica"))
 
-    def asked_for_vote(self, voter: Voter, host: HostId, replica: ReplicaId) -> None:
+    def vote_requested(self, voter: Voter, host: HostId, replica: ReplicaId) -> None:
         """Handle a vote request from ``replica``: send it a ``RemovalNotice`` if ``voter`` has applied its removal.
 
         A leader would also send it the log, but that is not enough. The replica may use a configuration that was never
@@ -304,9 +304,9 @@ class ReplicaLifecycle:
         back to where the two logs agree.
         """
         if _has_left(voter, replica, host):
-            self._tell(voter, host, replica)
+            self._send_removal_notice(voter, host, replica)
 
-    def ask_elsewhere(self, voter: Voter, hosts: tuple[HostId, ...]) -> None:
+    def probe_other_host(self, voter: Voter, hosts: tuple[HostId, ...]) -> None:
         """Send a pre-vote request to a random host outside the configuration of ``voter``.
 
         Its last pre-vote had no result. All members that it knows may have been removed, and so may ``voter`` itself.
@@ -314,22 +314,22 @@ class ReplicaLifecycle:
         voter.is_unanswered = False
         others = [host for host in hosts if not voter.raft.membership.replica_on(host)]
         if others:
-            self._ask(voter, voter.raft.random.choice(others), NO_REPLICA)
+            self._send_pre_vote(voter, voter.raft.random.choice(others), NO_REPLICA)
 
-    def _ask(self, voter: Voter, host: HostId, replica: ReplicaId) -> None:
+    def _send_pre_vote(self, voter: Voter, host: HostId, replica: ReplicaId) -> None:
         """Send a pre-vote request to ``replica``, or with ``NO_REPLICA`` to whichever replica ``host`` has.
 
         The purpose is to get a ``RemovalNotice`` in reply if ``voter`` has been removed.
         """
         raft, log = voter.raft, voter.raft.log
-        question = RequestPreVote(voter.shard, raft.term + 1, raft.replica, replica, log.last_index, log.last_term)
-        self._outbox.to_host(host, question)
+        request = RequestPreVote(voter.shard, raft.term + 1, raft.replica, replica, log.last_index, log.last_term)
+        self._outbox.to_host(host, request)
 
-    def _tell(self, voter: Voter, host: HostId, replica: ReplicaId) -> None:
+    def _send_removal_notice(self, voter: Voter, host: HostId, replica: ReplicaId) -> None:
         raft = voter.raft
         self._outbox.to_host(host, RemovalNotice(voter.shard, raft.term, raft.replica, replica))
 
-    def told(self, voter: Voter, host: HostId, now_us: int) -> None:
+    def removal_notified(self, voter: Voter, host: HostId, now_us: int) -> None:
         """Handle a ``RemovalNotice`` from ``host``: the removal of ``voter`` is committed. A leader ignores it."""
         if voter.raft.role is not Role.LEADER:
             self._leave(voter, now_us)
@@ -347,7 +347,7 @@ class ReplicaLifecycle:
             if shard is None or not shard.membership_index or shard.membership.replica_on(self.host):
                 continue
             is_past = shard.membership.members[-1].replica > voter.raft.replica
-            if is_past and (voter.stopped or (voter.raft.leading is None and not voter.raft.may_stand())):
+            if is_past and (voter.stopped or (voter.raft.leading is None and not voter.raft.is_electable())):
                 self._leave(voter, now_us)
 
     def _leave(self, voter: Voter, now_us: int) -> None:
@@ -370,7 +370,7 @@ class ReplicaLifecycle:
         hosts = [membership.host_of(replica) for replica in membership.voters]
         return next((host for host in hosts if host != self.host), NO_HOST)
 
-    def turn(self, copying: SnapshotService, has_unsubmitted: Callable[[ShardId], bool], now_us: int) -> None:
+    def turn(self, snapshots: SnapshotService, has_unsubmitted: Callable[[ShardId], bool], now_us: int) -> None:
         """Remove each leaving replica that has no flush, snapshot work or unsubmitted log write outstanding.
 
         Must be called after this turn's batches are submitted, so that the removal follows the replica's last write.
@@ -379,11 +379,11 @@ class ReplicaLifecycle:
             return
         for voter in list(self._leaving.values()):
             shard = voter.shard
-            if voter.installing or self._flushing.is_flushing(voter) or has_unsubmitted(shard):
+            if voter.installing or self._flusher.is_flushing(voter) or has_unsubmitted(shard):
                 continue
-            if copying.leave(shard, now_us):
+            if snapshots.leave(shard, now_us):
                 del self._leaving[shard], self._voters[shard], self._replicas[shard]
-                self._flushing.left(voter)
+                self._flusher.remove(voter)
                 if shard in self._withdrawn:
                     continue
                 self._removing[shard] = voter.raft.replica
@@ -416,5 +416,5 @@ def _has_left(voter: Voter, replica: ReplicaId, host: HostId) -> bool:
     That is the case if the replica id had been assigned by then, and is not a member on ``host``.
     """
     machine = voter.machine
-    given_out = machine.last_replica >= replica and machine.membership != b""
-    return given_out and decode_membership(machine.membership).host_of(replica) != host
+    is_assigned = machine.last_replica >= replica and machine.membership != b""
+    return is_assigned and decode_membership(machine.membership).host_of(replica) != host

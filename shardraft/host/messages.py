@@ -43,7 +43,7 @@ class SnapshotChunk(ShardMessage):
 class DelegatedChunk(SnapshotChunk):
     """A snapshot chunk from a follower (``from_replica``) to which the leader of ``term`` delegated the transfer."""
 
-    order: int
+    delegation_id: int
     """The number of the ``SnapshotDelegation``."""
 
 
@@ -55,7 +55,7 @@ class SnapshotDelegation(ShardMessage):
     docs/protocol.md, "Snapshot transfers".
     """
 
-    order: int
+    delegation_id: int
     """The delegation's number, above all that the leader's host has used before. Of two delegations for one target in
     one term, the higher number is valid.
     """
@@ -76,9 +76,9 @@ class SnapshotDelegationOutcome(IntEnum):
 
 @attrs.frozen(slots=True)
 class SnapshotDelegationReply(ShardMessage):
-    """Reports the state of the delegation with the number ``order`` to the leader."""
+    """Reports the state of the delegation with the number ``delegation_id`` to the leader."""
 
-    order: int
+    delegation_id: int
     index: Index
     """The snapshot's index, or 0 while that is unknown."""
     outcome: SnapshotDelegationOutcome

@@ -34,14 +34,14 @@ class Outbox:
         else:
             waiting.append(message)
 
-    def sign_of_life(self, host: HostId) -> None:
+    def keepalive(self, host: HostId) -> None:
         """Send a frame to ``host`` in this turn, even if it is empty."""
         self.peer_messages.setdefault(host, [])
 
     def to_link(self, connection: int, message: LinkMessage) -> None:
         self.link_messages.setdefault(connection, []).append(message)
 
-    def sign_of_life_on(self, connection: int) -> None:
+    def link_keepalive(self, connection: int) -> None:
         """Send a frame to a child or a parent in this turn, even if it is empty."""
         self.link_messages.setdefault(connection, [])
 

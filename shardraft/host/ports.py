@@ -244,13 +244,13 @@ def first_state(shard_map: ShardMap, shard: Shard) -> MachineState:
     return with_membership(empty_state(shard_map, shard.shard), shard)
 
 
-def shards_kept_on(shard_map: ShardMap, host: HostId) -> tuple[Shard, ...]:
+def shards_created_on(shard_map: ShardMap, host: HostId) -> tuple[Shard, ...]:
     """Return the shards for which ``Store.save_shard_map`` creates an empty replica on ``host``.
 
     A learner gets all shards. A voter host gets the shards that it is a member of, except those that came from a split:
     an empty voter of such a shard must not know its configuration, or it could be elected without the data.
     """
-    if all(place.host != host for place in shard_map.hosts):
+    if all(address.host != host for address in shard_map.hosts):
         return shard_map.shards
     children = {split.child for split in shard_map.splits}
     return tuple([shard for shard in shard_map.shards_on(host) if shard.shard not in children])
@@ -273,18 +273,18 @@ def install(store: Store, command: InstallSnapshot) -> MachineState:
 
     Raises the same errors as ``Store.install_snapshot``.
     """
-    life, split = command.recovery, command.split
+    recovery, split = command.recovery, command.split
     if split is not None:
         store.split_shard(split.parent, split.child)
         return split.child
-    if life is None:
+    if recovery is None:
         return store.install_snapshot(command.shard, command.index, command.term)
-    image, convert = life.image, partial(_recovered_state, command, life)
-    if life.created:
-        store.create_replica(life.created, image.state)
-    if life.staged_index:
-        return store.install_snapshot(life.staged_shard, life.staged_index, life.staged_term, convert)
-    state, holds = convert(image.state), life.key_range.holds
+    image, convert = recovery.image, partial(_recovered_state, command, recovery)
+    if recovery.created:
+        store.create_replica(recovery.created, image.state)
+    if recovery.staged_index:
+        return store.install_snapshot(recovery.staged_shard, recovery.staged_index, recovery.staged_term, convert)
+    state, holds = convert(image.state), recovery.key_range.holds
     changes = {key: record for key, record in image.changes.items() if holds(key)}
     expiries = {row: is_new for row, is_new in image.expiries.items() if holds(row[1])}
     renewals = {key: renewal for key, renewal in image.renewals.items() if holds(key)}
@@ -292,18 +292,18 @@ def install(store: Store, command: InstallSnapshot) -> MachineState:
     return state
 
 
-def _recovered_state(command: InstallSnapshot, life: ForcedRecovery, source: MachineState) -> MachineState:
+def _recovered_state(command: InstallSnapshot, recovery: ForcedRecovery, source: MachineState) -> MachineState:
     """Return the first state after a forced recovery from ``source``.
 
     Raises ``SnapshotRefused`` if ``source`` does not cover the range that is being recovered.
     """
-    if source.key_range.overlap(life.key_range) != life.key_range:
+    if source.key_range.overlap(recovery.key_range) != recovery.key_range:
         raise SnapshotRefused(f"shard {source.shard} was split meanwhile: run the recovery again")
     if source.shard != command.shard:
         splits = encode_split_state(SplitState(source.shard, source.revision))
         source = attrs.evolve(source, shard=command.shard, splits=splits, founding_id=b"", transactions=b"")
-    fitted = attrs.evolve(source, key_range=life.key_range, epoch=max(source.epoch, life.epoch))
-    return begin_recovery_epoch(fitted, command.index, command.term, life.membership, life.last_replica)
+    fitted = attrs.evolve(source, key_range=recovery.key_range, epoch=max(source.epoch, recovery.epoch))
+    return begin_recovery_epoch(fitted, command.index, command.term, recovery.membership, recovery.last_replica)
 
 
 def begin_recovery_epoch(

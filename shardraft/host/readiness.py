@@ -96,7 +96,7 @@ class ReadinessCheck:
     def _confirmed(self, voter: Voter, age_us: int | None, error: ShardraftError | None) -> None:
         self._confirming.discard(voter.shard)
         if error is None:
-            voter.raft.note_caught_up(voter.machine.last_applied)
+            voter.raft.record_caught_up(voter.machine.last_applied)
 
     def _diverged(self) -> list[ShardId]:
         if self._learner is not None:
@@ -124,4 +124,4 @@ class ReadinessCheck:
             return False
         # The grace period starts at the last contact with a leader, so an election during a long snapshot transfer does
         # not make the process ready.
-        return now_us - raft.clock.seen_us < self._grace_us
+        return now_us - raft.clock.updated_us < self._grace_us

@@ -150,7 +150,7 @@ class Replica:
                 return  # The next turn continues with this entry.
             before = machine.revision
             result = machine.apply_batch(entry.index, entry.term, entry.time_us, entry.checksum, batch)
-            self.history.note_batch(entry.index, before, result)
+            self.history.record_batch(entry.index, before, result)
             self.applied_batch(entry, result)
         elif entry.kind == EntryKind.TRANSACTION:
             self._apply_steps(entry, may_defer)
@@ -165,7 +165,7 @@ class Replica:
             if may_defer and not machine.prefetch_expiries(entry.time_us, entry.payload):
                 return
             ended = machine.apply_key_expiry(entry.index, entry.term, entry.time_us, entry.checksum, entry.payload)
-            self.history.note_expiry(entry.index, ended.keys)
+            self.history.record_expiry(entry.index, ended.keys)
         elif entry.kind == EntryKind.FOUNDING:
             machine.apply_founding(entry.index, entry.term, entry.time_us, entry.checksum, entry.payload)
         elif entry.kind == EntryKind.SPLIT:
@@ -191,7 +191,7 @@ class Replica:
             return
         before = machine.revision
         results = apply_steps(machine, entry.index, entry.term, entry.time_us, entry.checksum, steps)
-        self.history.note_steps(entry.index, before, results)
+        self.history.record_steps(entry.index, before, results)
         self.report_steps(entry, steps, results)
 
     def steps_of(self, entry: Entry) -> list[Step]:
@@ -239,7 +239,7 @@ class Replica:
 
     def _answer_get(self, pending: Pending, request: ReadRequest) -> int:
         machine = self.machine
-        room = self._limits.page_bytes_max
+        bytes_left = self._limits.page_bytes_max
         if not machine.key_range.holds_all(request.keys):
             self._pending.fail(pending, WrongShard(epoch=machine.epoch, shard=self.shard))
             return _READ_KEY_BYTES
@@ -250,14 +250,14 @@ class Replica:
                 return _READ_KEY_BYTES
         values: list[bytes | None] = []
         revisions: list[int] = []
-        found = machine.get_many(request.keys, room)
+        found = machine.get_many(request.keys, bytes_left)
         for stored in found:
             if stored is None:
                 values.append(None)
                 revisions.append(0)
                 continue
-            room -= len(stored.value)
-            if room < 0 and values:
+            bytes_left -= len(stored.value)
+            if bytes_left < 0 and values:
                 break
             values.append(stored.value)
             revisions.append(stored.revision)
@@ -275,7 +275,7 @@ class Replica:
             pending.contended,
         )
         self._pending.answer(pending, reply)
-        return self._limits.page_bytes_max - room + _READ_KEY_BYTES * len(values)
+        return self._limits.page_bytes_max - bytes_left + _READ_KEY_BYTES * len(values)
 
     def _answer_scan(self, pending: Pending, request: ScanRequest) -> int:
         machine = self.machine
@@ -354,8 +354,8 @@ class HashChecker:
         replica's ``hashes`` is skipped.
         """
         due = sorted(index for index in self.expected if index <= last_applied)
-        told = [(index, *self.expected.pop(index)) for index in due]
-        for index, applied_hash, host in told:
+        received = [(index, *self.expected.pop(index)) for index in due]
+        for index, applied_hash, host in received:
             if hashes.get(index, applied_hash) != applied_hash:
                 return index, host
         return None
@@ -373,7 +373,7 @@ class AnswerableReads:
         self._bytes_max = bytes_max
         self._pending = pending
         self._ready: deque[tuple[Replica, Pending]] = deque()
-        self._gone: set[int] = set()
+        self._closed: set[int] = set()
         """Closed connections that may still have reads in ``_ready``."""
         self._blocked: dict[Hold, tuple[Replica, list[Pending]]] = {}
         """The reads that wait for each transaction's hold."""
@@ -399,7 +399,7 @@ class AnswerableReads:
     def connection_closed(self, connection: int) -> None:
         """Mark the queued reads of ``connection`` to be dropped without being executed."""
         if self._ready:
-            self._gone.add(connection)
+            self._closed.add(connection)
 
     def _review_blocked(self, now_us: int) -> None:
         """Resume the reads whose hold has ended, and refuse those whose hold is stuck."""
@@ -428,15 +428,15 @@ class AnswerableReads:
             self._review_blocked(now_us)
         if not self._ready:
             return
-        ready, room = self._ready, self._bytes_max
-        while ready and room > 0:
+        ready, bytes_left = self._ready, self._bytes_max
+        while ready and bytes_left > 0:
             replica, pending = ready.popleft()
             if pending.answered:
                 continue  # Its deadline passed.
-            if pending.connection in self._gone:
+            if pending.connection in self._closed:
                 self._pending.drop(pending)
             elif replica.serving:
-                room -= replica.answer_read(pending)
+                bytes_left -= replica.answer_read(pending)
                 if pending.blocker is not None:
                     self._block(replica, pending, pending.blocker, now_us)
                 elif not pending.answered:
@@ -446,7 +446,7 @@ class AnswerableReads:
                 error = Unavailable("a snapshot of the shard is being installed here", shard=replica.shard)
                 self._pending.fail(pending, error)
         if not ready:
-            self._gone.clear()
+            self._closed.clear()
 
 
 class LearnerReplica(Replica):

@@ -21,17 +21,27 @@ are the main cost of an idle host, and only rounds wake it.
 class _Peer:
     """The state of the rounds to and from one other host."""
 
-    __slots__ = ("answered", "contact", "followed", "heard", "held", "owes", "sent", "silent", "version")
+    __slots__ = (
+        "acked_version",
+        "answered",
+        "contact",
+        "followed",
+        "last_received",
+        "owes_reply",
+        "sent",
+        "silent",
+        "version",
+    )
 
     def __init__(self, first_number: int) -> None:
         self.contact = Contact(first_number)
         self.sent = self.answered = first_number
         """The numbers of the last round that was sent to the peer, and of the last that it acknowledged."""
-        self.held = 0
+        self.acked_version = 0
         """The version of this host's list of groups that the peer is known to have; 0 if unknown."""
-        self.heard = 0
+        self.last_received = 0
         """The number of the last round received from the peer."""
-        self.owes = False
+        self.owes_reply = False
         """Whether the peer's last round is still unanswered."""
         self.version = 0
         """The version of the peer's list of groups that this host has."""
@@ -84,14 +94,14 @@ class Rounds:
     def peer_is_sending(self, host: HostId, now_us: int) -> None:
         """Handle part of a long message from ``host``: treat it as a heartbeat, and send a keepalive in return."""
         peer = self._peer(host)
-        peer.contact.sends_us = now_us
-        peer.contact.hear(now_us, self._pause_us_min)
+        peer.contact.peer_sending_us = now_us
+        peer.contact.record_activity(now_us, self._pause_us_min)
         peer.silent = False
-        self._outbox.sign_of_life(host)
+        self._outbox.keepalive(host)
 
     def peer_is_receiving(self, host: HostId, now_us: int) -> None:
         """Record that ``host`` reports having received part of a long message from this host."""
-        self._peer(host).contact.receives_us = now_us
+        self._peer(host).contact.peer_receiving_us = now_us
 
     # Timers.
 
@@ -101,12 +111,12 @@ class Rounds:
         deadline_us = NEVER_US
         for peer in self._peers.values():
             contact = peer.contact
-            if self._due_us < deadline_us and (peer.owes or self._has_rounds(peer)):
+            if self._due_us < deadline_us and (peer.owes_reply or self._has_rounds(peer)):
                 deadline_us = self._due_us
-            if contact.led and contact.silent_since_us + self._silence_us < deadline_us:
+            if contact.led_groups and contact.silent_since_us + self._silence_us < deadline_us:
                 deadline_us = contact.silent_since_us + self._silence_us
-            if peer.followed and not peer.silent and contact.heard_us + self._silence_us < deadline_us:
-                deadline_us = contact.heard_us + self._silence_us
+            if peer.followed and not peer.silent and contact.active_us + self._silence_us < deadline_us:
+                deadline_us = contact.active_us + self._silence_us
         return deadline_us if deadline_us < NEVER_US else None
 
     def tick(self, now_us: int) -> None:
@@ -117,10 +127,10 @@ class Rounds:
         """
         for peer in self._peers.values():
             contact = peer.contact
-            if contact.led and now_us >= contact.silent_since_us + self._silence_us:
-                for shard in list(contact.led):
+            if contact.led_groups and now_us >= contact.silent_since_us + self._silence_us:
+                for shard in list(contact.led_groups):
                     self._wake_leader(peer, shard, now_us)
-            if peer.followed and not peer.silent and now_us >= contact.heard_us + self._silence_us:
+            if peer.followed and not peer.silent and now_us >= contact.active_us + self._silence_us:
                 peer.silent = True
                 for voter in self._quiescent(peer, peer.followed):
                     voter.raft.contact_silent(now_us)
@@ -135,23 +145,23 @@ class Rounds:
                 self._due_us = now_us + self._round_us
                 peer.sent += 1
                 self._outbox.to_host(host, self._round(peer))
-            if peer.owes:
+            if peer.owes_reply:
                 self._due_us = now_us + self._round_us
                 self._answer(host, peer)
 
     def _has_rounds(self, peer: _Peer) -> bool:
         contact = peer.contact
         version = contact.version
-        return bool(contact.led) or (version != peer.held and version != self._first_number)
+        return bool(contact.led_groups) or (version != peer.acked_version and version != self._first_number)
 
     def _round(self, peer: _Peer) -> Round:
         contact = peer.contact
-        if contact.version == peer.held:
-            return Round(peer.sent, peer.held, peer.held)
-        version, shards = contact.changes_since(peer.held, ROUND_CHANGES_MAX)
-        places = tuple(contact.led[shard] for shard in shards if shard in contact.led)
-        removed = tuple(shard for shard in shards if shard not in contact.led)
-        return Round(peer.sent, version, peer.held, places, removed)
+        if contact.version == peer.acked_version:
+            return Round(peer.sent, peer.acked_version, peer.acked_version)
+        version, shards = contact.changes_since(peer.acked_version, ROUND_CHANGES_MAX)
+        groups = tuple(contact.led_groups[shard] for shard in shards if shard in contact.led_groups)
+        removed = tuple(shard for shard in shards if shard not in contact.led_groups)
+        return Round(peer.sent, version, peer.acked_version, groups, removed)
 
     # Receiving rounds.
 
@@ -165,22 +175,22 @@ class Rounds:
             self._refuse(f"an impossible round {message.number} of host {host}")
             return
         peer = self._peer(host)
-        if message.number <= peer.heard:
+        if message.number <= peer.last_received:
             return
-        peer.heard = message.number
-        peer.contact.hear(now_us, self._pause_us_min)
+        peer.last_received = message.number
+        peer.contact.record_activity(now_us, self._pause_us_min)
         peer.silent = False
         if message.since == 0:
-            self._take_off(peer, sorted(peer.followed), now_us)
+            self._remove_groups(peer, sorted(peer.followed), now_us)
             peer.version = 0
         if message.since <= peer.version <= message.version:
             peer.version = message.version
             if changes:
-                self._take_off(peer, message.removed, now_us)
-                for place in message.groups:
-                    self._put_on(host, peer, place, now_us)
-        peer.owes = True
-        if peer.contact.left or peer.version != message.version or not self._has_rounds(peer):
+                self._remove_groups(peer, message.removed, now_us)
+                for group in message.groups:
+                    self._add_group(host, peer, group, now_us)
+        peer.owes_reply = True
+        if peer.contact.excepted or peer.version != message.version or not self._has_rounds(peer):
             self._answer(host, peer)
         if self._due_us - now_us <= self._round_us // 2:
             self._due_us = min(self._due_us, now_us)
@@ -191,27 +201,27 @@ class Rounds:
         The exceptions are computed when the reply is sent, so no reply vouches for a follower that has stopped
         following that leader since the round arrived.
         """
-        peer.owes = False
-        excepted = tuple(sorted(peer.contact.left)[:ROUND_CHANGES_MAX])
-        self._outbox.to_host(host, RoundReply(peer.heard, peer.version, excepted))
+        peer.owes_reply = False
+        excepted = tuple(sorted(peer.contact.excepted)[:ROUND_CHANGES_MAX])
+        self._outbox.to_host(host, RoundReply(peer.last_received, peer.version, excepted))
 
-    def _take_off(self, peer: _Peer, shards: tuple[ShardId, ...] | list[ShardId], now_us: int) -> None:
+    def _remove_groups(self, peer: _Peer, shards: tuple[ShardId, ...] | list[ShardId], now_us: int) -> None:
         for voter in self._quiescent(peer, shards):
             voter.raft.wake(now_us)
             self._touch(voter)
         peer.followed.difference_update(shards)
-        peer.contact.left.difference_update(shards)
+        peer.contact.excepted.difference_update(shards)
 
-    def _put_on(self, host: HostId, peer: _Peer, place: QuiescentGroup, now_us: int) -> None:
-        voter = self._voters.get(place.shard)
+    def _add_group(self, host: HostId, peer: _Peer, group: QuiescentGroup, now_us: int) -> None:
+        voter = self._voters.get(group.shard)
         contact = peer.contact
-        peer.followed.add(place.shard)
-        contact.left.discard(place.shard)
-        known = voter is not None and not voter.stopped and voter.is_at(place.from_replica, host)
-        if voter is not None and known and voter.raft.quiesce(contact, place, now_us):
+        peer.followed.add(group.shard)
+        contact.excepted.discard(group.shard)
+        known = voter is not None and not voter.stopped and voter.is_at(group.from_replica, host)
+        if voter is not None and known and voter.raft.quiesce(contact, group, now_us):
             self._touch(voter)
             return
-        contact.left.add(place.shard)
+        contact.excepted.add(group.shard)
         if voter is not None and voter.raft.quiescent_contact is contact:
             voter.raft.wake(now_us)
             self._touch(voter)
@@ -232,24 +242,26 @@ class Rounds:
         if message.number <= peer.answered:
             return
         peer.answered = message.number
-        if max(peer.held, self._first_number) <= message.version <= contact.version:
-            peer.held = message.version
+        if max(peer.acked_version, self._first_number) <= message.version <= contact.version:
+            peer.acked_version = message.version
             contact.forget_until(message.version)
             for shard in message.excepted:
-                if shard in contact.led and contact.version_of(shard) <= message.version:
+                if shard in contact.led_groups and contact.version_of(shard) <= message.version:
                     self._wake_leader(peer, shard, now_us)
         else:
-            peer.held = 0  # The peer restarted, or missed changes that were discarded here. Send it the complete list.
+            peer.acked_version = (
+                0  # The peer restarted, or missed changes that were discarded here. Send it the complete list.
+            )
         # Update this last, so that the reply does not count for the groups that were woken above.
         contact.answered_us = max(contact.answered_us, now_us)
 
     def _wake_leader(self, peer: _Peer, shard: ShardId, now_us: int) -> None:
         voter = self._voters.get(shard)
         if voter is None:
-            peer.contact.wake(shard)
+            peer.contact.remove_group(shard)
             return
         voter.raft.wake(now_us)
-        peer.contact.wake(shard)
+        peer.contact.remove_group(shard)
         self._touch(voter)
 
     def _refuse(self, reason: str) -> None:

@@ -19,8 +19,8 @@ class Silence:
     """The sender's view of one connection. It gives up after about ``silence_ms_max`` of sending without a reply."""
 
     def __init__(self, silence_ms_max: int) -> None:
-        self._looks_max = -(-silence_ms_max * 1000 // POLL_US)
-        self._looks = 0
+        self._silent_polls_max = -(-silence_ms_max * 1000 // POLL_US)
+        self._silent_polls = 0
         self._sent_bytes = 0
         self._received_bytes = 0
 
@@ -32,13 +32,13 @@ class Silence:
         time, so that a process that was paused does not blame its peer.
         """
         if received_bytes != self._received_bytes:
-            self._looks = 0
+            self._silent_polls = 0
         elif is_sending or sent_bytes != self._sent_bytes:
-            self._looks += 1
+            self._silent_polls += 1
         self._sent_bytes, self._received_bytes = sent_bytes, received_bytes
-        return self._looks >= self._looks_max
+        return self._silent_polls >= self._silent_polls_max
 
     @property
-    def is_doubtful(self) -> bool:
+    def awaits_reply(self) -> bool:
         """Whether data sent before the last poll is unanswered. An idle sender may then send a keepalive as a probe."""
-        return self._looks > 0
+        return self._silent_polls > 0

@@ -36,7 +36,7 @@ class Deadlines:
         shard, deadline_us = voter.shard, voter.deadline_us
         armed_us = self._armed_us.get(shard)
         if armed_us is None or deadline_us < armed_us:
-            self._place(shard, deadline_us)
+            self._push(shard, deadline_us)
 
     @property
     def deadline_us(self) -> int | None:
@@ -74,9 +74,9 @@ class Deadlines:
     def _move_first(self, deadline_us: int | None) -> None:
         shard = heapq.heappop(self._heap)[1]
         if deadline_us is not None:
-            self._place(shard, deadline_us)
+            self._push(shard, deadline_us)
 
-    def _place(self, shard: ShardId, deadline_us: int) -> None:
+    def _push(self, shard: ShardId, deadline_us: int) -> None:
         self._armed_us[shard] = deadline_us
         heapq.heappush(self._heap, (deadline_us, shard))
 
@@ -100,7 +100,7 @@ class Piggybacking:
 
     def turn_of(self, voter: Voter) -> None:
         """Track whether ``voter`` has an unsent commit index. Called in each turn of the voter."""
-        if voter.tell_us != NEVER_US:
+        if voter.commit_push_us != NEVER_US:
             self._voters[voter.shard] = voter
         elif self._voters:
             self._voters.pop(voter.shard, None)
@@ -109,17 +109,17 @@ class Piggybacking:
     def deadline_us(self) -> int | None:
         """When the first leader must send its commit index in a frame of its own, or None if no leader is waiting."""
         for voter in self._voters.values():
-            if voter.tell_us != NEVER_US:
-                return voter.tell_us
+            if voter.commit_push_us != NEVER_US:
+                return voter.commit_push_us
         return None
 
     def take_due(self, now_us: int) -> list[Voter]:
         """Return the leaders whose commit index may wait no longer. Each sends it in its next ``tick``."""
         due: list[Voter] = []
         for voter in self._voters.values():
-            if voter.tell_us <= now_us:
+            if voter.commit_push_us <= now_us:
                 due.append(voter)
-            elif voter.tell_us != NEVER_US:
+            elif voter.commit_push_us != NEVER_US:
                 break
         return due
 
@@ -132,7 +132,7 @@ class Piggybacking:
         if self._voters:
             hosts = self._released_to.union(self._outbox.peer_messages)
             if hosts:
-                self._voters = {shard: voter for shard, voter in self._voters.items() if voter.tell_commit(hosts)}
+                self._voters = {shard: voter for shard, voter in self._voters.items() if voter.push_commit(hosts)}
         if self._released_to:
             self._released_to.clear()
 
@@ -188,13 +188,13 @@ class Timing:
         self._disk_watch = disk_watch
         self._rounds = context.rounds
         self._pending = context.pending
-        self._flushing = context.flusher
+        self._flusher = context.flusher
         self._snapshots = context.snapshots
         self._tree = context.tree
         self._touch = context.touch
         self._due_us = NEVER_US
         """The last result of ``next_deadline_us``."""
-        self._looked_us = -POLL_US
+        self._polled_us = -POLL_US
 
     def next_deadline_us(self) -> int:
         """Return the earliest deadline of all parts, or ``NEVER_US`` if there is none."""
@@ -205,7 +205,7 @@ class Timing:
             self._disk_watch.deadline_us,
             self._rounds.deadline_us,
             self._pending.deadline_us,
-            self._flushing.deadline_us,
+            self._flusher.deadline_us,
             self._snapshots.deadline_us,
             self._tree.deadline_us,
         ):
@@ -216,9 +216,9 @@ class Timing:
 
     def turn(self, now_us: int) -> None:
         """Fire the due timers at the start of a turn, if the known deadline or ``POLL_US`` has passed."""
-        if now_us < self._due_us and now_us - self._looked_us < POLL_US:
+        if now_us < self._due_us and now_us - self._polled_us < POLL_US:
             return
-        self._looked_us = now_us
+        self._polled_us = now_us
         self._rounds.tick(now_us)
         self._disk_watch.tick(now_us)
         for voter in self._deadlines.take_due(now_us) + self._piggybacking.take_due(now_us):

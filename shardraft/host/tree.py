@@ -16,7 +16,7 @@ from shardraft.host.voter import Voter
 from shardraft.learner.feed import Feed
 from shardraft.learner.learner import Learner
 from shardraft.learner.messages import Attach, ChildHello, Detach, FeedAck, LearnerMessage, ParentHello
-from shardraft.learner.ready import NOTHING_TO_FEED, NOTHING_TO_SAY, PROBE, FeedReady, LearnerReady
+from shardraft.learner.ready import EMPTY_FEED_READY, EMPTY_LEARNER_READY, PROBE, FeedReady, LearnerReady
 from shardraft.raft.ready import LogWrite, Refused
 from shardraft.requests import ChildStatus, LearnerAddress, ShardStatus
 from shardraft.shards.shard_map import ShardMap
@@ -38,7 +38,7 @@ class Tree:
         self._voters = context.voters
         self._level = level
         self._led = False
-        self._look_us = 0
+        self._leader_check_us = 0
         self._asks: dict[ShardId, LinkMessage] = {}
         """By shard, a learner's newest proof request, for retransmission."""
         self._dials: tuple[str, ...] = ()
@@ -47,16 +47,16 @@ class Tree:
         self.feed = Feed(context.host, context.config.limits, context.config.raft.heartbeat_ms)
         self.replicas: dict[ShardId, LearnerReplica] = {}
         self._snapshots_wanted: list[tuple[int, ShardId]] = []
-        self._map_heard: ShardMap | None = None
+        self._received_map: ShardMap | None = None
         self._outbox = context.outbox
-        self._flushing = context.flusher
+        self._flusher = context.flusher
         self._write = context.commits.write
         self._behind: dict[ShardId, LearnerReplica] = {}
         """A learner's replicas that may have entries to apply."""
         if self.learner is None:
             self.feed.set_hello(ParentHello(context.host, 0, (context.host,), shard_map, level))
 
-    def tell_map(self, shard_map: ShardMap) -> None:
+    def announce_map(self, shard_map: ShardMap) -> None:
         """Announce a voter host's new shard map to its children."""
         assert self.learner is None, "a learner is told its map by its parent"
         self.feed.set_hello(ParentHello(self._host, 0, (self._host,), shard_map, self._level))
@@ -110,7 +110,7 @@ class Tree:
             elif isinstance(message, Attach):
                 self.feed.attach(connection, message)
             elif isinstance(message, ChildHello):
-                self.feed.greet(connection, message)
+                self.feed.handle_hello(connection, message)
             elif isinstance(message, Detach):
                 self.feed.detach_shard(connection, message.shard)
             elif self.learner is not None:
@@ -125,8 +125,8 @@ class Tree:
     def link_is_sending(self, connection: int, now_us: int) -> None:
         """Handle part of a long frame: treat it as a heartbeat from its sender, and send a keepalive in return."""
         if self.learner is not None:
-            self.learner.heard(connection, now_us)
-        self._outbox.sign_of_life_on(connection)
+            self.learner.data_received(connection, now_us)
+        self._outbox.link_keepalive(connection)
 
     def committed(self, voter: Voter) -> None:
         """Pass the commit index of ``voter`` to the feed, so that children get new entries without delay.
@@ -158,18 +158,18 @@ class Tree:
         """Send or retransmit a learner's newest proof request to its parent."""
         assert self.learner is not None, "a voter asks its leader"
         self._asks[shard] = ask
-        self.learner.asked(shard, number, now_us)
+        self.learner.proof_requested(shard, number, now_us)
 
     def proved(self, connection: int, shard: ShardId, number: int, index: Index, now_us: int) -> bool:
         """Report a proof to the learner, even a duplicate. Returns whether it came from a parent, and so is valid."""
-        return self.learner is not None and self.learner.proved(connection, shard, number, index, now_us)
+        return self.learner is not None and self.learner.proof_received(connection, shard, number, index, now_us)
 
     # Turns.
 
     @property
     def busy(self) -> bool:
         """Whether a learner has entries to apply in the next turn."""
-        return bool(self._behind) and not self._flushing.stalled
+        return bool(self._behind) and not self._flusher.stalled
 
     @property
     def deadline_us(self) -> int | None:
@@ -186,22 +186,22 @@ class Tree:
         """
         if self.learner is not None:
             self._turn_of_learner(self.learner, now_us)
-        elif now_us >= self._look_us:
-            self._spare_leader(now_us)
+        elif now_us >= self._leader_check_us:
+            self._shed_children(now_us)
         self.feed.tick(now_us)
         ready = self.feed.take_ready()
-        if ready is not NOTHING_TO_FEED:
+        if ready is not EMPTY_FEED_READY:
             self._send_feed(ready)
 
-    def _spare_leader(self, now_us: int) -> None:
+    def _shed_children(self, now_us: int) -> None:
         """Redirect surplus children to other parents if this host keeps leading more than half of its shards.
 
         If leaders are spread evenly, no other host has less load, so no child is redirected.
         """
-        self._look_us = now_us + _LEADS_US
+        self._leader_check_us = now_us + _LEADS_US
         leads = 2 * sum([voter.raft.leading is not None for voter in self._voters.values()]) > len(self._voters)
         if leads and self._led:
-            self.feed.hand_over()
+            self.feed.shed_children()
         self._led = leads
 
     def _turn_of_learner(self, learner: Learner, now_us: int) -> None:
@@ -212,12 +212,12 @@ class Tree:
                     self.feed.committed(replica.shard, replica.commit_index)
                 self._write(write)
                 self._behind[replica.shard] = replica
-        if self._behind and not self._flushing.stalled:
+        if self._behind and not self._flusher.stalled:
             self._apply(now_us)
         learner.set_descendants(self.feed.descendants)
         learner.tick(now_us)
         ready = learner.take_ready()
-        if ready is not NOTHING_TO_SAY:
+        if ready is not EMPTY_LEARNER_READY:
             self._send_learner(learner, ready)
         self.feed.set_hello(learner.hello)
 
@@ -225,20 +225,20 @@ class Tree:
         behind, self._behind = self._behind, {}
         for replica in behind.values():
             if not replica.installing:
-                self._flushing.apply(replica, now_us)
+                self._flusher.apply(replica, now_us)
                 if replica.applied_behind:
                     self._behind[replica.shard] = replica
 
     def _send_learner(self, learner: Learner, ready: LearnerReady) -> None:
         for connection, messages in ready.messages:
             self._outbox.link_messages.setdefault(connection, []).extend(messages)
-        for connection, shard, is_probe in ready.asks:
+        for connection, shard, is_probe in ready.proof_requests:
             self._outbox.to_link(connection, Ask(shard, PROBE, 0) if is_probe else self._asks[shard])
         self._dials += ready.dials
         self._outbox.closes.extend(ready.closes)
         self._outbox.log_events.extend(ready.log_events)
         if ready.shard_map is not None:
-            self._map_heard = ready.shard_map
+            self._received_map = ready.shard_map
         if ready.log_events:
             self._stop_diverged(learner)
 
@@ -266,7 +266,7 @@ class Tree:
         """Adopt the shard map of a split that this learner has reached before its parent sent the new map."""
         assert self.learner is not None
         self.learner.adopt_map(shard_map)
-        self._map_heard = shard_map
+        self._received_map = shard_map
 
     def resume(self, replica: LearnerReplica) -> None:
         """Resume applying the entries of ``replica``, which had paused at a split."""
@@ -295,9 +295,9 @@ class Tree:
         taken, self._dials = self._dials, ()
         return taken
 
-    def take_map_heard(self) -> ShardMap | None:
+    def take_received_map(self) -> ShardMap | None:
         """Return and clear a learner's new shard map. The caller persists it, then calls ``add_followed`` as needed."""
-        taken, self._map_heard = self._map_heard, None
+        taken, self._received_map = self._received_map, None
         return taken
 
     # Queries.
@@ -305,9 +305,9 @@ class Tree:
     def learner_addresses(self) -> tuple[LearnerAddress, ...]:
         """Return the known learners below this host that clients can connect to."""
         return tuple(
-            LearnerAddress(place.host, place.endpoint, place.tier, place.parent)
-            for place in self.feed.descendants
-            if is_endpoint(place.endpoint)  # An older version may have admitted a learner with an invalid address.
+            LearnerAddress(learner.host, learner.endpoint, learner.tier, learner.parent)
+            for learner in self.feed.descendants
+            if is_endpoint(learner.endpoint)  # An older version may have admitted a learner with an invalid address.
         )
 
     def with_parents(self, shards: list[ShardStatus]) -> tuple[ShardStatus, ...]:

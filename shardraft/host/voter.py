@@ -52,7 +52,7 @@ LevelRefusal: TypeAlias = Callable[[Batch, int], ShardraftError]
 _LARGE_BYTES: Final = 16 << 10
 """A batch of at least this size is not appended if an identical one is already in flight."""
 
-STRANGERS_MAX: Final = 64
+UNCONFIRMED_MAX: Final = 64
 """The limit for remembered senders that no configuration confirms. Beyond it, the oldest is forgotten."""
 
 
@@ -68,11 +68,11 @@ class ReplicaHosts(dict[ReplicaId, HostId]):
     def __init__(self, raft: Group) -> None:
         super().__init__()
         self._raft = raft
-        self._strangers: dict[ReplicaId, HostId] = {}
+        self._unconfirmed: dict[ReplicaId, HostId] = {}
         """The hosts of the unconfirmed senders, oldest first."""
 
     def __missing__(self, replica: ReplicaId) -> HostId:
-        host = self._raft.host_of(replica) or self._strangers.get(replica, NO_HOST)
+        host = self._raft.host_of(replica) or self._unconfirmed.get(replica, NO_HOST)
         if host:
             self[replica] = host
         return host
@@ -81,7 +81,7 @@ class ReplicaHosts(dict[ReplicaId, HostId]):
         """Clear the cache, because another configuration has taken effect."""
         self.clear()
 
-    def meet(self, replica: ReplicaId, host: HostId, *, is_answer: bool) -> bool:
+    def accept_sender(self, replica: ReplicaId, host: HostId, *, is_answer: bool) -> bool:
         """Return whether a message from ``replica`` on ``host`` is acceptable, and if so remember that host.
 
         If a committed configuration puts the replica on another host, the message is rejected. An uncommitted
@@ -98,12 +98,12 @@ class ReplicaHosts(dict[ReplicaId, HostId]):
             return True
         if known and (is_answer or raft.committed_host_of(replica)):
             return False
-        strangers = self._strangers
-        strangers.pop(replica, None)
-        strangers[replica] = self[replica] = host
-        if len(strangers) > STRANGERS_MAX:
-            oldest = next(iter(strangers))
-            del strangers[oldest]
+        unconfirmed = self._unconfirmed
+        unconfirmed.pop(replica, None)
+        unconfirmed[replica] = self[replica] = host
+        if len(unconfirmed) > UNCONFIRMED_MAX:
+            oldest = next(iter(unconfirmed))
+            del unconfirmed[oldest]
             self.pop(oldest, None)
         return True
 
@@ -120,7 +120,7 @@ class Voter(Replica):
         self._outbox = context.outbox
         self._commits = context.commits
         self._slot_bytes = slot_bytes
-        self._roster = ReplicaHosts(raft)
+        self._hosts = ReplicaHosts(raft)
         self._appended: dict[Index, Pending] = {}
         """By log index, the writes that this replica appended as leader and has not applied yet."""
         self._sent_again: dict[Index, list[Pending]] = {}
@@ -148,10 +148,10 @@ class Voter(Replica):
         """Whether the replica stopped because it was removed from its group, which is not a fault."""
         self.is_unanswered = False
         """Whether its last pre-vote timed out without a result, which may mean that the replica was removed."""
-        self.judged_membership: bytes | None = None
+        self.checked_membership: bytes | None = None
         """The applied configuration that ``ReplicaLifecycle`` last checked for the removal of this replica."""
-        self._comparing = HashChecker()
-        self._told_index: Index = 0
+        self._hash_checker = HashChecker()
+        self._sent_hash_index: Index = 0
         self.expiry = ExpiryTimer(raft, machine, context.config.limits, now_us)
         self.deferred: list[tuple[Pending, Batch | None]] = []
         """Requests for ``host.transactions`` to take: transactions, writes blocked by a hold, and snapshot reads, whose
@@ -191,26 +191,26 @@ class Voter(Replica):
 
     def host_of(self, replica: ReplicaId) -> HostId:
         """Return the host of ``replica``, or ``NO_HOST`` if it is unknown."""
-        return self._roster[replica]
+        return self._hosts[replica]
 
-    def hears(self, message: ShardMessage, host: HostId) -> bool:
+    def accepts_message(self, message: ShardMessage, host: HostId) -> bool:
         """Returns whether the sender of ``message`` is accepted as being on ``host`` (see ``is_at``)."""
         replica = message.from_replica
-        return self._roster[replica] == host or self.is_at(replica, host, is_answer=isinstance(message, _ANSWERS))
+        return self._hosts[replica] == host or self.is_at(replica, host, is_answer=isinstance(message, _ANSWERS))
 
     def is_at(self, replica: ReplicaId, host: HostId, *, is_answer: bool = False) -> bool:
         """Returns whether ``replica`` is accepted as being on ``host``.
 
         Its configuration need not be known here yet.
         """
-        return not self.has_removed(replica) and self._roster.meet(replica, host, is_answer=is_answer)
+        return not self.has_removed(replica) and self._hosts.accept_sender(replica, host, is_answer=is_answer)
 
     def has_removed(self, replica: ReplicaId) -> bool:
         """Returns whether this replica has applied the removal of ``replica``, and no longer knows its host.
 
         Raft itself handles former members that still appear in a configuration in the log.
         """
-        return replica <= self.machine.last_replica and self._roster[replica] == NO_HOST
+        return replica <= self.machine.last_replica and self._hosts[replica] == NO_HOST
 
     # Client requests.
 
@@ -235,7 +235,7 @@ class Voter(Replica):
             if batch.cross_shard:
                 self.load.operations += len(batch.kinds)  # Its keys may be in other shards, so none is sampled.
             else:
-                self.load.note(batch.keys)
+                self.load.record(batch.keys)
             if batch.cross_shard or (self.machine.transactions.holders and self._must_wait(batch)):
                 self.deferred.append((pending, batch))
             else:
@@ -309,9 +309,9 @@ class Voter(Replica):
         self._reads_arrived.append(pending)
         request = pending.request
         if isinstance(request, ReadRequest):
-            self.load.note(request.keys)
+            self.load.record(request.keys)
         elif isinstance(request, ScanRequest):
-            self.load.note((request.start,))
+            self.load.record((request.start,))
 
     def read_snapshot(self, pending: Pending, keys: Sequence[bytes]) -> None:
         """Pass a snapshot read to ``host.transactions``. Its keys enter the log, so their length is checked first."""
@@ -348,9 +348,9 @@ class Voter(Replica):
         raft, machine = self.raft, self.machine
         if raft.has_ready or machine.last_applied < raft.commit_index or self._leads is not (raft.role is Role.LEADER):
             return False
-        if self._reads_arrived or self._ask_arrived or self._reads_ready or self._comparing.expected:
+        if self._reads_arrived or self._ask_arrived or self._reads_ready or self._hash_checker.expected:
             return False
-        return machine.membership is self.judged_membership
+        return machine.membership is self.checked_membership
 
     def collect(self, now_us: int) -> bool:
         """Collect Raft's output. Returns whether this replica has lost its leadership since the last call.
@@ -370,18 +370,18 @@ class Voter(Replica):
         return led
 
     @property
-    def tell_us(self) -> int:
+    def commit_push_us(self) -> int:
         """When this leader must send its new commit index to followers, or ``NEVER_US`` if it has none to send."""
         leading = self.raft.leading
         return NEVER_US if leading is None or self.stopped else leading.push.due_us
 
-    def tell_commit(self, hosts: Container[HostId]) -> bool:
+    def push_commit(self, hosts: Container[HostId]) -> bool:
         """Add the commit index to the frames for ``hosts``. Returns whether other followers still need it."""
         leading = self.raft.leading
         if leading is None or self.stopped:
             return False
         for message in leading.push.piggyback(hosts):
-            self._outbox.to_host(self._roster[message.to_replica], message)
+            self._outbox.to_host(self._hosts[message.to_replica], message)
         return leading.push.is_pending
 
     def take_snapshots_wanted(self) -> Sequence[ReplicaId]:
@@ -418,18 +418,18 @@ class Voter(Replica):
 
     def _take(self, ready: Ready) -> None:
         if ready.log_events:
-            self._heed(ready.log_events)
+            self._handle_log_events(ready.log_events)
             if self.stopped:
                 return  # A replica that has lost state must neither send nor write anything.
-        roster = self._roster
+        hosts = self._hosts
         for message in ready.messages:
-            host = roster[message.to_replica]
+            host = hosts[message.to_replica]
             if host:
                 self._outbox.to_host(host, message)
         if ready.write is not None:
             self._commits.write(ready.write)
         for message in ready.messages_after_persist:
-            host = roster[message.to_replica]
+            host = hosts[message.to_replica]
             if host:
                 self._commits.hold(host, message)
         for read_state in ready.read_states:
@@ -443,11 +443,11 @@ class Voter(Replica):
         if ready.snapshots_wanted:
             self._snapshots_wanted.extend(ready.snapshots_wanted)
 
-    def _heed(self, log_events: tuple[RaftLogEvent, ...]) -> None:
+    def _handle_log_events(self, log_events: tuple[RaftLogEvent, ...]) -> None:
         self._outbox.log_events.extend(log_events)
-        kinds = {type(note) for note in log_events}
+        kinds = {type(event) for event in log_events}
         if Reconfigured in kinds:
-            self._roster.reconfigured()
+            self._hosts.reconfigured()
         if StateLost in kinds:
             self._stop(self.raft.now_us)
 
@@ -475,23 +475,23 @@ class Voter(Replica):
         if not 0 < message.index <= TERM_MAX:
             self.raft.refuse(f"replica {message.from_replica} tells its hash at entry {message.index}")
             return
-        self._comparing.expect(message.index, message.applied_hash, host)
+        self._hash_checker.expect(message.index, message.applied_hash, host)
 
-    def compare(self) -> None:
+    def compare_hashes(self) -> None:
         """Send any new hash to the other members if this replica leads, and stop if a received hash differs."""
-        machine, comparing = self.machine, self._comparing
-        if machine.checked_index > self._told_index:
-            self._told_index = machine.checked_index
+        machine, checker = self.machine, self._hash_checker
+        if machine.checked_index > self._sent_hash_index:
+            self._sent_hash_index = machine.checked_index
             if self.raft.role is Role.LEADER:
-                self._tell_hash(machine.checked_index, machine.hash_checks[machine.checked_index])
-        if not comparing.expected:
+                self._send_hash(machine.checked_index, machine.hash_checks[machine.checked_index])
+        if not checker.expected:
             return
-        difference = comparing.difference(machine.hash_checks, machine.last_applied)
+        difference = checker.difference(machine.hash_checks, machine.last_applied)
         if difference is not None:
             self._outbox.log_events.append(ReplicaStopped(self.shard, *difference))
             self._stop(self.raft.now_us)
 
-    def _tell_hash(self, index: Index, applied_hash: int) -> None:
+    def _send_hash(self, index: Index, applied_hash: int) -> None:
         raft = self.raft
         for member in raft.membership.members:
             if member.replica != raft.replica:
@@ -509,7 +509,7 @@ class Voter(Replica):
         contact = raft.quiescent_contact
         raft.wake(now_us)  # Otherwise the host's rounds would keep sending heartbeats for a quiescent leader.
         if contact is not None:
-            contact.left.add(self.shard)
+            contact.excepted.add(self.shard)
         self.stopped = True
         self.serving = False
         self._fail_waiting()
@@ -581,8 +581,8 @@ def followers_of(voter: Voter, now_us: int) -> tuple[FollowerStatus, ...]:
         FollowerStatus(
             progress.replica,
             progress.match_index,
-            max(0, now_us - leader.quiescence.heard_us(progress)) // 1000,
-            progress.copying,
+            max(0, now_us - leader.quiescence.active_us(progress)) // 1000,
+            progress.in_snapshot,
         )
         for progress in leader.followers
         if progress.replica in members
@@ -596,7 +596,7 @@ def live_followers(voter: Voter, now_us: int) -> list[Progress]:
         return []
     silence_us_max = voter.raft.election_timeout_us_max
     return [
-        progress for progress in leader.followers if now_us - leader.quiescence.heard_us(progress) <= silence_us_max
+        progress for progress in leader.followers if now_us - leader.quiescence.active_us(progress) <= silence_us_max
     ]
 
 
@@ -612,6 +612,6 @@ def snapshot_sources(voter: Voter, target: ReplicaId, index_min: Index, now_us: 
     ]
 
 
-def held_by_live_followers(voter: Voter, now_us: int) -> list[Index]:
+def live_match_indexes(voter: Voter, now_us: int) -> list[Index]:
     """Return the match index of each live follower that is not waiting for a snapshot."""
-    return [progress.match_index for progress in live_followers(voter, now_us) if not progress.copying]
+    return [progress.match_index for progress in live_followers(voter, now_us) if not progress.in_snapshot]

@@ -24,7 +24,7 @@ def all_written(count: int) -> bytes:
     return bytes([Outcome.WRITTEN]) * count
 
 
-def select(batch: Batch, places: Sequence[int], atomic: bool = False, groups: Sequence[int] = ()) -> Batch:
+def select(batch: Batch, indexes: Sequence[int], atomic: bool = False, groups: Sequence[int] = ()) -> Batch:
     """Return a batch of the operations at ``indexes``. Each keeps its original position, and so its identity."""
     return Batch(
         session=batch.session,
@@ -34,9 +34,9 @@ def select(batch: Batch, places: Sequence[int], atomic: bool = False, groups: Se
         atomic=atomic,
         epoch=batch.epoch,
         groups=groups,
-        kinds=bytes(batch.kinds[place] for place in places),
-        keys=[batch.keys[place] for place in places],
-        values=[batch.values[place] for place in places],
-        conditions=[batch.conditions[place] for place in places] if batch.conditions else (),
-        positions=[batch.positions[place] for place in places] if batch.positions else list(places),
+        kinds=bytes(batch.kinds[index] for index in indexes),
+        keys=[batch.keys[index] for index in indexes],
+        values=[batch.values[index] for index in indexes],
+        conditions=[batch.conditions[index] for index in indexes] if batch.conditions else (),
+        positions=[batch.positions[index] for index in indexes] if batch.positions else list(indexes),
     )

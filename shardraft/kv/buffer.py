@@ -50,15 +50,15 @@ class Layer:
     keys, so they are sorted in bounded runs, which the scan merges as it reads.
     """
 
-    __slots__ = ("_noticed", "_runs", "_unordered", "changes", "size_bytes")
+    __slots__ = ("_runs", "_seen_keys", "_unsorted", "changes", "size_bytes")
 
     def __init__(self) -> None:
         self.changes: dict[bytes, Record | None] = {}
         """The latest record of each key, or None if it was deleted. Keys are never removed."""
         self.size_bytes = 0
         self._runs: list[list[bytes]] = []
-        self._unordered: list[bytes] = []
-        self._noticed = 0
+        self._unsorted: list[bytes] = []
+        self._seen_keys = 0
         """The number of keys in ``_runs`` and ``_unsorted`` together. They are the first keys of ``changes``."""
 
     def install(self, changes: Mapping[bytes, Record | None]) -> None:
@@ -74,20 +74,20 @@ class Layer:
         more_keys, more_bytes = put_records(self.changes, keys, values, first_revision)
         self.size_bytes += ENTRY_BYTES * more_keys + more_bytes
 
-    def order(self, keys_max: int) -> int:
+    def sort_keys(self, keys_max: int) -> int:
         """Sort about ``keys_max`` of the unsorted keys into runs. Returns the number of keys that remain unsorted."""
-        fresh = len(self.changes) - self._noticed
+        fresh = len(self.changes) - self._seen_keys
         if fresh:
             # Keys are never removed, and a dict preserves insertion order, so the new keys are the last ones.
-            self._unordered += islice(reversed(self.changes), fresh)
-            self._noticed += fresh
-        unordered = self._unordered
-        while unordered and keys_max > 0:
-            run = unordered[-RUN_KEYS_MAX:]
-            del unordered[-RUN_KEYS_MAX:]
+            self._unsorted += islice(reversed(self.changes), fresh)
+            self._seen_keys += fresh
+        unsorted = self._unsorted
+        while unsorted and keys_max > 0:
+            run = unsorted[-RUN_KEYS_MAX:]
+            del unsorted[-RUN_KEYS_MAX:]
             keys_max -= len(run)
             self._add_run(run)
-        return len(unordered)
+        return len(unsorted)
 
     def _add_run(self, run: list[bytes]) -> None:
         runs = self._runs
@@ -110,8 +110,8 @@ class Layer:
         return scans
 
     def _read(self, run: list[bytes], high: int, start: bytes) -> Scan:
-        for place in range(bisect_left(run, start), high):
-            key = run[place]
+        for index in range(bisect_left(run, start), high):
+            key = run[index]
             yield key, self.changes[key]
 
 

@@ -324,7 +324,7 @@ def _check_operations(batch: Batch, limits: Limits, slot_bytes: int) -> None:
     if is_all(batch.kinds, PUT):
         _, value_bytes_max, values_bytes = measure(batch.values)
     else:
-        sizes = [_value_bytes(kind, batch.keys[place], batch.values[place]) for place, kind in enumerate(batch.kinds)]
+        sizes = [_value_bytes(kind, batch.keys[index], batch.values[index]) for index, kind in enumerate(batch.kinds)]
         value_bytes_max, values_bytes = max(sizes), sum(sizes)
     if key_bytes_min <= slot_bytes:
         raise InvalidArgument("a key is empty")

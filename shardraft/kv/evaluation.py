@@ -58,13 +58,13 @@ def evaluate(
         outcomes = bytes(Outcome.ABORTED if key_range.holds(key) else Outcome.WRONG_SHARD for key in keys)
         return BatchResult(first_revision, outcomes), Effects()
     evaluation = Evaluation(read, time_us)
-    for place, key in enumerate(keys):
+    for index, key in enumerate(keys):
         if is_inside or key_range.holds(key):
-            evaluation.take(batch, place, key, first_revision + place)
+            evaluation.add_operation(batch, index, key, first_revision + index)
         else:
             evaluation.outcomes.append(Outcome.WRONG_SHARD)
         if batch.atomic and evaluation.found_revisions:
-            return _aborted(len(keys), place, first_revision, evaluation), Effects()
+            return _aborted(len(keys), index, first_revision, evaluation), Effects()
     result = BatchResult(first_revision, bytes(evaluation.outcomes), tuple(evaluation.found_revisions))
     return result, evaluation
 
@@ -81,9 +81,9 @@ class Evaluation(Effects):
         self.outcomes = bytearray()
         self.found_revisions: list[Revision] = []
 
-    def take(self, batch: Batch, place: int, key: bytes, revision: Revision) -> None:
-        kind, value = batch.kinds[place], batch.values[place]
-        condition = batch.conditions[place] if batch.conditions else ANY_REVISION
+    def add_operation(self, batch: Batch, index: int, key: bytes, revision: Revision) -> None:
+        kind, value = batch.kinds[index], batch.values[index]
+        condition = batch.conditions[index] if batch.conditions else ANY_REVISION
         found = None if kind == PUT and condition == ANY_REVISION else self._find(key)
         found_revision = 0 if found is None else found.revision
         if condition not in (ANY_REVISION, found_revision) or (kind == KEEP and value and found is None):

@@ -34,7 +34,7 @@ class ExpiryReader(Protocol):
 
 
 @attrs.frozen(slots=True)
-class Ended:
+class ExpiredKeys:
     """The routing keys that one entry expired; key ``i`` was deleted at revision ``first_revision + i``."""
 
     first_revision: Revision

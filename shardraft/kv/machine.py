@@ -31,7 +31,7 @@ from shardraft.kv.commands import (
     group_ranges,
 )
 from shardraft.kv.evaluation import Effects, Evaluation, evaluate
-from shardraft.kv.expiries import EXPIRY_BUDGET, Ended, Expiries, ExpiryReader
+from shardraft.kv.expiries import EXPIRY_BUDGET, ExpiredKeys, Expiries, ExpiryReader
 from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN, Prefetch
 from shardraft.kv.records import Record, stored_in
 from shardraft.kv.renewals import RENEWALS_LEVEL, REWRITTEN_VALUE_BYTES_MAX, Renewal, RenewalBuffer
@@ -45,7 +45,7 @@ from shardraft.types import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Ter
 
 __all__ = ["ShardStateMachine", "MachineImage", "MachineState", "SessionRecord", "StateReader"]
 
-ORDER_BYTES: Final = 128
+SORT_BYTES: Final = 128
 """The cost of sorting one buffered key, as the number of bytes that can be copied in the same time."""
 LOOKUP_BYTES: Final = 8192
 """Reading this many bytes of a value takes about as long as looking up a key."""
@@ -232,8 +232,8 @@ class ShardStateMachine:
 
         Stops reading once they do.
         """
-        for place, kind in enumerate(batch.kinds):
-            found = self.get(batch.keys[place]) if kind == KEEP and batch.values[place] else None
+        for index, kind in enumerate(batch.kinds):
+            found = self.get(batch.keys[index]) if kind == KEEP and batch.values[index] else None
             if found is not None and len(found.value) > REWRITTEN_VALUE_BYTES_MAX:
                 bytes_max -= len(found.value)
                 if bytes_max < 0:
@@ -360,7 +360,7 @@ class ShardStateMachine:
         """Read ahead for a key expiry entry. Returns whether it can be applied, like ``prefetch``."""
         return self.expiries.prefetch(time_us // 1000, EXPIRY_BUDGET.unpack(budget)[0], self.key_range)
 
-    def apply_key_expiry(self, index: Index, term: Term, time_us: int, checksum: int, budget: bytes) -> Ended:
+    def apply_key_expiry(self, index: Index, term: Term, time_us: int, checksum: int, budget: bytes) -> ExpiredKeys:
         """Delete the keys that are due at the entry's time, earliest first, until its ``budget`` is used up."""
         self._advance(index, term, time_us, checksum)
         rows_left, bytes_left = EXPIRY_BUDGET.unpack(budget)
@@ -380,12 +380,12 @@ class ShardStateMachine:
                 else:
                     deleted[key] = None
         self._buffer.install(deleted)
-        ended = Ended(self.revision + 1, tuple(deleted))
+        ended = ExpiredKeys(self.revision + 1, tuple(deleted))
         self.revision += len(deleted)
         # The entry lists no keys, so its checksum would not reveal a replica that lacks a row. The revision does.
         self.applied_hash = mix(self.applied_hash, self.revision)
         if index == self.checked_index:
-            self._note_hash(index)
+            self._record_hash(index)
         return ended
 
     def _delay_expiry(self, key: bytes, found: Stored) -> None:
@@ -396,7 +396,7 @@ class ShardStateMachine:
         evaluation = Evaluation(self.get, self.time_us)
         evaluation.renew(key, found, EXPIRY_DELAY_MS)
         self._install(evaluation)
-        self.transactions.note_overdue(key, self.time_us)
+        self.transactions.record_overdue(key, self.time_us)
 
     def revision_of(self, key: bytes) -> Revision:
         """Return the revision that a condition on ``key`` is compared with; 0 if the key is absent."""
@@ -418,7 +418,7 @@ class ShardStateMachine:
         self._prefetch = None
         self.applied_hash = mix(mix(self.applied_hash, crc32(statuses)), self.revision)
         if self.last_applied == self.checked_index:
-            self._note_hash(self.last_applied)
+            self._record_hash(self.last_applied)
 
     def _advance(self, index: Index, term: Term, time_us: int, checksum: int) -> None:
         assert index == self.last_applied + 1, f"entry {index} cannot follow {self.last_applied}"
@@ -429,9 +429,9 @@ class ShardStateMachine:
         self.time_us = time_us
         self.applied_hash = mix(self.applied_hash, checksum)
         if not index % self._hash_check_entries:
-            self._note_hash(index)
+            self._record_hash(index)
 
-    def _note_hash(self, index: Index) -> None:
+    def _record_hash(self, index: Index) -> None:
         checks = self.hash_checks
         checks[index] = self.applied_hash
         self.checked_index = index
@@ -449,7 +449,7 @@ class ShardStateMachine:
         else:
             result, effects = evaluate(batch, first_revision, self.key_range, self._get_for_write, self.time_us)
             self._install(effects)
-        session.keep(batch.sequence, batch.positions, result)
+        session.add_result(batch.sequence, batch.positions, result)
         return result
 
     def _apply_groups(self, batch: Batch, first_revision: Revision) -> BatchResult:
@@ -489,18 +489,20 @@ class ShardStateMachine:
         positions = batch.positions or range(len(batch.keys))
         known = session.first_results(batch.sequence)
         pending = [
-            place
-            for place, position in enumerate(positions)
+            index
+            for index, position in enumerate(positions)
             if (first := known.get(position)) is None
-            or (not first.is_final and self.key_range.holds(batch.keys[place]))
+            or (not first.is_final and self.key_range.holds(batch.keys[index]))
         ]
-        whole: list[range] = []
+        unapplied_groups: list[range] = []
         if batch.atomic or batch.groups:
             unapplied = set(pending)
-            whole = [group for group in group_ranges(batch.groups or [len(positions)]) if unapplied.issuperset(group)]
-            pending = [place for group in whole for place in group]
+            unapplied_groups = [
+                group for group in group_ranges(batch.groups or [len(positions)]) if unapplied.issuperset(group)
+            ]
+            pending = [index for group in unapplied_groups for index in group]
         if pending:
-            others = select(batch, pending, groups=[len(group) for group in whole])
+            others = select(batch, pending, groups=[len(group) for group in unapplied_groups])
             if self.transactions.blocks(others):
                 return Refusal.KEY_HELD
             result = self._apply_fresh(session, others)
@@ -539,9 +541,9 @@ class ShardStateMachine:
                 if bytes_max < 0:
                     break  # The store counts only its own values against the limit, so it cannot have stopped earlier.
         if self._renewals.size_bytes:
-            for place, stored in enumerate(found):
+            for index, stored in enumerate(found):
                 if stored is not None:
-                    found[place] = self._renewals.apply_to(keys[place], stored)
+                    found[index] = self._renewals.apply_to(keys[index], stored)
         return found
 
     def scan(self, start: bytes, end: bytes, entries_max: int, bytes_max: int, within: KeyRange | None = None) -> Page:
@@ -554,8 +556,8 @@ class ShardStateMachine:
         ``within`` selects a range of user keys in each slot, at the cost of one seek per slot that has keys.
         """
         layers = self._buffer.layers()
-        unordered = [layer.order(1 + bytes_max // ORDER_BYTES) for layer in layers]
-        if any(unordered):
+        unsorted = [layer.sort_keys(1 + bytes_max // SORT_BYTES) for layer in layers]
+        if any(unsorted):
             return Page([], start, bytes_max)
         buffered = [scan for layer in reversed(layers) for scan in layer.scans(start, end, within)]
         with closing(self._reader.scan(self.shard, start, end, within)) as stored:

@@ -35,9 +35,9 @@ class Prefetch:
         while self._next < len(batch.keys):
             if bytes_left <= 0:
                 return False
-            place, key = self._next, batch.keys[self._next]
+            index, key = self._next, batch.keys[self._next]
             self._next += 1
-            is_blind = batch.kinds[place] == PUT and (not batch.conditions or batch.conditions[place] == ANY_REVISION)
+            is_blind = batch.kinds[index] == PUT and (not batch.conditions or batch.conditions[index] == ANY_REVISION)
             if is_blind or key in self.found or buffer.find(key) is not MISSING:
                 continue
             stored = read(key)

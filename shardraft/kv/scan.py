@@ -63,12 +63,12 @@ def read_page(changes: Sequence[Scan], stored: Scan, entries_max: int, bytes_max
     rows: list[tuple[bytes, Stored]] = []
     found_bytes = passed_bytes = 0
     changed = heapq.merge(*changes, key=_key_of)
-    change, kept = next(changed, None), next(stored, None)
+    change, flushed = next(changed, None), next(stored, None)
     last: bytes | None = None
     next_start: bytes | None = None
     while True:
-        is_change = kept is None or (change is not None and change[0] <= kept[0])
-        row = change if is_change else kept
+        is_change = flushed is None or (change is not None and change[0] <= flushed[0])
+        row = change if is_change else flushed
         if row is None:
             break
         key, record = row
@@ -86,5 +86,5 @@ def read_page(changes: Sequence[Scan], stored: Scan, entries_max: int, bytes_max
         if is_change:
             change = next(changed, None)
         else:
-            kept = next(stored, None)
+            flushed = next(stored, None)
     return Page(rows, next_start, ROW_BYTES * len(rows) + found_bytes + passed_bytes)

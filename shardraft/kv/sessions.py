@@ -98,7 +98,7 @@ class Session:
             self.results = {sequence: results[sequence] for sequence in results if sequence >= answered_below}
             self.size_bytes = _SESSION_BYTES + sum(map(_bytes_of, self.results.values()))
 
-    def keep(self, sequence: int, positions: Sequence[int], result: BatchResult) -> None:
+    def add_result(self, sequence: int, positions: Sequence[int], result: BatchResult) -> None:
         """Store the result of the operations at ``positions``. None of them may have a final result already."""
         self.record = None
         known = self.results.get(sequence)
@@ -131,7 +131,7 @@ class Session:
     def of(cls, record: SessionRecord) -> Session:
         session = cls(record.session, record.last_used_us, record.answered_below)
         for sequence, positions, result in record.results:
-            session.keep(sequence, positions, result)
+            session.add_result(sequence, positions, result)
         session.record = record
         return session
 
@@ -174,7 +174,7 @@ class SessionTable:
         if session is None:
             if not batch.opens_session:
                 return Refusal.SESSION_EXPIRED
-            if len(self._sessions) >= self._sessions_max and not self._make_room(time_us - self._idle_us_min):
+            if len(self._sessions) >= self._sessions_max and not self._evict_oldest(time_us - self._idle_us_min):
                 return Refusal.SESSIONS_FULL
             self._others_bytes = self.size_bytes
             session = self._sessions[batch.session] = Session(batch.session, time_us, batch.answered_below)
@@ -203,14 +203,14 @@ class SessionTable:
         if batch.session in self._sessions:
             session = self.admit(batch, time_us)
             if isinstance(session, Session):
-                session.keep(batch.sequence, (), result)
+                session.add_result(batch.sequence, (), result)
 
     def oldest_us(self) -> int | None:
         """Return the last use of the least recently used session, in the log's time, or None without sessions."""
         oldest = next(iter(self._sessions.values()), None)
         return None if oldest is None else oldest.last_used_us
 
-    def _make_room(self, before_us: int) -> bool:
+    def _evict_oldest(self, before_us: int) -> bool:
         """Evict the least recently used session if its last use was before ``before_us``. Returns whether it did.
 
         Ties are broken by the lowest session id, so that all replicas evict the same session. The table's own order
@@ -263,15 +263,15 @@ def split_result(result: BatchResult) -> list[OperationResult]:
     """Split the result of a batch into one result per operation."""
     found = iter(result.found_revisions)
     # ABORTED next to WRONG_SHARD means that a whole atomic batch was rejected for its range, so neither is final.
-    passing = (Outcome.WRONG_SHARD, Outcome.ABORTED) if Outcome.WRONG_SHARD in result.outcomes else ()
+    retryable = (Outcome.WRONG_SHARD, Outcome.ABORTED) if Outcome.WRONG_SHARD in result.outcomes else ()
     return [
         OperationResult(
             outcome,
-            result.revision_of(place),
+            result.revision_of(index),
             next(found) if outcome in OUTCOMES_WITH_NUMBER else 0,
-            outcome not in passing,
+            outcome not in retryable,
         )
-        for place, outcome in enumerate(result.outcomes)
+        for index, outcome in enumerate(result.outcomes)
     ]
 
 

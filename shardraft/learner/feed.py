@@ -41,7 +41,7 @@ from shardraft.learner.messages import (
 )
 from shardraft.learner.peer_snapshots import PeerSnapshots
 from shardraft.learner.ready import (
-    NOTHING_TO_FEED,
+    EMPTY_FEED_READY,
     WHOLE_LINK,
     ChildShardStatus,
     ChildStatus,
@@ -53,7 +53,7 @@ from shardraft.learner.shard_feed import Cursor, CursorState, HashAt, Link, Shar
 from shardraft.types import HostId, Index, ShardId
 
 _IDLE_HEARTBEAT: Final = FeedHeartbeat(())
-_HEARTBEATS_PER_SILENCE: Final = 3
+_HEARTBEATS_PER_TIMEOUT: Final = 3
 _REFERRED_MAX: Final = 4
 """The most endpoints in the ``Referral`` to a learner that is rejected because this host has enough children."""
 
@@ -86,8 +86,8 @@ class Feed:
         """The shards that may have entries to send, in the order in which they are served."""
         self._closes: list[int] = []
         self._log_events: list[LearnerLogEvent] = []
-        self._lending = PeerSnapshots(limits, self._shards, self._links)
-        self._lending_is_due = False
+        self._peer_snapshots = PeerSnapshots(limits, self._shards, self._links)
+        self._peer_snapshots_due = False
         self._now_us = 0
 
     # Local shards.
@@ -141,7 +141,7 @@ class Feed:
 
     # Messages from children.
 
-    def greet(self, connection: int, hello: ChildHello) -> None:
+    def handle_hello(self, connection: int, hello: ChildHello) -> None:
         """Handle a ``ChildHello``: the first message of a link, or an update to it.
 
         If the child has an earlier connection, that connection is forgotten and closed.
@@ -149,7 +149,7 @@ class Feed:
         Raises ``ProtocolError`` if the child is an ancestor of this host (a loop), if the connection belongs to another
         child, or if ``check_capacity`` fails. The caller must then close the connection.
         """
-        if hello.child == self.host or any(place.host == self.host for place in hello.descendants):
+        if hello.child == self.host or any(descendant.host == self.host for descendant in hello.descendants):
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"host {hello.child} is above host {self.host}: a loop")
         known = self._links.get(connection)
         link = known or self._new_link(connection, hello)
@@ -158,18 +158,18 @@ class Feed:
         link.endpoint = hello.endpoint
         link.descendants = hello.descendants
         if link.is_guest and not hello.is_guest:
-            self._take_as_child(link)
+            self._admit_child(link)
         if known is None and self.hello is not None:
             link.post(self.hello)
         if not link.is_guest:
             self._list_descendants()
 
-    def _take_as_child(self, link: Link) -> None:
+    def _admit_child(self, link: Link) -> None:
         """Make a guest a child. If this host has enough children, refer the guest to some of them instead."""
         children = self._children()
-        link.is_guest = link.is_turned_away = len(children) >= self._limits.children_max
-        if not link.is_turned_away:
-            self._note(WHOLE_LINK, link, f"a child joined from {link.endpoint}")
+        link.is_guest = link.is_rejected = len(children) >= self._limits.children_max
+        if not link.is_rejected:
+            self._log_event(WHOLE_LINK, link, f"a child joined from {link.endpoint}")
             return
         endpoints = [child.endpoint for child in children if child.endpoint]
         first = link.child % max(len(endpoints), 1)
@@ -179,7 +179,7 @@ class Feed:
     def _children(self) -> list[Link]:
         return [link for link in self._links.values() if not link.is_guest]
 
-    def check_room(self, child: HostId, level: int = 0) -> None:
+    def check_capacity(self, child: HostId, level: int = 0) -> None:
         """Raise ``ProtocolError`` if this host cannot accept a connection from ``child``, even to redirect it.
 
         ``level`` is the child's feature level. Below ``HEALING_LEVEL`` it cannot be redirected.
@@ -192,7 +192,7 @@ class Feed:
             text = f"host {self.host} has no capacity for learner {child}: it already feeds {fed}"
             raise ProtocolError(ErrorCode.OVERLOADED, text)
 
-    def hand_over(self) -> None:
+    def shed_children(self) -> None:
         """Request that the children beyond ``leader_children_max`` move to another parent, because this host leads."""
         for link in self._children()[self._limits.leader_children_max :]:
             if link.level >= HEALING_LEVEL:
@@ -207,13 +207,13 @@ class Feed:
         if link is None:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a child says hello before it attaches")
         feed = self._shards.get(attach.shard)
-        if feed is None or link.is_turned_away:
+        if feed is None or link.is_rejected:
             link.post(AttachReply(attach.shard, AttachOutcome.UNKNOWN_SHARD, 0))
             return AttachOutcome.UNKNOWN_SHARD
         outcome = feed.attach(link, attach)
-        self._lending_is_due = True
+        self._peer_snapshots_due = True
         if outcome is AttachOutcome.DIVERGED:
-            self._note(attach.shard, link, f"the child diverged at index {attach.applied_index}")
+            self._log_event(attach.shard, link, f"the child diverged at index {attach.applied_index}")
         self._pending[attach.shard] = feed
         self._reopen_waiting(link)
         return outcome
@@ -233,7 +233,7 @@ class Feed:
             return
         cursor.acknowledge(ack.applied_index)
         feed = self._shards[ack.shard]
-        if cursor.place is CursorState.SHARD_FULL and feed.has_room(cursor):
+        if cursor.state is CursorState.SHARD_FULL and feed.has_capacity(cursor):
             self._reopen(ack.shard, cursor)
         self._reopen_waiting(link)
 
@@ -244,11 +244,11 @@ class Feed:
         """
         link = self._links.get(connection)
         cursor = link.cursors.get(shard) if link is not None else None
-        if link is None or cursor is None or cursor.place is not CursorState.COPYING:
+        if link is None or cursor is None or cursor.state is not CursorState.COPYING:
             return
         feed = self._shards[shard]
         feed.snapshot_finished(cursor, index)
-        self._lending_is_due = True
+        self._peer_snapshots_due = True
         self._pending[shard] = feed
         self._reopen_waiting(link)
 
@@ -263,8 +263,8 @@ class Feed:
             return
         feed.can_make_snapshot = False
         cursor = link.cursors.get(shard) if link is not None else None
-        if link is not None and cursor is not None and cursor.place is CursorState.COPYING:
-            feed.turn_away(cursor)
+        if link is not None and cursor is not None and cursor.state is CursorState.COPYING:
+            feed.reject(cursor)
             self._reopen_waiting(link)
 
     def snapshot_available(self, shard: ShardId) -> None:
@@ -282,7 +282,7 @@ class Feed:
             self._shards[shard].detach(link)
         self._dirty.pop(connection, None)
         if not link.is_guest:
-            self._note(WHOLE_LINK, link, "the child left")
+            self._log_event(WHOLE_LINK, link, "the child left")
             self._list_descendants()
 
     # Output.
@@ -300,7 +300,7 @@ class Feed:
         if not self._links or now_us < self._heartbeat_due_us:
             return
         self._heartbeat_due_us = now_us + min([link.heartbeat_us for link in self._links.values()])
-        self._lending_is_due = True
+        self._peer_snapshots_due = True
         for link in self._links.values():
             link.post(self._heartbeat(link) if link.waiting else _IDLE_HEARTBEAT)
 
@@ -313,11 +313,11 @@ class Feed:
         Sending entries stops after the round that reaches ``feed_turn_bytes_max``, and continues in the next call.
         """
         if not (self._pending or self._dirty or self._closes or self._log_events):
-            return NOTHING_TO_FEED  # The common case.
+            return EMPTY_FEED_READY  # The common case.
         if self._pending:
-            self._give()
-        wanted = self._lending.arrange(self._now_us) if self._lending_is_due else []
-        self._lending_is_due = False
+            self._send_pending()
+        wanted = self._peer_snapshots.arrange(self._now_us) if self._peer_snapshots_due else []
+        self._peer_snapshots_due = False
         messages: list[tuple[int, tuple[LearnerMessage, ...]]] = []
         for connection, link in self._dirty.items():
             messages.append((connection, tuple(link.outbox)))
@@ -328,18 +328,18 @@ class Feed:
         self._log_events.clear()
         return ready
 
-    def _give(self) -> None:
+    def _send_pending(self) -> None:
         """Serve the pending shards round-robin, until none can send more or the turn's byte budget is used up."""
         budget = self._limits.feed_turn_bytes_max
         pending = self._pending
         while pending and budget > 0:
             shard = next(iter(pending))
             feed = pending.pop(shard)
-            budget -= feed.give_round()
+            budget -= feed.send_round()
             if feed.snapshots_wanted:
                 for connection in feed.snapshots_wanted:
-                    self._lending.want(shard, connection, self._now_us)
-                self._lending_is_due = True
+                    self._peer_snapshots.want(shard, connection, self._now_us)
+                self._peer_snapshots_due = True
                 feed.snapshots_wanted.clear()
             if feed.behind:
                 pending[shard] = feed
@@ -352,7 +352,7 @@ class Feed:
 
     def _status(self, link: Link) -> ChildStatus:
         shards = tuple(
-            ChildShardStatus(shard, cursor.place.outcome, cursor.acknowledged_index, self._shards[shard].lag_of(cursor))
+            ChildShardStatus(shard, cursor.state.outcome, cursor.acknowledged_index, self._shards[shard].lag_of(cursor))
             for shard, cursor in sorted(link.cursors.items())
         )
         lag_entries = sum(status.lag_entries for status in shards)
@@ -362,10 +362,10 @@ class Feed:
         for former in [link for link in self._links.values() if link.child == hello.child]:
             self.detach(former.connection)
             self._closes.append(former.connection)
-        self.check_room(hello.child, hello.level)
+        self.check_capacity(hello.child, hello.level)
         link = Link(connection, hello.child, hello.endpoint, hello.descendants, self._dirty)
         link.level = hello.level
-        link.heartbeat_us = max(self._heartbeat_us, hello.silence_ms * 1000 // _HEARTBEATS_PER_SILENCE)
+        link.heartbeat_us = max(self._heartbeat_us, hello.silence_ms * 1000 // _HEARTBEATS_PER_TIMEOUT)
         self._heartbeat_due_us = min(self._heartbeat_due_us, self._now_us + link.heartbeat_us)
         self._links[connection] = link
         return link
@@ -382,7 +382,7 @@ class Feed:
         """
         if link.waiting and 2 * link.in_flight_bytes <= self._limits.feed_link_bytes_in_flight_max:
             for shard, cursor in tuple(link.waiting.items()):
-                if cursor.place is CursorState.LINK_FULL:
+                if cursor.state is CursorState.LINK_FULL:
                     self._reopen(shard, cursor)
 
     def _list_descendants(self) -> None:
@@ -395,15 +395,15 @@ class Feed:
         for link in self._children():
             found[link.child] = DescendantAddress(link.child, link.endpoint, tier + 1, self.host)
         for link in self._children():
-            for place in link.descendants:
+            for descendant in link.descendants:
                 if len(found) < self._limits.descendants_max:
-                    found.setdefault(place.host, place)
+                    found.setdefault(descendant.host, descendant)
         descendants = tuple(found[host] for host in sorted(found))
         if descendants != self.descendants:
-            known = [*self.former_descendants, *[place.host for place in self.descendants]]
+            known = [*self.former_descendants, *[descendant.host for descendant in self.descendants]]
             former = [host for host in known if host not in found]
             self.former_descendants = tuple(former[max(0, len(former) - self._limits.descendants_max) :])
             self.descendants = descendants
 
-    def _note(self, shard: ShardId, link: Link, what: str) -> None:
+    def _log_event(self, shard: ShardId, link: Link, what: str) -> None:
         self._log_events.append(LearnerLogEvent(shard, link.child, what))

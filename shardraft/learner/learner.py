@@ -42,14 +42,14 @@ from shardraft.learner.messages import (
 )
 from shardraft.learner.parents import Parents, Uplink
 from shardraft.learner.ready import (
-    NOTHING_TO_SAY,
+    EMPTY_LEARNER_READY,
     WHOLE_LINK,
     FollowedShardStatus,
     Following,
     LearnerReady,
     LearnerShard,
 )
-from shardraft.learner.sources import Followed, Sources
+from shardraft.learner.sources import FollowedShard, Sources
 from shardraft.raft.entry import Entry
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import FEATURE_LEVEL, NEVER_US, NO_HOST, HostId, Index, ShardId
@@ -86,17 +86,17 @@ class Learner:
         """
         self.parent: HostId = NO_HOST
         """The parent that feeds the most shards, or ``NO_HOST`` if there is no parent."""
-        introduction = ChildHello(host, endpoint, (), level, limits.silence_ms_max)
-        self._parents = Parents(parents, introduction, timing or TransportConfig())
+        child_hello = ChildHello(host, endpoint, (), level, limits.silence_ms_max)
+        self._parents = Parents(parents, child_hello, timing or TransportConfig())
         self._sources = Sources(host, limits, self._parents, shard_map)
         self._links = self._parents.links
         self._shards = self._sources.shards
         self._level = level
         self._silence_us = limits.silence_ms_max * 1000
-        self._shun_us = limits.parent_lacks_ms_max * 1000
-        self._acks: dict[ShardId, Followed] = {}
+        self._avoid_us = limits.parent_lacks_ms_max * 1000
+        self._acks: dict[ShardId, FollowedShard] = {}
         """The shards that may need to send a ``FeedAck`` in this turn."""
-        self._shard_map_heard: ShardMap | None = None
+        self._new_shard_map: ShardMap | None = None
         """A map from a parent that the next ``take_ready`` passes to the host, to be persisted."""
 
     # Local shards and their storage.
@@ -104,7 +104,7 @@ class Learner:
     def add_shard(self, replica: LearnerShard, from_us: int = 0) -> None:
         """Start following a shard from the end of its log. No ``Attach`` is sent before the time ``from_us``."""
         assert replica.shard not in self._shards, "a shard is followed once"
-        self._shards[replica.shard] = Followed(replica, persisted_index=replica.last_index, waits_until_us=from_us)
+        self._shards[replica.shard] = FollowedShard(replica, persisted_index=replica.last_index, waits_until_us=from_us)
         self._sources.due_us = 0
 
     def end_wait(self, shard: ShardId) -> None:
@@ -113,7 +113,7 @@ class Learner:
 
     def adopt_map(self, shard_map: ShardMap) -> None:
         """Switch to a map with a later epoch, and pass it on to the children. The caller must persist it."""
-        self._sources.shard_map, self._shard_map_heard = shard_map, None
+        self._sources.shard_map, self._new_shard_map = shard_map, None
         self._sources.due_us = 0
 
     def persisted(self, shard: ShardId, index: Index) -> None:
@@ -139,25 +139,25 @@ class Learner:
 
     def set_descendants(self, descendants: tuple[DescendantAddress, ...]) -> None:
         """Set the list of all learners below this one, and send it to the parents unless it is the same object."""
-        if descendants is not self._parents.introduction.descendants:
-            self._parents.tell_descendants(descendants)
+        if descendants is not self._parents.child_hello.descendants:
+            self._parents.send_descendants(descendants)
 
     # Freshness proofs.
 
-    def asked(self, shard: ShardId, number: int, now_us: int) -> None:
+    def proof_requested(self, shard: ShardId, number: int, now_us: int) -> None:
         """Route the host's proof request with this ``number``.
 
         ``LearnerReady.proof_requests`` lists where to send it.
         """
-        self._sources.asked(self._shards[shard], number, now_us)
+        self._sources.proof_requested(self._shards[shard], number, now_us)
 
-    def proved(self, connection: int, shard: ShardId, number: int, index: Index, now_us: int) -> bool:
+    def proof_received(self, connection: int, shard: ShardId, number: int, index: Index, now_us: int) -> bool:
         """Handle a freshness proof. Returns False if the connection is not to a parent, or the shard is unknown."""
         link, followed = self._links.get(connection), self._shards.get(shard)
         if link is None or followed is None:
             return False
-        link.heard_us = now_us
-        self._sources.proved(followed, link, number, index, now_us)
+        link.received_us = now_us
+        self._sources.proof_received(followed, link, number, index, now_us)
         return True
 
     # Links.
@@ -183,7 +183,7 @@ class Learner:
         link = self._links.get(connection)
         if link is None:
             return
-        link.heard_us = now_us
+        link.received_us = now_us
         try:
             if isinstance(message, FeedEntries):
                 self._entries(link, message)
@@ -191,7 +191,7 @@ class Learner:
                 self._heartbeat(link, message)
             elif isinstance(message, AttachReply):
                 if message.shard in self._shards:
-                    self._sources.answered(self._shards[message.shard], link, message, now_us)
+                    self._sources.attach_replied(self._shards[message.shard], link, message, now_us)
             elif isinstance(message, ParentHello):
                 self._parent_hello(link, message)
             elif isinstance(message, Referral):
@@ -201,7 +201,7 @@ class Learner:
         except BadParent as bad:
             self._close(link, str(bad), now_us)
 
-    def heard(self, connection: int, now_us: int) -> None:
+    def data_received(self, connection: int, now_us: int) -> None:
         """Record that part of a long message has arrived.
 
         This resets the link's timeouts, since the parent is alive and its replies may be queued behind that message.
@@ -209,25 +209,25 @@ class Learner:
         link = self._links.get(connection)
         if link is None:
             return
-        link.heard_us = link.used_us = now_us
+        link.received_us = link.used_us = now_us
         for followed in self._shards.values():
             if followed.source is link and followed.trial is None:
                 followed.unanswered_since_us = followed.stalled_since_us = None
 
     def tick(self, now_us: int) -> None:
         """Close the links to parents that have timed out, and find a source for each shard that needs one."""
-        for link in [link for link in self._links.values() if now_us - link.heard_us >= self._silence_us]:
+        for link in [link for link in self._links.values() if now_us - link.received_us >= self._silence_us]:
             self._close(link, "the parent is silent", now_us)
         if now_us >= self._sources.due_us:
             self._sources.arrange(now_us)
-            self._find_place()
+            self._update_position()
 
     @property
     def next_deadline_us(self) -> int | None:
         """The time at which ``tick`` is due, or None if no timer is running."""
-        due_us = 0 if self._sources.asks else self._sources.due_us
+        due_us = 0 if self._sources.proof_requests else self._sources.due_us
         for link in self._links.values():
-            due_us = min(due_us, link.heard_us + self._silence_us)
+            due_us = min(due_us, link.received_us + self._silence_us)
         return None if due_us == NEVER_US else due_us
 
     def _close(self, link: Uplink, why: str, now_us: int) -> None:
@@ -238,7 +238,7 @@ class Learner:
         self._sources.log_event(WHOLE_LINK, link, what)
         self._parents.lost(link, now_us)
         self._sources.link_ended(link)
-        self._find_place()
+        self._update_position()
 
     # Output.
 
@@ -247,18 +247,18 @@ class Learner:
         parents, sources = self._parents, self._sources
         if self._acks:
             self._acknowledge()
-        if not (parents.closes or parents.dials or sources.log_events or sources.asks or self._shard_map_heard):
-            return LearnerReady(parents.take_messages()) if parents.has_messages else NOTHING_TO_SAY
+        if not (parents.closes or parents.dials or sources.log_events or sources.proof_requests or self._new_shard_map):
+            return LearnerReady(parents.take_messages()) if parents.has_messages else EMPTY_LEARNER_READY
         ready = LearnerReady(
             parents.take_messages(),
-            tuple(sources.asks),
-            self._shard_map_heard,
+            tuple(sources.proof_requests),
+            self._new_shard_map,
             tuple(parents.dials),
             tuple(parents.closes),
             tuple(sources.log_events),
         )
-        parents.closes, parents.dials, sources.log_events, sources.asks = [], [], [], []
-        self._shard_map_heard = None
+        parents.closes, parents.dials, sources.log_events, sources.proof_requests = [], [], [], []
+        self._new_shard_map = None
         return ready
 
     def _acknowledge(self) -> None:
@@ -291,7 +291,7 @@ class Learner:
         current = [followed for followed in self._shards.values() if not self._sources.is_undone(followed)]
         if shard_map is None or len(current) < len(shard_map.shards):
             return False
-        return all(followed.is_in_step for followed in current)
+        return all(followed.is_replicating for followed in current)
 
     @property
     def has_every_shard(self) -> bool:
@@ -320,17 +320,17 @@ class Learner:
     # Messages from parents.
 
     def _parent_hello(self, link: Uplink, message: ParentHello) -> None:
-        heard, known = message.shard_map, self.shard_map
-        if heard is not None and known is not None and heard.cluster_id != known.cluster_id:
+        received, known = message.shard_map, self.shard_map
+        if received is not None and known is not None and received.cluster_id != known.cluster_id:
             raise BadParent("the parent belongs to another cluster")
         if self.host in message.path and not link.is_guest:
             raise BadParent(f"host {message.parent} is below this learner: a loop")
         if link.host not in (NO_HOST, message.parent):
             raise BadParent(f"host {link.host} calls itself host {message.parent}")
-        link.hello, link.host, link.has_news = message, message.parent, True
+        link.hello, link.host, link.has_new_map = message, message.parent, True
         self._sources.due_us = 0
 
-    def _find_place(self) -> None:
+    def _update_position(self) -> None:
         """Recompute ``parent`` and ``hello`` from the parents that feed shards, or from all parents if none does.
 
         The path includes the ancestors of all these parents, so that a loop through any of them is detected.
@@ -345,36 +345,36 @@ class Learner:
         if not links:
             return
         for link in links:
-            self._hear_shard_map(link)
+            self._check_shard_map(link)
         hellos = [link.hello for link in links if link.hello is not None]
         tier = self._sources.tier = 1 + max([hello.tier for hello in hellos])
         path = dict.fromkeys([host for hello in hellos for host in hello.path])
         self._parents.ancestors = hellos[0].ancestors
         ancestors = (links[0].endpoint, *hellos[0].ancestors) if links[0].endpoint else ()
-        told = ParentHello(self.host, tier, (*path, self.host), self.shard_map, self._level, ancestors)
-        if told != self.hello:
-            self.hello = told
+        own_hello = ParentHello(self.host, tier, (*path, self.host), self.shard_map, self._level, ancestors)
+        if own_hello != self.hello:
+            self.hello = own_hello
         if self.parent != former:
             self._sources.log_event(WHOLE_LINK, links[0], f"attached at tier {tier}")
 
-    def _hear_shard_map(self, link: Uplink) -> None:
-        heard, known = link.hello.shard_map if link.hello is not None and link.has_news else None, self.shard_map
-        link.has_news = False
-        if heard is None:
+    def _check_shard_map(self, link: Uplink) -> None:
+        received, known = link.hello.shard_map if link.hello is not None and link.has_new_map else None, self.shard_map
+        link.has_new_map = False
+        if received is None:
             return
         # The list of hosts changes without a new epoch, so a different map of the same epoch is adopted too. If its
         # list is older than the current one, the next parent corrects it.
-        if known is None or heard.epoch > known.epoch or (heard.epoch == known.epoch and heard != known):
-            self._sources.shard_map = self._shard_map_heard = heard
+        if known is None or received.epoch > known.epoch or (received.epoch == known.epoch and received != known):
+            self._sources.shard_map = self._new_shard_map = received
             self._sources.due_us = 0
 
     def _referral(self, link: Uplink, message: Referral, now_us: int) -> None:
         if message.reason is ReferralReason.FULL:
             self._parents.referred = message.endpoints
             self._close(link, "the parent has no capacity for another learner", now_us)
-            self._parents.shun(link.endpoint, now_us + self._shun_us)
+            self._parents.avoid(link.endpoint, now_us + self._avoid_us)
         elif message.reason is ReferralReason.LEADS:
-            self._sources.relieve(link, now_us)
+            self._sources.leave_leader(link, now_us)
         elif message.shard in self._shards and message.endpoints:
             self._sources.referred(self._shards[message.shard], link, message.endpoints[0])
 
@@ -395,7 +395,7 @@ class Learner:
             # one, or the new source's window would stay closed.
             followed.acknowledged_index = message.entries[0].index - 1
             self._acks[message.shard] = followed
-        if followed.loan is not None:
+        if followed.peer_snapshot is not None:
             self._sources.due_us = 0
 
     def _heartbeat(self, link: Uplink, message: FeedHeartbeat) -> None:
@@ -404,15 +404,15 @@ class Learner:
             if followed is None or link is not followed.source:
                 continue
             followed.parent_commit_index = max(followed.parent_commit_index, commit_index)
-            if followed.is_in_step and followed.persisted_index == followed.replica.last_index:
+            if followed.is_replicating and followed.persisted_index == followed.replica.last_index:
                 # The parent is waiting for an ack that was already sent. Send it again: only sending reveals that the
                 # connection is broken in this direction.
                 self._parents.post(link, FeedAck(shard, followed.persisted_index))
 
 
-def _status(followed: Followed) -> FollowedShardStatus:
+def _status(followed: FollowedShard) -> FollowedShardStatus:
     replica, parent = followed.replica, followed.parent
-    following = followed.following if followed.loan is None else Following.COPYING
+    following = followed.following if followed.peer_snapshot is None else Following.COPYING
     host = NO_HOST if parent is None else parent.host
     return FollowedShardStatus(replica.shard, following, replica.last_index, followed.parent_commit_index, host)
 

@@ -23,13 +23,13 @@ class Uplink:
     is_guest: bool
     """Whether the link is only for a proof or a snapshot, so that the learner is not a child of this host."""
     opened_us: int
-    heard_us: int
+    received_us: int
     """The time at which data last arrived on the link."""
     used_us: int
     """The last time at which the link was needed. An unused link is closed."""
     hello: ParentHello | None = None
     """The latest hello of the other host. The link cannot be used before the first has arrived."""
-    has_news: bool = False
+    has_new_map: bool = False
     """Whether the shard map in ``hello`` has yet to be compared with the learner's."""
     outbox: list[LearnerMessage] = attrs.field(factory=list)
 
@@ -49,7 +49,7 @@ class _Address:
     as_guest: bool = False
     dialed_us: int = 0
     failures: int = 0
-    rests_until_us: int = 0
+    backoff_until_us: int = 0
     """The end of the backoff. No attempt starts before this time."""
 
 
@@ -66,10 +66,10 @@ class Reach:
 class Parents:
     """All links of one learner to its parents, and the attempts to open them."""
 
-    def __init__(self, given: tuple[str, ...], introduction: ChildHello, timing: TransportConfig) -> None:
-        self.given = given
+    def __init__(self, configured: tuple[str, ...], child_hello: ChildHello, timing: TransportConfig) -> None:
+        self.configured = configured
         """The endpoints of the parents that the operator configured, in order of preference."""
-        self.introduction = introduction
+        self.child_hello = child_hello
         """The first message on each link."""
         self.referred: tuple[str, ...] = ()
         """The endpoints from the last ``FULL`` referral: children of a parent that had no capacity."""
@@ -80,9 +80,9 @@ class Parents:
         """The endpoints to connect to. The driver makes one attempt for each, and reports the result."""
         self.closes: list[int] = []
         self.has_messages = False
-        self._host = introduction.child
+        self._host = child_hello.child
         self._timing = timing
-        self._random = Random(introduction.child)
+        self._random = Random(child_hello.child)
         self._addresses: dict[str, _Address] = {}
 
     # Candidates.
@@ -97,14 +97,14 @@ class Parents:
         members = [one.host for each in shard_map.shards if each.shard == shard for one in each.membership.members]
         endpoints: list[str] = []
         for is_member in (True, False):
-            group = [place.endpoint for place in shard_map.hosts if (place.host in members) is is_member]
+            group = [address.endpoint for address in shard_map.hosts if (address.host in members) is is_member]
             first = self._host % max(len(group), 1)
             endpoints += group[first:] + group[:first]
         return endpoints
 
-    def is_given(self, link: Uplink) -> bool:
+    def is_configured(self, link: Uplink) -> bool:
         """Returns whether ``link`` leads to a configured parent. Always True if no parents are configured."""
-        return not self.given or any(self._link_at(endpoint) is link for endpoint in self.given)
+        return not self.configured or any(self._link_at(endpoint) is link for endpoint in self.configured)
 
     def reach(self, endpoints: Sequence[str], tried: set[HostId], timeout_us: int, now_us: int, guest: bool) -> Reach:
         """Return a link to the first reachable host in ``endpoints`` that is not in ``tried``, dialing as needed.
@@ -119,8 +119,8 @@ class Parents:
             if link is not None and link.hello is not None:
                 return Reach(link)
             if link is None and not address.is_dialing:
-                if now_us < address.rests_until_us:
-                    due_us = min(due_us, address.rests_until_us)
+                if now_us < address.backoff_until_us:
+                    due_us = min(due_us, address.backoff_until_us)
                     continue
                 address.is_dialing, address.as_guest, address.dialed_us = True, guest, now_us
                 self.dials.append(endpoint)
@@ -158,7 +158,7 @@ class Parents:
             self.closes.append(connection)
             return
         link = self.links[connection] = Uplink(connection, endpoint, host, address.as_guest, now_us, now_us, now_us)
-        self._introduce(link)
+        self._send_hello(link)
 
     def failed(self, endpoint: str, now_us: int) -> None:
         """Record a failed attempt or a lost link. The next attempt waits for an exponential backoff with jitter."""
@@ -166,11 +166,11 @@ class Parents:
         address.is_dialing = False
         address.failures += 1
         longest_us = min(timing.reconnect_ms_min << min(address.failures, 16), timing.reconnect_ms_max) * 1000
-        address.rests_until_us = now_us + self._random.randint(longest_us // 2, longest_us)
+        address.backoff_until_us = now_us + self._random.randint(longest_us // 2, longest_us)
 
-    def shun(self, endpoint: str, until_us: int) -> None:
+    def avoid(self, endpoint: str, until_us: int) -> None:
         """Make no attempt to connect to ``endpoint`` before ``until_us``."""
-        self._address(endpoint).rests_until_us = until_us
+        self._address(endpoint).backoff_until_us = until_us
 
     def lost(self, link: Uplink, now_us: int) -> None:
         """Forget a link that has failed. The backoff is reset only if the link lasted at least ``settled_ms_min``."""
@@ -195,17 +195,17 @@ class Parents:
         """Request to become a child of the host on ``link``, if this learner is a guest there."""
         if link.is_guest:
             link.is_guest = False
-            self._introduce(link)
+            self._send_hello(link)
 
-    def tell_descendants(self, descendants: tuple[DescendantAddress, ...]) -> None:
+    def send_descendants(self, descendants: tuple[DescendantAddress, ...]) -> None:
         """Send the new list of this learner's descendants to all parents."""
-        self.introduction = attrs.evolve(self.introduction, descendants=descendants)
+        self.child_hello = attrs.evolve(self.child_hello, descendants=descendants)
         for link in self.links.values():
             if not link.is_guest:
-                self._introduce(link)
+                self._send_hello(link)
 
-    def _introduce(self, link: Uplink) -> None:
-        hello = self.introduction
+    def _send_hello(self, link: Uplink) -> None:
+        hello = self.child_hello
         self.post(link, attrs.evolve(hello, descendants=(), is_guest=True) if link.is_guest else hello)
 
     def take_messages(self) -> tuple[tuple[int, tuple[LearnerMessage, ...]], ...]:

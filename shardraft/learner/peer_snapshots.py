@@ -23,7 +23,7 @@ class _Need:
     since_us: int
     is_begun: bool = False
     """Whether a sender has been chosen."""
-    lender: Link | None = None
+    peer: Link | None = None
     """The sibling that sends the snapshot. None if this host sends it, or if no sender has been chosen yet."""
 
 
@@ -49,7 +49,7 @@ class PeerSnapshots:
         for shard, needs in tuple(self.needs.items()):
             for connection, need in tuple(needs.items()):
                 cursor = need.cursor
-                if cursor.link.cursors.get(shard) is not cursor or cursor.place is not CursorState.COPYING:
+                if cursor.link.cursors.get(shard) is not cursor or cursor.state is not CursorState.COPYING:
                     del needs[connection]
             if needs:
                 self._arrange(self._shards[shard], list(needs.values()), own, now_us)
@@ -59,33 +59,37 @@ class PeerSnapshots:
 
     def _arrange(self, feed: ShardFeed, needs: list[_Need], own: list[tuple[int, ShardId]], now_us: int) -> None:
         limits, shard = self._limits, feed.shard
-        holders = [link for link in self._links.values() if _takes_part(link) and link.endpoint and feed.holds(link)]
-        busy = {need.lender.child for need in needs if need.lender is not None}
-        sending = sum([need.is_begun and need.lender is None for need in needs])
+        holders = [
+            link
+            for link in self._links.values()
+            if _supports_referrals(link) and link.endpoint and feed.can_stream_to(link)
+        ]
+        busy = {need.peer.child for need in needs if need.peer is not None}
+        sending = sum([need.is_begun and need.peer is None for need in needs])
         for need in needs:
             if need.is_begun:
                 continue
-            link, asked = need.cursor.link, need.cursor.lenders
-            if _takes_part(link) and len(asked) < limits.snapshot_referrals_max:
-                lenders = [holder for holder in holders if holder.child not in asked]
-                free = [lender for lender in lenders if lender.child not in busy]
+            link, tried = need.cursor.link, need.cursor.peers
+            if _supports_referrals(link) and len(tried) < limits.snapshot_referrals_max:
+                peers = [holder for holder in holders if holder.child not in tried]
+                free = [peer for peer in peers if peer.child not in busy]
                 if free:
-                    lender = free[(link.child + shard) % len(free)]
-                    need.is_begun, need.lender, need.cursor.lenders = True, lender, (*asked, lender.child)
-                    busy.add(lender.child)
-                    link.post(Referral(ReferralReason.SNAPSHOT, shard, (lender.endpoint,)))
+                    peer = free[(link.child + shard) % len(free)]
+                    need.is_begun, need.peer, need.cursor.peers = True, peer, (*tried, peer.child)
+                    busy.add(peer.child)
+                    link.post(Referral(ReferralReason.SNAPSHOT, shard, (peer.endpoint,)))
                     continue
                 # Limit the wait, so that one sibling with a slow link cannot block all others.
                 is_overdue = (
                     now_us - need.since_us >= limits.snapshot_queue_ms_max * 1000 and sending < limits.snapshots_max
                 )
-                if (lenders or sending) and not is_overdue:
+                if (peers or sending) and not is_overdue:
                     continue
             need.is_begun = True
             sending += 1
             own.append((link.connection, shard))
 
 
-def _takes_part(link: Link) -> bool:
+def _supports_referrals(link: Link) -> bool:
     """Returns whether the learner on ``link`` can send snapshots to its siblings, and be referred to them."""
     return link.level >= HEALING_LEVEL and not link.is_guest

@@ -107,7 +107,7 @@ class FeedReady:
     log_events: tuple[LearnerLogEvent, ...] = ()
 
 
-NOTHING_TO_FEED: Final = FeedReady()
+EMPTY_FEED_READY: Final = FeedReady()
 
 
 @attrs.frozen(slots=True)
@@ -142,7 +142,7 @@ class LearnerReady:
 
     messages: tuple[tuple[int, tuple[LearnerMessage, ...]], ...] = ()
     """The messages to send, in order, for each parent's connection."""
-    asks: tuple[tuple[int, ShardId, bool], ...] = ()
+    proof_requests: tuple[tuple[int, ShardId, bool], ...] = ()
     """The (connection, shard, is_probe) of each proof request to send.
 
     A probe is a request for age 0 with the number ``PROBE``. Otherwise the host sends the shard's newest request.
@@ -156,7 +156,7 @@ class LearnerReady:
     log_events: tuple[LearnerLogEvent, ...] = ()
 
 
-NOTHING_TO_SAY: Final = LearnerReady()
+EMPTY_LEARNER_READY: Final = LearnerReady()
 
 
 class Following(Enum):

@@ -36,7 +36,7 @@ from shardraft.types import TERM_MAX, HostId, Index, ShardId, Term
 HashAt = Callable[[Index], int | None]
 """Returns this host's rolling hash at an index, or None unless that index is exactly its ``last_applied``."""
 
-_MARKS_MAX: Final = 256
+_IN_FLIGHT_MAX: Final = 256
 """The most unacknowledged messages that a cursor tracks separately. Further ones are merged into the last record."""
 
 
@@ -76,7 +76,7 @@ class Link:
     heartbeat_us: int = 0
     is_guest: bool = True
     """Whether the learner is not a child, because it has not requested that or was rejected."""
-    is_turned_away: bool = False
+    is_rejected: bool = False
     """Whether the learner was refused as a child for lack of capacity. Each ``Attach`` then gets ``UNKNOWN_SHARD``."""
 
     def post(self, message: LearnerMessage) -> None:
@@ -98,28 +98,28 @@ class Cursor:
     """The term of the child's last entry when it attached. 0 skips the comparison with this host's log."""
     child_hash: int
     """The child's rolling hash when it attached. 0 skips the comparison with this host's hash."""
-    place: CursorState = CursorState.OPEN
+    state: CursorState = CursorState.OPEN
     in_flight_bytes: int = 0
-    marks: deque[tuple[Index, int]] = attrs.field(factory=deque)
+    in_flight: deque[tuple[Index, int]] = attrs.field(factory=deque)
     """The (last index, entry bytes) of each unacknowledged message, oldest first."""
-    lenders: tuple[HostId, ...] = ()
+    peers: tuple[HostId, ...] = ()
     """The siblings that the child has been referred to for its current snapshot. None of them is chosen twice."""
 
     def sent(self, last_index: Index, entry_bytes: int) -> None:
         self.next_index = last_index + 1
         self.in_flight_bytes += entry_bytes
         self.link.in_flight_bytes += entry_bytes
-        if len(self.marks) >= _MARKS_MAX:
-            entry_bytes += self.marks.pop()[1]
-        self.marks.append((last_index, entry_bytes))
+        if len(self.in_flight) >= _IN_FLIGHT_MAX:
+            entry_bytes += self.in_flight.pop()[1]
+        self.in_flight.append((last_index, entry_bytes))
 
     def acknowledge(self, index: Index) -> None:
         """Record that the child has all entries up to ``index``, which is capped at the last index that was sent."""
         index = min(index, self.next_index - 1)
         if index > self.acknowledged_index:
             self.acknowledged_index = index
-        while self.marks and self.marks[0][0] <= index:
-            self._release(self.marks.popleft()[1])
+        while self.in_flight and self.in_flight[0][0] <= index:
+            self._release(self.in_flight.popleft()[1])
 
     def restart_at(self, index: Index) -> None:
         """Continue after ``index``, the child's last entry, and forget all messages in flight."""
@@ -129,7 +129,7 @@ class Cursor:
 
     def forget_in_flight(self) -> None:
         self._release(self.in_flight_bytes)
-        self.marks.clear()
+        self.in_flight.clear()
 
     def _release(self, entry_bytes: int) -> None:
         self.in_flight_bytes -= entry_bytes
@@ -163,9 +163,9 @@ class ShardFeed:
         index = attach.applied_index
         cursor = Cursor(link, index + 1, index, attach.applied_term, attach.applied_hash)
         if former is not None:
-            cursor.lenders = former.lenders
+            cursor.peers = former.peers
         link.cursors[self.shard] = cursor
-        return self._place(cursor, self._outcome(cursor))
+        return self._transition(cursor, self._outcome(cursor))
 
     def detach(self, link: Link) -> None:
         cursor = link.cursors.pop(self.shard, None)
@@ -173,16 +173,16 @@ class ShardFeed:
             cursor.forget_in_flight()
             self._leave(cursor)
 
-    def turn_away(self, cursor: Cursor) -> AttachOutcome:
+    def reject(self, cursor: Cursor) -> AttachOutcome:
         """Drop the cursor and reply ``UNKNOWN_SHARD``, so that the child searches for another source."""
         self.detach(cursor.link)
         cursor.link.post(AttachReply(self.shard, AttachOutcome.UNKNOWN_SHARD, 0))
         return AttachOutcome.UNKNOWN_SHARD
 
-    def holds(self, link: Link) -> bool:
+    def can_stream_to(self, link: Link) -> bool:
         """Returns whether the child on ``link`` has not diverged, and can catch up from this log without a snapshot."""
         cursor = link.cursors.get(self.shard)
-        if cursor is None or cursor.place in (CursorState.COPYING, CursorState.DIVERGED):
+        if cursor is None or cursor.state in (CursorState.COPYING, CursorState.DIVERGED):
             return False
         return cursor.acknowledged_index + 1 >= self._log.first_index
 
@@ -200,7 +200,7 @@ class ShardFeed:
         # The child's state came from this host, so there is nothing to compare.
         cursor.child_term = cursor.child_hash = 0
         self._leave(cursor)
-        return self._place(cursor, self._outcome(cursor))
+        return self._transition(cursor, self._outcome(cursor))
 
     def reopen(self, cursor: Cursor) -> None:
         """Reopen a cursor that was paused by a full window.
@@ -210,29 +210,29 @@ class ShardFeed:
         self._leave(cursor)
         self._enter(cursor, CursorState.OPEN)
 
-    def give_round(self) -> int:
+    def send_round(self) -> int:
         """Send one message to each open cursor that is behind the commit index. Returns the entry bytes sent."""
         if self.commit_index >= self.parked_index_min:
             self._unpark()
         made: dict[Index, tuple[FeedEntries, int]] = {}
-        given_bytes = 0
+        sent_bytes = 0
         self.behind = False
         for cursor in tuple(self.open.values()):
             if cursor.next_index <= self.commit_index:
-                given_bytes += self._give(cursor, made)
-        return given_bytes
+                sent_bytes += self._send_entries(cursor, made)
+        return sent_bytes
 
-    def has_room(self, cursor: Cursor) -> bool:
+    def has_capacity(self, cursor: Cursor) -> bool:
         """Returns whether another message fits in the child's window for this shard. An empty window fits any size."""
         limits, in_flight_bytes = self._limits, cursor.in_flight_bytes
         return not in_flight_bytes or in_flight_bytes + limits.feed_message_bytes_max <= limits.feed_bytes_in_flight_max
 
-    def _give(self, cursor: Cursor, made: dict[Index, tuple[FeedEntries, int]]) -> int:
+    def _send_entries(self, cursor: Cursor, made: dict[Index, tuple[FeedEntries, int]]) -> int:
         if cursor.next_index < self._log.first_index:
             self._leave(cursor)
-            self._place(cursor, AttachOutcome.COPYING)
+            self._transition(cursor, AttachOutcome.COPYING)
             return 0
-        if not self.has_room(cursor):
+        if not self.has_capacity(cursor):
             self._leave(cursor)
             self._enter(cursor, CursorState.SHARD_FULL)
             return 0
@@ -242,14 +242,14 @@ class ShardFeed:
             return 0
         found = made.get(cursor.next_index)
         if found is None:
-            found = made[cursor.next_index] = self._make(cursor.next_index)
+            found = made[cursor.next_index] = self._build_message(cursor.next_index)
         message, entry_bytes = found
         cursor.link.post(message)
         cursor.sent(message.entries[-1].index, entry_bytes)
         self.behind |= cursor.next_index <= self.commit_index
         return entry_bytes
 
-    def _make(self, low: Index) -> tuple[FeedEntries, int]:
+    def _build_message(self, low: Index) -> tuple[FeedEntries, int]:
         entries = self._log.entries(low, self.commit_index + 1, self._limits.feed_message_bytes_max)
         assert entries[0].index == low, "a log answers with the entries it was asked for"
         assert entries[-1].index <= self.commit_index, "only committed entries are sent"
@@ -282,33 +282,33 @@ class ShardFeed:
         for cursor in tuple(self._parked.values()):
             if cursor.next_index - 1 <= self.commit_index:
                 self._leave(cursor)
-                self._place(cursor, self._outcome(cursor))
+                self._transition(cursor, self._outcome(cursor))
 
-    def _place(self, cursor: Cursor, outcome: AttachOutcome) -> AttachOutcome:
+    def _transition(self, cursor: Cursor, outcome: AttachOutcome) -> AttachOutcome:
         """Move the cursor to the state for ``outcome``, and send the child an ``AttachReply``.
 
         Returns the outcome that was sent, which is ``UNKNOWN_SHARD`` if the child needs a snapshot and none can be
         created.
         """
         if outcome is AttachOutcome.COPYING and not self.can_make_snapshot:
-            return self.turn_away(cursor)
+            return self.reject(cursor)
         if outcome is not AttachOutcome.COPYING:
-            cursor.lenders = ()
+            cursor.peers = ()
         cursor.link.post(AttachReply(self.shard, outcome, self.commit_index))
         self._enter(cursor, CursorState(outcome))
         return outcome
 
-    def _enter(self, cursor: Cursor, place: CursorState) -> None:
-        cursor.place = place
+    def _enter(self, cursor: Cursor, state: CursorState) -> None:
+        cursor.state = state
         connection = cursor.link.connection
-        if place is CursorState.OPEN:
+        if state is CursorState.OPEN:
             self.open[connection] = cursor
-        elif place is CursorState.PARKED:
+        elif state is CursorState.PARKED:
             self._parked[connection] = cursor
             self.parked_index_min = min(self.parked_index_min, cursor.next_index - 1)
-        elif place is not CursorState.DIVERGED:
+        elif state is not CursorState.DIVERGED:
             cursor.link.waiting[self.shard] = cursor
-            if place is CursorState.COPYING:
+            if state is CursorState.COPYING:
                 self.snapshots_wanted[connection] = self.shard
 
     def _leave(self, cursor: Cursor) -> None:

@@ -26,9 +26,9 @@ from shardraft.learner.ready import PROBE, Following, LearnerLogEvent, LearnerSh
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId, Index, ShardId
 
-_ASK_AGAIN_US: Final = 20_000
+_RETRY_US: Final = 20_000
 """The first delay before retrying hosts that lack a shard. It doubles each time, up to ``silence_ms_max``."""
-_DOUBT_US_MAX: Final = 10_000_000
+_UNANSWERED_US_MAX: Final = 10_000_000
 """The search for a source that answers proof requests stops this long after the last request."""
 _DOUBLINGS_MAX: Final = 3
 """The timeout for a candidate's proof doubles from one candidate to the next, at most this many times."""
@@ -49,7 +49,7 @@ class SwitchReason(Enum):
 
     UNANSWERED = "proves nothing, and may be cut off from the voters"
     STALLED = "does not send what is committed"
-    STAND_IN = "stood in for a given parent"
+    FALLBACK = "stood in for a given parent"
     LEADS = "leads, and has enough children"
 
 
@@ -57,7 +57,7 @@ class SwitchReason(Enum):
 class Trial:
     """A shard's search for a better source. The current source continues to feed the shard meanwhile."""
 
-    motive: SwitchReason
+    reason: SwitchReason
     began_us: int
     tried: set[HostId]
     """The hosts to skip: the current source, and the candidates that have failed."""
@@ -92,14 +92,14 @@ class PeerSnapshot:
 
 
 @attrs.define(slots=True, eq=False)
-class Followed:
+class FollowedShard:
     """The replication state of one shard of a learner."""
 
     replica: LearnerShard
     source: Uplink | None = None
     """The only link from which the shard accepts entries and snapshots."""
     following: Following = Following.DETACHED
-    told: Following = Following.DETACHED
+    last_logged: Following = Following.DETACHED
     """The state from the previous ``AttachReply``, so that a repeated reply is not logged again."""
     parent_commit_index: Index = 0
     acknowledged_index: Index = 0
@@ -107,7 +107,7 @@ class Followed:
     persisted_index: Index = 0
     """The index up to which the log is durable. No ``FeedAck`` goes beyond it."""
     trial: Trial | None = None
-    loan: PeerSnapshot | None = None
+    peer_snapshot: PeerSnapshot | None = None
 
     searching_since_us: int | None = None
     lacking: set[HostId] = attrs.field(factory=set)
@@ -121,9 +121,9 @@ class Followed:
     refused_snapshots: int = 0
     """The number of snapshots that failed to install while the log ended at ``refused_index``."""
 
-    ask_number: int | None = None
+    proof_number: int | None = None
     """The number of the newest proof request, or None if there has been none."""
-    asked_us: int = 0
+    proof_requested_us: int = 0
     unanswered_since_us: int | None = None
     """The time since which the source has owed a proof. None if it owes none."""
     stalled_since_us: int | None = None
@@ -136,12 +136,12 @@ class Followed:
     @property
     def parent(self) -> Uplink | None:
         """The shard's parent. This is ``source``, except during a snapshot transfer from a sibling."""
-        return self.source if self.loan is None else self.loan.parent
+        return self.source if self.peer_snapshot is None else self.peer_snapshot.parent
 
     @property
-    def is_in_step(self) -> bool:
+    def is_replicating(self) -> bool:
         """Whether the shard is streaming from its parent or parked there."""
-        return self.loan is None and self.following in (Following.STREAMING, Following.PARKED)
+        return self.peer_snapshot is None and self.following in (Following.STREAMING, Following.PARKED)
 
 
 class Sources:
@@ -151,47 +151,47 @@ class Sources:
         self.shard_map = shard_map
         self.tier = 0
         """This learner's tier; 0 until it has had a parent."""
-        self.shards: dict[ShardId, Followed] = {}
+        self.shards: dict[ShardId, FollowedShard] = {}
         self.due_us = 0
         """The time at which ``arrange`` must run. Code that changes the state of a shard or link sets it to 0."""
-        self.asks: list[tuple[int, ShardId, bool]] = []
+        self.proof_requests: list[tuple[int, ShardId, bool]] = []
         self.log_events: list[LearnerLogEvent] = []
         self._host = host
         self._limits = limits
         self._parents = parents
         self._hedge_us = limits.parent_hedge_ms * 1000
         self._lacks_us = limits.parent_lacks_ms_max * 1000
-        self._relieves_from_us = 0
+        self._next_leave_us = 0
 
     def arrange(self, now_us: int) -> None:
         """Advance the search or switch of each shard, and close the links that no shard needs."""
         self.due_us = NEVER_US
         if not self.shards:
             if self.shard_map is None:
-                self._reach([*self._parents.given, *self._parents.referred], set(), now_us, False)
+                self._reach([*self._parents.configured, *self._parents.referred], set(), now_us, False)
             return
         for followed in self.shards.values():
             if followed.following is Following.DIVERGED or followed.replica.installing:
                 continue
-            if self.is_undone(followed) or not self._has_come(followed.waits_until_us, now_us):
+            if self.is_undone(followed) or not self._is_due(followed.waits_until_us, now_us):
                 continue
-            if followed.loan is not None:
-                self._borrow(followed, followed.loan, now_us)
+            if followed.peer_snapshot is not None:
+                self._fetch_from_peer(followed, followed.peer_snapshot, now_us)
             elif followed.source is None:
                 self._search(followed, now_us)
             elif followed.following is Following.UNKNOWN:
                 self._attach(followed, followed.source)
             elif followed.following is not Following.COPYING:
-                self._judge(followed, followed.source, now_us)
+                self._check_source(followed, followed.source, now_us)
         self._release_links(now_us)
 
-    def is_undone(self, followed: Followed) -> bool:
+    def is_undone(self, followed: FollowedShard) -> bool:
         """Returns whether the shard is missing from the map, because a forced recovery undid the split that
         created it.
         """
         return self.shard_map is not None and self.shard_map.shard_by_id(followed.replica.shard) is None
 
-    def _has_come(self, time_us: int, now_us: int) -> bool:
+    def _is_due(self, time_us: int, now_us: int) -> bool:
         """Returns whether ``time_us`` has been reached. If not, schedules ``arrange`` for that time."""
         if now_us < time_us:
             self.due_us = min(self.due_us, time_us)
@@ -220,12 +220,12 @@ class Sources:
         for link in tuple(self._parents.links.values()):
             if link.connection in needed or not needed:
                 link.used_us = now_us
-            elif not (is_searching or link.is_guest) or self._has_come(link.used_us + _LINGER_US, now_us):
+            elif not (is_searching or link.is_guest) or self._is_due(link.used_us + _LINGER_US, now_us):
                 self._parents.release(link)
 
     # Searching.
 
-    def _search(self, followed: Followed, now_us: int) -> None:
+    def _search(self, followed: FollowedShard, now_us: int) -> None:
         if followed.searching_since_us is None:
             followed.searching_since_us = now_us
         for link in self._parents.links.values():
@@ -235,7 +235,7 @@ class Sources:
         # Operators put learners below other learners to take load off the voter hosts. So voter hosts are tried last,
         # and below tier 1 only after a delay, or if a parent lacks the shard.
         widens_us = followed.searching_since_us + self._limits.parent_search_ms_max * 1000
-        is_wide = self.tier == 1 or bool(followed.lacking) or self._has_come(widens_us, now_us)
+        is_wide = self.tier == 1 or bool(followed.lacking) or self._is_due(widens_us, now_us)
         reach = self._reach(self._candidates(followed, is_wide), followed.lacking, now_us, False)
         if reach.link is not None:
             self._follow(followed, reach.link)
@@ -243,25 +243,25 @@ class Sources:
             followed.lacking.clear()
             self._pause(followed, now_us)
 
-    def _candidates(self, followed: Followed, is_wide: bool) -> list[str]:
+    def _candidates(self, followed: FollowedShard, is_wide: bool) -> list[str]:
         parents = self._parents
         voters = parents.voters(self.shard_map, followed.replica.shard) if is_wide else []
-        return [*parents.given, *parents.referred, *parents.ancestors, *voters]
+        return [*parents.configured, *parents.referred, *parents.ancestors, *voters]
 
-    def _pause(self, followed: Followed, now_us: int) -> None:
-        wait_us = min(_ASK_AGAIN_US << min(followed.rounds, 16), self._limits.silence_ms_max * 1000)
+    def _pause(self, followed: FollowedShard, now_us: int) -> None:
+        wait_us = min(_RETRY_US << min(followed.rounds, 16), self._limits.silence_ms_max * 1000)
         followed.rounds += 1
         followed.waits_until_us = now_us + wait_us
-        self._has_come(followed.waits_until_us, now_us)
+        self._is_due(followed.waits_until_us, now_us)
 
-    def _follow(self, followed: Followed, link: Uplink) -> None:
+    def _follow(self, followed: FollowedShard, link: Uplink) -> None:
         self._parents.become_child(link)
         self._attach(followed, link)
         if followed.unanswered_since_us is not None:
             followed.unanswered_since_us = None  # The new source's timeout starts with the next proof request.
-            self._ask(followed, link)
+            self._request_proof(followed, link)
 
-    def _attach(self, followed: Followed, link: Uplink) -> None:
+    def _attach(self, followed: FollowedShard, link: Uplink) -> None:
         followed.source, followed.following, followed.stalled_since_us = link, Following.ATTACHING, None
         followed.acknowledged_index = self._post_attach(followed.replica, link)
 
@@ -272,7 +272,7 @@ class Sources:
         self._parents.post(link, Attach(replica.shard, index, replica.last_term, applied_hash, epoch))
         return index
 
-    def _detach(self, followed: Followed, link: Uplink | None) -> None:
+    def _detach(self, followed: FollowedShard, link: Uplink | None) -> None:
         """Send a ``Detach``, unless the host's version predates it.
 
         Such a host stops sending when its window is full.
@@ -280,7 +280,7 @@ class Sources:
         if link is not None and link.level >= HEALING_LEVEL:
             self._parents.post(link, Detach(followed.replica.shard))
 
-    def answered(self, followed: Followed, link: Uplink, reply: AttachReply, now_us: int) -> None:
+    def attach_replied(self, followed: FollowedShard, link: Uplink, reply: AttachReply, now_us: int) -> None:
         """Handle an ``AttachReply`` from the shard's source or from the candidate of its trial."""
         trial = followed.trial
         if trial is not None and link is trial.link:
@@ -288,22 +288,22 @@ class Sources:
         if link is not followed.source or followed.following is Following.DIVERGED:
             return
         following = _FOLLOWING[reply.outcome]
-        if following is not followed.told and following is not Following.STREAMING:
+        if following is not followed.last_logged and following is not Following.STREAMING:
             self.log_event(reply.shard, link, f"{following.value} at index {followed.replica.last_index}")
-        followed.following = followed.told = following
+        followed.following = followed.last_logged = following
         followed.parent_commit_index = max(followed.parent_commit_index, reply.commit_index)
         self.due_us = 0
-        if not followed.is_in_step:
+        if not followed.is_replicating:
             self._end_trial(followed)
-        if followed.loan is not None:
-            followed.loan.index = None if following is Following.COPYING else reply.commit_index
+        if followed.peer_snapshot is not None:
+            followed.peer_snapshot.index = None if following is Following.COPYING else reply.commit_index
         elif following is Following.UNKNOWN:
-            self._lacks(followed, link, now_us)
-        elif followed.is_in_step:
+            self._source_lacks_shard(followed, link, now_us)
+        elif followed.is_replicating:
             followed.searching_since_us, followed.rounds = None, 0
             followed.lacking.clear()
 
-    def _lacks(self, followed: Followed, link: Uplink, now_us: int) -> None:
+    def _source_lacks_shard(self, followed: FollowedShard, link: Uplink, now_us: int) -> None:
         """Handle ``UNKNOWN_SHARD`` from the source.
 
         A learner will soon have every shard, so it is retried for ``parent_lacks_ms_max``. A voter host has only some
@@ -321,18 +321,18 @@ class Sources:
         """Remove a closed link from every shard that used it as a source or candidate."""
         self.due_us = 0
         for followed in self.shards.values():
-            trial, loan = followed.trial, followed.loan
+            trial, peer_snapshot = followed.trial, followed.peer_snapshot
             if trial is not None and link is trial.link:
                 self._drop_candidate(followed, trial)
             if link is followed.source:
                 self._end_trial(followed)
                 followed.source = None
                 if followed.following is not Following.DIVERGED:
-                    followed.following = followed.told = Following.DETACHED
-                if loan is not None:
-                    loan.index = 0
+                    followed.following = followed.last_logged = Following.DETACHED
+                if peer_snapshot is not None:
+                    peer_snapshot.index = 0
 
-    def snapshot_failed(self, followed: Followed, now_us: int) -> None:
+    def snapshot_failed(self, followed: FollowedShard, now_us: int) -> None:
         """Record a snapshot that could not be installed.
 
         The first failure is retried at once. Further failures at the same index back off, whichever host sent the
@@ -347,51 +347,51 @@ class Sources:
 
     # Snapshots from siblings.
 
-    def referred(self, followed: Followed, link: Uplink, endpoint: str) -> None:
+    def referred(self, followed: FollowedShard, link: Uplink, endpoint: str) -> None:
         """Handle the parent's referral to the sibling at ``endpoint``, if the shard is waiting for a snapshot."""
-        if link is followed.source and followed.following is Following.COPYING and followed.loan is None:
+        if link is followed.source and followed.following is Following.COPYING and followed.peer_snapshot is None:
             self.log_event(followed.replica.shard, link, f"taking a copy from {endpoint}")
-            followed.loan, followed.source = PeerSnapshot(link, endpoint), None
+            followed.peer_snapshot, followed.source = PeerSnapshot(link, endpoint), None
             self.due_us = 0
 
-    def _borrow(self, followed: Followed, loan: PeerSnapshot, now_us: int) -> None:
+    def _fetch_from_peer(self, followed: FollowedShard, peer_snapshot: PeerSnapshot, now_us: int) -> None:
         """Attach to the sibling, and return to the parent once the transfer has finished or failed."""
-        if followed.source is None and loan.index is None:
-            reach = self._parents.reach((loan.endpoint,), set(), self._lacks_us, now_us, True)
+        if followed.source is None and peer_snapshot.index is None:
+            reach = self._parents.reach((peer_snapshot.endpoint,), set(), self._lacks_us, now_us, True)
             if reach.link is not None:
                 self._attach(followed, reach.link)
                 return
             if reach.is_pending:
-                self._has_come(reach.due_us, now_us)
+                self._is_due(reach.due_us, now_us)
                 return
-        elif loan.index is None or followed.replica.last_index < loan.index:
+        elif peer_snapshot.index is None or followed.replica.last_index < peer_snapshot.index:
             return  # Take the entries after the snapshot from the sibling too: the parent may have compacted them.
         self._detach(followed, followed.source)
-        followed.loan, followed.source, followed.following = None, None, Following.DETACHED
-        if loan.parent.connection in self._parents.links:
-            self._follow(followed, loan.parent)
+        followed.peer_snapshot, followed.source, followed.following = None, None, Following.DETACHED
+        if peer_snapshot.parent.connection in self._parents.links:
+            self._follow(followed, peer_snapshot.parent)
         else:
             self._search(followed, now_us)
 
     # Proof requests. A source that does not answer them is replaced.
 
-    def asked(self, followed: Followed, number: int, now_us: int) -> None:
+    def proof_requested(self, followed: FollowedShard, number: int, now_us: int) -> None:
         """Send the shard's newest proof request to its source, and to the candidate if the source is not answering."""
-        followed.ask_number, followed.asked_us = number, now_us
+        followed.proof_number, followed.proof_requested_us = number, now_us
         if followed.unanswered_since_us is None:
             followed.unanswered_since_us = now_us
-            self._has_come(now_us + self._hedge_us, now_us)
-        self._ask(followed, followed.source or followed.parent)
-        if followed.trial is not None and followed.trial.motive is SwitchReason.UNANSWERED:
-            self._ask(followed, followed.trial.link)
+            self._is_due(now_us + self._hedge_us, now_us)
+        self._request_proof(followed, followed.source or followed.parent)
+        if followed.trial is not None and followed.trial.reason is SwitchReason.UNANSWERED:
+            self._request_proof(followed, followed.trial.link)
             if not followed.trial.has_proved:
-                self._ask(followed, followed.trial.link, is_probe=True)
+                self._request_proof(followed, followed.trial.link, is_probe=True)
 
-    def _ask(self, followed: Followed, link: Uplink | None, *, is_probe: bool = False) -> None:
+    def _request_proof(self, followed: FollowedShard, link: Uplink | None, *, is_probe: bool = False) -> None:
         if link is not None and link.level >= HEALING_LEVEL:
-            self.asks.append((link.connection, followed.replica.shard, is_probe))
+            self.proof_requests.append((link.connection, followed.replica.shard, is_probe))
 
-    def proved(self, followed: Followed, link: Uplink, number: int, index: Index, now_us: int) -> None:
+    def proof_received(self, followed: FollowedShard, link: Uplink, number: int, index: Index, now_us: int) -> None:
         """Handle a proof from the source or from the candidate.
 
         A candidate qualifies only by answering a probe. It could answer other requests from an earlier proof, without
@@ -400,123 +400,123 @@ class Sources:
         trial = followed.trial
         if link is followed.source:
             if followed.unanswered_since_us is not None and number != PROBE:
-                followed.unanswered_since_us = None if number == followed.ask_number else now_us
+                followed.unanswered_since_us = None if number == followed.proof_number else now_us
             if index > followed.replica.last_index and followed.stalled_since_us is None:
                 followed.stalled_since_us = now_us
-                self._has_come(now_us + self._lacks_us, now_us)
-            if trial is not None and trial.motive is SwitchReason.UNANSWERED:
+                self._is_due(now_us + self._lacks_us, now_us)
+            if trial is not None and trial.reason is SwitchReason.UNANSWERED:
                 self._end_trial(followed)
                 self.due_us = 0
         elif trial is not None and link is trial.link and number == PROBE and not trial.has_proved:
             trial.has_proved = True
-            if trial.motive is SwitchReason.UNANSWERED:
+            if trial.reason is SwitchReason.UNANSWERED:
                 # Give the source a grace period, because all hosts answer in arbitrary order when an election ends. It
                 # grows with the tier, so that a partitioned ancestor switches before its descendants do.
                 trial.due_us = now_us + self._limits.parent_grace_ms * 1000 * self.tier // 2
-                self._ask(followed, followed.source)
+                self._request_proof(followed, followed.source)
             self.due_us = 0
 
     # Switching sources.
 
-    def relieve(self, link: Uplink, now_us: int) -> None:
+    def leave_leader(self, link: Uplink, now_us: int) -> None:
         """Handle a ``LEADS`` referral: try to move the shards on ``link`` to another configured parent.
 
         This is rate-limited, because two leaders could otherwise pass a learner back and forth.
         """
-        if now_us < self._relieves_from_us:
+        if now_us < self._next_leave_us:
             return
-        self._relieves_from_us = now_us + self._limits.parent_return_ms_max * 1000
+        self._next_leave_us = now_us + self._limits.parent_return_ms_max * 1000
         for followed in self.shards.values():
-            if followed.source is link and followed.is_in_step and followed.trial is None:
+            if followed.source is link and followed.is_replicating and followed.trial is None:
                 followed.trial = Trial(SwitchReason.LEADS, now_us, {link.host})
         self.due_us = 0
 
-    def _judge(self, followed: Followed, source: Uplink, now_us: int) -> None:
+    def _check_source(self, followed: FollowedShard, source: Uplink, now_us: int) -> None:
         """Start, continue or end the shard's trial, depending on how its source performs."""
         trial = followed.trial
         is_unanswered = self._is_unanswered(followed, source, now_us)
-        if trial is not None and is_unanswered is not (trial.motive is SwitchReason.UNANSWERED):
+        if trial is not None and is_unanswered is not (trial.reason is SwitchReason.UNANSWERED):
             self._end_trial(followed)
         if followed.trial is None:
-            motive = SwitchReason.UNANSWERED if is_unanswered else self._other_motive(followed, source, now_us)
-            if motive is None:
+            reason = SwitchReason.UNANSWERED if is_unanswered else self._other_reason(followed, source, now_us)
+            if reason is None:
                 return
-            followed.trial = Trial(motive, now_us, {source.host})
-        self._try(followed, followed.trial, source, now_us)
+            followed.trial = Trial(reason, now_us, {source.host})
+        self._advance_trial(followed, followed.trial, source, now_us)
 
-    def _is_unanswered(self, followed: Followed, source: Uplink, now_us: int) -> bool:
-        if now_us - followed.asked_us >= _DOUBT_US_MAX:
+    def _is_unanswered(self, followed: FollowedShard, source: Uplink, now_us: int) -> bool:
+        if now_us - followed.proof_requested_us >= _UNANSWERED_US_MAX:
             followed.unanswered_since_us = None
         since_us = followed.unanswered_since_us
         if since_us is None or source.level < HEALING_LEVEL:
             return False
-        return self._has_come(since_us + self._hedge_us, now_us)
+        return self._is_due(since_us + self._hedge_us, now_us)
 
-    def _other_motive(self, followed: Followed, source: Uplink, now_us: int) -> SwitchReason | None:
-        if not followed.is_in_step:
+    def _other_reason(self, followed: FollowedShard, source: Uplink, now_us: int) -> SwitchReason | None:
+        if not followed.is_replicating:
             return None
         stalled_us = followed.stalled_since_us
-        if stalled_us is not None and self._has_come(stalled_us + self._lacks_us * self.tier, now_us):
+        if stalled_us is not None and self._is_due(stalled_us + self._lacks_us * self.tier, now_us):
             followed.stalled_since_us = None
             if followed.persisted_index >= followed.replica.last_index:  # Otherwise the local disk is the cause.
                 return SwitchReason.STALLED
-        if self._parents.is_given(source):
+        if self._parents.is_configured(source):
             followed.return_us, followed.returns = None, 0
             return None
         if followed.return_us is None:
             wait_ms = self._limits.parent_return_ms_min << min(followed.returns, 16)
             followed.return_us = now_us + min(wait_ms, self._limits.parent_return_ms_max) * 1000
-        if not self._has_come(followed.return_us, now_us):
+        if not self._is_due(followed.return_us, now_us):
             return None
         followed.return_us = None
         followed.returns += 1
-        return SwitchReason.STAND_IN
+        return SwitchReason.FALLBACK
 
-    def _try(self, followed: Followed, trial: Trial, source: Uplink, now_us: int) -> None:
+    def _advance_trial(self, followed: FollowedShard, trial: Trial, source: Uplink, now_us: int) -> None:
         link = trial.link
-        has_won = trial.has_proved and (trial.motive is not SwitchReason.UNANSWERED or now_us >= trial.due_us)
-        if has_won and trial.motive is SwitchReason.UNANSWERED and not trial.is_confirming:
+        has_won = trial.has_proved and (trial.reason is not SwitchReason.UNANSWERED or now_us >= trial.due_us)
+        if has_won and trial.reason is SwitchReason.UNANSWERED and not trial.is_confirming:
             trial.is_confirming, trial.has_proved = True, False
             trial.due_us = now_us + (self._hedge_us << min(trial.rounds, _DOUBLINGS_MAX))
-            self._ask(followed, link, is_probe=True)
+            self._request_proof(followed, link, is_probe=True)
         elif link is not None and has_won and trial.attached_index is None:
             self._parents.become_child(link)
             trial.attached_index = self._post_attach(followed.replica, link)
             trial.due_us = now_us + self._lacks_us
-        if self._has_come(trial.due_us, now_us):
+        if self._is_due(trial.due_us, now_us):
             self._drop_candidate(followed, trial)
             self._try_next(followed, trial, source, now_us)
 
-    def _try_next(self, followed: Followed, trial: Trial, source: Uplink, now_us: int) -> None:
-        is_doubt = trial.motive is SwitchReason.UNANSWERED
+    def _try_next(self, followed: FollowedShard, trial: Trial, source: Uplink, now_us: int) -> None:
+        is_unanswered = trial.reason is SwitchReason.UNANSWERED
         # During an election no learner's proof requests are answered. The delay prevents all of them from connecting to
         # the voter hosts.
         has_lasted = now_us - trial.began_us >= self._lacks_us * (self.tier - 1)
-        is_wide = trial.motive is SwitchReason.STALLED or (is_doubt and has_lasted)
-        endpoints = self._candidates(followed, True) if is_wide else list(self._parents.given)
+        is_wide = trial.reason is SwitchReason.STALLED or (is_unanswered and has_lasted)
+        endpoints = self._candidates(followed, True) if is_wide else list(self._parents.configured)
         reach = self._reach(endpoints, trial.tried, now_us, True)
-        if is_doubt and reach.link is None and not reach.is_pending:
+        if is_unanswered and reach.link is None and not reach.is_pending:
             trial.tried = {source.host}
             reach = self._reach(endpoints, trial.tried, now_us, True)
         if reach.is_pending:
             return
         self.due_us = 0
         link = trial.link = reach.link
-        if is_doubt:
+        if is_unanswered:
             trial.due_us = now_us + (self._hedge_us << min(trial.rounds, _DOUBLINGS_MAX))
             trial.rounds += int(link is not None)
-            self._ask(followed, link)
-            self._ask(followed, link, is_probe=True)
-            self._ask(followed, source)
+            self._request_proof(followed, link)
+            self._request_proof(followed, link, is_probe=True)
+            self._request_proof(followed, source)
         elif link is None:
             followed.trial = None
         else:
             trial.due_us = now_us + self._lacks_us
-            trial.has_proved = followed.ask_number is None or link.level < HEALING_LEVEL
+            trial.has_proved = followed.proof_number is None or link.level < HEALING_LEVEL
             if not trial.has_proved:
-                self._ask(followed, link, is_probe=True)
+                self._request_proof(followed, link, is_probe=True)
 
-    def _candidate_answered(self, followed: Followed, trial: Trial, link: Uplink, reply: AttachReply) -> None:
+    def _candidate_answered(self, followed: FollowedShard, trial: Trial, link: Uplink, reply: AttachReply) -> None:
         """Handle the candidate's ``AttachReply``, and switch to it if it has caught up with this learner.
 
         A switch that needs a snapshot is accepted only if the current source is stalled or does not answer.
@@ -525,21 +525,21 @@ class Sources:
             return
         self.due_us = 0
         is_better = reply.outcome is AttachOutcome.STREAMING or (
-            reply.outcome is AttachOutcome.COPYING and trial.motive in (SwitchReason.UNANSWERED, SwitchReason.STALLED)
+            reply.outcome is AttachOutcome.COPYING and trial.reason in (SwitchReason.UNANSWERED, SwitchReason.STALLED)
         )
         if not is_better or (
-            trial.motive is SwitchReason.STALLED and reply.commit_index <= followed.replica.last_index
+            trial.reason is SwitchReason.STALLED and reply.commit_index <= followed.replica.last_index
         ):
             self._drop_candidate(followed, trial)
             return
         left = followed.source
         assert left is not None, "a trial ends with its source"
-        self.log_event(reply.shard, link, f"left host {left.host}, which {trial.motive.value}")
+        self.log_event(reply.shard, link, f"left host {left.host}, which {trial.reason.value}")
         self._detach(followed, left)
         followed.source, followed.acknowledged_index, followed.trial = link, trial.attached_index, None
         followed.unanswered_since_us = followed.stalled_since_us = None
 
-    def _drop_candidate(self, followed: Followed, trial: Trial) -> None:
+    def _drop_candidate(self, followed: FollowedShard, trial: Trial) -> None:
         if trial.link is not None:
             trial.tried.add(trial.link.host)
             if trial.attached_index is not None:
@@ -547,7 +547,7 @@ class Sources:
         trial.link, trial.attached_index, trial.due_us = None, None, 0
         trial.has_proved = trial.is_confirming = False
 
-    def _end_trial(self, followed: Followed) -> None:
+    def _end_trial(self, followed: FollowedShard) -> None:
         if followed.trial is not None:
             self._drop_candidate(followed, followed.trial)
             followed.trial = None

@@ -11,8 +11,8 @@ from shardraft.tls.authority import CA_KEY, Authority
 def certify_local_cluster(folder: Path, layout: Layout) -> None:
     """Issue new certificates for each host and learner, for ``gateway`` and for ``admin``. An existing CA is reused."""
     authority = Authority(folder) if (folder / CA_KEY).exists() else Authority.create(folder, "dev")
-    for place in layout.nodes:
-        authority.issue(place.name, "learner" if place.tier else "host", host=place.host)
+    for node in layout.nodes:
+        authority.issue(node.name, "learner" if node.tier else "host", host=node.host)
     # The status page needs the admin role for shard sizes and the planner. HTTP clients still get only their own roles.
     authority.issue("gateway", "admin", serves=(LOOPBACK, "::1", "localhost"))
     authority.issue("admin", "admin")

@@ -59,9 +59,9 @@ class Fork:
             poller = new_poll()
             poller.register(self.status, READABLE)
             if poller.poll(None if seconds is None else seconds * 1000):
-                told = os.read(self.status, _NUMBER.size)
+                data = os.read(self.status, _NUMBER.size)
                 # End of file means that the server died, so the real exit code is unknown.
-                self._returncode = _NUMBER.unpack(told)[0] if told else 1
+                self._returncode = _NUMBER.unpack(data)[0] if data else 1
         return self._returncode
 
     def send_signal(self, number: int) -> None:
@@ -151,7 +151,7 @@ def _serve() -> list[str]:
         if woken in select.select([requests.fileno(), woken], [], [])[0]:
             os.read(woken, 4096)
             while statuses and (ended := os.waitpid(-1, os.WNOHANG))[0]:
-                _tell(statuses[ended[0]], os.waitstatus_to_exitcode(ended[1]))
+                _send_number(statuses[ended[0]], os.waitstatus_to_exitcode(ended[1]))
                 os.close(statuses.pop(ended[0]))
             continue
         command, descriptors = _receive(requests)
@@ -173,7 +173,7 @@ def _serve() -> list[str]:
         statuses[pid] = status
         for descriptor in (stdin, output, *inherited):
             os.close(descriptor)
-        _tell(status, pid)
+        _send_number(status, pid)
 
 
 def _receive(requests: socket.socket) -> tuple[list[str], list[int]]:
@@ -202,12 +202,12 @@ def _preload() -> None:
     gc.enable()
 
 
-def _tell(status: int, number: int) -> None:
+def _send_number(status: int, number: int) -> None:
     with suppress(BrokenPipeError):
         os.write(status, _NUMBER.pack(number))
 
 
-def _become(command: list[str]) -> NoReturn:
+def _run_in_child(command: list[str]) -> NoReturn:
     if not _is_ours(command):
         os.execvp(command[0], command)
     _set_title(command)
@@ -228,4 +228,4 @@ def _set_title(command: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    _become(_serve())
+    _run_in_child(_serve())

@@ -26,7 +26,7 @@ from shardraft.types import NO_HOST, Endpoint, HostId
 
 FORMAT_VERSION: Final = 1
 LOOPBACK: Final = "127.0.0.1"
-ASK_SECONDS_MAX: Final = 2.0
+STATUS_SECONDS_MAX: Final = 2.0
 """The timeout of one status request while waiting for a cluster to become ready."""
 FREE_PORTS: Final = range(20_000, 32_000)
 """Below the kernel's ephemeral range, where an outgoing connection could occupy a port before the next start."""
@@ -62,16 +62,16 @@ class Layout:
 
     def parents_of(self, learner: LocalNode) -> tuple[Endpoint, ...]:
         """Return the parent addresses for ``learner``: its own parent first, then the other nodes of that tier."""
-        above = [place for place in self.nodes if place.tier == learner.tier - 1]
-        above.sort(key=lambda place: place.host != learner.parent)
-        return tuple(place.endpoint for place in above)
+        above = [node for node in self.nodes if node.tier == learner.tier - 1]
+        above.sort(key=lambda node: node.host != learner.parent)
+        return tuple(node.endpoint for node in above)
 
-    def command_of(self, place: LocalNode, data_dir: Path) -> tuple[str, ...]:
+    def command_of(self, node: LocalNode, data_dir: Path) -> tuple[str, ...]:
         """Return the command line that runs one host or learner, with its data below ``data_dir``."""
-        command = [*SHARDRAFT, "learner" if place.tier else "host", "--exit-with-parent", "--id", str(place.host)]
-        command += ["--listen", str(place.endpoint), "--data-dir", str(data_dir / place.name)]
-        if place.tier:
-            return (*command, "--parent", ",".join(map(str, self.parents_of(place))))
+        command = [*SHARDRAFT, "learner" if node.tier else "host", "--exit-with-parent", "--id", str(node.host)]
+        command += ["--listen", str(node.endpoint), "--data-dir", str(data_dir / node.name)]
+        if node.tier:
+            return (*command, "--parent", ",".join(map(str, self.parents_of(node))))
         command += ["--shards", str(self.shards), "--partitioning", self.partitioning, "--cluster", self.cluster_token]
         for peer in self.hosts:
             command += ["--peer", f"{peer.host}={peer.endpoint}"]
@@ -94,24 +94,24 @@ DEFAULT_SHARDS: Final = 8
 DEFAULT_LEARNERS: Final = (2, 2)
 
 
-def settle(data_dir: Path, wish: LayoutOptions) -> Layout:
+def ensure_layout(data_dir: Path, requested: LayoutOptions) -> Layout:
     """Load the layout of the cluster in ``data_dir``, or create one from ``requested``, and persist any change.
 
     The learners may change between starts, but hosts, shards, partitioning and ports are fixed at creation. Raises
     ``click.UsageError``, and persists nothing, if one of those differs or a port is in use.
     """
     path = data_dir / "cluster.json"
-    kept = _load(path) if path.exists() else None
-    layout = _make(wish) if kept is None else _adapt(kept, wish, data_dir)
+    stored = _load(path) if path.exists() else None
+    layout = _make(requested) if stored is None else _adapt(stored, requested, data_dir)
     _check_ports(layout)
-    if layout != kept:
+    if layout != stored:
         _save(path, layout)
     return layout
 
 
-def check_layout_options(wish: LayoutOptions) -> None:
+def check_layout_options(requested: LayoutOptions) -> None:
     """Raise ``click.UsageError`` if a new cluster would need a port that is taken."""
-    _check_ports(_make(wish))
+    _check_ports(_make(requested))
 
 
 def parts_of(data_dir: Path) -> set[Path]:
@@ -134,39 +134,39 @@ def remove(parts: set[Path]) -> None:
 
 
 def _check_ports(layout: Layout) -> None:
-    for place in layout.nodes:
-        if not port_is_free(place.endpoint.port):
-            raise click.UsageError(
-                f"{place.name} needs the address {place.endpoint}, but another program listens there"
-            )
+    for node in layout.nodes:
+        if not port_is_free(node.endpoint.port):
+            raise click.UsageError(f"{node.name} needs the address {node.endpoint}, but another program listens there")
 
 
-def _make(wish: LayoutOptions) -> Layout:
-    ports = iter(range(wish.port, 65_536)) if wish.port is not None else free_ports(())
-    count = wish.hosts or DEFAULT_HOSTS
+def _make(requested: LayoutOptions) -> Layout:
+    ports = iter(range(requested.port, 65_536)) if requested.port is not None else free_ports(())
+    count = requested.hosts or DEFAULT_HOSTS
     hosts = tuple(LocalNode(number, 0, NO_HOST, Endpoint(LOOPBACK, next(ports))) for number in range(1, count + 1))
-    counts = DEFAULT_LEARNERS if wish.learners is None else wish.learners
+    counts = DEFAULT_LEARNERS if requested.learners is None else requested.learners
     learners = _learners(counts, hosts, {}, ports)
-    return Layout(wish.shards or DEFAULT_SHARDS, secrets.token_hex(8), hosts, learners, wish.partitioning or "hash")
+    return Layout(
+        requested.shards or DEFAULT_SHARDS, secrets.token_hex(8), hosts, learners, requested.partitioning or "hash"
+    )
 
 
-def _adapt(kept: Layout, wish: LayoutOptions, data_dir: Path) -> Layout:
-    for what, asked, made in (
-        ("--hosts", wish.hosts, len(kept.hosts)),
-        ("--shards", wish.shards, kept.shards),
-        ("--partitioning", wish.partitioning, kept.partitioning),
-        ("--port", wish.port, kept.hosts[0].endpoint.port),
+def _adapt(stored: Layout, requested: LayoutOptions, data_dir: Path) -> Layout:
+    for what, wanted, made in (
+        ("--hosts", requested.hosts, len(stored.hosts)),
+        ("--shards", requested.shards, stored.shards),
+        ("--partitioning", requested.partitioning, stored.partitioning),
+        ("--port", requested.port, stored.hosts[0].endpoint.port),
     ):
-        if asked is not None and asked != made:
+        if wanted is not None and wanted != made:
             raise click.UsageError(
                 f"the cluster in {data_dir} was made with {what} {made}; give another --data-dir, "
                 "or --fresh to delete its data"
             )
-    if wish.learners is None:
-        return kept
-    known = {place.host: place.endpoint for place in kept.learners}
-    ports = free_ports([place.endpoint.port for place in kept.nodes])
-    return attrs.evolve(kept, learners=_learners(wish.learners, kept.hosts, known, ports))
+    if requested.learners is None:
+        return stored
+    known = {node.host: node.endpoint for node in stored.learners}
+    ports = free_ports([node.endpoint.port for node in stored.nodes])
+    return attrs.evolve(stored, learners=_learners(requested.learners, stored.hosts, known, ports))
 
 
 def _learners(
@@ -189,7 +189,7 @@ def _learners(
     return tuple(learners)
 
 
-def all_work(layout: Layout, replies: Sequence[StatusReply]) -> bool:
+def is_cluster_ready(layout: Layout, replies: Sequence[StatusReply]) -> bool:
     """Returns whether the status ``replies`` show that the cluster is ready.
 
     Every process must have replied and caught up with its leaders, every shard must have a leader, and the feature
@@ -199,12 +199,12 @@ def all_work(layout: Layout, replies: Sequence[StatusReply]) -> bool:
     following = {learner.host for learner in view.learners if learner.lag_entries == 0}
     level = min((min(host.level.known, host.level.hold) for host in view.hosts), default=0)
     return (
-        {place.host for place in layout.hosts} == {host.host for host in view.hosts}
+        {node.host for node in layout.hosts} == {host.host for host in view.hosts}
         and view.all_led
         and all(host.level.in_use >= level for host in view.hosts)
         and len(view.shards) >= layout.shards  # Splits add shards.
         and all(entries == 0 for shard in view.shards for _, entries in shard.behind)
-        and {place.host for place in layout.learners} <= following
+        and {node.host for node in layout.learners} <= following
     )
 
 
@@ -248,10 +248,10 @@ def _save(path: Path, layout: Layout) -> None:
         "shards": layout.shards,
         "partitioning": layout.partitioning,
         "cluster": layout.cluster_token,
-        "hosts": [{"id": place.host, "endpoint": str(place.endpoint)} for place in layout.hosts],
+        "hosts": [{"id": node.host, "endpoint": str(node.endpoint)} for node in layout.hosts],
         "learners": [
-            {"id": place.host, "tier": place.tier, "parent": place.parent, "endpoint": str(place.endpoint)}
-            for place in layout.learners
+            {"id": node.host, "tier": node.tier, "parent": node.parent, "endpoint": str(node.endpoint)}
+            for node in layout.learners
         ],
     }
     write_atomically(path, json.dumps(value, indent=2) + "\n")
@@ -266,13 +266,13 @@ def _load(path: Path) -> Layout:
         return Layout(
             int(value["shards"]),
             str(value["cluster"]),
-            tuple(_place(each, 0) for each in value["hosts"]),
-            tuple(_place(each, int(each["tier"])) for each in value["learners"]),
+            tuple(_node_of(each, 0) for each in value["hosts"]),
+            tuple(_node_of(each, int(each["tier"])) for each in value["learners"]),
             str(value.get("partitioning", "hash")),
         )
     except (ValueError, KeyError, TypeError):
         raise click.UsageError(f"{path} is damaged; restore it, or remove {path.parent} to give up its data") from None
 
 
-def _place(value: dict[str, Any], tier: int) -> LocalNode:
+def _node_of(value: dict[str, Any], tier: int) -> LocalNode:
     return LocalNode(int(value["id"]), tier, int(value.get("parent", NO_HOST)), Endpoint.of(value["endpoint"]))

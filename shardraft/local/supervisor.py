@@ -60,7 +60,7 @@ class Child:
         self.command = command
         self.pid = 0
         self.last_line = ""
-        self.quick_deaths = 0
+        self.early_exits = 0
         """The number of consecutive runs that ended within ``STEADY_SECONDS``."""
         self.process: Fork | None = None
         self.ended = trio.Event()
@@ -88,16 +88,16 @@ class Supervisor:
         *,
         lock: int,
         restart: bool,
-        say: Callable[[str], None],
+        print_line: Callable[[str], None],
         changed: Callable[[], None],
     ) -> None:
         self.children = {command.name: Child(command) for command in commands}
         self._lock = lock
         self._restart = restart
-        self._say = say
+        self._print_line = print_line
         self._changed = changed
         self._stopping = False
-        self.alarming: tuple[str, ...] = LEVELS[3:]
+        self.echoed_levels: tuple[str, ...] = LEVELS[3:]
         """The log levels whose lines are also passed to ``print_line``.
 
         Every line is written to the child's log file.
@@ -109,19 +109,19 @@ class Supervisor:
             for child in self.children.values():
                 nursery.start_soon(self._keep_running, child)
 
-    def deaths_before_use(self) -> Child | None:
+    def find_failed_child(self) -> Child | None:
         """Return a child that cannot start, or None.
 
         That is a child with five early exits in a row, or with one if restarts are disabled.
         """
         allowed = 4 if self._restart else 0
-        return next((child for child in self.children.values() if child.quick_deaths > allowed), None)
+        return next((child for child in self.children.values() if child.early_exits > allowed), None)
 
     async def stop(self) -> bool:
         """Send SIGTERM to all children, and kill any that have not exited in time. Returns whether none was killed."""
         self._stopping = True
         # Hide warnings: children are expected to lose their connections as their peers stop.
-        self.alarming = LEVELS[3:]
+        self.echoed_levels = LEVELS[3:]
         for child in self.children.values():
             child.send_signal(signal.SIGTERM)
         with trio.move_on_after(STOP_SECONDS_MAX):
@@ -130,13 +130,13 @@ class Supervisor:
                     await child.ended.wait()
         slow = [child for child in self.children.values() if child.runs]
         for child in slow:
-            self._say(f"{child.name} (pid {child.pid}) did not stop within {STOP_SECONDS_MAX:.0f} s; killing it")
+            self._print_line(f"{child.name} (pid {child.pid}) did not stop within {STOP_SECONDS_MAX:.0f} s; killing it")
             child.send_signal(signal.SIGKILL)
         return not slow
 
     async def _keep_running(self, child: Child) -> None:
         if child.command.after:
-            await someone_listens(child.command.after)
+            await wait_for_listener(child.command.after)
         back_off = BACK_OFF_SECONDS
         while not self._stopping:
             started = time.monotonic()
@@ -144,10 +144,10 @@ class Supervisor:
             if self._stopping:
                 return
             steady = time.monotonic() - started >= STEADY_SECONDS
-            child.quick_deaths = 0 if steady else child.quick_deaths + 1
+            child.early_exits = 0 if steady else child.early_exits + 1
             back_off = BACK_OFF_SECONDS if steady else min(2 * back_off, BACK_OFF_SECONDS_MAX)
             what_next = f"starting it again in {back_off:.1f} s" if self._restart else "not restarting it"
-            self._say(f"{child.name} (pid {child.pid}) {ending_of(code)}; {what_next}")
+            self._print_line(f"{child.name} (pid {child.pid}) {describe_exit(code)}; {what_next}")
             child.pid = 0
             if not self._restart:
                 return
@@ -182,17 +182,17 @@ class Supervisor:
                 if len(rest) > LINE_BYTES_MAX:
                     lines, rest = [*lines, rest], b""
                 for line in lines:
-                    self._heard(child, line.decode("utf-8", "replace").rstrip())
+                    self._handle_line(child, line.decode("utf-8", "replace").rstrip())
             if rest:
-                self._heard(child, rest.decode("utf-8", "replace"))
+                self._handle_line(child, rest.decode("utf-8", "replace"))
 
-    def _heard(self, child: Child, line: str) -> None:
+    def _handle_line(self, child: Child, line: str) -> None:
         if not line:
             return
         child.last_line = line
         level = level_of(line)
-        if level in self.alarming:
-            self._say(f"{child.name}: {line}")
+        if level in self.echoed_levels:
+            self._print_line(f"{child.name}: {line}")
 
 
 def level_of(line: str) -> str:
@@ -207,7 +207,7 @@ def level_of(line: str) -> str:
     return next((word.strip(":") for word in words if word.strip(":") in LEVELS), "")
 
 
-def ending_of(code: int) -> str:
+def describe_exit(code: int) -> str:
     """Describe an exit code in words. A negative code is a signal."""
     if code >= 0:
         return f"ended with exit code {code}"
@@ -225,7 +225,7 @@ def open_log(path: Path) -> IO[bytes]:
     return open(path, "ab", buffering=0)
 
 
-async def someone_listens(endpoints: Sequence[Endpoint]) -> None:
+async def wait_for_listener(endpoints: Sequence[Endpoint]) -> None:
     """Wait until one of these local endpoints is listening, for at most ``AFTER_SECONDS_MAX``."""
     ports = {endpoint.port for endpoint in endpoints}
     with trio.move_on_after(AFTER_SECONDS_MAX):

@@ -7,7 +7,7 @@ def crc32(data: bytes | bytearray | memoryview, value: int = 0, start: int = 0, 
 def tag_crc16(key: bytes, /) -> int: ...
 def mix(value: int, number: int, /) -> int: ...
 def put_records(
-    held: dict[bytes, bytes | None], keys: Sequence[bytes], values: Sequence[bytes], first_number: int, /
+    buffer: dict[bytes, bytes | None], keys: Sequence[bytes], values: Sequence[bytes], first_number: int, /
 ) -> tuple[int, int]: ...
 def open_record(key: bytes, record: bytes, /) -> tuple[int, bytes] | None: ...
 def is_all(data: bytes, byte: int, /) -> bool: ...
@@ -22,7 +22,7 @@ def pack_leaves(
     prefix: bytes,
     keys: tuple[bytes, ...],
     records: tuple[bytes | None, ...],
-    places: bytes,
+    indexes: bytes,
     start: int,
     leaf_bytes_max: int,
     bytes_max: int,

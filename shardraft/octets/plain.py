@@ -144,15 +144,15 @@ def pack_columns(fields: int, columns: dict[int, Any], /) -> bytes:
     pointers = [0] * fields
     parts: list[bytes] = []
     words = fields
-    for place, column in columns.items():
+    for index, column in columns.items():
         if type(column) not in (bytes, list, tuple):
             raise TypeError(f"a column is bytes, or a list or tuple of them, not {type(column).__name__}")
-        if not 0 <= place < fields:
+        if not 0 <= index < fields:
             raise ValueError("a column for which there is no field")
         if len(column) >= 1 << 29 or words >= 1 << 29:
             raise OverflowError("columns that are too large for a message")
         kind, content = (IN_BYTES, column) if type(column) is bytes else (OF_POINTERS, pack_items(column))
-        pointers[place] = len(column) << _SIZE_BITS | kind << 32 | (words - place - 1) << 2 | _LIST
+        pointers[index] = len(column) << _SIZE_BITS | kind << 32 | (words - index - 1) << 2 | _LIST
         parts += (content, _PADDING[-len(content) & 7])
         words += (len(content) + 7) >> 3
     head = _TABLE.pack(0, 1 + words, 0, fields << 16)
@@ -182,11 +182,11 @@ def take_columns(message: bytes, kinds: bytes, start: int = 0, /) -> tuple[Any, 
         return None
     columns: list[Any] = []
     left = len(message)
-    for place, kind in enumerate(kinds):
+    for index, kind in enumerate(kinds):
         if kind not in (IN_BYTES, OF_POINTERS):
             columns.append(None)
             continue
-        taken = _take_column(message, begin + 8 * place, end, kind)
+        taken = _take_column(message, begin + 8 * index, end, kind)
         if taken is None or taken[1] > left:
             return None
         columns.append(taken[0])
@@ -213,7 +213,7 @@ def _take_column(message: bytes, at: int, pointers_end: int, kind: int) -> tuple
 
 
 def put_records(
-    held: dict[bytes, bytes | None], keys: Sequence[bytes], values: Sequence[bytes], first_number: int, /
+    buffer: dict[bytes, bytes | None], keys: Sequence[bytes], values: Sequence[bytes], first_number: int, /
 ) -> tuple[int, int]:
     """Store a record of each value under its key in ``buffer``.
 
@@ -237,11 +237,11 @@ def put_records(
     changes: dict[bytes, bytes | None] = dict(zip(keys, records, strict=True))
     more_bytes = _bytes_of(changes)
     more_keys = len(changes)
-    if not held.keys().isdisjoint(changes):
-        known = {key: held[key] for key in changes if key in held}
+    if not buffer.keys().isdisjoint(changes):
+        known = {key: buffer[key] for key in changes if key in buffer}
         more_bytes -= _bytes_of(known)
         more_keys -= len(known)
-    held.update(changes)
+    buffer.update(changes)
     return more_keys, more_bytes
 
 
@@ -288,7 +288,7 @@ def pack_leaves(
     prefix: bytes,
     keys: tuple[bytes, ...],
     records: tuple[bytes | None, ...],
-    places: bytes,
+    indexes: bytes,
     start: int,
     leaf_bytes_max: int,
     bytes_max: int,
@@ -307,16 +307,16 @@ def pack_leaves(
     Raises ``ValueError`` for columns of different lengths, ``TypeError`` for a key or record that is not ``bytes``, and
     ``OverflowError`` for a row of 2 GiB or more.
     """
-    if len(records) != len(keys) or len(places) != 4 * len(keys) or start < 0:
+    if len(records) != len(keys) or len(indexes) != 4 * len(keys) or start < 0:
         raise ValueError("each key has a record and a place in the order")
-    order = memoryview(places).cast("I")
+    order = memoryview(indexes).cast("I")
     leaves: list[tuple[bytes, bytes]] = []
     while start < len(order) and bytes_max > 0:
         ends: list[bytes] = []
         content: list[bytes] = []
         last, at, size = b"", 0, _HALF.size
-        for place in order[start:]:
-            key, record = prefix + keys[place], records[place] or b""
+        for index in order[start:]:
+            key, record = prefix + keys[index], records[index] or b""
             more = _ENDS.size + len(key) + len(record)
             if ends and size + more > leaf_bytes_max:
                 break

@@ -16,13 +16,13 @@ from shardraft.placement.planner import Action, Step, plan
 from shardraft.placement.reshaping import split_boundary
 from shardraft.placement.splits import finishing_request, starting_request
 from shardraft.placement.state import DOUBLINGS_MAX, ClusterState, ShardState, state_of
-from shardraft.requests.placement import FailedMove, HostReport, MoveRequest, map_to_tell
+from shardraft.requests.placement import FailedMove, HostReport, MoveRequest, map_to_push
 from shardraft.requests.splits import RecordSplitRequest, SplitRequest
-from shardraft.shards.marks import gist
+from shardraft.shards.marks import without_remaining_time
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, Index, ShardId
 
-ANSWER_MS_MAX: Final = 2_000
+REPLY_MS_MAX: Final = 2_000
 """A host that takes longer than this to reply to the coordinator is left out of the round."""
 _INSTALLED_BYTES_PER_MS: Final = 2_000
 """The assumed speed of a slow disk.
@@ -85,12 +85,12 @@ class Coordinator:
         """
         self._targets: dict[ShardId, HostId] = {}
         """The target of each requested leadership transfer whose outcome is not known yet."""
-        self._passed_over: dict[HostId, tuple[int, int]] = {}
+        self._transfer_backoffs: dict[HostId, tuple[int, int]] = {}
         """For each target of a failed leadership transfer: its backoff in ms, and the time in us when the
         backoff ends.
         """
 
-    def setbacks(self, now_us: int) -> tuple[FailedMove, ...]:
+    def failed_moves(self, now_us: int) -> tuple[FailedMove, ...]:
         """Return the failed moves that have not expired. The host report includes them, for the next coordinator."""
         every = [
             FailedMove(host, times, max(0, now_us - at_us) // 1000) for host, (times, at_us) in self._failed.items()
@@ -100,7 +100,7 @@ class Coordinator:
     def decide(self, replies: Sequence[HostReport], now_us: int) -> Decision:
         """Decide what to do, given the host reports of one round. There must be at least one report."""
         replies = sorted(replies, key=lambda reply: (reply.host != self._host, reply.host))
-        state, shard_map = state_of(replies), map_to_tell(replies)
+        state, shard_map = state_of(replies), map_to_push(replies)
         if state.steward != self._host:
             self._targets.clear()
             return Decision(shard_map, self.idle_poll_ms if replies[0].host == self._host else self._config.poll_ms)
@@ -111,16 +111,16 @@ class Coordinator:
         moves = tuple(_move(step, shards[step.shard]) for step in steps if step.action in _MOVES)
         for move in moves:
             if move.step.action is Action.GIVE_UP:
-                self._blame(state, shards[move.step.shard], now_us)
+                self._record_failure(state, shards[move.step.shard], now_us)
             elif move.step.action is Action.LEAD:
                 self._targets[move.step.shard] = move.step.add[0]
         waits = tuple(step for step in steps if step.action is Action.WAIT)
         new_split = next((step for step in steps if step.action is Action.SPLIT), None)
         request: RecordSplitRequest | SplitRequest | None
         if new_split is None:
-            request = finishing_request(replies, ANSWER_MS_MAX)
+            request = finishing_request(replies, REPLY_MS_MAX)
         else:
-            request = starting_request(replies, new_split.shard, split_boundary(shards[new_split.shard]), ANSWER_MS_MAX)
+            request = starting_request(replies, new_split.shard, split_boundary(shards[new_split.shard]), REPLY_MS_MAX)
         leader = NO_HOST if request is None else shards[request.shard].leader
         splits = ((leader, request),) if leader and request is not None else ()
         pause_ms = self._config.poll_ms if moves or splits else self._pause_ms(state)
@@ -161,19 +161,21 @@ class Coordinator:
         over = [each for each in state.shards if each.leader and self._targets.get(each.shard, each.heir) != each.heir]
         for shard in over:
             target = self._targets.pop(shard.shard)
-            wait_ms, until_us = self._passed_over.get(target, (2 * config.poll_ms, 0))
+            wait_ms, until_us = self._transfer_backoffs.get(target, (2 * config.poll_ms, 0))
             if shard.leader == target:
-                self._passed_over.pop(target, None)
+                self._transfer_backoffs.pop(target, None)
             elif now_us >= until_us:
                 wait_ms = min(4 * wait_ms, config.target_backoff_ms)
-                self._passed_over[target] = wait_ms, now_us + wait_ms * 1000
+                self._transfer_backoffs[target] = wait_ms, now_us + wait_ms * 1000
         hosts = {
-            host: attrs.evolve(each, passed_over_ms=max(0, self._passed_over.get(host, (0, 0))[1] - now_us) // 1000)
+            host: attrs.evolve(
+                each, passed_over_ms=max(0, self._transfer_backoffs.get(host, (0, 0))[1] - now_us) // 1000
+            )
             for host, each in state.hosts.items()
         }
         return attrs.evolve(state, hosts=hosts)
 
-    def _blame(self, state: ClusterState, shard: ShardState, now_us: int) -> None:
+    def _record_failure(self, state: ClusterState, shard: ShardState, now_us: int) -> None:
         for host in shard.stalled or shard.staging:
             if not state.hosts[host].avoided_ms:
                 self._failed = {**self._failed, host: (state.hosts[host].failures + 1, now_us)}
@@ -200,9 +202,9 @@ class Coordinator:
 
 def _move(step: Step, shard: ShardState) -> Move:
     if step.action is Action.LEAD:
-        request = MoveRequest(1, shard.shard, ANSWER_MS_MAX, shard.membership_index, lead=step.add[0])
+        request = MoveRequest(1, shard.shard, REPLY_MS_MAX, shard.membership_index, lead=step.add[0])
     else:
-        request = MoveRequest(1, shard.shard, ANSWER_MS_MAX, shard.membership_index, step.add, step.remove)
+        request = MoveRequest(1, shard.shard, REPLY_MS_MAX, shard.membership_index, step.add, step.remove)
     return Move(step, shard.leader, request)
 
 
@@ -211,7 +213,9 @@ def _is_behind(reply: HostReport, shard_map: ShardMap) -> bool:
     own = reply.shard_map
     if own.epoch < shard_map.epoch:
         return True
-    if gist(own.marks) != gist(shard_map.marks) or any(own.host_by_id(each.host) is None for each in shard_map.hosts):
+    if without_remaining_time(own.marks) != without_remaining_time(shard_map.marks) or any(
+        own.host_by_id(each.host) is None for each in shard_map.hosts
+    ):
         return True
     elsewhere = {each.shard: each.membership for each in shard_map.shards if not each.membership.replica_on(reply.host)}
     is_left_over = any(report.shard in elsewhere for report in reply.replicas)

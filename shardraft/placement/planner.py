@@ -20,7 +20,7 @@ from shardraft.types import NO_HOST, HostId, ShardId
 
 VOTERS: Final = 3
 """A shard with fewer voters than this is grown to this number."""
-UNEVEN: Final = 2
+IMBALANCE_MIN: Final = 2
 """The smallest difference in replica or leader counts that is rebalanced.
 
 With a difference of 1, a move would only reverse the imbalance.
@@ -80,12 +80,12 @@ def hosts_needed(state: ClusterState) -> int:
 def admitted_drains(state: ClusterState) -> set[HostId]:
     """Return the hosts whose drain may proceed. Drains are admitted oldest first, while enough live hosts remain."""
     staying = {host for host in state.hosts if not state.is_dead(host)}
-    going = set()
+    draining = set()
     for _, host in sorted((each.drain, each.host) for each in state.hosts.values() if each.drain):
         if len(staying - {host}) >= hosts_needed(state):
             staying.discard(host)
-            going.add(host)
-    return going
+            draining.add(host)
+    return draining
 
 
 class _Draft:
@@ -94,20 +94,20 @@ class _Draft:
     def __init__(self, state: ClusterState) -> None:
         self.state = state
         self.steps: list[Step] = []
-        self.going = admitted_drains(state)
-        self.staying = [host for host in state.hosts if host not in self.going and not state.is_dead(host)]
+        self.draining = admitted_drains(state)
+        self.staying = [host for host in state.hosts if host not in self.draining and not state.is_dead(host)]
         """The hosts that are neither draining nor dead."""
-        self.well = [host for host in self.staying if state.hosts[host].answers and not state.hosts[host].away_ms]
+        self.available = [host for host in self.staying if state.hosts[host].answers and not state.hosts[host].away_ms]
         """The staying hosts that are reachable and not in maintenance."""
-        self.starting = [host for host in self.well if state.hosts[host].uptime_ms < state.config.settle_ms]
+        self.starting = [host for host in self.available if state.hosts[host].uptime_ms < state.config.settle_ms]
         self.free_bytes = {host: each.free_bytes for host, each in state.hosts.items()}
-        self.holds: Counter[HostId] = Counter()
+        self.replica_counts: Counter[HostId] = Counter()
         self.held_bytes: Counter[HostId] = Counter()
         self.snapshots: Counter[HostId] = Counter()
         """The number of snapshot transfers that each host sends or receives."""
         for shard in state.shards:
             for host in shard.hosts - shard.staging.keys():
-                self.holds[host] += 1
+                self.replica_counts[host] += 1
                 self.held_bytes[host] += shard.size_bytes
             self.count(shard, shard.staging, shard.leaving)
             self.snapshots.update(shard.sources or [shard.leader] * bool(shard.staging))
@@ -115,7 +115,7 @@ class _Draft:
     def count(self, shard: ShardState, add: Iterable[HostId], remove: Iterable[HostId]) -> None:
         for hosts, sign in ((add, 1), (remove, -1)):
             for host in hosts:
-                self.holds[host] += sign
+                self.replica_counts[host] += sign
                 self.held_bytes[host] += sign * shard.size_bytes
                 self.free_bytes[host] -= sign * shard.size_bytes
                 self.snapshots[host] += sign > 0
@@ -136,7 +136,7 @@ class _Draft:
     def has_space(self, host: HostId, size_bytes: int = 0) -> bool:
         return self.free_bytes[host] - size_bytes >= self._reserve_bytes(host)
 
-    def is_short(self, host: HostId) -> bool:
+    def is_low_on_space(self, host: HostId) -> bool:
         """Returns whether the host is so low on disk space that replicas must move off it.
 
         The threshold is half that of ``has_space``. Between the two, a host neither gains nor sheds replicas for its
@@ -144,7 +144,7 @@ class _Draft:
         """
         return self.state.hosts[host].answers and self.free_bytes[host] < self._reserve_bytes(host) // 2
 
-    def follows(self, shard: ShardState, host: HostId) -> bool:
+    def is_active(self, shard: ShardState, host: HostId) -> bool:
         """Returns whether the replica on ``host`` is running, reachable and in contact with its leader."""
         is_heard = shard.silent_ms.get(host, 0) <= self.state.config.suspect_after_ms
         has_replica = host not in shard.stopped and host not in shard.unreported
@@ -157,7 +157,9 @@ class _Replicas:
     def __init__(self, draft: _Draft) -> None:
         state = self._state = draft.state
         self._draft = draft
-        self._ready = [host for host in draft.well if host not in draft.starting and not state.hosts[host].avoided_ms]
+        self._ready = [
+            host for host in draft.available if host not in draft.starting and not state.hosts[host].avoided_ms
+        ]
         """The hosts that may receive a new replica."""
         self._open = {shard.shard: shard for shard in state.shards if shard.leader and not shard.is_changing}
         """The shards that can still get a membership change in this plan."""
@@ -165,7 +167,7 @@ class _Replicas:
     def plan(self) -> None:
         self._explain_hosts()
         for shard in self._state.shards:
-            self._watch(shard)
+            self._check_change(shard)
         for rule in (self._shrink, self._repair, self._drain, self._free_space):
             for shard in list(self._open.values()):
                 rule(shard)
@@ -176,14 +178,14 @@ class _Replicas:
         for rule in (self._grow, self._keep_together, self._separate):
             for shard in list(self._open.values()):
                 rule(shard)
-        while self._even_out():
+        while self._rebalance():
             pass
 
     def _explain_hosts(self) -> None:
         draft, state = self._draft, self._state
-        most = max(draft.holds.values())
+        most = max(draft.replica_counts.values())
         for host, each in state.hosts.items():
-            if each.drain and not each.is_lost and host not in draft.going:
+            if each.drain and not each.is_lost and host not in draft.draining:
                 draft.wait(0, host, f"draining host {host} would leave fewer than {hosts_needed(state)} live hosts")
             elif host not in draft.staying:
                 continue
@@ -194,13 +196,15 @@ class _Replicas:
                 draft.wait(0, host, f"host {host} is unreachable: it will be considered dead in {left}")
             elif each.avoided_ms:
                 draft.wait(0, host, f"host {host} did not take a replica: it gets none for {in_words(each.avoided_ms)}")
-            elif host in draft.starting and (not draft.holds[host] or most - draft.holds[host] >= UNEVEN):
+            elif host in draft.starting and (
+                not draft.replica_counts[host] or most - draft.replica_counts[host] >= IMBALANCE_MIN
+            ):
                 left = in_words(state.config.settle_ms - each.uptime_ms)
                 draft.wait(0, host, f"host {host} has just started: it gets no replicas for {left}")
-            elif not draft.has_space(host) and most - draft.holds[host] >= UNEVEN:
+            elif not draft.has_space(host) and most - draft.replica_counts[host] >= IMBALANCE_MIN:
                 draft.wait(0, host, f"host {host} has too little disk space for replicas (free_bytes_min)")
 
-    def _watch(self, shard: ShardState) -> None:
+    def _check_change(self, shard: ShardState) -> None:
         """Abort the shard's membership change if it has stalled, or record why the shard waits.
 
         A shard can have only one change at a time, so a stalled change would block all others.
@@ -224,13 +228,15 @@ class _Replicas:
     def _shrink(self, shard: ShardState) -> None:
         """Reduce the number of voters if it is above three and a drain leaves too few hosts for them."""
         draft = self._draft
-        if len(shard.voters) <= max(VOTERS, len(draft.staying)) or draft.going.isdisjoint(shard.voters):
+        if len(shard.voters) <= max(VOTERS, len(draft.staying)) or draft.draining.isdisjoint(shard.voters):
             return
-        stay = [host for host in shard.voters if host not in draft.going and draft.follows(shard, host)]
+        stay = [host for host in shard.voters if host not in draft.draining and draft.is_active(shard, host)]
         # Round down to an odd number: an even number tolerates no additional failure.
         count = (len(draft.staying) - 1) | 1
         while len(stay) > count:
-            stay.remove(max(stay, key=lambda host: (self._domains(_but(stay, host)), draft.holds[host], host)))
+            stay.remove(
+                max(stay, key=lambda host: (self._domains(_without(stay, host)), draft.replica_counts[host], host))
+            )
         if len(stay) == count:
             remove = [host for host in shard.voters if host not in stay]
             self._change(shard, (), remove, f"{len(draft.staying)} hosts remain, enough for {count} voters")
@@ -239,22 +245,22 @@ class _Replicas:
         each = self._state.hosts[host]
         if self._state.is_dead(host):
             return f"host {host} is dead"
-        if host in self._draft.going and not self._draft.follows(shard, host):
+        if host in self._draft.draining and not self._draft.is_active(shard, host):
             return f"host {host} is drained and unreachable"
         if each.away_ms:
             return ""
         if host in shard.stopped:
             return f"the replica on host {host} has stopped"
-        return f"its leader does not hear host {host}" if self._is_unheard(shard, host) else ""
+        return f"its leader does not hear host {host}" if self._is_silent(shard, host) else ""
 
-    def _is_unheard(self, shard: ShardState, host: HostId) -> bool:
+    def _is_silent(self, shard: ShardState, host: HostId) -> bool:
         return shard.silent_ms.get(host, 0) > self._state.config.dead_after_ms
 
     def _repair(self, shard: ShardState) -> None:
         lost = next((host for host in shard.voters if self._why_lost(shard, host)), NO_HOST)
         if not lost:
             return
-        reason, stay = self._why_lost(shard, lost), _but(shard.voters, lost)
+        reason, stay = self._why_lost(shard, lost), _without(shard.voters, lost)
         if target := self._target(shard, stay, self._ready):
             self._change(shard, (target,), (lost,), reason)
         elif self._can_recreate(shard, lost):
@@ -267,15 +273,15 @@ class _Replicas:
 
         With one of three replicas stopped, the quorum already needs both others, so removing it first adds no risk.
         """
-        is_overdue = host in shard.stopped and self._is_unheard(shard, host)
+        is_overdue = host in shard.stopped and self._is_silent(shard, host)
         return is_overdue and len(shard.voters) == VOTERS and host in self._ready and self._fits(shard, host)
 
     def _drain(self, shard: ShardState) -> None:
-        if host := next((host for host in shard.voters if host in self._draft.going), NO_HOST):
+        if host := next((host for host in shard.voters if host in self._draft.draining), NO_HOST):
             self._move(shard, host, f"host {host} is drained")
 
     def _free_space(self, shard: ShardState) -> None:
-        if host := next(filter(self._draft.is_short, shard.voters), NO_HOST):
+        if host := next(filter(self._draft.is_low_on_space, shard.voters), NO_HOST):
             self._move(shard, host, f"host {host} is low on disk space")
 
     def _grow(self, shard: ShardState) -> None:
@@ -302,24 +308,24 @@ class _Replicas:
             self._postpone(shard, NO_HOST, reason)
 
     def _separate(self, shard: ShardState) -> None:
-        for host in sorted(shard.voters, key=lambda each: -self._draft.holds[each]):
-            stay = _but(shard.voters, host)
+        for host in sorted(shard.voters, key=lambda each: -self._draft.replica_counts[each]):
+            stay = _without(shard.voters, host)
             target = self._target(shard, stay, self._ready)
             if target and self._domains([*stay, target]) > self._domains(shard.voters):
                 self._move(shard, host, f"host {host} shares a failure domain with another voter")
                 return
 
-    def _even_out(self) -> bool:
+    def _rebalance(self) -> bool:
         """Plan one move between the hosts whose replica counts differ most. Returns whether a move was planned."""
-        holds, held_bytes = self._draft.holds, self._draft.held_bytes
-        most = max(holds.values())
+        replica_counts, held_bytes = self._draft.replica_counts, self._draft.held_bytes
+        most = max(replica_counts.values())
         # Wait for all new hosts to settle. Otherwise replicas would move to the first of them, and then move again.
-        if any(not holds[host] for host in self._draft.starting):
+        if any(not replica_counts[host] for host in self._draft.starting):
             return False
-        targets = [host for host in self._ready if not self._is_busy(host) and holds[host] < most]
+        targets = [host for host in self._ready if not self._is_busy(host) and replica_counts[host] < most]
         moves = [
             (
-                holds[target] - holds[host],
+                replica_counts[target] - replica_counts[host],
                 host == shard.leader,
                 abs(held_bytes[host] - held_bytes[target] - 2 * shard.size_bytes),
                 shard.shard,
@@ -331,12 +337,12 @@ class _Replicas:
             for target in targets
             if target not in shard.voters and self._fits(shard, target)
             for host in shard.voters
-            if holds[host] - holds[target] >= UNEVEN
-            if self._domains([*_but(shard.voters, host), target]) >= self._domains(shard.voters)
+            if replica_counts[host] - replica_counts[target] >= IMBALANCE_MIN
+            if self._domains([*_without(shard.voters, host), target]) >= self._domains(shard.voters)
         ]
         if moves:
             number, host, target = min(moves)[-3:]
-            reason = f"host {host} holds {holds[host]} replicas, host {target} holds {holds[target]}"
+            reason = f"host {host} holds {replica_counts[host]} replicas, host {target} holds {replica_counts[target]}"
             self._change(self._open[number], (target,), (host,), reason)
         return bool(moves)
 
@@ -347,8 +353,8 @@ class _Replicas:
 
         This is not urgent, so it waits for absent voters, and for a host in a better failure domain to become ready.
         """
-        stay = _but(shard.voters, host)
-        target, best = self._target(shard, stay, self._ready), self._target(shard, stay, self._draft.well)
+        stay = _without(shard.voters, host)
+        target, best = self._target(shard, stay, self._ready), self._target(shard, stay, self._draft.available)
         if absent := self._absent(shard):
             self._postpone(shard, host, f"{reason}, but {_named(absent)} must be back or replaced first")
         elif not target or self._domains([*stay, target]) < self._domains([*stay, best]):
@@ -377,7 +383,12 @@ class _Replicas:
         """
         return min(
             (host for host in among if host not in shard.voters and host not in stay and self._fits(shard, host)),
-            key=lambda host: (-self._domains([*stay, host]), self._is_busy(host), self._draft.holds[host], host),
+            key=lambda host: (
+                -self._domains([*stay, host]),
+                self._is_busy(host),
+                self._draft.replica_counts[host],
+                host,
+            ),
             default=NO_HOST,
         )
 
@@ -385,11 +396,11 @@ class _Replicas:
         """Return the host that will probably send the snapshot, or NO_HOST if none is free. The leader makes the
         choice.
         """
-        able = [host for host in shard.voters if self._draft.follows(shard, host) and not self._is_busy(host)]
+        able = [host for host in shard.voters if self._draft.is_active(shard, host) and not self._is_busy(host)]
         return min(able, key=self._draft.snapshots.__getitem__, default=NO_HOST)
 
     def _absent(self, shard: ShardState) -> list[HostId]:
-        return [host for host in shard.voters if not self._draft.follows(shard, host)]
+        return [host for host in shard.voters if not self._draft.is_active(shard, host)]
 
     def _fits(self, shard: ShardState, host: HostId) -> bool:
         return self._draft.has_space(host, shard.size_bytes)
@@ -411,9 +422,9 @@ class _Leaders:
     def __init__(self, draft: _Draft) -> None:
         self._draft = draft
         self._changed = {step.shard for step in draft.steps if step.action is not Action.WAIT}
-        self._able = {host for host in draft.well if host not in draft.starting and draft.has_space(host)}
+        self._eligible = {host for host in draft.available if host not in draft.starting and draft.has_space(host)}
         """The hosts that may become the target of a transfer."""
-        self._able -= {host for host, each in draft.state.hosts.items() if each.passed_over_ms}
+        self._eligible -= {host for host, each in draft.state.hosts.items() if each.passed_over_ms}
         self._leads = Counter(shard.heir or shard.leader for shard in draft.state.shards)
         self._open: dict[HostId, list[ShardState]] = {host: [] for host in draft.state.hosts}
         """For each host, the shards that it leads and that can still be transferred in this plan."""
@@ -427,18 +438,20 @@ class _Leaders:
     def plan(self) -> None:
         draft, state = self._draft, self._draft.state
         for host, each in state.hosts.items():
-            if host in draft.going or each.away_ms or draft.is_short(host):
+            if host in draft.draining or each.away_ms or draft.is_low_on_space(host):
                 self._relieve(
                     host,
-                    "drained" if host in draft.going else "in maintenance" if each.away_ms else "low on disk space",
+                    "drained" if host in draft.draining else "in maintenance" if each.away_ms else "low on disk space",
                 )
         # Do not rebalance during a restart or a replica move. Rebalance once, after it has finished.
-        silent = [state.hosts[host] for host in draft.staying if not state.hosts[host].answers and draft.holds[host]]
+        silent = [
+            state.hosts[host] for host in draft.staying if not state.hosts[host].answers and draft.replica_counts[host]
+        ]
         if state.manual_ms or self._changed or any(each.silent_ms <= state.config.suspect_after_ms for each in silent):
             return
-        if any(draft.holds[host] for host in draft.starting):
+        if any(draft.replica_counts[host] for host in draft.starting):
             return
-        while self._transfers < TRANSFERS_MAX and self._even_out():
+        while self._transfers < TRANSFERS_MAX and self._rebalance():
             pass
         loads = host_loads(state)
         if loads is not None and not self._transfers and not any(shard.heir for shard in state.shards):
@@ -451,7 +464,7 @@ class _Leaders:
             if targets and self._transfers < TRANSFERS_MAX:
                 self._lead(shard, min(targets, key=self._leads.__getitem__), f"host {host} is {why}")
 
-    def _even_out(self) -> bool:
+    def _rebalance(self) -> bool:
         leads = self._leads
         for host in sorted(self._open, key=lambda each: -leads[each]):
             if chain := self._chain_from(host):
@@ -470,7 +483,7 @@ class _Leaders:
         host = max(self._open, key=loads.__getitem__)
         if loads[host] < self._draft.state.config.busy_operations_per_second:
             return False
-        returns = {target: self._returns(target, host) for target in self._able - {host}}
+        returns = {target: self._swap_candidates(target, host) for target in self._eligible - {host}}
         swaps = [
             (max(loads[host] - moved, loads[target] + moved), moved, hot, target, cold)
             for hot in sorted(self._open[host], key=_load_of, reverse=True)[:_SWAP_CANDIDATES_MAX]
@@ -491,7 +504,7 @@ class _Leaders:
         loads[target] += moved
         return True
 
-    def _returns(self, giver: HostId, taker: HostId) -> list[ShardState | None]:
+    def _swap_candidates(self, giver: HostId, taker: HostId) -> list[ShardState | None]:
         """Return the shards whose leadership ``giver`` can transfer to ``taker`` in a swap, least busy first.
 
         The list includes None, a one-way transfer, if ``giver`` leads fewer shards than ``taker``.
@@ -508,7 +521,7 @@ class _Leaders:
         chains: dict[HostId, _Chain] = {first: []}
         queue = [first]
         for host in queue:
-            if self._leads[first] - self._leads[host] >= UNEVEN:
+            if self._leads[first] - self._leads[host] >= IMBALANCE_MIN:
                 return chains[host]
             # Try the lowest shard last, because the placement coordinator moves with its leader.
             for shard in reversed(self._open[host]):
@@ -519,8 +532,8 @@ class _Leaders:
         return []
 
     def _targets(self, shard: ShardState) -> list[HostId]:
-        others = _but(shard.voters, shard.leader)
-        return [host for host in others if host in self._able and self._draft.follows(shard, host)]
+        others = _without(shard.voters, shard.leader)
+        return [host for host in others if host in self._eligible and self._draft.is_active(shard, host)]
 
     def _lead(self, shard: ShardState, target: HostId, reason: str) -> None:
         self._open[shard.leader].remove(shard)
@@ -542,7 +555,7 @@ def _plan_split(draft: _Draft) -> None:
     moved = {step.shard for step in draft.steps if step.action is not Action.WAIT}
     is_taken = bool(state.unfinished_split)
     explained = set()
-    for shard, reason in reasons_to_split(state, len(draft.well)):
+    for shard, reason in reasons_to_split(state, len(draft.available)):
         explained.add(shard.shard)
         if draft.is_splitting(shard):
             continue
@@ -571,7 +584,7 @@ def _obstacle_to_split(draft: _Draft, shard: ShardState, moved: set[ShardId]) ->
         return "an operator's change has paused rebalancing"
     if shard.retry_ms:
         return f"its last split was cancelled: the next attempt is in {in_words(shard.retry_ms)}"
-    if absent := [host for host in shard.voters if not draft.follows(shard, host)]:
+    if absent := [host for host in shard.voters if not draft.is_active(shard, host)]:
         return f"{_named(absent)} must be back or replaced first"
     if shard.is_changing or shard.heir or shard.shard in moved:
         return "its replicas or its leader are being moved"
@@ -580,7 +593,7 @@ def _obstacle_to_split(draft: _Draft, shard: ShardState, moved: set[ShardId]) ->
     return ""
 
 
-def _but(hosts: Iterable[HostId], left_out: HostId) -> list[HostId]:
+def _without(hosts: Iterable[HostId], left_out: HostId) -> list[HostId]:
     return [host for host in hosts if host != left_out]
 
 

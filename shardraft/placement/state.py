@@ -138,12 +138,12 @@ def state_of(replies: Sequence[HostReport]) -> ClusterState:
     ordered, unfinished = sorted(shard_map.shards, key=lambda each: each.shard), unfinished_split(replies)
     shards = tuple(_with_splits(_shard(each, reports[each.shard]), reports[each.shard], shard_map) for each in ordered)
     # An operator may have added a host that never ran, and is in no map.
-    places = {host: HostAddress(host, "") for shard in shards for host in shard.hosts}
-    places.update((place.host, place) for place in shard_map.hosts)
+    addresses = {host: HostAddress(host, "") for shard in shards for host in shard.hosts}
+    addresses.update((address.host, address) for address in shard_map.hosts)
     configs = {reply.host: reply.config for reply in replies}
     config = next((configs[shard.leader] for shard in shards if shard.leader), replies[0].config)
     return ClusterState(
-        hosts={host: _host(places[host], replies, shard_map, config) for host in sorted(places)},
+        hosts={host: _host(addresses[host], replies, shard_map, config) for host in sorted(addresses)},
         shards=shards,
         config=config,
         is_off=any(mark.value for mark in shard_map.marks if mark.kind is MarkKind.PLANNER_OFF),
@@ -154,16 +154,16 @@ def state_of(replies: Sequence[HostReport]) -> ClusterState:
     )
 
 
-def _host(place: HostAddress, replies: Sequence[HostReport], shard_map: ShardMap, config: PlannerConfig) -> HostState:
-    host = place.host
+def _host(address: HostAddress, replies: Sequence[HostReport], shard_map: ShardMap, config: PlannerConfig) -> HostState:
+    host = address.host
     own = next((reply for reply in replies if reply.host == host), None)
     marks = {mark.kind: mark for mark in shard_map.marks if mark.host == host and mark.value}
     setbacks = [setback for reply in replies for setback in reply.setbacks if setback.host == host]
     waits_ms = [(config.target_backoff_ms << min(each.times - 1, DOUBLINGS_MAX)) - each.ago_ms for each in setbacks]
     return HostState(
         host=host,
-        endpoint=place.endpoint,
-        domain=(own.domain if own else "") or place.endpoint.rpartition(":")[0],
+        endpoint=address.endpoint,
+        domain=(own.domain if own else "") or address.endpoint.rpartition(":")[0],
         answers=own is not None,
         silent_ms=0 if own else _silence_ms(host, replies),
         uptime_ms=own.uptime_ms if own else 0,

@@ -42,7 +42,7 @@ class ElectionState(RoleState):
     def on_deadline(self) -> None:
         """Start a new pre-vote because the election timed out, or become a follower if campaigning is not allowed."""
         raft = self.raft
-        if raft.may_campaign() and not raft.has_promised:
+        if raft.may_campaign() and not raft.lease_blocks_votes:
             raft.become_pre_candidate(hint=False)
         else:
             raft.become_follower(raft.term, NO_REPLICA, "may not campaign")
@@ -85,22 +85,22 @@ class PreCandidate(ElectionState):
         super().__init__(raft)
         self._hint = hint
 
-    def ask(self) -> None:
+    def request_pre_votes(self) -> None:
         """Send a pre-vote request to every other voter. The requests do not wait for any disk write."""
         self.votes[self.raft.replica] = True
         for voter in other_voters(self.raft):
-            self._ask(voter)
+            self._request_pre_vote(voter)
         self._decide()
 
-    def _ask(self, voter: ReplicaId) -> None:
+    def _request_pre_vote(self, voter: ReplicaId) -> None:
         raft, log = self.raft, self.raft.log
         about = (raft.shard, raft.term + 1, raft.replica, voter, log.last_index, log.last_term, self._hint)
         raft.send(RequestPreVote(*about))
 
-    def ask_early(self, voter: ReplicaId) -> None:
+    def start_early_pre_vote(self, voter: ReplicaId) -> None:
         """Repeat the request to ``voter``, which may have rejected it before noticing the leader's failure."""
         self.votes.pop(voter, None)
-        self._ask(voter)
+        self._request_pre_vote(voter)
 
     def count_pre_vote(self, message: RequestPreVoteReply) -> None:
         """Count a pre-vote reply. A grant for any term but the next belongs to an earlier pre-vote, and is ignored."""
@@ -109,7 +109,7 @@ class PreCandidate(ElectionState):
         self.votes[message.from_replica] = message.vote_granted
         self._decide()
 
-    def goes_first(self, message: RequestPreVote) -> bool:
+    def wins_tie(self, message: RequestPreVote) -> bool:
         """Returns whether both pre-votes are early, the logs are equal, and this replica has the lower id."""
         log = self.raft.log
         equal = (message.last_log_term, message.last_log_index) == (log.last_term, log.last_index)

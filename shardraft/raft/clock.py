@@ -22,11 +22,11 @@ def pause_us_min(config: RaftConfig) -> int:
 class LogClock:
     """Measures how much of the log's time has passed since the last entry of one replica's log."""
 
-    __slots__ = ("_pause_us_min", "is_watched", "passed_us", "seen_us")
+    __slots__ = ("_pause_us_min", "is_polled", "passed_us", "updated_us")
 
     def __init__(self, config: RaftConfig, now_us: int) -> None:
         self._pause_us_min = pause_us_min(config)
-        self.is_watched = False
+        self.is_polled = False
         """Whether the caller reads the leader's time several times a second, even while the group is quiescent.
 
         If so, a long gap between two readings means that the process was paused.
@@ -37,27 +37,27 @@ class LogClock:
         It never exceeds the host time since that entry was appended, so the log's time cannot run ahead of the hosts'
         clocks.
         """
-        self.seen_us = now_us
+        self.updated_us = now_us
         """The host time up to which ``passed_us`` has been updated."""
 
     def restart(self, now_us: int) -> None:
         """Restart the measurement because the log has a new last entry."""
         self.passed_us = 0
-        self.seen_us = now_us
+        self.updated_us = now_us
 
-    def sign_of_life(self, now_us: int) -> None:
+    def record_activity(self, now_us: int) -> None:
         """Record that the leader is active, and add the time since the last update unless the gap was an outage."""
-        gap_us = now_us - self.seen_us
+        gap_us = now_us - self.updated_us
         if gap_us > 0:
-            self.seen_us = now_us
+            self.updated_us = now_us
             if gap_us <= self._pause_us_min:
                 self.passed_us += gap_us
 
-    def ran(self, since_us: int, until_us: int) -> None:
+    def add_interval(self, since_us: int, until_us: int) -> None:
         """Add an interval during which the leader was continuously active.
 
         Any gap between the last update and ``since_us`` is skipped.
         """
-        if until_us > self.seen_us:
-            self.passed_us += until_us - max(since_us, self.seen_us)
-            self.seen_us = until_us
+        if until_us > self.updated_us:
+            self.passed_us += until_us - max(since_us, self.updated_us)
+            self.updated_us = until_us

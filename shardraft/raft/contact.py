@@ -30,39 +30,39 @@ class Contact:
     __slots__ = (
         "_changed",
         "_forgotten",
+        "active_since_us",
+        "active_us",
         "answered_us",
-        "heard_since_us",
-        "heard_us",
+        "excepted",
         "is_open",
-        "led",
-        "left",
-        "receives_us",
-        "sends_us",
+        "led_groups",
+        "peer_receiving_us",
+        "peer_sending_us",
         "version",
     )
 
     def __init__(self, first_version: int) -> None:
         self.is_open = True
         """Whether the connection to the peer is open. True unless it is known to be closed."""
-        self.heard_us = 0
+        self.active_us = 0
         """When the peer's latest round, or part of a long message from the peer, arrived."""
-        self.heard_since_us = 0
+        self.active_since_us = 0
         """The start of the peer's current period of uninterrupted activity."""
         self.answered_us = 0
         """When the peer last replied to a host-level round, or to a leader whose group then became quiescent."""
-        self.sends_us = 0
+        self.peer_sending_us = 0
         """When part of a long message from the peer last arrived.
 
         The peer's heartbeats are queued behind such a message.
         """
-        self.receives_us = 0
+        self.peer_receiving_us = 0
         """When the peer last reported receiving part of a long message.
 
         This host's heartbeats are queued behind that message.
         """
-        self.led: dict[ShardId, QuiescentGroup] = {}
+        self.led_groups: dict[ShardId, QuiescentGroup] = {}
         """The quiescent groups that this host leads and that have a follower on the peer."""
-        self.left: set[ShardId] = set()
+        self.excepted: set[ShardId] = set()
         """The shards on the peer's list whose local replica is not quiescent. Round replies report them to the peer."""
         self.version = first_version
         """The version of ``led_groups``, incremented by each change."""
@@ -75,25 +75,25 @@ class Contact:
         """When the peer last replied to a round, or reported receiving part of a long message that delays the next
         round.
         """
-        return max(self.answered_us, self.receives_us)
+        return max(self.answered_us, self.peer_receiving_us)
 
-    def hear(self, now_us: int, pause_us_min: int) -> None:
+    def record_activity(self, now_us: int, pause_us_min: int) -> None:
         """Record that the peer is active. A gap of more than ``pause_us_min`` starts a new period of activity."""
-        if now_us - self.heard_us > pause_us_min:
-            self.heard_since_us = now_us
-        self.heard_us = max(self.heard_us, now_us)
+        if now_us - self.active_us > pause_us_min:
+            self.active_since_us = now_us
+        self.active_us = max(self.active_us, now_us)
 
     # The list of quiescent groups that this host leads
 
-    def lead(self, place: QuiescentGroup, heard_us: int) -> None:
+    def add_group(self, group: QuiescentGroup, active_us: int) -> None:
         """Add a group that becomes quiescent. Its follower on the peer last replied at ``active_us``."""
-        self.answered_us = max(self.answered_us, heard_us)
-        self.led[place.shard] = place
-        self._change(place.shard)
+        self.answered_us = max(self.answered_us, active_us)
+        self.led_groups[group.shard] = group
+        self._change(group.shard)
 
-    def wake(self, shard: ShardId) -> None:
+    def remove_group(self, shard: ShardId) -> None:
         """Remove the group of ``shard`` from the list, if it is listed."""
-        if self.led.pop(shard, None) is not None:
+        if self.led_groups.pop(shard, None) is not None:
             self._change(shard)
 
     def version_of(self, shard: ShardId) -> int:
@@ -120,7 +120,7 @@ class Contact:
         self._forgotten = version
         changed = self._changed
         old = takewhile(lambda shard: changed[shard] <= version, list(changed))
-        for shard in [shard for shard in old if shard not in self.led]:
+        for shard in [shard for shard in old if shard not in self.led_groups]:
             del changed[shard]
 
     def _change(self, shard: ShardId) -> None:

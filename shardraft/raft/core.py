@@ -38,7 +38,7 @@ from shardraft.raft.table import HANDLERS, STALE, impossible
 from shardraft.types import NO_REPLICA, TERM_MAX, HostId, Index, Membership, ReplicaId, ShardId, Term
 
 _NOTHING: Final = Ready()
-_ANSWERS: Final = (AppendEntriesReply, HeartbeatReply, RequestPreVoteReply, RequestVoteReply)
+_REPLIES: Final = (AppendEntriesReply, HeartbeatReply, RequestPreVoteReply, RequestVoteReply)
 
 
 class Raft(Group):
@@ -174,7 +174,12 @@ class Raft(Group):
         or the replica may not campaign.
         """
         self.advance(now_us)
-        if self.leader != NO_REPLICA or self.voted_for != NO_REPLICA or self.has_promised or not self.may_campaign():
+        if (
+            self.leader != NO_REPLICA
+            or self.voted_for != NO_REPLICA
+            or self.lease_blocks_votes
+            or not self.may_campaign()
+        ):
             return False
         self.become_pre_candidate(hint=False)
         return True
@@ -223,14 +228,14 @@ class Raft(Group):
         elif isinstance(self.state, Follower) and host == self.leader_host:
             self.state.leader_connected()
 
-    def quiesce(self, contact: Contact, place: QuiescentGroup, now_us: int) -> bool:
+    def quiesce(self, contact: Contact, group: QuiescentGroup, now_us: int) -> bool:
         """Make this follower quiescent, because a round from the leader's host lists ``group``.
 
         Returns False if this replica is not the follower of that leader and term, has not persisted the term, or is
         installing a snapshot.
         """
         self.advance(now_us)
-        return self.state.quiesce_on(contact, place)
+        return self.state.quiesce_on(contact, group)
 
     def wake(self, now_us: int) -> None:
         """End quiescence: a leader resumes its own heartbeats, and a follower resumes its election timer."""
@@ -245,9 +250,9 @@ class Raft(Group):
         self.lacks_space = lacks_space
         if self.quiescent_contact is not None:
             # This wakes the leader, which then gets ``lacks_space`` in a heartbeat reply.
-            self.quiescent_contact.left.add(self.shard)
+            self.quiescent_contact.excepted.add(self.shard)
         if self.leading is not None:
-            self.leading.transfer.ask_for_space()
+            self.leading.transfer.expire_space_reports()
         self.state.wake()
 
     def contact_silent(self, now_us: int) -> None:
@@ -332,7 +337,7 @@ class Raft(Group):
         if term > self.term or not isinstance(self.state, Follower):
             self.become_follower(term, from_replica, "a snapshot of the leader arrived")
         assert isinstance(self.state, Follower)
-        return self.state.hear(from_replica)
+        return self.state.accept_leader(from_replica)
 
     def force_commit(self, index: Index) -> None:
         """Mark the entries up to ``index`` as committed without a quorum.
@@ -403,7 +408,7 @@ class Raft(Group):
         self.log_event(Campaigned(self.shard, self.term, True))
         state = PreCandidate(self, hint)
         self._enter(state)
-        state.ask()
+        state.request_pre_votes()
 
     def become_candidate(self, transfer: bool) -> None:
         """Campaign in the next term (section 5.2)."""
@@ -428,7 +433,7 @@ class Raft(Group):
 
     def _enter(self, state: Follower | PreCandidate | Candidate | Leader) -> None:
         if self.quiescent_contact is not None:
-            self.quiescent_contact.left.add(self.shard)  # The next round reply reports this to the leader's host.
+            self.quiescent_contact.excepted.add(self.shard)  # The next round reply reports this to the leader's host.
             self.quiescent_contact = None
         self.state = state
         self.role = state.role
@@ -464,10 +469,10 @@ class Raft(Group):
         if isinstance(message, RequestPreVote) or (isinstance(message, RequestPreVoteReply) and message.vote_granted):
             self._handlers[type(message)](self.state, message)
             return
-        heard = self.has_promised or self.state.hears_leader()
-        if heard and isinstance(message, RequestVote) and not message.transfer:
+        is_protected = self.lease_blocks_votes or self.state.has_live_leader()
+        if is_protected and isinstance(message, RequestVote) and not message.transfer:
             return
-        if self.leading is not None and isinstance(message, _ANSWERS) and not self.is_member(message.from_replica):
+        if self.leading is not None and isinstance(message, _REPLIES) and not self.is_member(message.from_replica):
             return  # The sender raised its term while it was partitioned, and has since been removed.
         leads = isinstance(message, AppendEntries | CommitAdvance | Heartbeat | TimeoutNow)
         self.become_follower(message.term, message.from_replica if leads else NO_REPLICA, "a later term was seen")

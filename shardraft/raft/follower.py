@@ -25,12 +25,12 @@ class Follower(RoleState):
     """The follower role. Its state is the election timer and the liveness of the leader."""
 
     role: ClassVar[Role] = Role.FOLLOWER
-    __slots__ = ("_connected", "_election_us", "_heard_us", "_hint_us", "_timeout_us")
+    __slots__ = ("_connected", "_election_us", "_hint_us", "_leader_active_us", "_timeout_us")
 
     def __init__(self, raft: Raft) -> None:
         super().__init__(raft)
         self._timeout_us = raft.draw_election_timeout_us()
-        self._heard_us = raft.now_us
+        self._leader_active_us = raft.now_us
         """When the leader's last message or host-level round arrived. Initially, when this role began."""
         self._connected = True
         """Whether the connection to the leader is believed to be open."""
@@ -48,24 +48,24 @@ class Follower(RoleState):
         self._start_timer(self.raft.now_us)
         self.raft.deadline_us = self._election_us
 
-    def _start_timer(self, heard_us: int) -> None:
+    def _start_timer(self, active_us: int) -> None:
         raft = self.raft
-        self._election_us = heard_us + self._timeout_us if raft.is_voter or raft.may_stand() else NEVER_US
+        self._election_us = active_us + self._timeout_us if raft.is_voter or raft.is_electable() else NEVER_US
 
     def on_deadline(self) -> None:
         """Start a pre-vote if the election timer has expired or an early pre-vote is due, and campaigning is
         allowed.
         """
         raft = self.raft
-        self._catch_up()
+        self._update_from_contact()
         hint = self._hint_us is not None and raft.now_us < self._election_us
         if raft.quiescent_contact is not None and not hint and raft.now_us < self._election_us:
             raft.deadline_us = NEVER_US  # The leader's host is active. ``contact_silent`` sets the deadline again.
             return
         if not hint and self._wait_for_long_message():
             return
-        if raft.has_promised:
-            raft.deadline_us = raft.promised_until_us  # Campaigning includes a vote for oneself, which a lease forbids.
+        if raft.lease_blocks_votes:
+            raft.deadline_us = raft.no_vote_until_us  # Campaigning includes a vote for oneself, which a lease forbids.
         elif raft.may_campaign():
             raft.become_pre_candidate(hint=hint)
         else:
@@ -76,18 +76,18 @@ class Follower(RoleState):
 
         The timer then runs from the arrival of that message's latest part. Returns whether it was extended.
         """
-        election_us = self._sign_of_life_us() + self._timeout_us
-        if election_us <= max(self.raft.now_us, self._heard_us + self._timeout_us):
+        election_us = self._leader_alive_us() + self._timeout_us
+        if election_us <= max(self.raft.now_us, self._leader_active_us + self._timeout_us):
             return False
         self._election_us = self.raft.deadline_us = election_us
         return True
 
-    def _sign_of_life_us(self) -> int:
+    def _leader_alive_us(self) -> int:
         """Return when the leader was last active, including progress of a long message from its host."""
         raft, host = self.raft, self.raft.leader_host
         if raft.contact_of is None or host == NO_HOST:
-            return self._heard_us
-        return raft.last_sign_us(self._heard_us, raft.contact_of(host).sends_us)
+            return self._leader_active_us
+        return raft.last_alive_us(self._leader_active_us, raft.contact_of(host).peer_sending_us)
 
     def start_early(self, deadline_us: int) -> None:
         """Set the first election deadline to ``deadline_us``, so that this replica campaigns before the others."""
@@ -97,20 +97,20 @@ class Follower(RoleState):
         """Restart the election timer, because this replica may have gained or lost its vote."""
         self.restart_timer()
 
-    def hears_leader(self) -> bool:
+    def has_live_leader(self) -> bool:
         """Returns whether the leader was active within the minimum election timeout and its connection is open."""
         raft = self.raft
-        self._catch_up()
-        recent = raft.now_us - self._sign_of_life_us() < raft.election_timeout_us
+        self._update_from_contact()
+        recent = raft.now_us - self._leader_alive_us() < raft.election_timeout_us
         return raft.leader != NO_REPLICA and self._connected and recent
 
     def leader_disconnected(self) -> None:
         """Record that the connection to the leader has closed, and schedule an early pre-vote."""
-        self._catch_up()
+        self._update_from_contact()
         self._connected = False
-        self.ask_early(NO_REPLICA)
+        self.start_early_pre_vote(NO_REPLICA)
 
-    def ask_early(self, voter: ReplicaId) -> None:
+    def start_early_pre_vote(self, voter: ReplicaId) -> None:
         """Schedule an early pre-vote, unless one is scheduled.
 
         A random delay keeps the voters from all starting at once.
@@ -122,7 +122,7 @@ class Follower(RoleState):
 
     def leader_connected(self) -> None:
         """Record that the connection to the leader is open again, and cancel any early pre-vote."""
-        self._catch_up()
+        self._update_from_contact()
         self._connected = True
         self._hint_us = None
         self.raft.deadline_us = self._election_us
@@ -133,13 +133,13 @@ class Follower(RoleState):
 
     def granted_pre_vote(self) -> None:
         """Cancel this replica's early pre-vote, to avoid a split vote."""
-        self._catch_up()
+        self._update_from_contact()
         self._hint_us = None
         self.raft.deadline_us = self._election_us
 
     # Quiescence
 
-    def quiesce_on(self, contact: Contact, place: QuiescentGroup) -> bool:
+    def quiesce_on(self, contact: Contact, group: QuiescentGroup) -> bool:
         """Rely on the rounds of the leader's host instead of the group's heartbeats. Returns False if that is not
         allowed.
 
@@ -147,13 +147,13 @@ class Follower(RoleState):
         install may be in progress.
         """
         raft = self.raft
-        follows = (place.term, place.from_replica, place.to_replica) == (raft.term, raft.leader, raft.replica)
+        follows = (group.term, group.from_replica, group.to_replica) == (raft.term, raft.leader, raft.replica)
         if not follows or not raft.term_is_persisted or raft.restoring is not None:
             return False
         raft.quiescent_contact = contact
-        raft.note_caught_up(raft.log.last_index)  # Only followers that hold the entire log are made quiescent.
-        raft.clock.sign_of_life(raft.now_us)
-        self._heard_us = raft.now_us
+        raft.record_caught_up(raft.log.last_index)  # Only followers that hold the entire log are made quiescent.
+        raft.clock.record_activity(raft.now_us)
+        self._leader_active_us = raft.now_us
         self._connected = True
         self.restart_timer()
         raft.deadline_us = NEVER_US
@@ -167,21 +167,21 @@ class Follower(RoleState):
 
     def contact_silent(self) -> None:
         """Resume a quiescent follower's election timer, measured from the last activity of the leader's host."""
-        self._catch_up()
+        self._update_from_contact()
         if self.raft.quiescent_contact is not None and self._hint_us is None:
             self.raft.deadline_us = self._election_us
 
-    def _catch_up(self) -> None:
+    def _update_from_contact(self) -> None:
         """Update the election timer and the log's time from the host-level rounds that arrived during quiescence."""
         contact = self.raft.quiescent_contact
-        if contact is not None and contact.heard_us > self._heard_us:
-            self.raft.clock.ran(contact.heard_since_us, contact.heard_us)
-            self._heard_us = contact.heard_us
+        if contact is not None and contact.active_us > self._leader_active_us:
+            self.raft.clock.add_interval(contact.active_since_us, contact.active_us)
+            self._leader_active_us = contact.active_us
             self._connected = True
             self._hint_us = None
-            self._start_timer(self._heard_us)
+            self._start_timer(self._leader_active_us)
 
-    def hear(self, sender: ReplicaId) -> bool:
+    def accept_leader(self, sender: ReplicaId) -> bool:
         """Record a message from ``sender`` as the leader of the current term, and restart the election timer.
 
         Returns False, and logs ``Refused``, if another replica is known to lead this term.
@@ -194,8 +194,8 @@ class Follower(RoleState):
             raft.leader = sender
             raft.keeps_leadership = False
             raft.log_event(BecameFollower(raft.shard, raft.term, sender, "heard from the leader"))
-        raft.clock.sign_of_life(raft.now_us)
-        self._heard_us = raft.now_us
+        raft.clock.record_activity(raft.now_us)
+        self._leader_active_us = raft.now_us
         self._connected = True
         self.restart_timer()
         return True
@@ -208,7 +208,7 @@ class Follower(RoleState):
         Otherwise reject them. The acknowledgement is built here, with the term in which the entries were accepted, and
         is sent once they are durable. Later changes to the log or the term do not alter it.
         """
-        if not self.hear(message.from_replica):
+        if not self.accept_leader(message.from_replica):
             return
         raft = self.raft
         if raft.restoring is not None:
@@ -232,7 +232,7 @@ class Follower(RoleState):
         match_index = max(last_new_index, raft.commit_index)
         raft.acknowledge(message.from_replica, match_index)
         if not raft.caught_up_term and match_index >= message.leader_commit:
-            raft.note_caught_up(message.leader_commit)
+            raft.record_caught_up(message.leader_commit)
 
     def _refuse_entries(self, message: AppendEntries) -> None:
         """Reject the entries, with a conflict index and term that let the leader skip entire terms (end of section
@@ -308,7 +308,7 @@ class Follower(RoleState):
         log, or in a term without an acknowledgement, proves that the disk lost data. A vote may have been lost too.
         """
         raft = self.raft
-        if not self.hear(message.from_replica):
+        if not self.accept_leader(message.from_replica):
             return False
         index, last_index = message.commit_index, raft.log.last_index
         if index > last_index or (index and raft.acknowledged_term < raft.term):
@@ -328,13 +328,13 @@ class Follower(RoleState):
         if not self._learn_commit(message):
             return
         if raft.lease_us:
-            raft.promised_until_us = raft.now_us + raft.lease_us
-        raft.send_promising_term(
+            raft.no_vote_until_us = raft.now_us + raft.lease_us
+        raft.send_after_term_persist(
             HeartbeatReply(raft.shard, raft.term, raft.replica, message.from_replica, message.round, raft.lacks_space)
         )
 
     def timeout_now(self, message: TimeoutNow) -> None:
         """Campaign immediately, without a pre-vote, as the target of a leadership transfer (thesis 3.10)."""
-        if self.hear(message.from_replica) and self.raft.may_campaign():
+        if self.accept_leader(message.from_replica) and self.raft.may_campaign():
             self.raft.keeps_leadership = message.keep
             self.raft.become_candidate(transfer=True)

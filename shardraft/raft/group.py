@@ -47,11 +47,11 @@ class Group:
         "lease_us",
         "log",
         "membership",
+        "no_vote_until_us",
         "now_us",
         "outbox",
         "persisted_term",
         "preferred",
-        "promised_until_us",
         "quiescent_contact",
         "random",
         "replica",
@@ -153,7 +153,7 @@ class Group:
         self.lease_us = config.lease_ms * 1000
         # Before a restart, this replica may have acknowledged a round that still supports a lease (docs/protocol.md,
         # "Leases").
-        self.promised_until_us = now_us + self.lease_us if self.lease_us else 0
+        self.no_vote_until_us = now_us + self.lease_us if self.lease_us else 0
         """Until this time the replica grants no new vote and does not campaign, except in a leadership transfer.
 
         It is 0 if leases are off.
@@ -167,7 +167,7 @@ class Group:
         """The host of the current leader, or ``NO_HOST`` if it is unknown."""
         return self.host_of(self.leader) if self.leader else NO_HOST
 
-    def note_caught_up(self, index: Index) -> None:
+    def record_caught_up(self, index: Index) -> None:
         """Record, the first time only, that the log reaches ``index``, the commit index of this term's leader."""
         if not self.caught_up_term:
             self.caught_up_index, self.caught_up_term = index, self.term
@@ -189,7 +189,7 @@ class Group:
         return next((host for _, membership in reversed(committed) if (host := membership.host_of(replica))), NO_HOST)
 
     @property
-    def awaited(self) -> ReplicaId:
+    def preferred_target(self) -> ReplicaId:
         """The replica to which this replica should transfer the leadership when it leads, or ``NO_REPLICA``."""
         return NO_REPLICA if self.keeps_leadership or self.preferred == self.replica else self.preferred
 
@@ -202,13 +202,13 @@ class Group:
         if now_us > self.now_us:
             self.now_us = now_us
 
-    def last_sign_us(self, heard_us: int, long_message_us: int) -> int:
+    def last_alive_us(self, active_us: int, long_message_us: int) -> int:
         """Return when a peer last counted as alive, given that its last message arrived at ``active_us``.
 
         ``long_message_us`` is when a long message last made progress on the peer's link. Such a message delays
         heartbeats, so it extends the peer's liveness, by at most ``long_message_ms_max``.
         """
-        return max(heard_us, min(long_message_us, heard_us + self.config.long_message_ms_max * 1000))
+        return max(active_us, min(long_message_us, active_us + self.config.long_message_ms_max * 1000))
 
     # The configuration
 
@@ -282,7 +282,7 @@ class Group:
         """Returns whether ``replica`` is in the latest committed configuration or in any later one."""
         return any(membership.host_of(replica) for membership in self.configurations.since(self.commit_index))
 
-    def may_stand(self) -> bool:
+    def is_electable(self) -> bool:
         """Returns whether this replica is a voter in the latest committed configuration or in any later one.
 
         A voter must still be able to campaign while its removal is uncommitted, because its log may be the only one
@@ -311,14 +311,14 @@ class Group:
         It must be electable, its disk must not be stalled, no snapshot install may be in progress, and its term must be
         below ``TERM_MAX``.
         """
-        return self.restoring is None and self.term < TERM_MAX and not self.disk_is_stalled and self.may_stand()
+        return self.restoring is None and self.term < TERM_MAX and not self.disk_is_stalled and self.is_electable()
 
     @property
-    def has_promised(self) -> bool:
+    def lease_blocks_votes(self) -> bool:
         """Whether a leader may still hold a lease that depends on this replica not voting (docs/protocol.md,
         "Leases").
         """
-        return self.now_us < self.promised_until_us
+        return self.now_us < self.no_vote_until_us
 
     def log_is_up_to_date(self, message: RequestVote | RequestPreVote) -> bool:
         """Returns whether the candidate's log is at least as up to date as this replica's (section 5.4.1)."""
@@ -355,7 +355,7 @@ class Group:
         self.outbox.after_persist.append(message)
         self.has_ready = True
 
-    def send_promising_term(self, message: ShardMessage) -> None:
+    def send_after_term_persist(self, message: ShardMessage) -> None:
         """Queue ``message`` to be sent once the current term is durable.
 
         It must not depend on other unpersisted state.

@@ -52,13 +52,13 @@ class HeartbeatTimer:
         self.round_wanted = False
         """Whether the next ``Ready`` must include a round."""
 
-    def beat(self) -> None:
+    def fire(self) -> None:
         """Request a round, unless every follower was sent a heartbeat or its equivalent within the last interval."""
         raft = self._leader.raft
-        fed_us = self._all_fed_us()
-        if raft.now_us - fed_us >= raft.heartbeat_us:
+        append_sent_us = self._all_sent_since_us()
+        if raft.now_us - append_sent_us >= raft.heartbeat_us:
             self.round_wanted = True
-        self.start(raft.now_us if self.round_wanted else fed_us)
+        self.start(raft.now_us if self.round_wanted else append_sent_us)
 
     def start(self, since_us: int) -> None:
         """Schedule the timer for one heartbeat interval after ``since_us``."""
@@ -71,7 +71,7 @@ class HeartbeatTimer:
         self.round_wanted = False
         self._round_sent_us = self._leader.raft.now_us
 
-    def _all_fed_us(self) -> int:
+    def _all_sent_since_us(self) -> int:
         """Return the time since which every follower has been sent a heartbeat or its equivalent; 0 forces a round.
 
         AppendEntries replaces a heartbeat for a follower that is in REPLICATE and replied within the last interval. It
@@ -84,7 +84,7 @@ class HeartbeatTimer:
         if raft.lease_us or leader.change_in_progress or leader.transfer.has_transfer_candidate or not leader.followers:
             return 0
         answered_us = raft.now_us - raft.heartbeat_us
-        return max(self._round_sent_us, min(progress.fed_us(answered_us) for progress in leader.followers))
+        return max(self._round_sent_us, min(progress.append_sent_us(answered_us) for progress in leader.followers))
 
 
 class CommitPush:
@@ -94,13 +94,13 @@ class CommitPush:
     no frame of its own. There is no reply; the next heartbeat repeats a lost notification.
     """
 
-    __slots__ = ("_leader", "awaited_index", "due_us")
+    __slots__ = ("_leader", "due_us", "feeder_match_index")
 
     def __init__(self, leader: Leader) -> None:
         self._leader = leader
         self.due_us = NEVER_US
         """When to send the commit index on its own. ``NEVER_US`` if no notification is pending."""
-        self.awaited_index: Index = 0
+        self.feeder_match_index: Index = 0
         """The highest ``match_index`` of any follower that feeds learners. Commits up to it are sent without delay."""
 
     @property
@@ -108,17 +108,17 @@ class CommitPush:
         """Whether a commit notification is waiting to be sent."""
         return self.due_us != NEVER_US
 
-    def soon(self) -> None:
+    def schedule(self) -> None:
         """Schedule a commit notification within ``commit_push_ms``, or immediately if learners are waiting for it."""
         raft = self._leader.raft
-        if self.awaited_index >= raft.commit_index:
-            self.at_once()
+        if self.feeder_match_index >= raft.commit_index:
+            self.schedule_now()
             raft.has_ready = True
         elif not self.is_pending:
             self.due_us = raft.now_us + raft.commit_push_us
             raft.deadline_us = min(raft.deadline_us, self.due_us)
 
-    def at_once(self) -> None:
+    def schedule_now(self) -> None:
         """Make the commit notification due with the next ``Ready``."""
         self.due_us = self._leader.raft.now_us
 
@@ -129,11 +129,11 @@ class CommitPush:
             return
         self._end()
         for progress in leader.followers:
-            told = progress.unsent_commit(raft.commit_index)
-            if told:
-                raft.outbox.messages.append(self._advance(progress, told))
+            index = progress.unsent_commit(raft.commit_index)
+            if index:
+                raft.outbox.messages.append(self._advance(progress, index))
 
-    def carried(self) -> None:
+    def entries_sent(self) -> None:
         """Cancel the pending notification if the entries just sent carried the commit index to every follower that
         needs it.
         """
@@ -152,16 +152,16 @@ class CommitPush:
         if not self.is_pending:
             return []
         leader, raft = self._leader, self._leader.raft
-        untold = [progress for progress in leader.followers if progress.unsent_commit(raft.commit_index)]
-        riding = [progress for progress in untold if raft.host_of(progress.replica) in hosts]
-        if len(riding) == len(untold):
+        pending = [progress for progress in leader.followers if progress.unsent_commit(raft.commit_index)]
+        piggybacked = [progress for progress in pending if raft.host_of(progress.replica) in hosts]
+        if len(piggybacked) == len(pending):
             self._end()
-        return [self._advance(progress, progress.unsent_commit(raft.commit_index)) for progress in riding]
+        return [self._advance(progress, progress.unsent_commit(raft.commit_index)) for progress in piggybacked]
 
-    def _advance(self, progress: Progress, told: Index) -> CommitAdvance:
+    def _advance(self, progress: Progress, index: Index) -> CommitAdvance:
         raft = self._leader.raft
-        progress.commit_sent = told
-        return CommitAdvance(raft.shard, raft.term, raft.replica, progress.replica, told)
+        progress.commit_sent = index
+        return CommitAdvance(raft.shard, raft.term, raft.replica, progress.replica, index)
 
     def _end(self) -> None:
         """Cancel the notification timer, which leaves the heartbeat as the leader's next deadline."""
@@ -181,11 +181,11 @@ class Quiescence:
     the group's own rounds.
     """
 
-    __slots__ = ("_leader", "_left_out", "_on", "_settled_index", "_settled_round", "is_quiescent")
+    __slots__ = ("_contacts", "_leader", "_left_out", "_settled_index", "_settled_round", "is_quiescent")
 
     def __init__(self, leader: Leader) -> None:
         self._leader = leader
-        self._on: dict[Progress, Contact] = {}
+        self._contacts: dict[Progress, Contact] = {}
         """The contact with the host of each quiescent follower. Empty unless the group is quiescent."""
         self._left_out: list[Progress] = []
         """The silent followers whose connection is open.
@@ -203,13 +203,13 @@ class Quiescence:
         raft = self._leader.raft
         if not self._is_possible() or not self._is_settled():
             return False
-        on = self._live_contacts()
-        if on is None:
+        contacts = self._live_contacts()
+        if contacts is None:
             return False
-        self._on = on
-        for progress, contact in on.items():
-            contact.lead(QuiescentGroup(raft.shard, raft.term, raft.replica, progress.replica), progress.active_us)
-        self._left_out = [each for each in self._leader.followers if each not in on and self._is_connected(each)]
+        self._contacts = contacts
+        for progress, contact in contacts.items():
+            contact.add_group(QuiescentGroup(raft.shard, raft.term, raft.replica, progress.replica), progress.active_us)
+        self._left_out = [each for each in self._leader.followers if each not in contacts and self._is_connected(each)]
         self.is_quiescent = True
         self._wait()
         return True
@@ -218,7 +218,7 @@ class Quiescence:
         raft = self._leader.raft
         raft.deadline_us = raft.now_us + raft.election_timeout_us_max if self._left_out else NEVER_US
 
-    def ask_left_out(self) -> None:
+    def probe_left_out(self) -> None:
         """Send a heartbeat to each follower that was left out, to detect its return."""
         leader, raft = self._leader, self._leader.raft
         for progress in self._left_out:
@@ -228,28 +228,28 @@ class Quiescence:
 
     def answered(self, progress: Progress) -> None:
         """Handle a reply during quiescence: wake the group if it comes from a follower that was left out."""
-        if progress not in self._on:
+        if progress not in self._contacts:
             self._leader.wake()
 
-    def heard_us(self, progress: Progress) -> int:
+    def active_us(self, progress: Progress) -> int:
         """Return when the follower last replied.
 
         For a quiescent follower, this includes replies to host-level rounds.
         """
-        contact = self._on.get(progress)
+        contact = self._contacts.get(progress)
         return progress.active_us if contact is None else max(progress.active_us, contact.answered_us)
 
     def end(self) -> None:
         """End quiescence, if the group is quiescent, and restart the heartbeat timer."""
         if not self.is_quiescent:
             return
-        self._leader.keep_time()
-        for progress in self._on:
-            progress.active_us = self.heard_us(progress)
-        on, self._on = self._on, {}
+        self._leader.update_clock()
+        for progress in self._contacts:
+            progress.active_us = self.active_us(progress)
+        contacts, self._contacts = self._contacts, {}
         self.is_quiescent = False
-        for contact in on.values():
-            contact.wake(self._leader.raft.shard)
+        for contact in contacts.values():
+            contact.remove_group(self._leader.raft.shard)
         self._settled_round = self._leader.round + 1
         self._leader.heartbeat_timer.start(self._leader.raft.now_us)
 
@@ -270,9 +270,9 @@ class Quiescence:
             return False
         if raft.lacks_space:
             return not leader.transfer.will_transfer
-        if raft.awaited == NO_REPLICA:
+        if raft.preferred_target == NO_REPLICA:
             return True
-        preferred = leader.progress.get(raft.awaited)
+        preferred = leader.progress.get(raft.preferred_target)
         if preferred is None or preferred.lacks_space:
             return True
         return raft.now_us - preferred.active_us > raft.election_timeout_us_max
@@ -301,19 +301,19 @@ class Quiescence:
         """Return the contact of each live follower, or None if a follower is not ready for quiescence."""
         raft = self._leader.raft
         assert raft.contact_of is not None
-        on = {}
+        contacts = {}
         for progress in self._leader.followers:
             host = raft.host_of(progress.replica)
             if host == NO_HOST:
                 return None
-            if raft.now_us - self._leader.sign_of_life_us(progress) > raft.election_timeout_us_max:
+            if raft.now_us - self._leader.follower_alive_us(progress) > raft.election_timeout_us_max:
                 continue
             if raft.now_us - progress.active_us > 2 * raft.heartbeat_us:
                 return None  # The follower may have just failed, and quiescence would delay detecting that.
             if progress.match_index < self._settled_index or progress.round < self._settled_round:
                 return None
-            on[progress] = raft.contact_of(host)
-        return on
+            contacts[progress] = raft.contact_of(host)
+        return contacts
 
 
 class Leader(RoleState):
@@ -360,17 +360,17 @@ class Leader(RoleState):
         # The log's time continues from the last entry at the rate of this host's clock. So it never decreases, and a
         # clock that is far ahead of the previous leader's expires nothing early.
         self._last_time_us = raft.last_time_us()
-        raft.clock.ran(now_us, now_us)  # Exclude the duration of the election from the log's time.
+        raft.clock.add_interval(now_us, now_us)  # Exclude the duration of the election from the log's time.
         self.lease = LeaderLease(raft.config)
         self.transfer = LeadershipTransfer(self)
         self.quiescence = Quiescence(self)
         self.reconfiguration = Reconfiguration(self)
-        self.reconfiguration.follow()
-        self.update_engagement()
+        self.reconfiguration.update_followers()
+        self.update_change_state()
         self.heartbeat_timer.start(now_us)
-        raft.note_caught_up(raft.commit_index)
+        raft.record_caught_up(raft.commit_index)
 
-    def update_engagement(self) -> None:
+    def update_change_state(self) -> None:
         """Recompute whether proposals are accepted, and whether a transfer or a membership change is in progress."""
         is_transferring = self.transfer.target != NO_REPLICA
         takes_proposals = self.raft.is_voter and not is_transferring
@@ -378,7 +378,7 @@ class Leader(RoleState):
         """The limit for proposals. -1 rejects all of them, during a transfer or this leader's own removal."""
         self.change_in_progress = is_transferring or self.reconfiguration.in_progress
 
-    def hears_leader(self) -> bool:
+    def has_live_leader(self) -> bool:
         """Returns True: a leader is its own live leader. Check-quorum makes it step down if it loses its quorum."""
         return True
 
@@ -391,10 +391,10 @@ class Leader(RoleState):
         entry of any size is accepted if no other is uncommitted.
         """
         if self._uncommitted_bytes + len(payload) > self._uncommitted_bytes_max:
-            self._check_room()
+            self._check_capacity()
         return self.append_entry(kind, payload)
 
-    def _check_room(self) -> None:
+    def _check_capacity(self) -> None:
         raft = self.raft
         if self._uncommitted_bytes_max < 0:
             raise Overloaded("the leadership is being transferred", retry_after_ms=TRANSFER_RETRY_MS, shard=raft.shard)
@@ -408,16 +408,18 @@ class Leader(RoleState):
     @property
     def time_us(self) -> int:
         """The log's current time, which is at least the ``time_us`` of the last entry."""
-        self.keep_time()
+        self.update_clock()
         return self._last_time_us + self.raft.clock.passed_us
 
-    def keep_time(self) -> None:
+    def update_clock(self) -> None:
         """Add the host time since the last update to the log's time, unless this process was paused."""
         raft = self.raft
-        if self.quiescence.is_quiescent and not raft.clock.is_watched:
-            raft.clock.ran(0, raft.now_us)  # A quiescent leader does not run regularly, so a long gap is not a pause.
+        if self.quiescence.is_quiescent and not raft.clock.is_polled:
+            raft.clock.add_interval(
+                0, raft.now_us
+            )  # A quiescent leader does not run regularly, so a long gap is not a pause.
         else:
-            raft.clock.sign_of_life(raft.now_us)
+            raft.clock.record_activity(raft.now_us)
 
     def append_entry(self, kind: int, payload: bytes) -> Entry:
         """Append an entry of this term without checking any limit."""
@@ -467,7 +469,7 @@ class Leader(RoleState):
         self._uncommitted_bytes -= raft.log.bytes_between(raft.commit_index + 1, index + 1)
         raft.commit_index = index
         raft.has_ready = True
-        self.push.soon()
+        self.push.schedule()
         if not self.committed_own_term:
             self.committed_own_term = True
             for context in self.reads.take_waiting():
@@ -492,12 +494,12 @@ class Leader(RoleState):
             if progress.wants_append(last_index):
                 self._send_append(progress, batches)
         if batches:
-            self.push.carried()
+            self.push.entries_sent()
         self.push.send()
 
     def _send_round(self) -> None:
         raft = self.raft
-        self.keep_time()
+        self.update_clock()
         self.heartbeat_timer.round_sent()
         self.round += 1
         self.reads.begin_round(self.round)
@@ -518,7 +520,9 @@ class Leader(RoleState):
         prev_log_term = log.term_at(prev_log_index)
         if prev_log_term is None:
             if self.reconfiguration.has_departed(progress.replica):
-                self.reconfiguration.dismiss([progress.replica])  # Do not send a snapshot only to announce the removal.
+                self.reconfiguration.drop_departed(
+                    [progress.replica]
+                )  # Do not send a snapshot only to announce the removal.
                 return
             progress.become_snapshot()
             raft.outbox.snapshots_wanted.append(progress.replica)
@@ -567,11 +571,11 @@ class Leader(RoleState):
         elif progress.acknowledged(message.match_index):
             progress.resume_from_log(raft.log.first_index)
             if message.feeds:
-                self.push.awaited_index = max(self.push.awaited_index, message.match_index)
+                self.push.feeder_match_index = max(self.push.feeder_match_index, message.match_index)
             if message.match_index > raft.commit_index:
                 self.count_replicas()
             if progress.commit_sent < raft.commit_index:
-                self.push.soon()
+                self.push.schedule()
         if progress.wants_append(raft.log.last_index):
             raft.has_ready = True
         if self.change_in_progress:
@@ -631,38 +635,38 @@ class Leader(RoleState):
     def on_deadline(self) -> None:
         """Handle a due commit notification or heartbeat. During quiescence, probe the followers that were left out."""
         raft = self.raft
-        self.keep_time()
+        self.update_clock()
         if self.quiescence.is_quiescent:
-            self.quiescence.ask_left_out()
+            self.quiescence.probe_left_out()
             return
         raft.has_ready = True
         if raft.now_us >= self.heartbeat_timer.due_us:
-            self._on_beat()
+            self._on_heartbeat_due()
 
-    def _on_beat(self) -> None:
+    def _on_heartbeat_due(self) -> None:
         """Step down if the quorum is lost (check-quorum, thesis 6.2) or the disk is stalled.
 
         Otherwise become quiescent, or run the heartbeat timer and the periodic checks of transfers and membership
         changes.
         """
         raft = self.raft
-        if raft.now_us - self._quorum_heard_us() > raft.election_timeout_us_max:
+        if raft.now_us - self._quorum_alive_us() > raft.election_timeout_us_max:
             raft.become_follower(raft.term, NO_REPLICA, "no quorum was heard for an election timeout")
         elif raft.disk_is_stalled:
             raft.become_follower(raft.term, NO_REPLICA, "a write is not durable after an election timeout")
         elif not self.quiescence.begin():
-            self.heartbeat_timer.beat()
+            self.heartbeat_timer.fire()
             self.transfer.on_deadline()
             if self.change_in_progress:
                 self.reconfiguration.on_deadline()
 
-    def _quorum_heard_us(self) -> int:
+    def _quorum_alive_us(self) -> int:
         raft = self.raft
-        heard = {progress.replica: self.sign_of_life_us(progress) for progress in self.followers}
-        heard[raft.replica] = raft.now_us
-        return quorum_index(raft.membership.voters, raft.membership.voters_outgoing, heard)
+        alive_us = {progress.replica: self.follower_alive_us(progress) for progress in self.followers}
+        alive_us[raft.replica] = raft.now_us
+        return quorum_index(raft.membership.voters, raft.membership.voters_outgoing, alive_us)
 
-    def sign_of_life_us(self, progress: Progress) -> int:
+    def follower_alive_us(self, progress: Progress) -> int:
         """Return when the follower last replied, or when a long message that delays its replies last made progress."""
         raft = self.raft
         if raft.contact_of is None or raft.now_us - progress.active_us <= raft.election_timeout_us:
@@ -671,7 +675,7 @@ class Leader(RoleState):
         if host == NO_HOST:
             return progress.active_us
         contact = raft.contact_of(host)
-        return raft.last_sign_us(progress.active_us, max(contact.sends_us, contact.receives_us))
+        return raft.last_alive_us(progress.active_us, max(contact.peer_sending_us, contact.peer_receiving_us))
 
     # The configuration
 
@@ -681,18 +685,18 @@ class Leader(RoleState):
         The new quorum may allow a higher commit index. That is checked at the latest when the configuration's entry is
         durable here.
         """
-        self.reconfiguration.follow()
-        self.lease.renew()
-        self.update_engagement()
+        self.reconfiguration.update_followers()
+        self.lease.reset()
+        self.update_change_state()
         self._count_rounds()
 
-    def asked_for_vote(self, replica: ReplicaId) -> None:
+    def pre_vote_requested(self, replica: ReplicaId) -> None:
         """Wake the group, since ``replica`` is missing heartbeats.
 
         If it was removed, send it the log so that it finds out.
         """
         self.wake()
-        self.reconfiguration.recall(replica)
+        self.reconfiguration.notify_if_removed(replica)
 
     def retire(self) -> None:
         """Step down because this leader's own removal is committed (thesis 4.2.2).
@@ -700,11 +704,11 @@ class Leader(RoleState):
         First send the final commit index, and transfer the leadership if the best voter has the entire log.
         """
         raft = self.raft
-        self.push.at_once()
+        self.push.schedule_now()
         self.send()
         successor = self.transfer.best_for_retirement()
         if successor != NO_REPLICA:
-            self.transfer.tell(successor)
+            self.transfer.send_timeout_now(successor)
         raft.become_follower(raft.term, NO_REPLICA, "it left the configuration")
 
     def step_down(self) -> None:
@@ -737,6 +741,6 @@ class Leader(RoleState):
     def snapshot_finished(self, replica: ReplicaId, index: Index | None) -> None:
         """Record that ``replica`` installed the snapshot at ``index``, or that the transfer failed (None)."""
         progress = self.progress.get(replica)
-        if progress is not None and progress.copying:
+        if progress is not None and progress.in_snapshot:
             progress.snapshot_finished(index, self.raft.log.last_index, self.raft.now_us)
             self.raft.has_ready = True

@@ -435,7 +435,7 @@ class Configurations:
     def since(self, index: Index) -> list[Membership]:
         """Return the configuration in effect at ``index`` and every later one, oldest first."""
         kept = self._kept
-        first = max((place for place, (at, _) in enumerate(kept) if at <= index), default=0)
+        first = max((position for position, (at, _) in enumerate(kept) if at <= index), default=0)
         return [membership for _, membership in kept[first:]]
 
     def knows(self, replica: ReplicaId) -> bool:

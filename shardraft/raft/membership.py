@@ -32,7 +32,7 @@ FORMAT_VERSION: Final = 1
 UNKNOWN: Final = Membership((), ())
 """The empty configuration with which a newly added replica starts, until it receives one from the leader."""
 
-_NUMBER_MAX: Final = 2**32 - 1
+_ID_MAX: Final = 2**32 - 1
 _COUNTS: Final = struct.Struct("<BxHHHHH")
 _MEMBER: Final = struct.Struct("<II")
 
@@ -118,7 +118,7 @@ def _edited(membership: Membership, edits: Sequence[Edit]) -> Membership:
     hosts = {member.replica: member.host for member in membership.members}
     voters, staging = set(membership.voters), set(membership.staging)
     for edit in edits:
-        if not NO_REPLICA < edit.replica <= _NUMBER_MAX:
+        if not NO_REPLICA < edit.replica <= _ID_MAX:
             raise InvalidArgument(f"{edit.replica} is not a replica number")
         voters.discard(edit.replica)
         staging.discard(edit.replica)
@@ -157,7 +157,7 @@ def begin_change(membership: Membership, change: MembershipChange, members_max: 
     if membership.is_joint:
         raise Conflict("another change of the membership is not finished")
     if membership.staging:
-        return _given_up(membership, change)
+        return _cancel_change(membership, change)
     _check_change(membership, change, members_max)
     if not change.add:
         return _step(membership, [Edit(EditKind.REMOVE, replica) for replica in change.remove])
@@ -176,7 +176,7 @@ def _step(membership: Membership, edits: list[Edit]) -> Membership:
     return simple(membership, edits) if len(edits) == 1 else enter_joint(membership, edits)
 
 
-def _given_up(membership: Membership, change: MembershipChange) -> Membership:
+def _cancel_change(membership: Membership, change: MembershipChange) -> Membership:
     """Return the configuration without any staging replicas, which cancels the change in progress.
 
     Raises ``Conflict`` unless ``change`` only removes staging replicas.
@@ -197,7 +197,7 @@ def _check_change(membership: Membership, change: MembershipChange, members_max:
     replicas = {member.replica for member in membership.members}
     hosts = {member.host for member in membership.members}
     for member in change.add:
-        if not NO_REPLICA < member.replica <= _NUMBER_MAX or not NO_HOST < member.host <= _NUMBER_MAX:
+        if not NO_REPLICA < member.replica <= _ID_MAX or not NO_HOST < member.host <= _ID_MAX:
             raise InvalidArgument(f"replica {member.replica} on host {member.host}: invalid replica number or host id")
         if member.replica in replicas:
             raise InvalidArgument(f"replica {member.replica} is a member already, or named twice")

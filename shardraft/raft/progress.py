@@ -36,10 +36,10 @@ class Progress:
 
     __slots__ = (
         "_bytes_max",
+        "_force_append",
         "_in_flight",
         "_in_flight_bytes",
         "_messages_max",
-        "_nudged",
         "_probing",
         "_sent_us",
         "active_us",
@@ -77,7 +77,7 @@ class Progress:
         self._in_flight_bytes = 0
         self._probing = False
         """Whether probing is paused in PROBE, normally because a probe is in flight."""
-        self._nudged = False
+        self._force_append = False
         """Whether to send an AppendEntries in REPLICATE even without new entries, to detect a lost message."""
         self._sent_us = now_us
 
@@ -89,13 +89,6 @@ class Progress:
         return len(self._in_flight) >= self._messages_max or self._in_flight_bytes >= self._bytes_max
 
     @property
-    def in_flight(self) -> tuple[int, int]:
-        """The number of unacknowledged AppendEntries messages that have entries, and the total bytes of those
-        entries.
-        """
-        return len(self._in_flight), self._in_flight_bytes
-
-    @property
     def has_answered(self) -> bool:
         """Whether the follower has acknowledged an entry or a round in this term.
 
@@ -104,17 +97,17 @@ class Progress:
         return bool(self.match_index or self.round)
 
     @property
-    def copying(self) -> bool:
+    def in_snapshot(self) -> bool:
         """Whether a snapshot transfer to the follower is in progress."""
         return self.state is ProgressState.SNAPSHOT
 
     def wants_append(self, last_index: Index) -> bool:
         """Returns whether an AppendEntries should be sent, with entries or as a probe."""
         if self.state is ProgressState.REPLICATE:
-            return self._nudged or (self.next_index <= last_index and not self.window_full)
+            return self._force_append or (self.next_index <= last_index and not self.window_full)
         return self.state is ProgressState.PROBE and not self._probing
 
-    def fed_us(self, answered_us: int) -> int:
+    def append_sent_us(self, answered_us: int) -> int:
         """Return when the last AppendEntries was sent, if it can replace a heartbeat; otherwise 0.
 
         It can if the follower is in REPLICATE and has replied after ``answered_us``.
@@ -126,15 +119,15 @@ class Progress:
 
         0 if it was already sent or the state is not REPLICATE.
         """
-        told = min(commit_index, self.match_index)
-        return told if told > self.commit_sent and self.state is ProgressState.REPLICATE else 0
+        index = min(commit_index, self.match_index)
+        return index if index > self.commit_sent and self.state is ProgressState.REPLICATE else 0
 
     def sent(self, last_index: Index, entry_bytes: int, commit_index: Index, now_us: int) -> None:
         """Record that an AppendEntries ending at ``last_index`` is sent.
 
         In REPLICATE, its entries count as in flight.
         """
-        self._nudged = False
+        self._force_append = False
         self._sent_us = now_us
         self.commit_sent = max(self.commit_sent, min(commit_index, last_index))
         if self.state is ProgressState.PROBE:
@@ -191,16 +184,16 @@ class Progress:
             self._probing = False
             return True
         if self.state is ProgressState.REPLICATE and self.match_index < last_index:
-            self._nudged = True
+            self._force_append = True
             return True
         return False
 
-    def ask(self) -> None:
+    def probe_now(self) -> None:
         """Send an AppendEntries with the next ``Ready``, because the last one may be lost and no later one would reveal
         that.
         """
         self._probing = False
-        self._nudged = self.state is ProgressState.REPLICATE
+        self._force_append = self.state is ProgressState.REPLICATE
 
     # Changing state
 
@@ -228,7 +221,7 @@ class Progress:
             self.become_probe()
         # A probe keeps its ``next_index``, because ``match_index`` may still be 0.
         if self.state is ProgressState.PROBE:
-            self._await_sign_of_life(now_us)
+            self._pause_probing(now_us)
 
     def connected(self) -> None:
         """Resume probing immediately, because the connection is open again."""
@@ -244,11 +237,11 @@ class Progress:
         self.become_probe()
         if index is None:
             self.next_index = last_index + 1
-            self._await_sign_of_life(now_us)
+            self._pause_probing(now_us)
         else:
             self.next_index = max(self.next_index, index + 1)
 
-    def _await_sign_of_life(self, now_us: int) -> None:
+    def _pause_probing(self, now_us: int) -> None:
         self._probing = True
         self._sent_us = now_us
 
@@ -258,4 +251,4 @@ class Progress:
         self._in_flight.clear()
         self._in_flight_bytes = 0
         self._probing = False
-        self._nudged = False
+        self._force_append = False

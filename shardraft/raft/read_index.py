@@ -120,7 +120,7 @@ class LeaderLease:
         while rounds and rounds[0][0] <= number:
             self._expires_us = rounds.popleft()[1] + self._duration_us
 
-    def renew(self) -> None:
+    def reset(self) -> None:
         """Invalidate the lease until a quorum acknowledges a round that is sent after this call.
 
         A configuration change requires this: the quorum that granted the lease need not overlap the quorums of the
@@ -134,5 +134,5 @@ class LeaderLease:
 
         That message may be delayed arbitrarily, and starts an election that ignores the lease.
         """
-        self.renew()
+        self.reset()
         self._ended = True

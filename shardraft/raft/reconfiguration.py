@@ -97,7 +97,7 @@ class Reconfiguration:
 
     # The replicas that the leader sends to
 
-    def follow(self) -> None:
+    def update_followers(self) -> None:
         """Rebuild the leader's list of followers, after its election or a configuration change.
 
         The list has all other members, and the removed replicas that may not know of their removal yet.
@@ -123,7 +123,7 @@ class Reconfiguration:
         known = leader.progress.get(replica)
         return Progress(replica, raft.log.last_index + 1, raft.config, raft.now_us) if known is None else known
 
-    def recall(self, replica: ReplicaId) -> None:
+    def notify_if_removed(self, replica: ReplicaId) -> None:
         """Resume replication to ``replica`` if it is a former member.
 
         Its pre-vote request shows that it missed its removal.
@@ -133,7 +133,7 @@ class Reconfiguration:
             self._departed[replica] = 0
             leader.followers = [*leader.followers, self._progress_of(replica)]
             leader.progress = {progress.replica: progress for progress in leader.followers}
-            leader.update_engagement()
+            leader.update_change_state()
             raft.has_ready = True
 
     def has_departed(self, replica: ReplicaId) -> bool:
@@ -143,21 +143,21 @@ class Reconfiguration:
     def round_sent(self, number: int) -> None:
         """Record round ``number`` for each removed replica that learns from it that its removal is committed."""
         raft = self._leader.raft
-        told_index = raft.membership_index
-        if raft.commit_index < told_index:
+        removal_index = raft.membership_index
+        if raft.commit_index < removal_index:
             return
-        for replica, told in self._departed.items():
-            if told == 0 and self._leader.progress[replica].match_index >= told_index:
+        for replica, notice_round in self._departed.items():
+            if notice_round == 0 and self._leader.progress[replica].match_index >= removal_index:
                 self._departed[replica] = number
 
-    def dismiss(self, replicas: list[ReplicaId]) -> None:
+    def drop_departed(self, replicas: list[ReplicaId]) -> None:
         """Stop sending to the given removed replicas."""
         leader = self._leader
         for replica in replicas:
             del self._departed[replica]
         leader.followers = [progress for progress in leader.followers if progress.replica not in replicas]
         leader.progress = {progress.replica: progress for progress in leader.followers}
-        leader.update_engagement()
+        leader.update_change_state()
 
     # Steps
 
@@ -171,14 +171,14 @@ class Reconfiguration:
         if catch_up is not None:
             catch_up.acknowledged(progress.match_index, raft.log.last_index, raft.now_us, raft.election_timeout_us)
         if 0 < self._departed.get(progress.replica, 0) <= progress.round:
-            self.dismiss([progress.replica])
+            self.drop_departed([progress.replica])
         self.advance()
 
     def on_deadline(self) -> None:
         """Drop the removed replicas that were silent for an election timeout, and take the next step if possible."""
         raft, progress = self._leader.raft, self._leader.progress
         silent_us = raft.now_us - raft.election_timeout_us_max
-        self.dismiss([replica for replica in self._departed if progress[replica].active_us < silent_us])
+        self.drop_departed([replica for replica in self._departed if progress[replica].active_us < silent_us])
         self.advance()
 
     def advance(self) -> None:
@@ -198,7 +198,7 @@ class Reconfiguration:
         elif membership.staging and all(map(self._has_caught_up, membership.staging)):
             self._append(promote(membership))
         else:
-            leader.update_engagement()
+            leader.update_change_state()
 
     def _has_caught_up(self, replica: ReplicaId) -> bool:
         raft, progress = self._leader.raft, self._leader.progress[replica]

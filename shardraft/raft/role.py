@@ -39,11 +39,11 @@ class RoleState:
         """Handle the expiry of ``Raft.deadline_us``. Every role must set the next deadline."""
         raise NotImplementedError
 
-    def hears_leader(self) -> bool:
+    def has_live_leader(self) -> bool:
         """Returns whether this replica has a live leader, and so must not support an election (thesis 4.2.3, 9.6)."""
         return False
 
-    def quiesce_on(self, contact: Contact, place: QuiescentGroup) -> bool:
+    def quiesce_on(self, contact: Contact, group: QuiescentGroup) -> bool:
         """Become quiescent and rely on ``contact``, if this replica is the follower that ``group`` names.
 
         Returns whether the replica is quiescent as a result.
@@ -59,10 +59,10 @@ class RoleState:
     def membership_changed(self) -> None:
         """Update the role's state after another configuration has taken effect."""
 
-    def asked_for_vote(self, replica: ReplicaId) -> None:
+    def pre_vote_requested(self, replica: ReplicaId) -> None:
         """React to a pre-vote request from ``replica``, whether or not it is granted."""
 
-    def goes_first(self, message: RequestPreVote) -> bool:
+    def wins_tie(self, message: RequestPreVote) -> bool:
         """Returns whether this replica runs a competing early pre-vote that has priority over ``message``."""
         return False
 
@@ -80,17 +80,19 @@ class RoleState:
         request. The sender may have rejected an earlier request because it had not yet noticed the leader's failure.
         """
         raft = self.raft
-        is_better = not raft.log_is_up_to_date(message) or self.goes_first(message)
-        granted = message.term > raft.term and not is_better and not self.hears_leader() and not raft.has_promised
+        is_better = not raft.log_is_up_to_date(message) or self.wins_tie(message)
+        granted = (
+            message.term > raft.term and not is_better and not self.has_live_leader() and not raft.lease_blocks_votes
+        )
         if granted:
             self.granted_pre_vote()
-        self.asked_for_vote(message.from_replica)
+        self.pre_vote_requested(message.from_replica)
         term = message.term if granted else raft.term
         raft.send(RequestPreVoteReply(raft.shard, term, raft.replica, message.from_replica, granted))
-        if message.hint and is_better and not self.hears_leader():
-            self.ask_early(message.from_replica)
+        if message.hint and is_better and not self.has_live_leader():
+            self.start_early_pre_vote(message.from_replica)
 
-    def ask_early(self, voter: ReplicaId) -> None:
+    def start_early_pre_vote(self, voter: ReplicaId) -> None:
         """Start an early pre-vote, or repeat the request to ``voter``, whose own early pre-vote lost to this
         replica.
         """
@@ -106,7 +108,7 @@ class RoleState:
         """
         raft = self.raft
         free = raft.voted_for == NO_REPLICA and raft.leader == NO_REPLICA
-        free = free and (message.transfer or not raft.has_promised)
+        free = free and (message.transfer or not raft.lease_blocks_votes)
         granted = (free or raft.voted_for == message.from_replica) and raft.log_is_up_to_date(message)
         if granted:
             raft.voted_for = message.from_replica
@@ -134,7 +136,7 @@ class RoleState:
         a round with the same number, which this replica never received.
         """
         raft = self.raft
-        raft.send_promising_term(HeartbeatReply(raft.shard, raft.term, raft.replica, message.from_replica, 0))
+        raft.send_after_term_persist(HeartbeatReply(raft.shard, raft.term, raft.replica, message.from_replica, 0))
 
     def ignore(self, message: ShardMessage) -> None:
         """Drop a message that arrives too late to matter in this role."""

@@ -170,20 +170,20 @@ def _heartbeat_reply(message: HeartbeatReply) -> str | None:
     return None if message.round >= 0 else "an impossible round"
 
 
-def _elected(message: RequestVoteReply | TimeoutNow) -> str | None:
+def _nonzero_term(message: RequestVoteReply | TimeoutNow) -> str | None:
     return _NO_LEADER if message.term == 0 else None
 
 
 _CHECKS: Final[dict[type[Any], Any]] = {
     RequestPreVote: _vote,
     RequestVote: _vote,
-    RequestVoteReply: _elected,
+    RequestVoteReply: _nonzero_term,
     AppendEntries: _append_entries,
     AppendEntriesReply: _append_entries_reply,
     CommitAdvance: _commit_advance,
     Heartbeat: _heartbeat,
     HeartbeatReply: _heartbeat_reply,
-    TimeoutNow: _elected,
+    TimeoutNow: _nonzero_term,
 }
 
 

@@ -26,16 +26,16 @@ class LeadershipTransfer:
     """
 
     __slots__ = (
-        "_asked_round",
         "_committed_before",
         "_committed_lately",
         "_deadline_us",
         "_keep",
         "_leader",
-        "_make_way_us",
         "_preferred_since_us",
         "_preferred_wait_us",
-        "_told",
+        "_space_round",
+        "_space_transfer_us",
+        "_timeout_now_sent",
         "target",
     )
 
@@ -46,15 +46,15 @@ class LeadershipTransfer:
         """The target of the transfer in progress, or ``NO_REPLICA``."""
         self._deadline_us = 0
         self._keep = False
-        self._told = False
+        self._timeout_now_sent = False
         self._committed_before = self._committed_lately = raft.commit_index
         """The commit index at the second-last and the last heartbeat.
 
         A follower that has reached the former is keeping up.
         """
-        self._make_way_us = raft.now_us
+        self._space_transfer_us = raft.now_us
         """The earliest time for a transfer because of low disk space. A failed transfer postpones it."""
-        self._asked_round = 1
+        self._space_round = 1
         """The first round whose replies count as current reports of disk space."""
         self._preferred_since_us = raft.now_us
         """Since when the preferred replica has kept up without interruption."""
@@ -88,13 +88,13 @@ class LeadershipTransfer:
         raft = self._leader.raft
         self.target = replica
         self._keep = keep
-        self._told = False
+        self._timeout_now_sent = False
         self._deadline_us = raft.now_us + raft.election_timeout_us_max
         raft.log_event(TransferBegan(raft.shard, raft.term, replica))
-        self._leader.update_engagement()
+        self._leader.update_change_state()
         progress = self._leader.progress[replica]
         if progress.match_index < raft.log.last_index:
-            progress.ask()
+            progress.probe_now()
         self.advance()
 
     def _best(self) -> Progress | None:
@@ -105,12 +105,12 @@ class LeadershipTransfer:
         """
         preferred = self._leader.raft.preferred
         return max(
-            self._heard(),
-            key=lambda each: (self._may_succeed(each), each.match_index, each.replica == preferred, -each.replica),
+            self._active_voters(),
+            key=lambda each: (self._is_eligible(each), each.match_index, each.replica == preferred, -each.replica),
             default=None,
         )
 
-    def _heard(self) -> list[Progress]:
+    def _active_voters(self) -> list[Progress]:
         """Return the other voters that replied within an election timeout."""
         raft = self._leader.raft
         return [
@@ -120,24 +120,24 @@ class LeadershipTransfer:
             and raft.now_us - progress.active_us <= raft.election_timeout_us_max
         ]
 
-    def _may_succeed(self, progress: Progress) -> bool:
+    def _is_eligible(self, progress: Progress) -> bool:
         """Returns whether the follower, as far as is known, has disk space and is keeping up with the commit index.
 
         Its log position is checked only once it has acknowledged ``_space_round``.
         """
-        is_asked = progress.round < self._asked_round
-        return not progress.lacks_space and (is_asked or progress.match_index >= self._committed_before)
+        report_is_pending = progress.round < self._space_round
+        return not progress.lacks_space and (report_is_pending or progress.match_index >= self._committed_before)
 
     def advance(self) -> None:
         """Send TimeoutNow if the target has the entire log and has not been sent it yet."""
         leader = self._leader
-        if self.target == NO_REPLICA or self._told:
+        if self.target == NO_REPLICA or self._timeout_now_sent:
             return
         if leader.progress[self.target].match_index == leader.raft.log.last_index:
-            self._told = True
-            self.tell(self.target, self._keep)
+            self._timeout_now_sent = True
+            self.send_timeout_now(self.target, self._keep)
 
-    def tell(self, replica: ReplicaId, keep: bool = False) -> None:
+    def send_timeout_now(self, replica: ReplicaId, keep: bool = False) -> None:
         """Send TimeoutNow to ``replica``.
 
         The lease must end first, because the election ignores it (docs/protocol.md, "Leases").
@@ -162,21 +162,21 @@ class LeadershipTransfer:
         """
         raft = self._leader.raft
         if self.target == NO_REPLICA:
-            self._look()
+            self._consider_transfer()
         elif raft.now_us >= self._deadline_us:
             self._give_up()
-        elif self._told:
-            self.tell(self.target, self._keep)
+        elif self._timeout_now_sent:
+            self.send_timeout_now(self.target, self._keep)
 
     def _give_up(self) -> None:
         raft = self._leader.raft
         target, self.target = self.target, NO_REPLICA
         raft.log_event(TransferGivenUp(raft.shard, raft.term, target))
-        self._make_way_us = raft.now_us + raft.config.preferred_after_ms * 1000
+        self._space_transfer_us = raft.now_us + raft.config.preferred_after_ms * 1000
         if target == raft.preferred:
             self._preferred_since_us = raft.now_us
             self._preferred_wait_us *= 2
-        self._leader.update_engagement()
+        self._leader.update_change_state()
 
     @property
     def has_transfer_candidate(self) -> bool:
@@ -184,7 +184,7 @@ class LeadershipTransfer:
         needed.
         """
         raft = self._leader.raft
-        return raft.lacks_space or raft.awaited != NO_REPLICA
+        return raft.lacks_space or raft.preferred_target != NO_REPLICA
 
     @property
     def will_transfer(self) -> bool:
@@ -193,13 +193,15 @@ class LeadershipTransfer:
         """
         if self.target != NO_REPLICA:
             return True
-        return self._leader.raft.now_us >= self._make_way_us and any(map(self._may_succeed, self._heard()))
+        return self._leader.raft.now_us >= self._space_transfer_us and any(
+            map(self._is_eligible, self._active_voters())
+        )
 
-    def ask_for_space(self) -> None:
+    def expire_space_reports(self) -> None:
         """Treat the followers' reports of disk space as outdated until they acknowledge a new round."""
-        self._asked_round = self._leader.round + 1
+        self._space_round = self._leader.round + 1
 
-    def _look(self) -> None:
+    def _consider_transfer(self) -> None:
         """Start a transfer if this host is low on disk space or the preferred replica should lead.
 
         Called at each heartbeat.
@@ -207,23 +209,23 @@ class LeadershipTransfer:
         raft = self._leader.raft
         self._committed_before, self._committed_lately = self._committed_lately, raft.commit_index
         if not raft.lacks_space:
-            self._prefer()
+            self._transfer_to_preferred()
             return
         self._preferred_since_us = raft.now_us
         best = self._best() if self.will_transfer else None
-        if best is not None and best.round >= self._asked_round and self._may_succeed(best):
+        if best is not None and best.round >= self._space_round and self._is_eligible(best):
             self._begin(best.replica, keep=False)
 
-    def _prefer(self) -> None:
+    def _transfer_to_preferred(self) -> None:
         """Transfer to the preferred replica once it has kept up without interruption for ``preferred_after_ms``.
 
         To keep up, it must reply regularly, have disk space, and have the entries that were committed one heartbeat
         ago. The wait doubles after each failed transfer to it.
         """
         leader, raft = self._leader, self._leader.raft
-        if raft.awaited == NO_REPLICA:
+        if raft.preferred_target == NO_REPLICA:
             return
-        progress = leader.progress.get(raft.awaited)
+        progress = leader.progress.get(raft.preferred_target)
         follows = (
             progress is not None
             and not progress.lacks_space
@@ -234,4 +236,4 @@ class LeadershipTransfer:
         if not follows:
             self._preferred_since_us = raft.now_us
         elif raft.now_us - self._preferred_since_us >= self._preferred_wait_us and raft.membership_settled:
-            self._begin(raft.awaited, keep=False)
+            self._begin(raft.preferred_target, keep=False)

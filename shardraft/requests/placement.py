@@ -178,7 +178,7 @@ def map_of(replies: Sequence[HostReport]) -> ShardMap:
     return attrs.evolve(joined, marks=newest(mark for reply in replies for mark in reply.shard_map.marks))
 
 
-def map_to_tell(replies: Sequence[HostReport], word: tuple[MarkKind, HostId, int] | None = None) -> ShardMap:
+def map_to_push(replies: Sequence[HostReport], setting: tuple[MarkKind, HostId, int] | None = None) -> ShardMap:
     """Return the merged shard map to push to all hosts. ``setting`` is the kind, host and value of a mark to add.
 
     A host that has neither replied nor holds a replica is omitted. It may have been removed from the cluster, and be
@@ -188,8 +188,8 @@ def map_to_tell(replies: Sequence[HostReport], word: tuple[MarkKind, HostId, int
     needed = {member.host for shard in shard_map.shards for member in shard.membership.members}
     needed.update([reply.host for reply in replies])
     marks = shard_map.marks
-    if word is not None:
-        marks = newest([*marks, Mark(word[0], word[1], marks[-1].version + 1 if marks else 1, word[2])])
+    if setting is not None:
+        marks = newest([*marks, Mark(setting[0], setting[1], marks[-1].version + 1 if marks else 1, setting[2])])
     return attrs.evolve(shard_map, hosts=tuple([each for each in shard_map.hosts if each.host in needed]), marks=marks)
 
 

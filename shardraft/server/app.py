@@ -31,7 +31,7 @@ from shardraft.server.boot import (
 from shardraft.server.certificates import check_certificates
 from shardraft.server.disk import as_storage_error
 from shardraft.server.gateway_process import GatewayProcess, gateway_arguments, wait_for_port
-from shardraft.server.joining import hear_cluster_id, hear_shard_map
+from shardraft.server.joining import fetch_cluster_id, fetch_shard_map
 from shardraft.server.options import ServerOptions
 from shardraft.server.running import Running
 from shardraft.server.systemd import notify
@@ -67,11 +67,11 @@ FAST_BUILD_REMEDY: Final = (
 )
 
 _HANDLER: Final = ctypes.CFUNCTYPE(None, ctypes.c_int)
-_kept: list[Any] = []
+_signal_handlers: list[Any] = []
 """References to the installed C signal handlers, so that Python does not free them."""
 
 
-def end_with_a_word(environment: Path, line_of: Callable[[StorageError], bytes], exit_code: int) -> None:
+def install_sigbus_handler(environment: Path, format_line: Callable[[StorageError], bytes], exit_code: int) -> None:
     """Install a SIGBUS handler that logs an error and exits if the data file of ``environment`` cannot be read.
 
     LMDB maps its file into memory, so reading a bad sector raises SIGBUS, which by default kills the process without a
@@ -86,12 +86,12 @@ def end_with_a_word(environment: Path, line_of: Callable[[StorageError], bytes],
 
     def end(_: int) -> None:
         try:
-            os.write(output, line_of(error))
+            os.write(output, format_line(error))
         finally:
             os._exit(exit_code)
 
     handler = _HANDLER(end)
-    _kept.append(handler)
+    _signal_handlers.append(handler)
     set_handler = ctypes.CDLL(None).signal
     set_handler.restype = ctypes.c_void_p
     set_handler(int(signal.SIGBUS), handler)
@@ -170,7 +170,7 @@ class ServerProcess:
             await running.serve(listeners)
         finally:
             if not await running.close_disks():
-                self._end_at_once()
+                self._exit_immediately()
             store.close()
         return running.rejoin_plan
 
@@ -215,14 +215,14 @@ class ServerProcess:
 
     async def _open_store(self) -> tuple[DiskStore, Recovered]:
         options = self._options
-        end_with_a_word(DataDirectory(options.data_dir).state, self._telemetry.last_line, EXIT_FAILED)
+        install_sigbus_handler(DataDirectory(options.data_dir).state, self._telemetry.last_line, EXIT_FAILED)
         if options.join:
-            return await open_joining_store(options, lambda: hear_shard_map(options, self._telemetry))
+            return await open_joining_store(options, lambda: fetch_shard_map(options, self._telemetry))
         if not options.parents:
             return open_voter_store(options)
         cluster_id = None
         if is_first_start(options.data_dir):
-            cluster_id = await hear_cluster_id(options, self._telemetry)
+            cluster_id = await fetch_cluster_id(options, self._telemetry)
         return open_learner_store(options, cluster_id)
 
     def _disk_failed(self, error: BaseException) -> None:
@@ -235,7 +235,7 @@ class ServerProcess:
         self._exit_code = EXIT_FAILED
         self._scope.cancel()
 
-    def _end_at_once(self) -> None:
+    def _exit_immediately(self) -> None:
         """Exit without cleanup because a disk write hangs.
 
         Waiting for the write or closing its files would hang too.
@@ -294,11 +294,11 @@ def run(options: ServerOptions) -> int:
         options = attrs.evolve(options, config=fit_open_files(options.config, telemetry))
         exit_code = trio.run(ServerProcess(options, telemetry).run)
     except* (StorageError, PortRefused) as errors:
-        telemetry.fail(_leaf(errors))
+        telemetry.fail(_first_error(errors))
     return exit_code
 
 
-def _leaf(error: BaseException) -> BaseException:
+def _first_error(error: BaseException) -> BaseException:
     """Return the first error inside nested exception groups. Each nursery that an error passes adds one group."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

@@ -41,10 +41,10 @@ class Arrivals:
         self._on_capacity = on_capacity
 
     @property
-    def are_any(self) -> bool:
+    def has_events(self) -> bool:
         return len(self._events) > 0
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         return len(self._events) < self._events_max
 
     def put(self, event: Event | LogCommitted) -> None:
@@ -60,19 +60,19 @@ class Arrivals:
 
     def read_now(self) -> None:
         """Read the sockets that are ready, without blocking."""
-        self.poller.read(self.has_room)
+        self.poller.read(self.has_capacity)
 
-    def are_there(self) -> bool:
+    def poll_if_busy(self) -> bool:
         """Read the sockets that are ready, unless other tasks are due to run.
 
         Returns whether there are events for a turn, and False if other tasks are due.
         """
         if self._clock() >= self.others_due_us:
             return False
-        self.poller.read(self.has_room)
+        self.poller.read(self.has_capacity)
         return len(self._events) > 0
 
-    def come(self, deadline_us: int) -> bool:
+    def wait_if_busy(self, deadline_us: int) -> bool:
         """Block on the poller until an event arrives, ``deadline_us`` passes, or other tasks are due to run.
 
         Returns True if a turn should be taken, and False if the loop must yield to other tasks first. Blocking here is
@@ -84,7 +84,7 @@ class Arrivals:
             if now_us >= deadline_us:
                 return True
             wait_us = 0 if self._events else min(deadline_us, self.others_due_us) - now_us
-            self.poller.read(self.has_room, wait_us / 1e6)
+            self.poller.read(self.has_capacity, wait_us / 1e6)
             if self._events:
                 return True
             now_us = self._clock()

@@ -27,7 +27,7 @@ from shardraft.types import HostId
 
 VOTERS: Final = 3
 """Number of voters per shard in a new cluster, unless it has fewer hosts."""
-VOTERS_BEFORE: Final = 5
+LEGACY_VOTERS: Final = 5
 """Number of voters per shard in clusters that an earlier version created.
 
 With more than three hosts this gives another initial shard map than ``VOTERS``, so the cluster ids differ too.
@@ -49,7 +49,7 @@ def cluster_id_of(options: ServerOptions, voters_max: int = VOTERS) -> bytes:
 def shard_map_of(options: ServerOptions, cluster_id: bytes) -> ShardMap:
     """Return the initial shard map. Each host computes the same map from the same options."""
     hosts = tuple(HostAddress(host, str(endpoint)) for host, endpoint in sorted(options.peers))
-    voters_max = VOTERS if cluster_id == cluster_id_of(options) else VOTERS_BEFORE
+    voters_max = VOTERS if cluster_id == cluster_id_of(options) else LEGACY_VOTERS
     return ShardMap.bootstrap(cluster_id, hosts, options.shards, options.partitioning, voters_max=voters_max)
 
 
@@ -61,19 +61,19 @@ def open_voter_store(options: ServerOptions) -> tuple[DiskStore, Recovered]:
     """
     if is_first_start(options.data_dir):
         create_data_directory(options.data_dir, cluster_id_of(options), options.host)
-    cluster_id = _kept_cluster_id(options)
+    cluster_id = _stored_cluster_id(options)
     store = open_store(options.data_dir, cluster_id=cluster_id, host=options.host, limits=options.config.limits)
     recovered = store.recover()
     book = PeerBook(options.data_dir)
     shard_map = recovered.shard_map
     if shard_map is None:
-        recovered = _keep(store, shard_map_of(options, cluster_id))
+        recovered = _persist_map(store, shard_map_of(options, cluster_id))
     else:
         # The options may update addresses. The set of hosts comes from the stored map, which includes later changes.
-        moved = _with_places(shard_map, _moved_peers(options, shard_map, book.given))
-        recovered = recovered if moved == shard_map else _keep(store, moved)
+        moved = _with_addresses(shard_map, _moved_peers(options, shard_map, book.peer_list))
+        recovered = recovered if moved == shard_map else _persist_map(store, moved)
     # Persist the --peer list after the map, so that a crash in between only repeats the address update.
-    book.give({host: str(endpoint) for host, endpoint in options.peers})
+    book.save_peer_list({host: str(endpoint) for host, endpoint in options.peers})
     return store, recovered
 
 
@@ -90,50 +90,52 @@ def _moved_peers(options: ServerOptions, shard_map: ShardMap, last: dict[HostId,
     if DataDirectory(options.data_dir).restored.exists():
         return given  # The map has the addresses of the cluster that was backed up.
     own = shard_map.host_by_id(options.host)
-    has_moved = own is not None and own.endpoint not in (str(options.place), given.get(options.host))
+    has_moved = own is not None and own.endpoint not in (str(options.address), given.get(options.host))
     return given if has_moved else {}
 
 
-def _keep(store: DiskStore, shard_map: ShardMap) -> Recovered:
+def _persist_map(store: DiskStore, shard_map: ShardMap) -> Recovered:
     store.save_shard_map(shard_map)
     return store.recover()
 
 
-def _with_places(shard_map: ShardMap, endpoints: dict[HostId, str]) -> ShardMap:
-    hosts = tuple(HostAddress(place.host, endpoints.get(place.host, place.endpoint)) for place in shard_map.hosts)
+def _with_addresses(shard_map: ShardMap, endpoints: dict[HostId, str]) -> ShardMap:
+    hosts = tuple(
+        HostAddress(address.host, endpoints.get(address.host, address.endpoint)) for address in shard_map.hosts
+    )
     return attrs.evolve(shard_map, hosts=hosts)
 
 
 async def open_joining_store(
-    options: ServerOptions, hear: Callable[[], Awaitable[ShardMap]]
+    options: ServerOptions, fetch_map: Callable[[], Awaitable[ShardMap]]
 ) -> tuple[DiskStore, Recovered]:
     """Open the data directory of a voter host that joins a running cluster.
 
     ``fetch_map`` requests the cluster's shard map, and is called only if none is stored. Raises ``StorageError`` if the
     directory belongs to another host, or if it is empty although this host id is already a voter.
     """
-    heard = None
+    fetched = None
     if is_first_start(options.data_dir):
-        heard = await hear()
-        _lost_its_disk(options, heard)
-        create_data_directory(options.data_dir, heard.cluster_id, options.host)
+        fetched = await fetch_map()
+        _lost_its_disk(options, fetched)
+        create_data_directory(options.data_dir, fetched.cluster_id, options.host)
     store = open_store(options.data_dir, cluster_id=None, host=options.host, limits=options.config.limits)
     recovered = store.recover()
     shard_map = recovered.shard_map
     if shard_map is None:
-        heard = heard or await hear()
-        if _lost_its_disk(options, heard):
+        fetched = fetched or await fetch_map()
+        if _lost_its_disk(options, fetched):
             write_record(options.data_dir, IdentityRecord(emptied_from=b""))
-        others = [place for place in heard.hosts if place.host != options.host]
-        own = HostAddress(options.host, str(options.place))
+        others = [address for address in fetched.hosts if address.host != options.host]
+        own = HostAddress(options.host, str(options.address))
         shard_map = attrs.evolve(
-            heard,
-            hosts=tuple(sorted([*others, own], key=lambda place: place.host)),
+            fetched,
+            hosts=tuple(sorted([*others, own], key=lambda address: address.host)),
             # This host's replicas are created when their leaders first contact it.
-            shards=tuple(shard.without(options.host) for shard in heard.shards),
+            shards=tuple(shard.without(options.host) for shard in fetched.shards),
         )
-    moved = _with_places(shard_map, {options.host: str(options.place)})
-    return store, (recovered if moved == recovered.shard_map else _keep(store, moved))
+    moved = _with_addresses(shard_map, {options.host: str(options.address)})
+    return store, (recovered if moved == recovered.shard_map else _persist_map(store, moved))
 
 
 def _lost_its_disk(options: ServerOptions, shard_map: ShardMap) -> bool:
@@ -156,7 +158,7 @@ def _lost_its_disk(options: ServerOptions, shard_map: ShardMap) -> bool:
     return False
 
 
-def _kept_cluster_id(options: ServerOptions) -> bytes:
+def _stored_cluster_id(options: ServerOptions) -> bytes:
     """Return the directory's cluster id.
 
     Raises ``StorageError`` if it does not match the options, unless the directory was restored or the host has
@@ -164,7 +166,7 @@ def _kept_cluster_id(options: ServerOptions) -> bytes:
     """
     directory = DataDirectory(options.data_dir)
     cluster_id = check_directory(directory, None, None).cluster_id
-    if directory.restored.exists() or cluster_id in (cluster_id_of(options), cluster_id_of(options, VOTERS_BEFORE)):
+    if directory.restored.exists() or cluster_id in (cluster_id_of(options), cluster_id_of(options, LEGACY_VOTERS)):
         return cluster_id
     record = read_record(options.data_dir)
     if record is not None and record.directory.generation:
@@ -189,13 +191,13 @@ def open_learner_store(options: ServerOptions, cluster_id: bytes | None) -> tupl
 def open_guard(options: ServerOptions, recovered: Recovered, book: PeerBook, random: Random) -> IdentityGuard:
     """Load the directory's identity, or create it. Raises ``StorageError``."""
     stored = read_record(options.data_dir)
-    record = record_at_start(stored, recovered, has_met_peers=bool(book.met.in_order()))
+    record = record_at_start(stored, recovered, has_met_peers=bool(book.incarnations.sorted_starts()))
     if record != stored:
         write_record(options.data_dir, record)
     founders = tuple(host for host, _ in options.peers)
     policy = JoinPolicy(founders=founders, may_found=not options.no_bootstrap, may_rejoin=options.rejoin_if_empty)
     save = partial(write_record, options.data_dir)
-    return IdentityGuard(options.host, record, policy, book.met, book.meet, save, random)
+    return IdentityGuard(options.host, record, policy, book.incarnations, book.check_start, save, random)
 
 
 def prepare_rejoin(options: ServerOptions, plan: RejoinPlan) -> None:

@@ -45,9 +45,9 @@ class CertificateWatch:
         self._warning = ""
         if not self._credentials.fault:
             self._context = None
-        self.look(plain_connections)
+        self.poll(plain_connections)
 
-    def look(self, plain_connections: int) -> dict[str, int]:
+    def poll(self, plain_connections: int) -> dict[str, int]:
         """Reload changed files, log any warning, and return gauges for the status. Called about once a second."""
         credentials = self._credentials
         credentials.refresh()

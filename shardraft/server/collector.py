@@ -9,7 +9,7 @@ _THRESHOLDS: Final = (50_000, 20, 100)
 """Reference counting frees nearly all objects of a turn, so frequent collections would only pause the process."""
 
 
-def spare_the_collector() -> None:
+def tune_collector() -> None:
     """Exclude the objects that exist at startup from garbage collection, and collect the rest less often."""
     gc.collect()
     gc.freeze()

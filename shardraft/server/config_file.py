@@ -104,18 +104,20 @@ def _check_table(table: str, values: Any) -> None:
 
 def _unknown(name: str, value: object, table: str) -> str:
     """Return the error message for an unknown setting in ``table``, suggesting the right table, unit or spelling."""
-    homes = {known: home for home, names in _NAMES.items() for known in names}
-    homes |= dict.fromkeys(_NAMES.get(table, ()), table)
-    home = homes.get(name) or next((each for each, former in FORMER_SETTINGS.items() if name in former), None)
-    if home:
-        return f"{name} belongs in [{home}]: write it below a line [{home}]"
+    tables = {known: owner for owner, names in _NAMES.items() for known in names}
+    tables |= dict.fromkeys(_NAMES.get(table, ()), table)
+    owner = tables.get(name) or next((each for each, former in FORMER_SETTINGS.items() if name in former), None)
+    if owner:
+        return f"{name} belongs in [{owner}]: write it below a line [{owner}]"
     words, unit = _split(name)
-    alike = [known for known in homes if _split(known)[0] == words and _family(unit) in ("", _family(_split(known)[1]))]
-    near = alike if len(alike) == 1 else difflib.get_close_matches(name, alike or homes, n=1)
+    alike = [
+        known for known in tables if _split(known)[0] == words and _family(unit) in ("", _family(_split(known)[1]))
+    ]
+    near = alike if len(alike) == 1 else difflib.get_close_matches(name, alike or tables, n=1)
     wrong = f"no such name in [{table}]: {name}" if table else f"no such {'name' if near else 'table'}: {name}"
     if not near:
         return wrong if table else f"{wrong}; {_ALL_TABLES}"
-    where = "" if homes[near[0]] == table else f" in [{homes[near[0]]}]"
+    where = "" if tables[near[0]] == table else f" in [{tables[near[0]]}]"
     if unit and _UNITS[unit][1] != 1 and (instead := _write_instead(near[0], f"{value}{unit}")):
         return wrong + instead + where
     return f"{wrong}; did you mean {near[0]}{where}?"
@@ -148,11 +150,11 @@ def _unit_in_line(text: str, error: tomllib.TOMLDecodeError) -> str:
 
     The parser itself reports only the position.
     """
-    place = re.search(r"at line (\d+)", str(error))
-    found = place and re.match(r"\s*(\w+)\s*=([^#]*)", text.split("\n")[int(place[1]) - 1])
-    if not place or not found or not (instead := _write_instead(found[1], found[2])):
+    position = re.search(r"at line (\d+)", str(error))
+    found = position and re.match(r"\s*(\w+)\s*=([^#]*)", text.split("\n")[int(position[1]) - 1])
+    if not position or not found or not (instead := _write_instead(found[1], found[2])):
         return ""
-    return f"line {place[1]}: {found[1]} is a whole number, not {found[2].strip()}{instead}"
+    return f"line {position[1]}: {found[1]} is a whole number, not {found[2].strip()}{instead}"
 
 
 def _raise_limits_for_values(limits: dict[str, int]) -> None:

@@ -40,9 +40,9 @@ from shardraft.transport.log_events import Record, RequestDenied
 from shardraft.types import Endpoint, HostId, Identity
 from shardraft.wire.client import encode_reply
 from shardraft.wire.hello import Hello, HelloReply, Role
-from shardraft.wire.peer import SIGN_OF_LIFE, encode_link_frame
+from shardraft.wire.peer import KEEPALIVE_FRAME, encode_link_frame
 
-ANSWERS_LEVEL: Final = 1
+KEEPALIVE_LEVEL: Final = 1
 """The lowest feature level at which a host sends keepalives back on an inbound connection.
 
 A voter host of a lower level closes its outbound connection if it receives anything there.
@@ -103,7 +103,7 @@ class Connections:
         Raises ``ProtocolError`` to reject the connection. The message is sent to the other side.
         """
         if not self._answers_any_cluster_id(hello):
-            self._book.check_newest(hello, self._identity.cluster_id)
+            self._book.check_restored(hello, self._identity.cluster_id)
             check_cluster(hello.cluster_id, self._identity.cluster_id)
         self._check_endpoint(hello)
         if hello.role is Role.CLIENT:
@@ -117,7 +117,7 @@ class Connections:
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
         elif hello.role is Role.LEARNER:
             self._guard.admit_child(hello.host, hello.identity)
-            self._host.tree.feed.check_room(hello.host, hello.feature_level)
+            self._host.tree.feed.check_capacity(hello.host, hello.feature_level)
         identity = self._identity
         return HelloReply(
             cluster_id=identity.cluster_id,
@@ -130,14 +130,14 @@ class Connections:
         )
 
     def _admit_peer(self, hello: Hello) -> None:
-        guard, places, host = self._guard, self._host.addresses, hello.host
+        guard, addresses, host = self._guard, self._host.addresses, hello.host
         if guard.has_rejoined(host, hello.identity):
-            places.readmit(host)
-        if not places.welcomes(host, hello.endpoint):
+            addresses.readmit(host)
+        if not addresses.accepts_host(host, hello.endpoint):
             guard.check_fenced(host, hello.identity)
             text = f"host {host} is not a voter host of this cluster other than host {self._identity.host}"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
-        if hello.identity is None and not guard.may_dial(host) and places.lacks(host):
+        if hello.identity is None and not guard.may_dial(host) and addresses.lacks_address(host):
             # Record the peer's address so that it can be probed. The peer is admitted only after that probe.
             self._inbox.put(HostDiscovered(now_us(), host, hello.endpoint))
         guard.admit_peer(host, Start(hello.incarnation, hello.boot_nonce), hello.identity)
@@ -157,24 +157,24 @@ class Connections:
 
     def _is_in_map(self, hello: Hello) -> bool:
         shard_map = self._host.addresses.shard_map
-        place = None if shard_map is None else shard_map.host_by_id(hello.host)
-        return place is not None and place.endpoint == hello.endpoint
+        address = None if shard_map is None else shard_map.host_by_id(hello.host)
+        return address is not None and address.endpoint == hello.endpoint
 
     def _present(self, hello: Hello) -> PeerIdentity:
         is_stranger = hello.cluster_id not in (b"", self._identity.cluster_id) and not self._is_in_map(hello)
         return attrs.evolve(
             self._guard.present_to(hello.host),
             is_connected=hello.host in self._network.peers,
-            is_unwelcome=is_stranger or not self._host.addresses.welcomes(hello.host, hello.endpoint),
+            is_unwelcome=is_stranger or not self._host.addresses.accepts_host(hello.host, hello.endpoint),
         )
 
     def introduce(self, hello: Hello, peer: HostId) -> Hello:
         """Return ``hello`` with the identity that this process presents to ``peer``."""
         return attrs.evolve(hello, identity=self._guard.present_to(peer))
 
-    def note_conflict(self, peer: HostId, text: str) -> None:
+    def record_conflict(self, peer: HostId, text: str) -> None:
         """Record that a peer, or a parent (``NO_HOST``), rejected this process as a member of another cluster."""
-        self._guard.note_conflict(peer, text.removeprefix("refused the hello: "))
+        self._guard.record_conflict(peer, text.removeprefix("refused the hello: "))
 
     def _check_endpoint(self, hello: Hello) -> None:
         """Raise ``ProtocolError`` if a host or learner advertises an invalid address, which would spread to others.
@@ -206,7 +206,7 @@ class Connections:
             await self._serve_peer(connection, hello)
             return
         if hello.role is Role.LEARNER:
-            self.tell_level(connection, hello.host, hello.feature_level, encode_link_frame)
+            self.send_level(connection, hello.host, hello.feature_level, encode_link_frame)
         number = self.next_number()
         self._network.connections[number] = connection
         try:
@@ -224,15 +224,15 @@ class Connections:
         self._peer_links[host] = connection
         if former is not None:
             former.close()  # The peer has abandoned its previous connection, and the close may never arrive.
-        if self._host.addresses.lacks(host):
+        if self._host.addresses.lacks_address(host):
             self._inbox.put(HostDiscovered(now_us(), host, hello.endpoint))
         self._inbox.put(PeerConnected(now_us(), host))
         self.on_peer(host)
 
         heartbeat_ms = self._host.config.raft.heartbeat_ms
-        intake = PeerIntake(self._inbox.put, host, heartbeat_ms, _answering(connection, hello))
+        intake = PeerIntake(self._inbox.put, host, heartbeat_ms, _keepalive_sender(connection, hello))
         try:
-            await connection.serve_frames(intake.take, self._inbox, intake.hear)
+            await connection.serve_frames(intake.take, self._inbox, intake.take_partial)
         finally:
             if self._peer_links.get(host) is connection:
                 # Report a disconnect only if no newer connection of the same host has replaced this one.
@@ -297,8 +297,8 @@ class Connections:
     async def _serve_child(self, connection: Connection, number: int, hello: Hello) -> None:
         heartbeat_ms = self._host.config.raft.heartbeat_ms
         put = self._inbox.put if connection.tls is None else partial(self._put_permitted, connection.tls.principal)
-        intake = LinkIntake(put, number, heartbeat_ms, _answering(connection, hello))
-        await connection.serve_frames(intake.take, self._inbox, intake.hear)
+        intake = LinkIntake(put, number, heartbeat_ms, _keepalive_sender(connection, hello))
+        await connection.serve_frames(intake.take, self._inbox, intake.take_partial)
 
     def _put_permitted(self, child: Principal, event: Event) -> None:
         if isinstance(event, LinkFrameReceived):
@@ -306,7 +306,7 @@ class Connections:
                 child.check_message(message, MESSAGES_TO_PARENT)
         self._inbox.put(event)
 
-    def judge(self, reply: HelloReply, expected: HostId) -> None:
+    def check_peer(self, reply: HelloReply, expected: HostId) -> None:
         """Check the hello reply of a voter host that this process dialed, as ``admit`` checks an inbound hello.
 
         Raises ``ProtocolError`` to reject the peer.
@@ -317,50 +317,50 @@ class Connections:
         self._check_level(reply.host, reply.feature_level)
         self._guard.admit_peer(reply.host, Start(reply.incarnation, reply.boot_nonce), reply.identity)
 
-    def judge_parent(self, reply: HelloReply) -> None:
+    def check_parent(self, reply: HelloReply) -> None:
         """Raises ``ProtocolError`` for a parent that this learner must not follow."""
         self._guard.admit_parent(reply.host, reply.identity, self._host.levels.in_use)
 
     # Feature levels (``host.control.levels``).
 
-    def _check_level(self, host: HostId, known: int) -> None:
+    def _check_level(self, host: HostId, supported: int) -> None:
         in_use = self._host.levels.in_use
-        if known < in_use:
+        if supported < in_use:
             text = (
                 f"this cluster uses feature level {in_use}, but the version of host {host} supports only level "
-                f"{known}: upgrade host {host} to the version of the other hosts"
+                f"{supported}: upgrade host {host} to the version of the other hosts"
             )
             raise ProtocolError(ErrorCode.UNIMPLEMENTED, text)
 
-    def tell_level(self, connection: Connection, host: HostId, known: int, encode: EncodeNotice) -> None:
+    def send_level(self, connection: Connection, host: HostId, supported: int, encode: EncodeNotice) -> None:
         """Send this host's feature level notice, or close the connection if the other side's version is too old.
 
         ``supported`` is the highest level that the other side supports. The notice must precede every message that
         depends on the level.
         """
         try:
-            self._check_level(host, known)
+            self._check_level(host, supported)
         except ProtocolError as error:
             connection.fail(error)
             return
-        if known and not connection.send(encode((self._host.levels.notice,))):
+        if supported and not connection.send(encode((self._host.levels.notice,))):
             connection.close()  # Later messages must not arrive without the notice.
 
-    def tell_levels(self) -> None:
+    def send_levels(self) -> None:
         """Send the level notice to all child learners, and disconnect peers that do not support the level in use.
 
         Peers receive the notice on this host's outbound connections instead (``links``).
         """
         for connection, hello in tuple(self._others.items()):
             if hello.role is Role.LEARNER:
-                self.tell_level(connection, hello.host, hello.feature_level, encode_link_frame)
+                self.send_level(connection, hello.host, hello.feature_level, encode_link_frame)
             elif hello.feature_level < self._host.levels.in_use:
                 connection.close()  # The peer is sent the reason when it reconnects.
 
 
-def _answering(connection: Connection, hello: Hello) -> Callable[[], object]:
+def _keepalive_sender(connection: Connection, hello: Hello) -> Callable[[], object]:
     """Return a function that sends a keepalive on ``connection``, or does nothing if the sender's level is too low."""
-    return partial(connection.send, SIGN_OF_LIFE) if hello.feature_level >= ANSWERS_LEVEL else nothing
+    return partial(connection.send, KEEPALIVE_FRAME) if hello.feature_level >= KEEPALIVE_LEVEL else nothing
 
 
 def hello_of(identity: Identity, role: Role, endpoint: str) -> Hello:

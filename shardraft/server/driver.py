@@ -109,14 +109,14 @@ class Driver:
         self._log = LogCommits(
             store, self._writer, self._log_thread.submit, self._log_committed, on_failure, linger_us=linger_us
         )
-        inbox.add(self._writer.fileno(), self._log.hear)
+        inbox.add(self._writer.fileno(), self._log.poll_writer)
         self._state = DiskThread(
             "shardraft-state", on_failure, inbox.call_soon, when_idle=store.merge_when_idle, niceness=STATE_NICENESS
         )
         self._pace = LoopPace()
         self._snapshots = DiskThread("shardraft-copies", on_failure, inbox.call_soon)
         self._turns = Turns(
-            host, network, inbox.arrivals, limits.turn_events_max, self._log, self._carry_out, self._carry_out_levels
+            host, network, inbox.arrivals, limits.turn_events_max, self._log, self._execute, self._execute_levels
         )
 
     async def run(self, until: Callable[[], bool]) -> None:
@@ -125,14 +125,14 @@ class Driver:
         ``until`` is checked after each turn, and ``Inbox.wake`` forces a turn. This method may be cancelled between
         turns and called again.
         """
-        self._log.go_on()  # Delete any unneeded log segments that were found at startup.
+        self._log.advance()  # Delete any unneeded log segments that were found at startup.
         while not until():
             await self._take_turn()
-            self._turns.go_on(until)
+            self._turns.run_while_busy(until)
 
     async def flush(self) -> None:
         """Take turns until all applied state is flushed."""
-        flushing = self._host.flushing
+        flushing = self._host.flusher
         while not flushing.idle:
             flushing.want()
             self._turns.begin([])
@@ -142,13 +142,13 @@ class Driver:
         await self._inbox.wait(self._turns.next_deadline_us)
         self._turns.take()
 
-    def _carry_out(self, turn: Turn) -> None:
+    def _execute(self, turn: Turn) -> None:
         if turn.state_batch is not None:
             self._flush(turn.state_batch)
         if turn.shard_map is not None:
-            self._keep(turn.shard_map)
+            self._persist_map(turn.shard_map)
         for command in turn.snapshots:
-            self._copy(command)
+            self._run_snapshot_command(command)
         for change in turn.replicas:
             self._change_replica(change)
         if turn.addresses is not None:
@@ -162,13 +162,13 @@ class Driver:
         if turn.log_events:
             self._on_log_events(turn.log_events)
 
-    def _carry_out_levels(self, levels: LevelTurn) -> None:
+    def _execute_levels(self, levels: LevelTurn) -> None:
         if levels.notice is not None:
             self._on_levels()
         for command in levels.commands:
-            self._state.submit(self._keeping(command))
+            self._state.submit(self._level_job(command))
 
-    def _keeping(self, command: LevelCommand) -> Callable[[], Callable[[], None]]:
+    def _level_job(self, command: LevelCommand) -> Callable[[], Callable[[], None]]:
         def job() -> Callable[[], None]:
             if isinstance(command, HoldLevel):
                 self._store.hold_level(command.level)
@@ -188,7 +188,7 @@ class Driver:
 
         self._state.submit(job)
 
-    def _keep(self, shard_map: ShardMap) -> None:
+    def _persist_map(self, shard_map: ShardMap) -> None:
         def job() -> Callable[[], None]:
             self._store.save_shard_map(shard_map)
             return lambda: self._inbox.put(ShardMapPersisted(now_us(), shard_map))
@@ -228,16 +228,16 @@ class Driver:
         """
         if not self._store.sweep():
             return nothing
-        self._pace.give_way()
+        self._pace.yield_to_loop()
         return lambda: self._state.submit(self._sweep)
 
-    def _copy(self, command: SnapshotCommand) -> None:
+    def _run_snapshot_command(self, command: SnapshotCommand) -> None:
         if isinstance(command, SpoolSnapshot):
             self._spool(command)
         elif isinstance(command, DropSnapshot):
-            self._snapshots.submit(self._dropping(command))
+            self._snapshots.submit(self._drop_job(command))
         elif isinstance(command, StageChunk):
-            self._state.submit(self._staging(command))
+            self._state.submit(self._stage_job(command))
         else:
             self._install(command)
 
@@ -254,14 +254,14 @@ class Driver:
         # Spooling needs only a read transaction, so it runs on its own thread and does not delay flushes.
         self._snapshots.submit(job)
 
-    def _dropping(self, command: DropSnapshot) -> Callable[[], Callable[[], None]]:
+    def _drop_job(self, command: DropSnapshot) -> Callable[[], Callable[[], None]]:
         def job() -> Callable[[], None]:
             self._store.drop_snapshot(command.snapshot_id)
             return nothing
 
         return job
 
-    def _staging(self, command: StageChunk) -> Callable[[], Callable[[], None]]:
+    def _stage_job(self, command: StageChunk) -> Callable[[], Callable[[], None]]:
         def job() -> Callable[[], None]:
             try:
                 self._store.stage_chunk(command.shard, command.number, command.data)
@@ -270,7 +270,7 @@ class Driver:
             except SnapshotFailed as failed:
                 not_staged = SnapshotNotStaged(now_us(), command.shard, command.receipt, str(failed))
                 return lambda: self._inbox.put(not_staged)
-            self._pace.give_way()
+            self._pace.yield_to_loop()
             if not command.is_awaited:
                 return nothing
             return lambda: self._inbox.put(ChunkStaged(now_us(), command.shard, command.receipt))

@@ -20,8 +20,8 @@ from shardraft.host.identity.rejoin import RejoinPlan, plan_rejoin, replacement_
 from shardraft.host.identity.upgrade import acquire_founding_id
 from shardraft.requests import ClientRequest
 from shardraft.requests.placement import REJOIN_REPORT_REQUEST, HostReport, map_of
-from shardraft.server.joining import converse_once
-from shardraft.server.links import PeerLinks, Surroundings
+from shardraft.server.joining import request_once
+from shardraft.server.links import LinkContext, PeerLinks
 from shardraft.server.placement import reply_in
 from shardraft.shards.founding import FRESH, is_complete
 from shardraft.shards.shard_map import HostAddress, ShardMap
@@ -38,8 +38,8 @@ AskAll: TypeAlias = Callable[[ShardMap, Sequence[tuple[HostId, ClientRequest]]],
 _PROBE_SECONDS_MIN: Final = 0.02
 _PROBE_SECONDS_MAX: Final = 1.0
 """The pause between two probes of a peer grows from the minimum to this maximum while nothing changes."""
-_SURVEY_SECONDS: Final = 0.25
-_DEFERRED_SURVEY_SECONDS: Final = 2.0
+_REPORT_SECONDS: Final = 0.25
+_DEFERRED_REPORT_SECONDS: Final = 2.0
 """Interval between report requests while only other hosts' shards are unconfirmed, which lasts as long as their
 outage.
 """
@@ -55,18 +55,18 @@ class Enrollment:
         self,
         host: Host,
         guard: IdentityGuard,
-        surroundings: Surroundings,
+        context: LinkContext,
         peer_links: PeerLinks,
         ask_all: AskAll,
         on_rejoin: Callable[[RejoinPlan], None],
     ) -> None:
         self._host = host
         self._guard = guard
-        self._around = surroundings
+        self._context = context
         self._peer_links = peer_links
         self._ask_all = ask_all
         self._on_rejoin = on_rejoin
-        self._places: dict[HostId, HostAddress] = {}
+        self._addresses: dict[HostId, HostAddress] = {}
         self._dialed: tuple[HostAddress, ...] = ()
         self._cluster_ids: dict[HostId, bytes] = {}
         self._probing: dict[HostId, trio.Event] = {}
@@ -90,33 +90,33 @@ class Enrollment:
         finally:
             self._nursery = None
 
-    def connect_to(self, places: tuple[HostAddress, ...]) -> None:
+    def connect_to(self, addresses: tuple[HostAddress, ...]) -> None:
         """Replace the list of the other voter hosts' addresses."""
-        self._places = {place.host: place for place in places}
+        self._addresses = {address.host: address for address in addresses}
         self.refresh()
 
-    def heard_from(self, peer: HostId) -> None:
+    def peer_connected(self, peer: HostId) -> None:
         """Handle an inbound connection from ``peer``: it is up, so retry a failed probe or link immediately."""
         if peer in self._unreachable and peer in self._probing:
             self._unreachable.remove(peer)
             self._probing[peer].set()
         self.refresh()
-        self._peer_links.call_back(peer)
+        self._peer_links.redial(peer)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Try to acquire a founding id, age the recorded conflicts, and refresh. Called about once a second."""
-        if acquire_founding_id(self._host, self._guard, self._around.random, now_us()):
-            self._around.inbox.put(Tick(now_us()))
+        if acquire_founding_id(self._host, self._guard, self._context.random, now_us()):
+            self._context.inbox.put(Tick(now_us()))
         self._guard.age_conflicts()
         self.refresh()
 
     def refresh(self) -> None:
         """Update probes, links, the log and readiness to match the identity guard's state."""
-        for peer in self._places:
+        for peer in self._addresses:
             if self._nursery is not None and peer not in self._probing and self._needs_probe(peer):
                 self._probing[peer] = trio.Event()
                 self._nursery.start_soon(self._keep_probing, peer)
-        dialed = tuple(place for peer, place in self._places.items() if self._guard.may_dial(peer))
+        dialed = tuple(address for peer, address in self._addresses.items() if self._guard.may_dial(peer))
         if dialed != self._dialed:
             self._dialed = dialed
             self._peer_links.connect_to(dialed)
@@ -124,10 +124,10 @@ class Enrollment:
         self._log_changes()
         # Only the founding id tells a new cluster from an upgraded or restored one: all hosts begin with the same map.
         if self._guard.record.founding_id.startswith(FRESH) and self._host.addresses.allow_splits_by_default(now_us()):
-            self._around.inbox.put(Tick(now_us()))
+            self._context.inbox.put(Tick(now_us()))
 
     def _log_changes(self) -> None:
-        record, log = self._guard.record, self._around.telemetry.log
+        record, log = self._guard.record, self._context.telemetry.log
         if record is not self._seen:
             if record.founding_id != self._seen.founding_id and is_complete(record.founding_id):
                 log("founding-id-stored", founding_id=record.founding_id)
@@ -158,7 +158,7 @@ class Enrollment:
     # Probes.
 
     def _needs_probe(self, peer: HostId) -> bool:
-        return peer in self._places and self._guard.needs_probe(peer, self._host.levels.in_use, self._places)
+        return peer in self._addresses and self._guard.needs_probe(peer, self._host.levels.in_use, self._addresses)
 
     def _decide(self) -> None:
         if self._host.tree.learner is None:
@@ -173,95 +173,97 @@ class Enrollment:
         attempt, last = 0, None
         while self._needs_probe(peer):
             attempt += 1
-            hurry = self._probing[peer] = trio.Event()
-            reply = await self._probe(self._places[peer], attempt)
+            skip_backoff = self._probing[peer] = trio.Event()
+            reply = await self._probe(self._addresses[peer], attempt)
             if reply != last:
                 last, self._changed = reply, trio.current_time()
             self._decide()
             pause = _PROBE_SECONDS_MIN + (trio.current_time() - self._changed) / 4
             with trio.move_on_after(min(pause, _PROBE_SECONDS_MAX)):
-                await hurry.wait()
+                await skip_backoff.wait()
         del self._probing[peer]
 
-    async def _probe(self, place: HostAddress, attempt: int) -> HelloReply | None:
-        guard, record = self._guard, self._around.telemetry.record_transport
+    async def _probe(self, address: HostAddress, attempt: int) -> HelloReply | None:
+        guard, record = self._guard, self._context.telemetry.record_transport
         refusals = self._host.readiness.refusals
         try:
-            reply = await self._exchange_hellos(place)
+            reply = await self._exchange_hellos(address)
         except ProtocolError as error:
-            record(ConnectionRefused(place.endpoint, error.code, str(error)))
+            record(ConnectionRefused(address.endpoint, error.code, str(error)))
             if error.code in (ErrorCode.PERMISSION_DENIED, ErrorCode.UNIMPLEMENTED):
-                refusals[place.endpoint] = str(error)
-            guard.probe_failed(place.host, error.code)
+                refusals[address.endpoint] = str(error)
+            guard.probe_failed(address.host, error.code)
             return None
         except (OSError, trio.TooSlowError) as error:
-            record(ConnectFailed(place.endpoint, attempt, why_not_connected(error)))
-            self._unreachable.add(place.host)
-            guard.probe_failed(place.host)
+            record(ConnectFailed(address.endpoint, attempt, why_not_connected(error)))
+            self._unreachable.add(address.host)
+            guard.probe_failed(address.host)
             return None
-        refusals.pop(place.endpoint, None)
-        self._cluster_ids[place.host] = reply.cluster_id
-        is_restored = reply.cluster_id != self._around.greeting().cluster_id
+        refusals.pop(address.endpoint, None)
+        self._cluster_ids[address.host] = reply.cluster_id
+        is_restored = reply.cluster_id != self._context.make_hello().cluster_id
         start = Start(reply.incarnation, reply.boot_nonce)
-        guard.probe_answered(place.host, start, reply.identity, is_restored=is_restored)
+        guard.probe_answered(address.host, start, reply.identity, is_restored=is_restored)
         return reply
 
-    async def _exchange_hellos(self, place: HostAddress) -> HelloReply:
-        around, start = self._around, self._guard.probe_start
-        if not is_endpoint(place.endpoint):
+    async def _exchange_hellos(self, address: HostAddress) -> HelloReply:
+        context, start = self._context, self._guard.probe_start
+        if not is_endpoint(address.endpoint):
             raise OSError("invalid address")
-        hello = around.connections.introduce(around.greeting(), place.host)
+        hello = context.connections.introduce(context.make_hello(), address.host)
         hello = attrs.evolve(hello, is_probe=True, incarnation=start.incarnation, boot_nonce=start.boot_nonce)
 
         async def ask(connection: Connection) -> HelloReply:
             return await shake_hands_as_client(connection, hello)
 
-        endpoint = Endpoint.of(place.endpoint)
-        reply = await converse_once(endpoint, HELLO_BYTES_MAX, ask, around.config, around.credentials, around.via)
-        if reply.host != place.host:
-            text = f"host {place.host} was expected there and host {reply.host} answered: a wrong address?"
+        endpoint = Endpoint.of(address.endpoint)
+        reply = await request_once(endpoint, HELLO_BYTES_MAX, ask, context.config, context.credentials, context.via)
+        if reply.host != address.host:
+            text = f"host {address.host} was expected there and host {reply.host} answered: a wrong address?"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
         return reply
 
     # Rejoining.
 
-    async def _survey(self, shard_map: ShardMap) -> list[HostReport]:
-        frames = await self._ask_all(shard_map, [(place.host, REJOIN_REPORT_REQUEST) for place in shard_map.hosts])
+    async def _collect_reports(self, shard_map: ShardMap) -> list[HostReport]:
+        frames = await self._ask_all(shard_map, [(address.host, REJOIN_REPORT_REQUEST) for address in shard_map.hosts])
         return [reply for reply in map(reply_in, frames) if isinstance(reply, HostReport)]
 
     async def _rejoin(self) -> None:
         guard, shard_map = self._guard, self._host.addresses.present
-        place = HostAddress(guard.host, self._around.greeting().endpoint)
+        address = HostAddress(guard.host, self._context.make_hello().endpoint)
         while guard.is_pending and shard_map is not None:
-            await trio.sleep(_SURVEY_SECONDS)
+            await trio.sleep(_REPORT_SECONDS)
             if not guard.rejoin_through:
                 continue
             founding_id = guard.expected_founding_id()
             # The id of a restored cluster does not follow from the command line.
-            replies = await self._survey(attrs.evolve(shard_map, cluster_id=self._cluster_ids[guard.rejoin_through[0]]))
+            replies = await self._collect_reports(
+                attrs.evolve(shard_map, cluster_id=self._cluster_ids[guard.rejoin_through[0]])
+            )
             if founding_id != guard.expected_founding_id():
                 continue  # The replies describe another cluster than the one to rejoin now.
-            surveyed = {each.host for each in shard_map.hosts}
+            queried = {each.host for each in shard_map.hosts}
             shard_map = map_of(replies) if replies else shard_map
-            if any(each.host not in surveyed for each in shard_map.hosts):
+            if any(each.host not in queried for each in shard_map.hosts):
                 continue  # Ask the hosts that are not in the --peer list before deciding that a shard has no leader.
             try:
-                self._on_rejoin(plan_rejoin(guard, place, replies))
+                self._on_rejoin(plan_rejoin(guard, address, replies))
                 await trio.sleep_forever()
             except Unavailable as error:
                 self._log_wait(f"host {guard.host} was emptied and cannot rejoin yet: {error}")
 
     def _log_wait(self, reason: str) -> None:
         if reason != self._rejoin_waits:
-            self._around.telemetry.warn("rejoin-waits", reason=reason)
+            self._context.telemetry.warn("rejoin-waits", reason=reason)
         self._rejoin_waits = reason
 
     async def _replace_lost_replicas(self) -> None:
         while self._guard.record.is_rejoining:
             had_lost = bool(self._guard.record.lost)
-            await trio.sleep(_SURVEY_SECONDS if had_lost else _DEFERRED_SURVEY_SECONDS)
+            await trio.sleep(_REPORT_SECONDS if had_lost else _DEFERRED_REPORT_SECONDS)
             shard_map = self._host.addresses.as_of(now_us())
-            await self._ask_all(shard_map, replacement_steps(self._guard, await self._survey(shard_map)))
+            await self._ask_all(shard_map, replacement_steps(self._guard, await self._collect_reports(shard_map)))
             if had_lost and not self._guard.record.lost:
-                self._around.telemetry.log("rejoined")
+                self._context.telemetry.log("rejoined")
             self.refresh()

@@ -25,7 +25,7 @@ from shardraft.types import Endpoint
 
 PORT_WAIT_SECONDS: Final = 5.0
 """How long a starting host waits for the HTTP port, which the gateway of a killed predecessor holds briefly."""
-EARLY_DEATHS_MAX: Final = 5
+EARLY_EXITS_MAX: Final = 5
 """After this many consecutive early exits of the gateway, the port is closed so that clients do not hang."""
 EARLY_SECONDS: Final = 10.0
 """An exit of the gateway counts as early within this time after its start."""
@@ -57,21 +57,21 @@ def gateway_arguments(options: ServerOptions) -> list[str]:
     They include the endpoints of other hosts, so that the gateway can serve while its own host is starting.
     """
     near = options.listen
-    if near.is_everywhere:
+    if near.is_wildcard:
         near = Endpoint("::1" if ":" in near.host else "127.0.0.1", near.port)
-    others = [*(place for host, place in options.peers if host != options.host), *options.join, *options.parents]
+    others = [*(endpoint for host, endpoint in options.peers if host != options.host), *options.join, *options.parents]
     arguments = ["--http", str(options.http), "--near", str(near), "--log-format", options.log_format]
     arguments += ["--endpoint", ",".join(map(str, [near, *others] if options.via is None else [near, options.via]))]
     if options.http_tunnel:
         arguments += ["--http-tunnel", *(f"--http-tunnel-allow={entry}" for entry in options.http_tunnel_allowed)]
         own = dict(options.peers).get(options.host, "")
-        arguments += [f"--member={address}" for address in (options.told, own, *others) if address]
+        arguments += [f"--member={address}" for address in (options.announced, own, *others) if address]
     # Pin the founding id: other hosts may reply first, and may have founded another cluster on emptied volumes.
     arguments += [f"--founding-id={_stored_founding_id(options.data_dir).hex()}"]
     if options.dialing is not None:
         arguments += ["--certificates", str(options.http_certificates)]
         arguments += ["--tls", "allow" if options.takes_plain else "require"]
-    return arguments + [f"--http-allow-host={name}" for name in (options.place.host, *options.http_allowed_hosts)]
+    return arguments + [f"--http-allow-host={name}" for name in (options.address.host, *options.http_allowed_hosts)]
 
 
 def _stored_founding_id(data_dir: Path) -> bytes:
@@ -101,13 +101,13 @@ class GatewayProcess:
             with self._listener, self._scope:
                 child = await self._spawn()
                 task_status.started()
-                early_deaths = 0
+                early_exits = 0
                 while True:
                     began = trio.current_time()
                     if child is not None:
-                        self._warn(f"the HTTP gateway ended with code {await self._outlive(child)}")
-                    early_deaths = early_deaths + 1 if trio.current_time() - began < EARLY_SECONDS else 0
-                    if early_deaths >= EARLY_DEATHS_MAX:
+                        self._warn(f"the HTTP gateway ended with code {await self._wait_for_exit(child)}")
+                    early_exits = early_exits + 1 if trio.current_time() - began < EARLY_SECONDS else 0
+                    if early_exits >= EARLY_EXITS_MAX:
                         self._warn(f"the HTTP gateway keeps failing, so {self.endpoint} is closed")
                         return
                     await trio.sleep(_PAUSE_SECONDS)
@@ -135,7 +135,7 @@ class GatewayProcess:
             self._warn(f"the HTTP gateway cannot be started: {error}")
             return None
 
-    async def _outlive(self, child: trio.Process) -> int:
+    async def _wait_for_exit(self, child: trio.Process) -> int:
         try:
             return await child.wait()
         finally:

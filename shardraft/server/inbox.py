@@ -30,8 +30,8 @@ class Inbox:
 
     def __init__(self, events_max: int, clock: Callable[[], int] = now_us) -> None:
         self._clock = clock
-        self._room = trio.lowlevel.ParkingLot()
-        self.arrivals = Arrivals(events_max, clock, self._room.unpark_all)
+        self._capacity_waiters = trio.lowlevel.ParkingLot()
+        self.arrivals = Arrivals(events_max, clock, self._capacity_waiters.unpark_all)
         self.put = self.arrivals.put
         self.wake = self.arrivals.wake
         self.call_soon = self.arrivals.poller.call_soon
@@ -41,28 +41,28 @@ class Inbox:
         """Number of consecutive waits that were shorter than ``OTHERS_WAIT_US_MAX``."""
         self._timer: trio.CancelScope | None = None
         self._timer_due = False
-        self._dozing = trio.CancelScope()
-        self._dozes_until_us = NEVER_US
+        self._sleep_scope = trio.CancelScope()
+        self._sleep_until_us = NEVER_US
 
     async def capacity(self) -> None:
         """Wait while the inbox is full."""
-        while not self.arrivals.has_room():
+        while not self.arrivals.has_capacity():
             self.arrivals.is_capacity_wanted = True
-            await self._room.park()
+            await self._capacity_waiters.park()
 
-    async def doze(self, earliest_us: int, latest_us: int) -> None:
+    async def sleep_coalesced(self, earliest_us: int, latest_us: int) -> None:
         """Sleep until the main loop's first wake-up after ``earliest_us``, but no later than ``latest_us``.
 
         Only one task may use this method.
         """
-        self._dozes_until_us = earliest_us
-        with trio.CancelScope() as self._dozing:
+        self._sleep_until_us = earliest_us
+        with trio.CancelScope() as self._sleep_scope:
             await trio.sleep(max(0, latest_us - self._clock()) / 1e6)
-        self._dozes_until_us = NEVER_US
+        self._sleep_until_us = NEVER_US
 
     async def wait(self, deadline_us: int) -> None:
         """Wait until ``arrivals`` has an event, the deadline passes, or ``wake`` is called."""
-        if not self.arrivals.come(deadline_us):
+        if not self.arrivals.wait_if_busy(deadline_us):
             await self._let_others_run(deadline_us)
             self.arrivals.read_now()
 
@@ -73,7 +73,7 @@ class Inbox:
         """
         arrivals = self.arrivals
         begun_us = self._clock()
-        if not arrivals.are_any and not self._timer_due and begun_us < deadline_us:
+        if not arrivals.has_events and not self._timer_due and begun_us < deadline_us:
             if self._timer is not None:
                 self._timer.deadline = trio.current_time() + (deadline_us - begun_us) / 1e6
             arrivals.is_awaited = True
@@ -85,8 +85,8 @@ class Inbox:
             await trio.lowlevel.checkpoint()
         self._timer_due = False
         ended_us = self._clock()
-        if ended_us >= self._dozes_until_us:
-            self._dozing.cancel()
+        if ended_us >= self._sleep_until_us:
+            self._sleep_scope.cancel()
         self._short_waits = self._short_waits + 1 if ended_us - begun_us < OTHERS_WAIT_US_MAX else 0
         is_busy = self._short_waits >= SHORT_WAITS_OF_A_BUSY_LOOP
         arrivals.others_due_us = ended_us + OTHERS_WAIT_US_MAX if is_busy else 0

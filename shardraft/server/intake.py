@@ -33,7 +33,7 @@ class Gate:
         self.is_closed = False
 
 
-class SignsOfLife:
+class Liveness:
     """Treats any received bytes as evidence that the sender is alive.
 
     While bytes arrive, ``send_keepalive`` is called about once a second (``host.silence``). While a frame stays
@@ -47,44 +47,44 @@ class SignsOfLife:
         is_sending: Callable[[int, int], Event],
         number: int,
         heartbeat_ms: int,
-        answer: Callable[[], object],
+        send_keepalive: Callable[[], object],
     ) -> None:
         self._put = put
         self._is_sending = is_sending
         self._number = number
         self._heartbeat_us = heartbeat_ms * 1000
-        self._answer = answer
-        self._answer_due_us = 0
-        self._told_us = 0
+        self._send_keepalive = send_keepalive
+        self._keepalive_due_us = 0
+        self._reported_us = 0
         """Time of the last complete frame or ``is_sending`` event."""
 
     def frames(self, time_us: int) -> None:
         """Record that complete frames arrived."""
-        self._told_us = time_us
-        self._hear(time_us)
+        self._reported_us = time_us
+        self._keepalive_if_due(time_us)
 
     def part(self, time_us: int) -> None:
         """Record that bytes arrived without completing a frame."""
-        if time_us - self._told_us >= self._heartbeat_us:
-            self._told_us = time_us
+        if time_us - self._reported_us >= self._heartbeat_us:
+            self._reported_us = time_us
             self._put(self._is_sending(time_us, self._number))
-        self._hear(time_us)
+        self._keepalive_if_due(time_us)
 
-    def _hear(self, time_us: int) -> None:
-        if time_us >= self._answer_due_us:
-            self._answer_due_us = time_us + ANSWER_US
-            self._answer()
+    def _keepalive_if_due(self, time_us: int) -> None:
+        if time_us >= self._keepalive_due_us:
+            self._keepalive_due_us = time_us + ANSWER_US
+            self._send_keepalive()
 
 
 class PeerIntake:
     """Turns the frames of one voter host into events. ``take`` raises ``ProtocolError`` for a malformed frame."""
 
     def __init__(
-        self, put: Callable[[Event], None], host: HostId, heartbeat_ms: int, answer: Callable[[], object]
+        self, put: Callable[[Event], None], host: HostId, heartbeat_ms: int, send_keepalive: Callable[[], object]
     ) -> None:
         self._put = put
         self._host = host
-        self._signs = SignsOfLife(put, PeerIsSending, host, heartbeat_ms, answer)
+        self._liveness = Liveness(put, PeerIsSending, host, heartbeat_ms, send_keepalive)
 
     def take(self, frames: list[bytes]) -> None:
         time_us = now_us()
@@ -94,22 +94,22 @@ class PeerIntake:
                 self._put(PeerFrameReceived(time_us, self._host, messages))
             else:
                 self._put(PeerIsReceiving(time_us, self._host))
-        self._signs.frames(time_us)
+        self._liveness.frames(time_us)
 
-    def hear(self) -> None:
+    def take_partial(self) -> None:
         """Handle received bytes that do not complete a frame."""
-        self._signs.part(now_us())
+        self._liveness.part(now_us())
 
 
 class LinkIntake:
     """Turns the frames of one child or parent into events. ``take`` raises ``ProtocolError`` for a malformed frame."""
 
     def __init__(
-        self, put: Callable[[Event], None], number: int, heartbeat_ms: int, answer: Callable[[], object]
+        self, put: Callable[[Event], None], number: int, heartbeat_ms: int, send_keepalive: Callable[[], object]
     ) -> None:
         self._put = put
         self._number = number
-        self._signs = SignsOfLife(put, LinkIsSending, number, heartbeat_ms, answer)
+        self._liveness = Liveness(put, LinkIsSending, number, heartbeat_ms, send_keepalive)
 
     def take(self, frames: list[bytes]) -> None:
         time_us = now_us()
@@ -119,11 +119,11 @@ class LinkIntake:
                 self._put(LinkFrameReceived(time_us, self._number, messages))
             else:
                 self._put(LinkIsReceiving(time_us, self._number))
-        self._signs.frames(time_us)
+        self._liveness.frames(time_us)
 
-    def hear(self) -> None:
+    def take_partial(self) -> None:
         """Handle received bytes that do not complete a frame."""
-        self._signs.part(now_us())
+        self._liveness.part(now_us())
 
 
 class ClientIntake:

@@ -26,7 +26,7 @@ from shardraft.types import Endpoint, Identity, is_endpoint
 from shardraft.wire.client import decode_reply, encode_request
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, HelloReply, Role
 
-Heard = TypeVar("Heard")
+Result = TypeVar("Result")
 
 _WAIT_SECONDS_MIN: Final = 0.1
 _WAIT_SECONDS_MAX: Final = 5.0
@@ -45,7 +45,7 @@ RETRY_MS: Final = 200
 Refuse: TypeAlias = Callable[[int, ShardraftError], None]
 
 
-async def hear_cluster_id(options: ServerOptions, telemetry: Telemetry) -> bytes:
+async def fetch_cluster_id(options: ServerOptions, telemetry: Telemetry) -> bytes:
     """Return the cluster id from a learner's parents, retrying until a parent of a founded cluster replies."""
 
     async def ask(connection: Connection) -> HelloReply:
@@ -62,7 +62,7 @@ async def hear_cluster_id(options: ServerOptions, telemetry: Telemetry) -> bytes
         await trio.sleep(_WAIT_SECONDS_MIN)
 
 
-async def hear_shard_map(options: ServerOptions, telemetry: Telemetry) -> ShardMap:
+async def fetch_shard_map(options: ServerOptions, telemetry: Telemetry) -> ShardMap:
     """Request the shard map from the ``--join`` hosts, retrying until one of them returns it."""
 
     async def ask(connection: Connection) -> ShardMap:
@@ -80,17 +80,17 @@ async def hear_shard_map(options: ServerOptions, telemetry: Telemetry) -> ShardM
 async def _ask_in_turn(
     endpoints: tuple[Endpoint, ...],
     frame_bytes_max: int,
-    ask: Callable[[Connection], Awaitable[Heard]],
+    ask: Callable[[Connection], Awaitable[Result]],
     options: ServerOptions,
     telemetry: Telemetry,
-) -> Heard:
+) -> Result:
     attempt = 0
     wait_seconds = _WAIT_SECONDS_MIN
     while True:
         attempt += 1
         for endpoint in endpoints:
             try:
-                return await converse_once(endpoint, frame_bytes_max, ask, options.config, options.dialing, options.via)
+                return await request_once(endpoint, frame_bytes_max, ask, options.config, options.dialing, options.via)
             except ProtocolError as error:
                 telemetry.record_transport(ConnectionRefused(str(endpoint), error.code, str(error)))
             except (OSError, trio.TooSlowError) as error:
@@ -99,24 +99,24 @@ async def _ask_in_turn(
         wait_seconds = min(2 * wait_seconds, _WAIT_SECONDS_MAX)
 
 
-async def converse_once(
+async def request_once(
     endpoint: Endpoint,
     frame_bytes_max: int,
-    ask: Callable[[Connection], Awaitable[Heard]],
+    ask: Callable[[Connection], Awaitable[Result]],
     config: HostConfig,
     credentials: Credentials | None,
     via: TunnelUrl | None = None,
-) -> Heard:
+) -> Result:
     """Open a connection to ``endpoint``, run ``ask`` on it, and return the result.
 
     Raises ``ProtocolError`` if the connection is rejected or breaks, and ``OSError`` or ``trio.TooSlowError`` if the
     endpoint is unreachable or does not reply in time.
     """
     timing = config.transport
-    heard: list[Heard] = []
+    results: list[Result] = []
 
     async def converse(connection: Connection) -> None:
-        heard.append(await ask(connection))
+        results.append(await ask(connection))
 
     with trio.fail_after(timing.handshake_timeout_ms / 1000):
         stream, websocket = await dial(endpoint, via, credentials, connect_tcp)
@@ -130,9 +130,9 @@ async def converse_once(
             websocket=websocket,
         )
         await connection.run(converse)
-    if not heard:
+    if not results:
         raise ProtocolError(ErrorCode.UNAVAILABLE, "the connection broke")
-    return heard[0]
+    return results[0]
 
 
 class AddressChecks:
@@ -202,7 +202,7 @@ class AddressChecks:
 
         try:
             with trio.fail_after(ANSWER_SECONDS_MAX):
-                reply = await converse_once(endpoint, HELLO_BYTES_MAX, ask, self._config, self._credentials, self._via)
+                reply = await request_once(endpoint, HELLO_BYTES_MAX, ask, self._config, self._credentials, self._via)
         except ProtocolError as error:
             raise Conflict(f"no host of this cluster answers at {endpoint}: {error}") from error
         except (OSError, trio.TooSlowError) as error:

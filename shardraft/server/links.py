@@ -15,10 +15,10 @@ from shardraft.config import HostConfig
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.host.events import ConnectionClosed, ParentConnected, ParentUnreachable
 from shardraft.host.silence import Silence
-from shardraft.server.connections import ANSWERS_LEVEL, Connections
+from shardraft.server.connections import KEEPALIVE_LEVEL, Connections
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import LinkIntake
-from shardraft.server.poller import AT_THE_END
+from shardraft.server.poller import ON_CLOSE
 from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
 from shardraft.shards.shard_map import HostAddress
@@ -31,20 +31,20 @@ from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, Rec
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import NO_HOST, Endpoint, HostId
 from shardraft.wire.hello import Hello, HelloReply
-from shardraft.wire.peer import SIGN_OF_LIFE, encode_peer_frame
+from shardraft.wire.peer import KEEPALIVE_FRAME, encode_peer_frame
 
 _LASTING_REFUSALS: Final = (ErrorCode.PERMISSION_DENIED, ErrorCode.UNIMPLEMENTED)
 """Rejections that a retry cannot fix: a wrong host id, cluster or certificate, or a version that is too old."""
 
 
 @attrs.frozen(slots=True)
-class Surroundings:
+class LinkContext:
     """The parts of the process that outbound links share. ``make_hello`` builds the hello for each attempt."""
 
     connections: Connections
     inbox: Inbox
     network: Network
-    greeting: Callable[[], Hello]
+    make_hello: Callable[[], Hello]
     config: HostConfig
     random: Random
     telemetry: Telemetry
@@ -53,7 +53,7 @@ class Surroundings:
     """The reason by endpoint, for endpoints whose latest rejection a retry cannot fix. See ``host.readiness``."""
     via: TunnelUrl | None = None
 
-    def _note(self, record: Record, log_event: TransportLogEvent) -> None:
+    def _record(self, record: Record, log_event: TransportLogEvent) -> None:
         if isinstance(log_event, ConnectionRefused) and log_event.code in _LASTING_REFUSALS:
             self.refusals[log_event.remote] = log_event.text
         elif isinstance(log_event, ConnectFailed):
@@ -61,25 +61,25 @@ class Surroundings:
         record(log_event)
 
     def dialer(
-        self, endpoint: Endpoint, caller: Caller, greeting: Callable[[], Hello], record: Record, readers: Readers
+        self, endpoint: Endpoint, caller: Caller, make_hello: Callable[[], Hello], record: Record, readers: Readers
     ) -> Dialer:
         """Create the ``Dialer`` for a link to ``endpoint``."""
         config = self.config
         return Dialer(
             endpoint,
-            greeting,
+            make_hello,
             caller,
             random=self.random,
             limits=config.limits,
             timing=config.transport,
-            record=partial(self._note, record),
+            record=partial(self._record, record),
             readers=readers,
             credentials=self.credentials,
             via=self.via,
         )
 
 
-class PatientReader:
+class DeferredReader:
     """A ``Readers`` that reads a socket only on ``read_now`` or when the peer closes it.
 
     Incoming data therefore does not wake the main loop.
@@ -91,7 +91,7 @@ class PatientReader:
         self.capacity = inbox.capacity
 
     def add(self, fd: int, read: Callable[[], None]) -> None:
-        self._inbox.add(fd, read, AT_THE_END)
+        self._inbox.add(fd, read, ON_CLOSE)
         self._read = read
 
     def remove(self, fd: int) -> None:
@@ -103,16 +103,16 @@ class PatientReader:
             self._read()
 
 
-class Watch:
+class LinkMonitor:
     """Closes an outbound connection on which the other side has stopped responding (``host.silence``)."""
 
     def __init__(self, connection: Connection, reply: HelloReply) -> None:
         self._connection = connection
         self._seconds_max = connection.timing.unanswered_ms_max / 1000
-        answers = reply.feature_level >= ANSWERS_LEVEL
+        answers = reply.feature_level >= KEEPALIVE_LEVEL
         self._silence = Silence(connection.timing.unanswered_ms_max) if answers else None
 
-    def look(self, received: int) -> None:
+    def poll(self, received: int) -> None:
         """Close the connection if it is unresponsive or its certificate is outdated. Called about once a second.
 
         ``received`` is a counter, in any unit, that increases whenever the other side responds.
@@ -125,10 +125,10 @@ class Watch:
             text = f"nothing has come back for {self._seconds_max:g} s on an open connection"
             connection.give_up(ProtocolError(ErrorCode.DEADLINE_EXCEEDED, text))
 
-    def ask(self) -> None:
+    def send_keepalive(self) -> None:
         """Send a keepalive if earlier data is unanswered, to prompt a response."""
-        if self._silence is not None and self._silence.is_doubtful:
-            self._connection.send(SIGN_OF_LIFE)
+        if self._silence is not None and self._silence.awaits_reply:
+            self._connection.send(KEEPALIVE_FRAME)
 
 
 class PeerLink:
@@ -137,76 +137,74 @@ class PeerLink:
     ``on_stale`` is called with the reason if the peer rejects this host's data directory as outdated.
     """
 
-    def __init__(
-        self, host: HostId, endpoint: Endpoint, surroundings: Surroundings, on_stale: Callable[[str], None]
-    ) -> None:
+    def __init__(self, host: HostId, endpoint: Endpoint, context: LinkContext, on_stale: Callable[[str], None]) -> None:
         self._host = host
-        self._surroundings = surroundings
+        self._link_context = context
         self._on_stale = on_stale
         self._answered = False
         """Whether the peer accepted the hello of the current attempt."""
         self._connection: Connection | None = None
-        self._watch: Watch | None = None
+        self._watch: LinkMonitor | None = None
         self._feature_level = 0
-        self._reader = PatientReader(surroundings.inbox)
-        self._dialer = surroundings.dialer(endpoint, self, self._greeting, self._note, self._reader)
+        self._reader = DeferredReader(context.inbox)
+        self._dialer = context.dialer(endpoint, self, self._make_hello, self._record, self._reader)
         self.run = self._dialer.run
-        self.hurry = self._dialer.hurry
+        self.skip_backoff = self._dialer.skip_backoff
 
     def connected(self, connection: Connection, reply: HelloReply) -> None:
         self._answered = True
         try:
-            self._surroundings.connections.judge(reply, self._host)
+            self._link_context.connections.check_peer(reply, self._host)
         except ProtocolError as error:
             connection.fail(error)
             return
         self._connection = connection
-        self._surroundings.refusals.clear()
+        self._link_context.refusals.clear()
         self._feature_level = reply.feature_level
-        self.tell_level()
-        self._watch = Watch(connection, reply)
-        self._surroundings.network.peers[self._host] = connection
-        self._surroundings.telemetry.log("peer-connected", peer=self._host, remote=connection.remote)
+        self.send_level()
+        self._watch = LinkMonitor(connection, reply)
+        self._link_context.network.peers[self._host] = connection
+        self._link_context.telemetry.log("peer-connected", peer=self._host, remote=connection.remote)
 
-    def tell_level(self) -> None:
+    def send_level(self) -> None:
         """Send this host's feature level notice, if connected."""
         if self._connection is not None:
-            connections = self._surroundings.connections
-            connections.tell_level(self._connection, self._host, self._feature_level, encode_peer_frame)
+            connections = self._link_context.connections
+            connections.send_level(self._connection, self._host, self._feature_level, encode_peer_frame)
 
     def received(self, frames: list[bytes]) -> None:
-        if any(frame != SIGN_OF_LIFE for frame in frames):
+        if any(frame != KEEPALIVE_FRAME for frame in frames):
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a voter host speaks on its own connection")
 
-    def heard(self) -> None:
+    def received_partial(self) -> None:
         """Ignore a partial frame: keepalives are too short for partial progress to matter."""
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Read pending keepalives, and reconnect if the peer has stopped sending them. Called about once a second."""
         self._reader.read_now()
         if self._watch is not None and self._connection is not None:
-            self._watch.look(self._connection.bytes_received)
+            self._watch.poll(self._connection.bytes_received)
 
     def disconnected(self) -> None:
         if self._connection is not None:
-            peers = self._surroundings.network.peers
+            peers = self._link_context.network.peers
             if peers.get(self._host) is self._connection:  # A newer link may have replaced this connection.
                 del peers[self._host]
             self._connection = self._watch = None
-            self._surroundings.telemetry.log("peer-disconnected", peer=self._host)
+            self._link_context.telemetry.log("peer-disconnected", peer=self._host)
 
-    def _greeting(self) -> Hello:
+    def _make_hello(self) -> Hello:
         self._answered = False
-        return self._surroundings.connections.introduce(self._surroundings.greeting(), self._host)
+        return self._link_context.connections.introduce(self._link_context.make_hello(), self._host)
 
-    def _note(self, log_event: TransportLogEvent) -> None:
-        self._surroundings.telemetry.record_transport(log_event)
+    def _record(self, log_event: TransportLogEvent) -> None:
+        self._link_context.telemetry.record_transport(log_event)
         # After the peer has accepted the hello, STALE_DISK comes from ``check_peer``. It then refers to the peer's
         # disk, and is no reason for this host to stop.
         if isinstance(log_event, ConnectionRefused) and log_event.code is ErrorCode.STALE_DISK and not self._answered:
             self._on_stale(log_event.text)
         if isinstance(log_event, ConnectionRefused) and log_event.code is ErrorCode.CONFLICT:
-            self._surroundings.connections.note_conflict(self._host, log_event.text)
+            self._link_context.connections.record_conflict(self._host, log_event.text)
 
 
 class PeerLinks:
@@ -215,11 +213,11 @@ class PeerLinks:
     ``on_stale`` is called with the reason if a peer rejects this host's data directory as outdated.
     """
 
-    def __init__(self, surroundings: Surroundings, on_stale: Callable[[str], None]) -> None:
-        self._surroundings = surroundings
+    def __init__(self, context: LinkContext, on_stale: Callable[[str], None]) -> None:
+        self._link_context = context
         self._on_stale = on_stale
         self._nursery: trio.Nursery | None = None
-        self._places: tuple[HostAddress, ...] = ()
+        self._addresses: tuple[HostAddress, ...] = ()
         self._scopes: dict[HostAddress, trio.CancelScope] = {}
         self._links: dict[HostAddress, PeerLink] = {}
 
@@ -229,45 +227,45 @@ class PeerLinks:
             self._follow()
             await trio.sleep_forever()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Reconnect the links whose peers have stopped responding. Called about once a second."""
         for link in self._links.values():
-            link.look()
+            link.poll()
 
-    def call_back(self, host: HostId) -> None:
+    def redial(self, host: HostId) -> None:
         """Redial ``host`` without the backoff, because it has connected and gets no replies until this link is up."""
-        for place, link in self._links.items():
-            if place.host == host:
-                link.hurry()
+        for address, link in self._links.items():
+            if address.host == host:
+                link.skip_backoff()
 
-    def connect_to(self, places: tuple[HostAddress, ...]) -> None:
+    def connect_to(self, addresses: tuple[HostAddress, ...]) -> None:
         """Replace the list of peer addresses. Links to addresses that are not in the list are closed."""
-        self._places = places
+        self._addresses = addresses
         self._follow()
 
-    def tell_levels(self) -> None:
+    def send_levels(self) -> None:
         """Send this host's feature level notice on every link."""
         for link in self._links.values():
-            link.tell_level()
+            link.send_level()
 
     def _follow(self) -> None:
         if self._nursery is None:
             return
-        for place in [place for place in self._scopes if place not in self._places]:
-            self._scopes.pop(place).cancel()
-            self._links.pop(place, None)
-        for place in self._places:
-            if place not in self._scopes:
-                self._start(place, self._nursery)
+        for address in [address for address in self._scopes if address not in self._addresses]:
+            self._scopes.pop(address).cancel()
+            self._links.pop(address, None)
+        for address in self._addresses:
+            if address not in self._scopes:
+                self._start(address, self._nursery)
 
-    def _start(self, place: HostAddress, nursery: trio.Nursery) -> None:
+    def _start(self, address: HostAddress, nursery: trio.Nursery) -> None:
         try:
-            endpoint = Endpoint.of(place.endpoint)
+            endpoint = Endpoint.of(address.endpoint)
         except ValueError as error:  # The address came from another host or an operator, so it may be invalid.
-            self._surroundings.telemetry.warn("peer-place-refused", peer=place.host, reason=str(error))
+            self._link_context.telemetry.warn("peer-place-refused", peer=address.host, reason=str(error))
             return
-        link = self._links[place] = PeerLink(place.host, endpoint, self._surroundings, self._on_stale)
-        scope = self._scopes[place] = trio.CancelScope()
+        link = self._links[address] = PeerLink(address.host, endpoint, self._link_context, self._on_stale)
+        scope = self._scopes[address] = trio.CancelScope()
 
         async def keep() -> None:
             with scope:
@@ -279,24 +277,24 @@ class PeerLinks:
 class ParentLink:
     """A learner's bidirectional link to the parent at ``endpoint``. Raises ``ValueError`` for an invalid address."""
 
-    def __init__(self, endpoint: str, surroundings: Surroundings) -> None:
+    def __init__(self, endpoint: str, context: LinkContext) -> None:
         self._endpoint = endpoint
-        self._surroundings = surroundings
+        self._link_context = context
         self._number = 0
         """The connection number, or 0 if the current attempt has not connected."""
-        self._watch: Watch | None = None
+        self._watch: LinkMonitor | None = None
         self._answers = 0
         """Number of keepalives and partial frames received from the parent."""
         self._intake = self._intake_of(0)
-        self._dialer = surroundings.dialer(Endpoint.of(endpoint), self, self._greeting, self._note, surroundings.inbox)
+        self._dialer = context.dialer(Endpoint.of(endpoint), self, self._make_hello, self._record, context.inbox)
 
-    def _greeting(self) -> Hello:
-        return self._surroundings.connections.introduce(self._surroundings.greeting(), NO_HOST)
+    def _make_hello(self) -> Hello:
+        return self._link_context.connections.introduce(self._link_context.make_hello(), NO_HOST)
 
-    def _note(self, log_event: TransportLogEvent) -> None:
-        self._surroundings.telemetry.record_transport(log_event)
+    def _record(self, log_event: TransportLogEvent) -> None:
+        self._link_context.telemetry.record_transport(log_event)
         if isinstance(log_event, ConnectionRefused) and log_event.code is ErrorCode.CONFLICT:
-            self._surroundings.connections.note_conflict(NO_HOST, log_event.text)
+            self._link_context.connections.record_conflict(NO_HOST, log_event.text)
 
     async def run_once(self) -> bool:
         """Connect, and serve the connection until it closes. Returns whether the link was established."""
@@ -305,59 +303,59 @@ class ParentLink:
         return self._number != 0
 
     def connected(self, connection: Connection, reply: HelloReply) -> None:
-        around = self._surroundings
+        context = self._link_context
         try:
-            around.connections.judge_parent(reply)
+            context.connections.check_parent(reply)
         except ProtocolError as error:
             connection.fail(error)
             return
-        around.refusals.clear()
-        self._number = around.connections.next_number()
+        context.refusals.clear()
+        self._number = context.connections.next_number()
         self._intake = self._intake_of(self._number)
-        self._watch = Watch(connection, reply)
-        around.network.connections[self._number] = connection
-        around.inbox.put(ParentConnected(now_us(), self._number, self._endpoint, reply.host))
+        self._watch = LinkMonitor(connection, reply)
+        context.network.connections[self._number] = connection
+        context.inbox.put(ParentConnected(now_us(), self._number, self._endpoint, reply.host))
 
     def _intake_of(self, number: int) -> LinkIntake:
-        around = self._surroundings
-        return LinkIntake(around.inbox.put, number, around.config.raft.heartbeat_ms, nothing)
+        context = self._link_context
+        return LinkIntake(context.inbox.put, number, context.config.raft.heartbeat_ms, nothing)
 
     def received(self, frames: list[bytes]) -> None:
         if not self._number:
             return  # These frames arrived with the hello reply of a rejected parent.
-        if SIGN_OF_LIFE in frames:
+        if KEEPALIVE_FRAME in frames:
             self._answers += 1
-            frames = [frame for frame in frames if frame != SIGN_OF_LIFE]
+            frames = [frame for frame in frames if frame != KEEPALIVE_FRAME]
         self._intake.take(frames)
 
-    def heard(self) -> None:
+    def received_partial(self) -> None:
         self._answers += 1
-        self._intake.hear()
+        self._intake.take_partial()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Close the link if the parent has stopped acknowledging this learner's frames. Called about once a second.
 
         The parent's frames may still arrive while the other direction is broken (``host.silence``). The parent would
         then wait forever, because the learner does not resend its messages.
         """
         if self._watch is not None:
-            self._watch.look(self._answers)
-            self._watch.ask()
+            self._watch.poll(self._answers)
+            self._watch.send_keepalive()
 
     def disconnected(self) -> None:
         if not self._number:
             return
         self._watch = None
-        around = self._surroundings
-        del around.network.connections[self._number]
-        around.inbox.put(ConnectionClosed(now_us(), self._number))
+        context = self._link_context
+        del context.network.connections[self._number]
+        context.inbox.put(ConnectionClosed(now_us(), self._number))
 
 
 class ParentLinks:
     """Opens the parent connections that a learner requests. The host decides which parent to try, and when."""
 
-    def __init__(self, surroundings: Surroundings) -> None:
-        self._surroundings = surroundings
+    def __init__(self, context: LinkContext) -> None:
+        self._link_context = context
         self._send, self._dials = trio.open_memory_channel[str](math.inf)  # At most one attempt for each endpoint.
         self._running: list[ParentLink] = []
         self._failed: dict[str, ParentLink] = {}
@@ -374,11 +372,11 @@ class ParentLinks:
                 nursery.start_soon(self._attempt, endpoint)
 
     async def _attempt(self, endpoint: str) -> None:
-        around = self._surroundings
+        context = self._link_context
         try:
-            link = self._failed.pop(endpoint, None) or ParentLink(endpoint, around)
+            link = self._failed.pop(endpoint, None) or ParentLink(endpoint, context)
         except ValueError as error:  # The address came from another host, so it may be invalid.
-            around.telemetry.warn("parent-place-refused", reason=str(error))
+            context.telemetry.warn("parent-place-refused", reason=str(error))
         else:
             self._running.append(link)
             was_connected = await link.run_once()
@@ -386,9 +384,9 @@ class ParentLinks:
             if was_connected:
                 return
             self._failed[endpoint] = link
-        around.inbox.put(ParentUnreachable(now_us(), endpoint))
+        context.inbox.put(ParentUnreachable(now_us(), endpoint))
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Close the links whose parents have stopped responding. Called about once a second."""
         for link in self._running:
-            link.look()
+            link.poll()

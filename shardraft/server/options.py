@@ -83,12 +83,12 @@ class ServerOptions:
         return self.insecure or not self.takes_plain
 
     @property
-    def place(self) -> Endpoint:
+    def address(self) -> Endpoint:
         """The address at which others reach this process."""
         return self.advertise or self.listen
 
     @property
-    def told(self) -> str:
+    def announced(self) -> str:
         """The address to announce to others, or "" if only a wildcard address is known."""
-        place = dict(self.peers).get(self.host, self.place) if self.place.is_everywhere else self.place
-        return "" if place.is_everywhere else str(place)
+        address = dict(self.peers).get(self.host, self.address) if self.address.is_wildcard else self.address
+        return "" if address.is_wildcard else str(address)

@@ -31,12 +31,12 @@ class PeerBook:
 
     def __init__(self, data_dir: Path) -> None:
         self._path = data_dir / _FILE_NAME
-        self.given: dict[HostId, str] | None = None
+        self.peer_list: dict[HostId, str] | None = None
         """The --peer list of the last start, or None if none is stored.
 
         Earlier versions do not store the list, and drop it when they rewrite the file.
         """
-        self.met = KnownIncarnations(self._read())
+        self.incarnations = KnownIncarnations(self._read())
         self.is_restored = DataDirectory(data_dir).restored.exists()
 
     def _read(self) -> dict[HostId, Start]:
@@ -47,7 +47,7 @@ class PeerBook:
             version = content["format"]
             starts = {int(host): Start(int(of[0]), int(of[1])) for host, of in content["starts"].items()}
             if "given" in content:
-                self.given = {int(host): str(endpoint) for host, endpoint in content["given"].items()}
+                self.peer_list = {int(host): str(endpoint) for host, endpoint in content["given"].items()}
         except (ValueError, KeyError, TypeError, IndexError, AttributeError) as error:
             raise StorageError(
                 f"{self._path} is damaged ({error}): restore it from a backup of this directory, or delete it if you "
@@ -59,15 +59,15 @@ class PeerBook:
             )
         return starts
 
-    def meet(self, host: HostId, start: Start) -> None:
+    def check_start(self, host: HostId, start: Start) -> None:
         """Check a peer's incarnation, and persist it if it is new.
 
         Raises ``ProtocolError`` (STALE_DISK) if the peer's disk is outdated, and ``StorageError`` if the write fails.
         """
-        if self.met.meet(host, start):
+        if self.incarnations.check_start(host, start):
             self._write()
 
-    def check_newest(self, hello: Hello, cluster_id: bytes) -> None:
+    def check_restored(self, hello: Hello, cluster_id: bytes) -> None:
         """Raise ``ProtocolError``, with advice, if this cluster was restored and ``hello`` has another cluster id."""
         if hello.cluster_id not in (b"", cluster_id) and self.is_restored:
             raise ProtocolError(
@@ -79,20 +79,20 @@ class PeerBook:
     def fence(self, hosts: Iterable[HostId]) -> None:
         """Permanently reject these hosts. Raises ``StorageError`` if that cannot be persisted."""
         for host in hosts:
-            self.met.fence(host)
+            self.incarnations.fence(host)
         self._write()
 
-    def give(self, peers: Mapping[HostId, str]) -> None:
+    def save_peer_list(self, peers: Mapping[HostId, str]) -> None:
         """Persist the --peer list of this start. Raises ``StorageError`` if the write fails."""
-        if self.given != peers:
-            self.given = dict(peers)
+        if self.peer_list != peers:
+            self.peer_list = dict(peers)
             self._write()
 
     def _write(self) -> None:
-        starts = {str(other): [of.incarnation, of.boot_nonce] for other, of in self.met.in_order()}
+        starts = {str(other): [of.incarnation, of.boot_nonce] for other, of in self.incarnations.sorted_starts()}
         content: dict[str, object] = {"format": _FORMAT_VERSION, "starts": starts}
-        if self.given is not None:
-            content["given"] = {str(host): endpoint for host, endpoint in self.given.items()}
+        if self.peer_list is not None:
+            content["given"] = {str(host): endpoint for host, endpoint in self.peer_list.items()}
         try:
             replace_file(self._path, json.dumps(content).encode())
         except OSError as error:

@@ -16,11 +16,11 @@ import trio
 
 from shardraft.errors import ProtocolError
 from shardraft.host.host import Host
-from shardraft.placement.coordinator import ANSWER_MS_MAX, Decision
+from shardraft.placement.coordinator import REPLY_MS_MAX, Decision
 from shardraft.placement.planner import Action, Step, describe
 from shardraft.requests import ClientReply, ClientRequest, ErrorReply
 from shardraft.requests.placement import HostReport, PushMapRequest
-from shardraft.server.joining import converse_once
+from shardraft.server.joining import request_once
 from shardraft.server.options import ServerOptions
 from shardraft.server.telemetry import Telemetry
 from shardraft.shards.shard_map import ShardMap
@@ -51,29 +51,29 @@ class PlacementDriver:
         self._telemetry = telemetry
         self._due = trio.Event()
         self._work_seconds = 0.0
-        self._said: set[tuple[int, tuple[HostId, ...]]] = set()
+        self._logged_waits: set[tuple[int, tuple[HostId, ...]]] = set()
         """The (shard, hosts to remove) of the waiting steps that have already been logged."""
 
-    def look(self) -> None:
+    def poll(self) -> None:
         if self._host.reporter.is_due(now_us()):
             self._due.set()
 
     async def run(self) -> None:
         """Run planning rounds as they become due, until cancelled."""
-        surveys, poll_ms = self._host.reporter, self._host.config.planner.poll_ms
+        reporter, poll_ms = self._host.reporter, self._host.config.planner.poll_ms
         while True:
             await self._due.wait()
-            while surveys.is_due(now_us()):
-                decision = await self._survey()
+            while reporter.is_due(now_us()):
+                decision = await self._plan_round()
                 if decision is not None:
-                    await self._carry_out(decision)
-                surveys.end(4 * poll_ms if decision is None else decision.pause_ms, now_us())
+                    await self._execute(decision)
+                reporter.end(4 * poll_ms if decision is None else decision.pause_ms, now_us())
                 await trio.sleep(max(poll_ms / 1000, _PAUSES_PER_WORK * self._work_seconds))
             self._due = trio.Event()
 
-    async def _survey(self) -> Decision | None:
+    async def _plan_round(self) -> Decision | None:
         shard_map, request = self._host.addresses.as_of(now_us()), self._host.reporter.begin()
-        frames = await self.ask_all(shard_map, [(place.host, request) for place in shard_map.hosts])
+        frames = await self.ask_all(shard_map, [(address.host, request) for address in shard_map.hosts])
         # Plan in a thread: with a thousand shards, planning would delay heartbeats too long.
         return await trio.to_thread.run_sync(self._decide, frames)
 
@@ -84,7 +84,7 @@ class PlacementDriver:
         self._work_seconds = time.thread_time() - began
         return decision
 
-    async def _carry_out(self, decision: Decision) -> None:
+    async def _execute(self, decision: Decision) -> None:
         shard_map, log = decision.shard_map, self._telemetry.log
         await self.ask_all(shard_map, [(host, PushMapRequest(1, shard_map)) for host in decision.behind])
         frames = await self.ask_all(shard_map, decision.splits)
@@ -94,9 +94,9 @@ class PlacementDriver:
         for move, reply in zip(decision.moves, map(reply_in, frames), strict=True):
             self._record(move.step, reply)
         waits = {(step.shard, step.remove): step for step in decision.waits if step.remove and not step.add}
-        for key in sorted(waits.keys() - self._said):
+        for key in sorted(waits.keys() - self._logged_waits):
             log("planner-waits", reason=describe(waits[key]))
-        self._said = set(waits)
+        self._logged_waits = set(waits)
 
     def _record(self, step: Step, reply: ClientReply | None) -> None:
         log, counters = self._telemetry.log, self._host.outbox.counters
@@ -115,15 +115,15 @@ class PlacementDriver:
         async def one(number: int) -> None:
             frames[number] = await self._ask(shard_map, *requests[number])
 
-        with trio.move_on_after(ANSWER_MS_MAX / 1000):
+        with trio.move_on_after(REPLY_MS_MAX / 1000):
             async with trio.open_nursery() as nursery:
                 for number in range(len(requests)):
                     nursery.start_soon(one, number)
         return frames
 
     async def _ask(self, shard_map: ShardMap, host: HostId, request: ClientRequest) -> bytes:
-        place, config = shard_map.host_by_id(host), self._host.config
-        if place is None or not is_endpoint(place.endpoint):
+        address, config = shard_map.host_by_id(host), self._host.config
+        if address is None or not is_endpoint(address.endpoint):
             return b""
 
         async def ask(connection: Connection) -> bytes:
@@ -135,9 +135,9 @@ class PlacementDriver:
             return bytes(frames[0]) if frames else b""
 
         # A host may be unable to reach its own advertised address, so it connects to its listen address.
-        endpoint, via = (self._listen, None) if host == self._host.host else (Endpoint.of(place.endpoint), self._via)
+        endpoint, via = (self._listen, None) if host == self._host.host else (Endpoint.of(address.endpoint), self._via)
         try:
-            return await converse_once(endpoint, config.limits.frame_bytes_max, ask, config, self._credentials, via)
+            return await request_once(endpoint, config.limits.frame_bytes_max, ask, config, self._credentials, via)
         except (ProtocolError, OSError, trio.TooSlowError):
             return b""
 

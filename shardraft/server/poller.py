@@ -20,7 +20,7 @@ SHORT_SECONDS: Final = 0.002
 """Shorter waits use ``select``, because epoll rounds up to milliseconds and a log block may be waiting for the
 timeout.
 """
-AT_THE_END: Final = PEER_CLOSED
+ON_CLOSE: Final = PEER_CLOSED
 """Event mask for a socket that wakes the loop only when the peer closes it, not when data arrives."""
 SELECTED_MAX: Final = 1024
 """``select`` supports only descriptors below this number. The poller is opened early, so its own normally is."""
@@ -36,12 +36,12 @@ class Poller:
     def __init__(self) -> None:
         self._epoll = new_epoll()
         self._readers: dict[int, Callable[[], None]] = {}
-        self._called: deque[Callable[[], None]] = deque()
+        self._callbacks: deque[Callable[[], None]] = deque()
         self._ready: deque[int] = deque()
         """Descriptors that were readable in this pass or the previous one, and have not been read yet."""
         self._waker = Waker()
         self._epoll.register(self._waker.descriptor, READABLE)
-        self._readers[self._waker.descriptor] = self._hear_waker
+        self._readers[self._waker.descriptor] = self._read_waker
 
     def fileno(self) -> int:
         """Return the epoll descriptor, which is readable when a registered socket is, or after ``wake``."""
@@ -58,7 +58,7 @@ class Poller:
         if self._readers.pop(fd, None) is not None:
             self._epoll.unregister(fd)
 
-    def read(self, may_go_on: Callable[[], bool], seconds_max: float = 0.0) -> None:
+    def read(self, has_capacity: Callable[[], bool], seconds_max: float = 0.0) -> None:
         """Run the callbacks from threads, then call the readers of ready sockets while ``has_capacity()`` is true.
 
         The callbacks run regardless of capacity, because other work waits for them. Sockets that are skipped for lack
@@ -66,14 +66,14 @@ class Poller:
         sockets in the same order each time. If nothing is ready, this blocks for up to ``seconds_max``, and no trio
         task runs meanwhile.
         """
-        self._call()
+        self._run_callbacks()
         if self._ready:
             seconds_max = 0.0
-            self._read_ready(may_go_on)
-        if may_go_on():
+            self._read_ready(has_capacity)
+        if has_capacity():
             # A thread whose callback ran above has signalled the waker or is about to, so this wait ends promptly.
             self._ready.extend([fd for fd, _ in self._wait(seconds_max)])
-            self._read_ready(may_go_on)
+            self._read_ready(has_capacity)
 
     def _wait(self, seconds_max: float) -> list[tuple[int, int]]:
         """Return the (descriptor, events) pairs that become ready within ``seconds_max``.
@@ -86,14 +86,14 @@ class Poller:
             seconds_max = 0.0
         return self._epoll.poll(seconds_max)
 
-    def _call(self) -> None:
-        called = self._called
+    def _run_callbacks(self) -> None:
+        called = self._callbacks
         while called:
             called.popleft()()
 
-    def _read_ready(self, may_go_on: Callable[[], bool]) -> None:
+    def _read_ready(self, has_capacity: Callable[[], bool]) -> None:
         ready, readers = self._ready, self._readers
-        while ready and may_go_on():
+        while ready and has_capacity():
             reader = readers.get(ready.popleft())
             if reader is not None:
                 reader()
@@ -104,13 +104,13 @@ class Poller:
 
     def call_soon(self, call: Callable[[], None]) -> None:
         """Schedule ``call`` to run on the main loop in the next ``read``. Safe to call from any thread."""
-        self._called.append(call)
+        self._callbacks.append(call)
         self.wake()
 
-    def _hear_waker(self) -> None:
+    def _read_waker(self) -> None:
         self._waker.clear()
         # A thread queues its callback before it signals the waker, so running callbacks after the clear misses none.
-        self._call()
+        self._run_callbacks()
 
     def close(self) -> None:
         self._epoll.close()

@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from shardraft.errors import StorageError
-from shardraft.host.events import DiskSpace, StopAsked
+from shardraft.host.events import DiskSpace, StopRequested
 from shardraft.host.host import Host
 from shardraft.host.identity.rejoin import RejoinPlan
 from shardraft.host.ports import Recovered
@@ -18,13 +18,13 @@ from shardraft.host.silence import POLL_US
 from shardraft.host.turn import DiskUsage
 from shardraft.server.boot import open_guard
 from shardraft.server.certificates import CertificateWatch
-from shardraft.server.collector import spare_the_collector
+from shardraft.server.collector import tune_collector
 from shardraft.server.connections import Connections, hello_of
 from shardraft.server.driver import Driver
 from shardraft.server.enrollment import Enrollment
 from shardraft.server.inbox import Inbox
 from shardraft.server.joining import AddressChecks
-from shardraft.server.links import ParentLinks, PeerLinks, Surroundings
+from shardraft.server.links import LinkContext, ParentLinks, PeerLinks
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.placement import PlacementDriver
@@ -63,11 +63,11 @@ class Running:
         self._options = options
         self._store = store
         self._identity = recovered.identity
-        self._endpoint = options.told
+        self._endpoint = options.announced
         self._telemetry = telemetry
         self._on_failure = on_failure
-        self._stop_asked = False
-        self._room: DiskUsage | None = None
+        self._stop_requested = False
+        self._disk_usage: DiskUsage | None = None
         """The disk usage that was last reported to the host."""
         self._random = Random(secrets.randbits(64))
         self._inbox = Inbox(config.limits.inbox_events_max)
@@ -97,7 +97,7 @@ class Running:
             telemetry.record,
             on_failure,
             self._enrollment.connect_to,
-            self._tell_levels,
+            self._send_levels,
             self._parent_links.dial,
         )
         self._driver.on_fence = self._connections.fence
@@ -122,16 +122,16 @@ class Running:
             self._guard,
             self._record,
         )
-        self._peer_links = PeerLinks(self._surroundings(), self._disk_is_stale)
-        self._parent_links = ParentLinks(self._surroundings())
+        self._peer_links = PeerLinks(self._link_context(), self._disk_is_stale)
+        self._parent_links = ParentLinks(self._link_context())
         self._placement = PlacementDriver(self._host, options, self._telemetry, self._guard.expected_founding_id)
         self._enrollment = Enrollment(
-            self._host, self._guard, self._surroundings(), self._peer_links, self._placement.ask_all, self._rejoin
+            self._host, self._guard, self._link_context(), self._peer_links, self._placement.ask_all, self._rejoin
         )
-        self._connections.on_peer = self._enrollment.heard_from
+        self._connections.on_peer = self._enrollment.peer_connected
 
     def _rejoin(self, plan: RejoinPlan) -> None:
-        if not self._stop_asked:
+        if not self._stop_requested:
             self._telemetry.log("rejoining", lost_replicas=len(plan.record.lost))
             self.request_stop()
             self.rejoin_plan = plan
@@ -149,7 +149,7 @@ class Running:
 
     def request_stop(self) -> None:
         """Request a graceful stop, after which ``serve`` returns."""
-        self._stop_asked = True
+        self._stop_requested = True
         self._inbox.wake()
 
     def reload_certificates(self) -> None:
@@ -160,15 +160,15 @@ class Running:
 
     async def serve(self, listeners: list[trio.SocketListener]) -> None:
         """Serve until ``request_stop``. Then transfer leaderships, finish requests, close connections and flush."""
-        spare_the_collector()
+        tune_collector()
         async with trio.open_nursery() as background:
             background.start_soon(self._inbox.run_timer)
-            background.start_soon(self._keep_looking)
-            background.start_soon(self._keep_links)
+            background.start_soon(self._poll_forever)
+            background.start_soon(self._run_links)
             await background.start(self._address_checks.run)
             async with trio.open_nursery() as inbound:
                 await inbound.start(self._listener.serve, listeners)
-                self._say_started()
+                self._log_started()
                 # Waiting for a quorum here would keep an operator from starting hosts one by one.
                 notify("READY=1", self._telemetry)
                 await self._serve_and_stop()
@@ -176,9 +176,9 @@ class Running:
 
     async def _serve_and_stop(self) -> None:
         driver, host = self._driver, self._host
-        await driver.run(until=lambda: self._stop_asked)
+        await driver.run(until=lambda: self._stop_requested)
         # Transfer leaderships first. This host keeps serving meanwhile, and redirects clients to the new leaders.
-        self._inbox.put(StopAsked(now_us()))
+        self._inbox.put(StopRequested(now_us()))
         with trio.move_on_after(_TRANSFER_SECONDS_MAX):
             await driver.run(until=lambda: host.departure.is_done)
         # Finish the pending requests, so that no client is left with an unknown outcome.
@@ -193,11 +193,11 @@ class Running:
         """Stop the disk threads. Returns False if one of them hangs in a disk operation."""
         return await self._driver.close()
 
-    def _say_started(self) -> None:
+    def _log_started(self) -> None:
         identity = self._identity
         self._telemetry.log(
             "started",
-            endpoint=str(self._options.place),
+            endpoint=str(self._options.address),
             data_dir=str(self._options.data_dir),
             cluster=identity.cluster_id,
             start=identity.incarnation,
@@ -205,7 +205,7 @@ class Running:
         )
         if not self._endpoint:
             reason = (
-                f"nobody can connect to {self._options.place}: give this process's reachable address with --advertise"
+                f"nobody can connect to {self._options.address}: give this process's reachable address with --advertise"
             )
             self._telemetry.warn("not-offered-to-clients", reason=reason)
 
@@ -215,7 +215,7 @@ class Running:
 
     # Outbound connections.
 
-    async def _keep_links(self) -> None:
+    async def _run_links(self) -> None:
         with self._links:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._parent_links.run)
@@ -223,12 +223,12 @@ class Running:
                 nursery.start_soon(self._placement.run)
                 nursery.start_soon(self._enrollment.run)
 
-    def _surroundings(self) -> Surroundings:
-        return Surroundings(
+    def _link_context(self) -> LinkContext:
+        return LinkContext(
             connections=self._connections,
             inbox=self._inbox,
             network=self._network,
-            greeting=self._greeting,
+            make_hello=self._make_hello,
             config=self._options.config,
             random=self._random,
             telemetry=self._telemetry,
@@ -237,13 +237,13 @@ class Running:
             refusals=self._host.readiness.refusals,
         )
 
-    def _greeting(self) -> Hello:
+    def _make_hello(self) -> Hello:
         role = Role.LEARNER if self._options.parents else Role.PEER
         return hello_of(self._identity, role, self._endpoint)
 
-    def _tell_levels(self) -> None:
-        self._connections.tell_levels()
-        self._peer_links.tell_levels()
+    def _send_levels(self) -> None:
+        self._connections.send_levels()
+        self._peer_links.send_levels()
 
     # Failures and periodic checks.
 
@@ -256,35 +256,35 @@ class Running:
 
     def _disk_is_stale(self, text: str) -> None:
         try:
-            self._store.condemn(text)
+            self._store.mark_superseded(text)
         except StorageError as error:
             self._on_failure(error)
         else:
             self._on_failure(StorageError(text))
 
-    async def _keep_looking(self) -> None:
+    async def _poll_forever(self) -> None:
         """About once a second, check disk space, certificates, links, placement and enrollment."""
         due_us = now_us()
-        while self._look_at_disk():
+        while self._poll_disk():
             if self._certificates is not None:
-                gauges = self._certificates.look(self._listener.plain_connections)
-                self._host.outbox.counters.of_tls = gauges | {"tls_required": int(not self._options.takes_plain)}
-            self._peer_links.look()
-            self._parent_links.look()
-            self._placement.look()
-            self._enrollment.look()
+                gauges = self._certificates.poll(self._listener.plain_connections)
+                self._host.outbox.counters.tls_gauges = gauges | {"tls_required": int(not self._options.takes_plain)}
+            self._peer_links.poll()
+            self._parent_links.poll()
+            self._placement.poll()
+            self._enrollment.poll()
             # Links measure silence by counting polls. So keep a steady rate, and do not catch up after a pause.
             due_us = max(due_us, now_us() - _POLL_SLACK_US) + POLL_US
-            await self._inbox.doze(due_us, due_us + _POLL_SLACK_US)
+            await self._inbox.sleep_coalesced(due_us, due_us + _POLL_SLACK_US)
 
-    def _look_at_disk(self) -> bool:
+    def _poll_disk(self) -> bool:
         """Report the disk usage to the host if it has changed. Returns False if it cannot be read."""
         try:
-            room = self._store.disk_usage()
+            usage = self._store.disk_usage()
         except (OSError, StorageError) as error:
             self._on_failure(error)
             return False
-        if room != self._room:
-            self._inbox.put(DiskSpace(now_us(), room))
-            self._room = room
+        if usage != self._disk_usage:
+            self._inbox.put(DiskSpace(now_us(), usage))
+            self._disk_usage = usage
         return True

@@ -29,13 +29,13 @@ from shardraft.server.event_names import EVENT_NAMES
 from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed, TransportLogEvent
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Membership, ReplicaId, ShardId
 
-PROVOKED_LINES_MAX: Final = 20
+RATE_LIMIT_LINES_MAX: Final = 20
 """Limit on the lines per event name and window, for events that remote parties can trigger.
 
 This keeps outsiders from filling the disk. The event's next line reports the number of dropped lines as ``suppressed``.
 """
-PROVOKED_WINDOW_SECONDS: Final = 60.0
-LIMITS_TOLD_MAX: Final = 64
+RATE_LIMIT_WINDOW_SECONDS: Final = 60.0
+OVERLOAD_MESSAGES_MAX: Final = 64
 """Number of distinct overload messages that are remembered, so that their repetitions are logged at DEBUG."""
 
 
@@ -44,8 +44,8 @@ class _TextFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         fields = getattr(record, "fields", {})
-        told = " ".join(f"{name}={_quoted(_plain(value))}" for name, value in fields.items())
-        line = f"{_time_of(record)} {record.levelname.lower():7} {record.getMessage()} {told}".rstrip()
+        pairs = " ".join(f"{name}={_quoted(_plain(value))}" for name, value in fields.items())
+        line = f"{_time_of(record)} {record.levelname.lower():7} {record.getMessage()} {pairs}".rstrip()
         return f"{line}\n{self.formatException(record.exc_info)}" if record.exc_info else line
 
 
@@ -90,7 +90,7 @@ def log_to_stderr(level: str, log_format: str) -> None:
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
 
 
-class _Provoked:
+class _RateLimit:
     """Limits the number of lines that one event name may log in the current window."""
 
     __slots__ = ("began", "lines", "suppressed")
@@ -100,10 +100,10 @@ class _Provoked:
         self.lines = 0
         self.suppressed = 0
 
-    def may_speak(self, now: float) -> bool:
-        if now - self.began >= PROVOKED_WINDOW_SECONDS:
+    def allow(self, now: float) -> bool:
+        if now - self.began >= RATE_LIMIT_WINDOW_SECONDS:
             self.began, self.lines = now, 0
-        if self.lines >= PROVOKED_LINES_MAX:
+        if self.lines >= RATE_LIMIT_LINES_MAX:
             self.suppressed += 1
             return False
         self.lines += 1
@@ -118,8 +118,8 @@ class Telemetry:
         self._host = host
         self.host_of: Callable[[ShardId, ReplicaId], HostId] = lambda shard, replica: NO_HOST
         """Returns the host of a replica. Raft events name replicas, but operators know only hosts."""
-        self._provoked: dict[str, _Provoked] = {}
-        self._limits_told: dict[str, float] = {}
+        self._rate_limits: dict[str, _RateLimit] = {}
+        self._overloads_seen: dict[str, float] = {}
         """The time at which each overload message last occurred, oldest first."""
         self._led: set[ShardId] = set()
         """The shards that this host leads, according to the events logged so far."""
@@ -147,7 +147,7 @@ class Telemetry:
         """Log a transport event, with rate limiting. Repeated failures are logged at DEBUG."""
         event = EVENT_NAMES[type(log_event)]
         if isinstance(log_event, HandlerFailed):
-            if self._may_speak(event):
+            if self._may_log(event):
                 fields = {"fields": {"host": self._host, "remote": log_event.remote}}
                 self._logger.error(event, exc_info=log_event.error, extra=fields)
         elif self._is_repeated(log_event):
@@ -166,16 +166,16 @@ class Telemetry:
         return (
             isinstance(log_event, ConnectionRefused)
             and log_event.code is ErrorCode.OVERLOADED
-            and self._is_told(log_event.text)
+            and self._is_recent_overload(log_event.text)
         )
 
-    def _is_told(self, text: str) -> bool:
-        told, now = self._limits_told, time.monotonic()
-        is_told = now - told.pop(text, -math.inf) < PROVOKED_WINDOW_SECONDS
-        told[text] = now
-        if len(told) > LIMITS_TOLD_MAX:
-            del told[next(iter(told))]
-        return is_told
+    def _is_recent_overload(self, text: str) -> bool:
+        seen, now = self._overloads_seen, time.monotonic()
+        is_recent = now - seen.pop(text, -math.inf) < RATE_LIMIT_WINDOW_SECONDS
+        seen[text] = now
+        if len(seen) > OVERLOAD_MESSAGES_MAX:
+            del seen[next(iter(seen))]
+        return is_recent
 
     def record(self, log_events: tuple[HostLogEvent, ...]) -> None:
         """Log the host's events from one turn."""
@@ -186,7 +186,7 @@ class Telemetry:
                 continue
             level = self._level_of(log_event)
             if self._logger.isEnabledFor(level):
-                self.log(event, level, **self._told(log_event))
+                self.log(event, level, **self._operator_fields(log_event))
 
     def _level_of(self, log_event: HostLogEvent) -> int:
         if isinstance(log_event, Campaigned):
@@ -207,7 +207,7 @@ class Telemetry:
             return logging.INFO if led or log_event.leader != NO_REPLICA else logging.DEBUG
         return logging.INFO
 
-    def _told(self, log_event: HostLogEvent) -> dict[str, object]:
+    def _operator_fields(self, log_event: HostLogEvent) -> dict[str, object]:
         fields = _fields_of(log_event)
         if isinstance(log_event, BecameFollower):
             fields["leader"] = self.host_of(log_event.shard, log_event.leader) or None
@@ -224,14 +224,14 @@ class Telemetry:
         return fields
 
     def _warn_rate_limited(self, event: str, fields: dict[str, object]) -> None:
-        if self._may_speak(event):
-            provoked = self._provoked[event]
-            if provoked.suppressed:
-                fields["suppressed"], provoked.suppressed = provoked.suppressed, 0
+        if self._may_log(event):
+            rate_limit = self._rate_limits[event]
+            if rate_limit.suppressed:
+                fields["suppressed"], rate_limit.suppressed = rate_limit.suppressed, 0
             self.warn(event, **fields)
 
-    def _may_speak(self, event: str) -> bool:
-        return self._provoked.setdefault(event, _Provoked()).may_speak(time.monotonic())
+    def _may_log(self, event: str) -> bool:
+        return self._rate_limits.setdefault(event, _RateLimit()).allow(time.monotonic())
 
 
 def _fields_of(log_event: HostLogEvent | TransportLogEvent) -> dict[str, object]:

@@ -18,7 +18,7 @@ from shardraft.storage.log.clock import now_us
 from shardraft.storage.log.commits import LogCommits
 from shardraft.types import HostId
 from shardraft.wire.client import encode_reply
-from shardraft.wire.peer import SIGN_OF_LIFE, encode_link_frame, encode_peer_frame
+from shardraft.wire.peer import KEEPALIVE_FRAME, encode_link_frame, encode_peer_frame
 
 
 class FrameSink(Protocol):
@@ -53,7 +53,7 @@ class Network:
         for host, of_host in by_host.items():
             peer = self.peers.get(host)
             if peer is not None:
-                peer.send(encode_peer_frame(of_host) if of_host else SIGN_OF_LIFE)
+                peer.send(encode_peer_frame(of_host) if of_host else KEEPALIVE_FRAME)
 
     def send_links(self, messages: tuple[tuple[int, tuple[LinkMessage, ...]], ...]) -> None:
         """Send messages to parents and children.
@@ -64,7 +64,7 @@ class Network:
             connection = self.connections.get(number)
             if connection is None:
                 continue
-            if not connection.send(encode_link_frame(of_link) if of_link else SIGN_OF_LIFE):
+            if not connection.send(encode_link_frame(of_link) if of_link else KEEPALIVE_FRAME):
                 connection.close()
 
     def reply(self, replies: tuple[tuple[int, tuple[ClientReply, ...]], ...]) -> None:
@@ -96,21 +96,21 @@ class Turns:
         arrivals: Arrivals,
         turn_events_max: int,
         commits: LogCommits,
-        carry_out: Callable[[Turn], None],
-        carry_out_levels: Callable[[LevelTurn], None],
+        execute: Callable[[Turn], None],
+        execute_levels: Callable[[LevelTurn], None],
     ) -> None:
         self._host = host
         self._network = network
         self._arrivals = arrivals
         self._turn_events_max = turn_events_max
         self._commits = commits
-        self._carry_out = carry_out
-        self._carry_out_levels = carry_out_levels
+        self._execute = execute
+        self._execute_levels = execute_levels
 
-    def go_on(self, until: Callable[[], bool]) -> None:
+    def run_while_busy(self, until: Callable[[], bool]) -> None:
         """Take turns without yielding, until ``until()`` is true or other tasks are due to run."""
         arrivals = self._arrivals
-        while not until() and (arrivals.are_there() or arrivals.come(self.next_deadline_us)):
+        while not until() and (arrivals.poll_if_busy() or arrivals.wait_if_busy(self.next_deadline_us)):
             self.take()
 
     @property
@@ -121,7 +121,7 @@ class Turns:
     def take(self) -> None:
         """Feed the queued events to the host, then begin a turn and execute it."""
         host = self._host
-        self._commits.hear()
+        self._commits.poll_writer()
         durable: list[tuple[HostId, tuple[PeerMessage, ...]]] = []
         for event in self._arrivals.take(self._turn_events_max):
             if isinstance(event, LogCommitted):
@@ -139,7 +139,7 @@ class Turns:
         """
         turn = self._host.begin_turn(now_us())
         if turn.levels is not None:
-            self._carry_out_levels(turn.levels)
+            self._execute_levels(turn.levels)
         if durable:
             self._network.send((*durable, *turn.messages))
         elif turn.messages:
@@ -150,11 +150,11 @@ class Turns:
         if turn.log_batch is not None:
             self._commits.commit(turn.number, turn.log_batch)
         elif self._commits.due_us <= now_us():
-            self._commits.go_on()
+            self._commits.advance()
         if turn.replies:
             self._network.reply(turn.replies)
         if _has_more(turn):
-            self._carry_out(turn)
+            self._execute(turn)
 
 
 def _has_more(turn: Turn) -> bool:

@@ -12,7 +12,7 @@ from shardraft.types import HostId
 
 MARKS_MAX: Final = 4096
 """The most marks in one map. Beyond it, the oldest are dropped."""
-AWAY_MS_MAX: Final = 30 * 86_400_000
+MAINTENANCE_MS_MAX: Final = 30 * 86_400_000
 """The longest maintenance period. A host that will be down for longer must be drained instead."""
 DRAIN_LOST: Final = 2
 """The value of a ``DRAIN`` mark for a host that ``recover`` fenced. Older versions read it as an ordinary drain."""
@@ -53,6 +53,6 @@ def newest(marks: Iterable[Mark]) -> tuple[Mark, ...]:
     return tuple(sorted(found.values(), key=lambda each: (each.version, int(each.kind), each.host))[-MARKS_MAX:])
 
 
-def gist(marks: Iterable[Mark]) -> list[Mark]:
+def without_remaining_time(marks: Iterable[Mark]) -> list[Mark]:
     """Return the marks with their values capped at 1, for comparison. Hosts never agree on the remaining time."""
     return [Mark(mark.kind, mark.host, mark.version, min(mark.value, 1)) for mark in marks]

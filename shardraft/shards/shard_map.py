@@ -103,7 +103,7 @@ class ShardMap:
     def __attrs_post_init__(self) -> None:
         object.__setattr__(self, "_starts", [shard.key_range.start for shard in self.shards])
         object.__setattr__(self, "_by_id", {shard.shard: shard for shard in self.shards})
-        object.__setattr__(self, "_host_by_id", {place.host: place for place in self.hosts})
+        object.__setattr__(self, "_host_by_id", {address.host: address for address in self.hosts})
         _check_slots(self)
         _check_hosts(self.hosts)
         _check_coverage(self.shards)
@@ -258,12 +258,12 @@ class ShardMap:
         """Whether new splits may be started."""
         return any(mark.kind is MarkKind.RESHAPE and mark.value > 0 for mark in self.marks)
 
-    def with_hosts(self, places: Iterable[HostAddress]) -> ShardMap:
+    def with_hosts(self, addresses: Iterable[HostAddress]) -> ShardMap:
         """Return the map with those of ``addresses`` whose hosts it lacks, or this same object if there are none."""
-        more = [place for place in places if self.host_by_id(place.host) is None]
+        more = [address for address in addresses if self.host_by_id(address.host) is None]
         if not more:
             return self
-        return attrs.evolve(self, hosts=tuple(sorted([*self.hosts, *more], key=lambda place: place.host)))
+        return attrs.evolve(self, hosts=tuple(sorted([*self.hosts, *more], key=lambda address: address.host)))
 
     def shard_of(self, routing: bytes) -> Shard:
         """Return the shard that owns a routing key. Every key has one."""
@@ -305,7 +305,7 @@ def _later(shard: Shard, other: Shard) -> Shard:
 
 
 def _round_robin(hosts: tuple[HostAddress, ...], first: int, voters: int) -> Membership:
-    return Membership.of({place + 1: hosts[(first + place) % len(hosts)].host for place in range(voters)})
+    return Membership.of({offset + 1: hosts[(first + offset) % len(hosts)].host for offset in range(voters)})
 
 
 def _check_slots(shard_map: ShardMap) -> None:
@@ -319,11 +319,11 @@ def _check_slots(shard_map: ShardMap) -> None:
 
 
 def _check_hosts(hosts: tuple[HostAddress, ...]) -> None:
-    for host in _repeated(place.host for place in hosts):
+    for host in _repeated(address.host for address in hosts):
         raise ValueError(f"host {host} is in the map twice")
-    for place in hosts:
-        if not 1 <= place.host <= _HOST_ID_MAX:
-            raise ValueError(f"{place.host} is not a valid host id: host ids are 1 to {_HOST_ID_MAX}")
+    for address in hosts:
+        if not 1 <= address.host <= _HOST_ID_MAX:
+            raise ValueError(f"{address.host} is not a valid host id: host ids are 1 to {_HOST_ID_MAX}")
 
 
 def _check_coverage(shards: tuple[Shard, ...]) -> None:

@@ -17,7 +17,7 @@ from shardraft_router.core import NEVER_US, RouterCore
 from shardraft_router.core.call_slots import CallSlots, SlotWaiter
 from shardraft_router.core.calls import Call
 
-_LOOKS: Final = 8
+_QUEUE_POLLS: Final = 8
 """How many times a client polls its send queues within one ``silence_ms_max``."""
 _RETRY_US: Final = (50_000, 250_000)
 """The wait between two attempts to connect to one endpoint."""
@@ -34,26 +34,26 @@ class Crowd:
     Checks that slots are granted in order of arrival, and that no slot leaks.
     """
 
-    def __init__(self, places: int, agenda: Agenda, random: Random) -> None:
-        self.call_slots = CallSlots(places)
-        self.coming = 0
+    def __init__(self, slots: int, agenda: Agenda, random: Random) -> None:
+        self.call_slots = CallSlots(slots)
+        self.resuming = 0
         """The number of tasks that were granted a slot but have not resumed yet."""
         self._agenda = agenda
         self._random = random
 
     def enter(self, begin: Callable[[], None], give_up: Callable[[], None]) -> None:
         """Call ``begin`` as soon as a call slot is free, or ``give_up`` if the task times out while it waits."""
-        places = self.call_slots
-        if places.free > 0:
-            if places.line:
+        slots = self.call_slots
+        if slots.free > 0:
+            if slots.queue:
                 raise SimulationFailure("a call passed another that waits for its turn")
-            places.free -= 1
+            slots.free -= 1
             begin()
             return
-        turn = places.join()
-        turn.waiter = begin
+        slot_waiter = slots.join()
+        slot_waiter.waiter = begin
         if self._random.random() < 0.1:
-            self._agenda.after(self._random.randrange(_TIMEOUT_US), self._give_up, turn, give_up)
+            self._agenda.after(self._random.randrange(_TIMEOUT_US), self._give_up, slot_waiter, give_up)
 
     def leave(self) -> None:
         """Release the slot of a call that has ended, whatever its outcome."""
@@ -61,34 +61,34 @@ class Crowd:
         self._grant()
 
     def _grant(self) -> None:
-        for turn in self.call_slots.grant():
-            self.coming += 1
-            self._agenda.after(self._random.randrange(_WAKES_US), self._come, turn)
+        for slot_waiter in self.call_slots.grant():
+            self.resuming += 1
+            self._agenda.after(self._random.randrange(_WAKES_US), self._resume, slot_waiter)
 
-    def _come(self, turn: SlotWaiter) -> None:
-        begin, turn.waiter = turn.waiter, None
+    def _resume(self, slot_waiter: SlotWaiter) -> None:
+        begin, slot_waiter.waiter = slot_waiter.waiter, None
         if begin is None:
             return  # The task timed out after it was granted the slot.
-        self.coming -= 1
-        self.call_slots.come(turn)
+        self.resuming -= 1
+        self.call_slots.leave_queue(slot_waiter)
         if self.call_slots.free <= 0:
             raise SimulationFailure("a call was granted a place that another has taken")
         self.call_slots.free -= 1
         begin()
 
-    def _give_up(self, turn: SlotWaiter, give_up: Callable[[], None]) -> None:
-        if turn.waiter is None:
+    def _give_up(self, slot_waiter: SlotWaiter, give_up: Callable[[], None]) -> None:
+        if slot_waiter.waiter is None:
             return
-        turn.waiter = None
-        self.coming -= turn.granted
-        self.call_slots.come(turn)
+        slot_waiter.waiter = None
+        self.resuming -= slot_waiter.granted
+        self.call_slots.leave_queue(slot_waiter)
         self._grant()
         give_up()
 
     def check(self, in_flight: int) -> None:
         """Check that every occupied slot belongs to a call in flight or to a task that is about to resume."""
         taken = self.call_slots.size - self.call_slots.free
-        if taken != in_flight + self.coming:
+        if taken != in_flight + self.resuming:
             raise SimulationFailure(f"{taken} places are taken, and {in_flight} calls are under way")
 
 
@@ -146,7 +146,7 @@ class SimClient:
         self.receives_from_us = 0
         """Replies wait until this world time, as they do in the socket of a paused program."""
         self._is_dead = False
-        self.given_up = 0
+        self.hosts_dropped = 0
         """How many times the core has dropped its connection to a host."""
 
     def kill(self) -> None:
@@ -171,9 +171,9 @@ class SimClient:
             self._connect_to_exactly(output.wanted)
         for call in output.completed:
             self._on_completed(call)
-        self._look_ahead()
+        self._schedule_wakeup()
 
-    def _look_ahead(self) -> None:
+    def _schedule_wakeup(self) -> None:
         deadline_us = self.core.next_deadline_us
         if deadline_us >= NEVER_US:
             return
@@ -209,7 +209,7 @@ class SimClient:
         node = self._directory.process_at(endpoint).node
         delay_us = self._network.delay_us((self.node, node)) + self._network.delay_us((node, self.node))
         if not self._network.reaches_both_ways(self.node, node):
-            delay_us = self._network.notice_us()
+            delay_us = self._network.detection_us()
         self._agenda.after(delay_us, self._connected, endpoint)
 
     def _connected(self, endpoint: str) -> None:
@@ -225,7 +225,7 @@ class SimClient:
             return
         number, theirs = process.new_connection()
         received, closed = partial(self._received, endpoint), partial(self._closed, endpoint)
-        ours = StreamEnd(self.node, received, closed, partial(self._heard, endpoint))
+        ours = StreamEnd(self.node, received, closed, partial(self._part_received, endpoint))
         stream = self._streams[endpoint] = self._network.open_stream(ours, theirs)
         process.opened(number, stream, 1)
         assert process.host is not None
@@ -243,33 +243,33 @@ class SimClient:
         left_us = stream.send(0, request)
         if left_us > self._agenda.now_us:
             if not self._late:
-                self._look_later()
+                self._schedule_queue_poll()
             self._late.append((endpoint, stream, self.clock.now_us(), left_us))
 
-    def _look_later(self) -> None:
-        self._agenda.after(self.core.limits.silence_ms_max * 1000 // _LOOKS, self._look_at_queues)
+    def _schedule_queue_poll(self) -> None:
+        self._agenda.after(self.core.limits.silence_ms_max * 1000 // _QUEUE_POLLS, self._poll_queues)
 
-    def _look_at_queues(self) -> None:
+    def _poll_queues(self) -> None:
         """Notify the core of requests that are still in a send queue. A real driver gets this from the kernel."""
-        told: dict[str, None] = {}
+        reported: dict[str, None] = {}
         late, self._late = self._late, deque()
         for endpoint, stream, sent_us, left_us in late:
             if left_us <= self._agenda.now_us or self._streams.get(endpoint) is not stream:
                 continue
             if not self._reaches(endpoint):
                 continue
-            if endpoint not in told:
-                told[endpoint] = None
-                self.core.held_up(endpoint, sent_us, self.clock.now_us())
+            if endpoint not in reported:
+                reported[endpoint] = None
+                self.core.sending_delayed(endpoint, sent_us, self.clock.now_us())
             self._late.append((endpoint, stream, sent_us, left_us))
         if self._late:
-            self._look_later()
+            self._schedule_queue_poll()
 
     def _reaches(self, endpoint: str) -> bool:
         return self._network.reaches(self.node, self._directory.process_at(endpoint).node)
 
-    def _heard(self, endpoint: str) -> None:
-        self.core.heard(endpoint, self.clock.now_us())
+    def _part_received(self, endpoint: str) -> None:
+        self.core.bytes_received(endpoint, self.clock.now_us())
 
     def _received(self, endpoint: str, replies: Any) -> None:
         if self._agenda.now_us < self.receives_from_us:
@@ -293,7 +293,7 @@ class SimClient:
         """Close the stream to a host that the core has dropped and already treats as disconnected, then reconnect."""
         stream = self._streams.get(endpoint)
         if stream is not None:
-            self.given_up += 1
+            self.hosts_dropped += 1
             stream.close(0)
             self._streams[endpoint] = None
             self._agenda.after(self._random.randrange(*_RETRY_US), self._try_again, endpoint)

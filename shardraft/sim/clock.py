@@ -16,7 +16,7 @@ Action = Callable[..., None]
 _MILLION: Final = 1_000_000
 
 
-def drawing(random: Random, between: tuple[int, int]) -> Callable[[], int]:
+def make_sampler(random: Random, between: tuple[int, int]) -> Callable[[], int]:
     """Return a function that draws random integers from the half-open range ``between``.
 
     The function is a faster equivalent of ``random.randrange(*between)``.

@@ -57,7 +57,7 @@ from shardraft.host.turn import (
 )
 from shardraft.kv.machine import MachineState
 from shardraft.shards.shard_map import ShardMap
-from shardraft.sim.clock import Agenda, drawing
+from shardraft.sim.clock import Agenda, make_sampler
 from shardraft.sim.faults.crash_points import Point
 from shardraft.sim.store import SimStore
 
@@ -136,7 +136,7 @@ def _parts(job: Any) -> list[Any]:
     return [[batch] for batch in job] if isinstance(job, list) else [job]
 
 
-def _is_of_batches(job: Any) -> bool:
+def _is_batch_list(job: Any) -> bool:
     return isinstance(job, list)
 
 
@@ -165,8 +165,8 @@ class SimDisk:
         """Called at each crash point. Returns whether the process has just crashed there."""
         self._agenda = agenda
         self._random = random
-        self._draw_log_us = drawing(random, LOG_COMMIT_US)
-        draw_state_us, draw_snapshot_us = drawing(random, STATE_COMMIT_US), drawing(random, SNAPSHOT_STEP_US)
+        self._draw_log_us = make_sampler(random, LOG_COMMIT_US)
+        draw_state_us, draw_snapshot_us = make_sampler(random, STATE_COMMIT_US), make_sampler(random, SNAPSHOT_STEP_US)
         self._draws_us: dict[type, Callable[[], int]] = {
             **dict.fromkeys(
                 (StateBatch, InstallSnapshot, CreateReplica, ShardMap, RaiseLevel, HoldLevel), draw_state_us
@@ -177,7 +177,7 @@ class SimDisk:
         self._is_crashing = False
         self._log = _Thread(self, self._carry_out_log)
         self._state = _Thread(self, self._carry_out_state)
-        self._copies = _Thread(self, self._carry_out_snapshot)
+        self._snapshots = _Thread(self, self._carry_out_snapshot)
 
     def hang(self, *, log: bool, state: bool) -> None:
         """Hang the log thread, the state and snapshot threads, or all, until ``release``.
@@ -186,17 +186,17 @@ class SimDisk:
         """
         self.is_hung = log or state
         self._log.hangs = log
-        self._state.hangs = self._copies.hangs = state
+        self._state.hangs = self._snapshots.hangs = state
 
     def release(self) -> None:
         """End any hang, and restore normal latencies."""
         self.slowness = self.log_slowness = 1
         self.is_hung = False
-        for thread in (self._log, self._state, self._copies):
+        for thread in (self._log, self._state, self._snapshots):
             thread.release()
 
     @property
-    def log_at_work_since_us(self) -> int | None:
+    def log_commit_started_us(self) -> int | None:
         """The world time at which the current log commit started; None if no log commit is in progress."""
         job = self._log.jobs[0] if self._log.jobs else None
         return self._log.begun_us if isinstance(job, list) else None
@@ -207,13 +207,13 @@ class SimDisk:
         self._is_crashing = True
         lost, is_torn = self._log.crash(self._random)
         self.torn += is_torn
-        for thread in (self._state, self._copies):
+        for thread in (self._state, self._snapshots):
             thread.crash(self._random)
         self._is_crashing = False
         self.store.crash()
-        batches = [part[0][1] for part in takewhile(_is_of_batches, lost)]
+        batches = [part[0][1] for part in takewhile(_is_batch_list, lost)]
         if batches:
-            self.store.remember(batches)
+            self.store.cache_lost_writes(batches)
 
     def open_store(self) -> SimStore:
         """Return the store for a starting process, without the writes that only the page cache holds.
@@ -236,7 +236,7 @@ class SimDisk:
     def submit_state(self, job: StateJob) -> None:
         """Queue a job on the snapshot thread if it spools or drops a snapshot, and otherwise on the state thread."""
         if isinstance(job, SpoolSnapshot | DropSnapshot):
-            self._copies.submit(job)
+            self._snapshots.submit(job)
         else:
             self._state.submit(job)
 
@@ -252,11 +252,11 @@ class SimDisk:
                 self.at_point(Point.DURABLE)
         elif isinstance(job, RemoveReplica):
             self.store.remove_log(job.shard)
-            self._tell(Point.RESET, ReplicaRemoved, job.shard)
+            self._notify(Point.RESET, ReplicaRemoved, job.shard)
         else:
             install, state = job
             self.store.reset_log(install.shard, install.index, install.term)
-            self._tell(Point.RESET, SnapshotInstalled, install.shard, install.number, state)
+            self._notify(Point.RESET, SnapshotInstalled, install.shard, install.number, state)
 
     def _carry_out_state(
         self, job: StateBatch | ShardMap | StageChunk | InstallSnapshot | ReplicaCommand | LevelCommand
@@ -264,23 +264,23 @@ class SimDisk:
         if isinstance(job, StateBatch):
             self.store.commit_state(job)
             self._report_free_space()
-            self._tell(Point.FLUSHED, StateFlushed, job.number)
+            self._notify(Point.FLUSHED, StateFlushed, job.number)
         elif isinstance(job, ShardMap):
             self.store.save_shard_map(job)
-            self._tell(Point.FLUSHED, ShardMapPersisted, job)
+            self._notify(Point.FLUSHED, ShardMapPersisted, job)
         elif isinstance(job, StageChunk):
             self._stage(job)
         elif isinstance(job, CreateReplica):
             self.store.create_replica(job.replica, job.state)
-            self._tell(Point.FLUSHED, ReplicaCreated, job.state.shard)
+            self._notify(Point.FLUSHED, ReplicaCreated, job.state.shard)
         elif isinstance(job, RemoveReplica):
             self._remove(job)
         elif isinstance(job, RaiseLevel):
             self.store.raise_level(job.level)
-            self._tell(Point.FLUSHED, LevelRaised, job.level)
+            self._notify(Point.FLUSHED, LevelRaised, job.level)
         elif isinstance(job, HoldLevel):
             self.store.hold_level(job.level)
-            self._tell(Point.FLUSHED, LevelHeld, job)
+            self._notify(Point.FLUSHED, LevelHeld, job)
         else:
             self._install(job)
 
@@ -293,10 +293,10 @@ class SimDisk:
                 self.on_event(ChunkStaged, job.shard, job.receipt)
             return
         except SnapshotFailed as failed:
-            self._tell(Point.STAGED, SnapshotNotStaged, job.shard, job.receipt, str(failed))
+            self._notify(Point.STAGED, SnapshotNotStaged, job.shard, job.receipt, str(failed))
             return
         if job.is_awaited:
-            self._tell(Point.STAGED, ChunkStaged, job.shard, job.receipt)
+            self._notify(Point.STAGED, ChunkStaged, job.shard, job.receipt)
         elif not self._is_crashing:
             self.at_point(Point.STAGED)
 
@@ -305,7 +305,7 @@ class SimDisk:
         try:
             state = install(self.store, job)
         except SnapshotFailed as failed:
-            self._tell(Point.STAGED, SnapshotRejected, job.shard, job.number, str(failed))
+            self._notify(Point.STAGED, SnapshotRejected, job.shard, job.number, str(failed))
             return
         if not self._is_crashing and not self.at_point(Point.INSTALLED):
             self._log.submit((job, state))
@@ -321,9 +321,9 @@ class SimDisk:
             try:
                 spooled = self.store.spool_snapshot(job.shard, job.snapshot_id, job.level)
             except SnapshotFailed as failed:
-                self._tell(Point.SPOOLED, SnapshotNotSpooled, job.shard, job.snapshot_id, str(failed))
+                self._notify(Point.SPOOLED, SnapshotNotSpooled, job.shard, job.snapshot_id, str(failed))
                 return
-            self._tell(Point.SPOOLED, SnapshotSpooled, job.shard, job.snapshot_id, *spooled)
+            self._notify(Point.SPOOLED, SnapshotSpooled, job.shard, job.snapshot_id, *spooled)
         else:
             self.store.drop_snapshot(job.snapshot_id)
 
@@ -335,7 +335,7 @@ class SimDisk:
             raise StorageError("the disk is full")
         self.on_event(DiskSpace, self.store.disk_usage())
 
-    def _tell(self, point: Point, kind: type, *fields: object) -> None:
+    def _notify(self, point: Point, kind: type, *fields: object) -> None:
         if not self._is_crashing:
             self.on_event(kind, *fields)
             self.at_point(point)

@@ -28,7 +28,7 @@ from shardraft.sim.peers import ParentDialer, PeerLinks, TreeEdge
 from shardraft.sim.process import Process
 from shardraft.types import FEATURE_LEVEL, HostId, Index, ShardId, Term
 
-_SAID_AGAIN_US: Final = 200_000
+_RESEND_US: Final = 200_000
 """The retransmission interval of a notice on a link that is cut but still connected."""
 
 
@@ -48,41 +48,41 @@ class LevelLinks:
         self._processes = processes
         self._peers = peers
         self._parents = parents
-        self._said: dict[HostId, tuple[int, LevelNotice]] = {}
+        self._announced: dict[HostId, tuple[int, LevelNotice]] = {}
         """The latest notice of each host, with a sequence number."""
         self._count = 0
-        self._heard: dict[tuple[HostId, HostId, int], int] = {}
+        self._delivered: dict[tuple[HostId, HostId, int], int] = {}
         """The sequence number of the last notice delivered, by (sender, receiver, receiver's ``boot``)."""
         self._levels: dict[tuple[ShardId, Index, Term], int] = {}
         """The feature level of each entry."""
 
     # Links.
 
-    def go_along(self, one: Process, other: Process) -> bool:
+    def are_compatible(self, one: Process, other: Process) -> bool:
         """Returns whether each of the two processes supports the feature level that the other uses."""
         return _in_use(one) <= other.feature_level and _in_use(other) <= one.feature_level
 
     def started(self, process: Process) -> None:
         """Record the notice that a newly started process sends on each of its links."""
         assert process.host is not None
-        self._say(process, process.host.levels.notice)
+        self._announce(process, process.host.levels.notice)
 
     def connected(self, one: Process, other: Process) -> None:
         """Exchange notices between two voter hosts that have just connected, before any other message."""
         for source, target in ((one, other), (other, one)):
-            self._heard.pop((source.node, target.node, target.boot), None)
-            self._hear(source.node, target, self._said[source.node])
+            self._delivered.pop((source.node, target.node, target.boot), None)
+            self._receive_notice(source.node, target, self._announced[source.node])
 
     def linked(self, link: TreeEdge) -> None:
         """Send the parent's notice on a new link to a child."""
-        self._say_to_child(link)
+        self._announce_to_child(link)
 
     def changed(self, process: Process, notice: LevelNotice) -> None:
         """Send a host's new notice on all its links, and close the links to versions that do not support its level."""
-        self._say(process, notice)
+        self._announce(process, notice)
         for link in [edge for dialer in self._parents.values() for edge in dialer.edges.values()]:
             if link.parent is process:
-                self._say_to_child(link)
+                self._announce_to_child(link)
         for other in self._processes.values():
             if self._peers.are_connected(process.node, other.node):
                 if notice.in_use > other.feature_level:
@@ -90,13 +90,13 @@ class LevelLinks:
                 else:
                     self._agenda.after(0, self._deliver, process.node, other, other.boot)
 
-    def _say(self, process: Process, notice: LevelNotice) -> None:
+    def _announce(self, process: Process, notice: LevelNotice) -> None:
         self._count += 1
-        self._said[process.node] = self._count, notice
+        self._announced[process.node] = self._count, notice
 
-    def _say_to_child(self, link: TreeEdge) -> None:
+    def _announce_to_child(self, link: TreeEdge) -> None:
         parent = link.parent
-        notice = self._said[parent.node][1]
+        notice = self._announced[parent.node][1]
         if notice.in_use > link.child.feature_level:
             parent.close(link.number_at_parent)
         elif link.child.feature_level and link.number_at_parent in parent.streams:
@@ -107,15 +107,15 @@ class LevelLinks:
         if boot != target.boot or not self._peers.are_connected(source, target.node):
             return  # The next connection delivers the notice.
         if self._network.reaches(source, target.node):
-            self._hear(source, target, self._said[source])
+            self._receive_notice(source, target, self._announced[source])
         else:
-            self._agenda.after(_SAID_AGAIN_US, self._deliver, source, target, boot)
+            self._agenda.after(_RESEND_US, self._deliver, source, target, boot)
 
-    def _hear(self, source: HostId, target: Process, said: tuple[int, LevelNotice]) -> None:
-        number, notice = said
-        place = source, target.node, target.boot
-        if target.feature_level and number > self._heard.get(place, 0):
-            self._heard[place] = number
+    def _receive_notice(self, source: HostId, target: Process, announced: tuple[int, LevelNotice]) -> None:
+        number, notice = announced
+        key = source, target.node, target.boot
+        if target.feature_level and number > self._delivered.get(key, 0):
+            self._delivered[key] = number
             target.take(PeerFrameReceived, source, (notice,))
 
     # Frames.
@@ -123,24 +123,24 @@ class LevelLinks:
     def delivery(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> Callable[[], None]:
         """Return the callback that delivers a frame to ``target``, preceded by the sender's current notice."""
         receiver = self._processes[target]
-        return partial(self._arrive, source, receiver, receiver.boot, self._said[source], messages)
+        return partial(self._arrive, source, receiver, receiver.boot, self._announced[source], messages)
 
     def _arrive(
         self,
         source: HostId,
         target: Process,
         boot: int,
-        said: tuple[int, LevelNotice],
+        announced: tuple[int, LevelNotice],
         messages: tuple[PeerMessage, ...],
     ) -> None:
         if boot != target.boot:
             return  # The connection was closed when the receiving process crashed.
-        if said[1].in_use > target.feature_level:
+        if announced[1].in_use > target.feature_level:
             raise SimulationFailure(
-                f"host {source} uses level {said[1].in_use} and speaks to host {target.node}, whose program knows "
+                f"host {source} uses level {announced[1].in_use} and speaks to host {target.node}, whose program knows "
                 f"{target.feature_level}"
             )
-        self._hear(source, target, said)
+        self._receive_notice(source, target, announced)
         target.take(PeerFrameReceived, source, messages)
 
     # Checks.
@@ -153,21 +153,21 @@ class LevelLinks:
         host = process.host
         assert host is not None
         notice = turn.levels.notice if turn.levels is not None else None
-        said = notice or self._said[process.node][1]
-        if host.levels.in_use > min(said.in_use, process.disk.store.level):
+        announced = notice or self._announced[process.node][1]
+        if host.levels.in_use > min(announced.in_use, process.disk.store.level):
             raise SimulationFailure(
-                f"host {process.node} uses level {host.levels.in_use}, said {said.in_use} and is raised to "
+                f"host {process.node} uses level {host.levels.in_use}, said {announced.in_use} and is raised to "
                 f"{process.disk.store.level}"
             )
         led = {shard: voter.raft.term for shard, voter in host.voters.items() if voter.raft.role is Role.LEADER}
         for write in turn.log_batch.writes if turn.log_batch is not None else ():
-            self._note_entries(write.shard, write.entries, led, host.levels.in_use)
+            self._record_entries(write.shard, write.entries, led, host.levels.in_use)
         for _, messages in turn.messages:
             for message in messages:
                 if type(message) is AppendEntries:
-                    self._note_entries(message.shard, message.entries, led, host.levels.in_use)
+                    self._record_entries(message.shard, message.entries, led, host.levels.in_use)
 
-    def _note_entries(self, shard: ShardId, entries: tuple[Entry, ...], led: dict[ShardId, Term], level: int) -> None:
+    def _record_entries(self, shard: ShardId, entries: tuple[Entry, ...], led: dict[ShardId, Term], level: int) -> None:
         for entry in entries:
             if entry.term == led.get(shard):
                 self._levels.setdefault((shard, entry.index, entry.term), level)
@@ -179,16 +179,16 @@ class LevelLinks:
         def written(write: LogWrite) -> None:
             before(write)
             for entry in write.entries:
-                self._check_fenced(process, write.shard, entry.index, entry.term)
+                self._check_raised(process, write.shard, entry.index, entry.term)
 
         process.disk.store.on_written = written
 
     def check_event(self, process: Process, event: Any) -> None:
         """Check that an installed snapshot does not have a higher level than the data directory."""
         if type(event) is SnapshotInstalled:
-            self._check_fenced(process, event.shard, event.state.last_applied, event.state.last_applied_term)
+            self._check_raised(process, event.shard, event.state.last_applied, event.state.last_applied_term)
 
-    def _check_fenced(self, process: Process, shard: ShardId, index: Index, term: Term) -> None:
+    def _check_raised(self, process: Process, shard: ShardId, index: Index, term: Term) -> None:
         level, raised = self._levels.get((shard, index, term), 0), process.newest_disk.level
         if level > raised:
             raise SimulationFailure(

@@ -29,7 +29,7 @@ Node: TypeAlias = int
 Direction: TypeAlias = tuple[Node, Node]
 """(source, target)"""
 
-_HEARD_US = 20_000
+_STREAM_PART_US = 20_000
 """The interval at which a receiver is notified of partial messages, on a stream with limited ``bandwidths``."""
 _BREAK_NOTICED_US = (20_000, 1_500_000)
 """The delay before an end of a broken stream detects the break, by a keepalive or a late reset."""
@@ -42,7 +42,7 @@ _HEADER_BYTES: Final = 40
 
 _Direction: TypeAlias = tuple[int, int]
 
-_REST_BYTES: Final = 64
+_OVERHEAD_BYTES: Final = 64
 """The approximate size of a client request or reply, without its payload."""
 
 
@@ -95,7 +95,7 @@ class Network:
         self.special: dict[Direction, LinkQuality] = {}
         self.cut: set[Direction] = set()
         """Directions in which nothing arrives. Used only for membership tests, so its order does not matter."""
-        self.lines: dict[Node, int] = {}
+        self.bandwidths: dict[Node, int] = {}
         """For nodes with a slow connection: the bytes per second of each of the node's streams, in each direction."""
         self.frames_sent = 0
         self.frames_lost = 0
@@ -147,7 +147,7 @@ class Network:
         quality = self.special.get(direction, self.quality)
         return quality.delay_us + int(self._random.random() * quality.jitter_us)
 
-    def notice_us(self) -> int:
+    def detection_us(self) -> int:
         """Return a random delay after which a node detects a silently broken connection."""
         return self._random.randrange(*_BREAK_NOTICED_US)
 
@@ -195,7 +195,7 @@ class StreamEnd:
     """Called with each message that arrives."""
     closed: Callable[[], None]
     """Called when this end detects that the stream is broken, or that the other end has closed it."""
-    heard: Callable[[], None] | None = None
+    part_received: Callable[[], None] | None = None
     """Called repeatedly while a long message is arriving."""
 
 
@@ -213,7 +213,7 @@ class Stream:
         "_severed",
         "_swallowed",
         "ends",
-        "sent_in_vain",
+        "swallowed_counts",
     )
 
     def __init__(self, network: Network, agenda: Agenda, opener: StreamEnd, acceptor: StreamEnd) -> None:
@@ -230,7 +230,7 @@ class Stream:
         """For each end, whether its messages are silently discarded. Such an end is also severed, and the other end
         detects its close only after ``_FORGOTTEN_US``.
         """
-        self.sent_in_vain = [0, 0]
+        self.swallowed_counts = [0, 0]
         """For each end, the number of its messages that were swallowed."""
         self._arrives_us = [0, 0]
         """For each end, the arrival time of its last message. Later messages never arrive earlier."""
@@ -243,23 +243,23 @@ class Stream:
         Returns the world time at which the message leaves the send queue, or the current time if that is unknown.
         """
         direction, narrow = self._directions[end], self._network.narrow
-        if not narrow.holds_up(direction):
-            return self._leave(end, message)
-        narrow.send(direction, message, partial(self._hear_part, end), partial(self._leave, end, message))
+        if not narrow.is_throttled(direction):
+            return self._transmit(end, message)
+        narrow.send(direction, message, partial(self._deliver_part, end), partial(self._transmit, end, message))
         return self._agenda.now_us
 
-    def _hear_part(self, end: int) -> None:
+    def _deliver_part(self, end: int) -> None:
         """Notify the receiver that part of a message from ``end`` has arrived."""
-        heard = self.ends[1 - end].heard
-        if heard is not None and self._open[1 - end] and not self._severed[end]:
-            heard()
+        part_received = self.ends[1 - end].part_received
+        if part_received is not None and self._open[1 - end] and not self._severed[end]:
+            part_received()
 
-    def _leave(self, end: int, message: object) -> int:
+    def _transmit(self, end: int, message: object) -> int:
         agenda = self._agenda
         if not self._open[end] or self._severed[end]:
-            self.sent_in_vain[end] += self._swallowed[end]
+            self.swallowed_counts[end] += self._swallowed[end]
             return agenda.now_us
-        left_us = self._pass_line(end, message) if self._network.lines else agenda.now_us
+        left_us = self._enqueue(end, message) if self._network.bandwidths else agenda.now_us
         arrives_us = left_us + self._network.delay_us(self._directions[end])
         if arrives_us < self._arrives_us[end]:
             arrives_us = self._arrives_us[end]
@@ -267,20 +267,20 @@ class Stream:
         agenda.at(arrives_us, self._deliver, end, message)
         return left_us
 
-    def _pass_line(self, end: int, message: object) -> int:
+    def _enqueue(self, end: int, message: object) -> int:
         """Queue ``message`` under the stream's bandwidth limit.
 
         Returns the world time at which its last byte leaves.
         """
         now_us = self._agenda.now_us
-        rates = [rate for node in self._directions[end] if (rate := self._network.lines.get(node)) is not None]
+        rates = [rate for node in self._directions[end] if (rate := self._network.bandwidths.get(node)) is not None]
         if not rates:
             return now_us
         begins_us = max(now_us, self._free_us[end])
         left_us = self._free_us[end] = begins_us + size_of(message) * 1_000_000 // min(rates)
-        if self.ends[1 - end].heard is not None:
-            for heard_us in range(begins_us + _HEARD_US, left_us, _HEARD_US):
-                self._agenda.at(heard_us, self._hear_part, end)
+        if self.ends[1 - end].part_received is not None:
+            for part_us in range(begins_us + _STREAM_PART_US, left_us, _STREAM_PART_US):
+                self._agenda.at(part_us, self._deliver_part, end)
         return left_us
 
     def _deliver(self, end: int, message: object) -> None:
@@ -298,10 +298,10 @@ class Stream:
         self._open[end] = False
         delay_us = self._network.delay_us(self._directions[end])
         if self._directions[end] in self._network.cut:
-            delay_us = self._network.notice_us()
+            delay_us = self._network.detection_us()
         if self._swallowed[end]:
             delay_us = _FORGOTTEN_US
-        self._agenda.at(max(self._agenda.now_us + delay_us, self._arrives_us[end]), self._hear_close, 1 - end)
+        self._agenda.at(max(self._agenda.now_us + delay_us, self._arrives_us[end]), self._notify_closed, 1 - end)
 
     def die(self, end: int) -> None:
         """Close ``end`` because its process has died, as the kernel would."""
@@ -322,9 +322,9 @@ class Stream:
         if any(severed) and not self._broken:
             self._broken = True
             for end in (0, 1):
-                self._agenda.after(self._network.notice_us(), self._hear_close, end)
+                self._agenda.after(self._network.detection_us(), self._notify_closed, end)
 
-    def _hear_close(self, end: int) -> None:
+    def _notify_closed(self, end: int) -> None:
         if self._open[end]:
             self._open[end] = False
             self.ends[end].closed()
@@ -336,7 +336,7 @@ def size_of(message: object) -> int:
     """Return the approximate size in bytes of a client request, or of the replies that a host sends together."""
     if isinstance(message, list | tuple):
         return sum([size_of(each) for each in message])
-    size = _REST_BYTES
+    size = _OVERHEAD_BYTES
     if isinstance(message, WriteRequest):
         size += len(message.payload)
     elif isinstance(message, ReadRequest):
@@ -356,10 +356,10 @@ def bytes_of(message: object) -> int:
 
 
 @attrs.frozen(slots=True, eq=False)
-class _Parcel:
+class _QueuedMessage:
     size_bytes: int
-    hear: Callable[[], None]
-    leave: Callable[[], object]
+    on_part: Callable[[], None]
+    on_sent: Callable[[], object]
 
 
 class NarrowLinks:
@@ -371,19 +371,19 @@ class NarrowLinks:
     def __init__(self, agenda: Agenda, rate_of: Callable[[_Direction], int]) -> None:
         self._agenda = agenda
         self._rate_of = rate_of
-        self._waiting: dict[_Direction, deque[_Parcel]] = {}
+        self._waiting: dict[_Direction, deque[_QueuedMessage]] = {}
         """The queued messages of each direction. The first one is being transmitted."""
 
-    def holds_up(self, direction: _Direction) -> bool:
+    def is_throttled(self, direction: _Direction) -> bool:
         """Returns whether a message in ``direction`` must be queued, because of a limit or of earlier messages."""
         return direction in self._waiting or self._rate_of(direction) > 0
 
     def send(
-        self, direction: _Direction, message: object, hear: Callable[[], None], leave: Callable[[], object]
+        self, direction: _Direction, message: object, on_part: Callable[[], None], on_sent: Callable[[], object]
     ) -> None:
         """Queue ``message``. Calls ``on_part`` periodically during its transmission, and ``on_sent`` at the end."""
         waiting = self._waiting.setdefault(direction, deque())
-        waiting.append(_Parcel(bytes_of(message), hear, leave))
+        waiting.append(_QueuedMessage(bytes_of(message), on_part, on_sent))
         if len(waiting) == 1:
             self._begin(direction)
 
@@ -392,12 +392,12 @@ class NarrowLinks:
         parcel, rate = self._waiting[direction][0], self._rate_of(direction)
         takes_us = parcel.size_bytes * 1_000_000 // rate if rate else 0
         for part_us in range(_PART_US, takes_us, _PART_US):
-            self._agenda.after(part_us, parcel.hear)
+            self._agenda.after(part_us, parcel.on_part)
         self._agenda.after(takes_us, self._end, direction)
 
     def _end(self, direction: _Direction) -> None:
         waiting = self._waiting[direction]
-        waiting.popleft().leave()
+        waiting.popleft().on_sent()
         if waiting:
             self._begin(direction)
         else:

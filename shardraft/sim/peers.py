@@ -61,7 +61,7 @@ class PeerLinks:
         self._on_refused = on_refused
         self._up: set[tuple[HostId, HostId]] = set()
         """Both directions of each link that is up. Used only for membership tests, so its order does not matter."""
-        self.go_along: Callable[[Process, Process], bool] = lambda one, other: True
+        self.are_compatible: Callable[[Process, Process], bool] = lambda one, other: True
         """Returns whether the versions of two hosts are compatible, so that they may connect."""
         self.on_connected: Callable[[Process, Process], None] = lambda one, other: None
         self._swallowed: dict[Direction, _Swallowed] = {}
@@ -70,7 +70,7 @@ class PeerLinks:
         """Returns whether the link between the two hosts is up."""
         return (one, other) in self._up
 
-    def passes_on(self, source: HostId, target: HostId) -> bool:
+    def admits_frame(self, source: HostId, target: HostId) -> bool:
         """Returns whether a frame from ``source`` to ``target`` enters the network. Counts a swallowed frame."""
         swallowed = self._swallowed.get((source, target)) if self._swallowed else None
         if swallowed is not None:
@@ -87,14 +87,14 @@ class PeerLinks:
             return False
         transport = self._voters[source].config.transport
         swallowed = self._swallowed[source, target] = _Swallowed(Silence(transport.unanswered_ms_max))
-        self._agenda.after(POLL_US, self._look, source, target, swallowed)
+        self._agenda.after(POLL_US, self._poll_silence, source, target, swallowed)
         return True
 
-    def _look(self, source: HostId, target: HostId, swallowed: _Swallowed) -> None:
+    def _poll_silence(self, source: HostId, target: HostId, swallowed: _Swallowed) -> None:
         if self._swallowed.get((source, target)) is not swallowed:
             return
         if self._voters[source].is_paused or not swallowed.silence.is_too_long(swallowed.sent, 0):
-            self._agenda.after(POLL_US, self._look, source, target, swallowed)
+            self._agenda.after(POLL_US, self._poll_silence, source, target, swallowed)
             return
         del self._swallowed[source, target]
         if self._network.reaches_both_ways(source, target):
@@ -116,8 +116,8 @@ class PeerLinks:
             if self.are_connected(process.node, host):
                 reset = self._network.reaches(process.node, host) and (process.node, host) not in self._swallowed
                 self._set_down(process.node, host)
-                delay_us = self._random.randrange(*_RESET_US) if reset else self._network.notice_us()
-                self._agenda.after(delay_us, self._tell_lost, host, process.node)
+                delay_us = self._random.randrange(*_RESET_US) if reset else self._network.detection_us()
+                self._agenda.after(delay_us, self._notify_disconnected, host, process.node)
 
     def links_changed(self) -> None:
         """Handle cut and healed links: a cut connection breaks after a delay or never, and a healed one reconnects."""
@@ -133,20 +133,20 @@ class PeerLinks:
                 self._connect_later(one, other)
         elif self.are_connected(one, other) and self._random.random() < 0.5:
             # Only half of the cuts break the connection. Otherwise it stays open, and nothing arrives on it.
-            self._agenda.after(self._network.notice_us(), self._break, one, other)
+            self._agenda.after(self._network.detection_us(), self._break, one, other)
 
     def reset(self, one: HostId, other: HostId) -> None:
         """Reset a connection. Host ``one`` is notified almost at once, and ``other`` only after a timeout."""
         if self.are_connected(one, other):
             self._set_down(one, other)
-            self._agenda.after(self._random.randrange(*_RESET_US), self._tell_lost, one, other)
-            self._agenda.after(self._network.notice_us(), self._tell_lost, other, one)
+            self._agenda.after(self._random.randrange(*_RESET_US), self._notify_disconnected, one, other)
+            self._agenda.after(self._network.detection_us(), self._notify_disconnected, other, one)
 
     def _break(self, one: HostId, other: HostId) -> None:
         if self.are_connected(one, other) and not self._network.reaches_both_ways(one, other):
             self._set_down(one, other)
-            self._tell_lost(one, other)
-            self._tell_lost(other, one)
+            self._notify_disconnected(one, other)
+            self._notify_disconnected(other, one)
 
     def _set_down(self, one: HostId, other: HostId) -> None:
         self._up.difference_update(((one, other), (other, one)))
@@ -154,7 +154,7 @@ class PeerLinks:
             self._swallowed.pop((one, other), None)
             self._swallowed.pop((other, one), None)
 
-    def _tell_lost(self, host: HostId, peer: HostId) -> None:
+    def _notify_disconnected(self, host: HostId, peer: HostId) -> None:
         if not self.are_connected(host, peer):
             self._voters[host].take(PeerDisconnected, peer)
 
@@ -163,23 +163,23 @@ class PeerLinks:
 
     def _connect(self, one: HostId, other: HostId) -> None:
         possible = self._voters[one].is_up and self._voters[other].is_up and self._network.reaches_both_ways(one, other)
-        possible = possible and self.go_along(self._voters[one], self._voters[other])
+        possible = possible and self.are_compatible(self._voters[one], self._voters[other])
         if possible and not self.are_connected(one, other) and self._greet(one, other) and self._greet(other, one):
             self._up.update(((one, other), (other, one)))
             self._voters[one].take(PeerConnected, other)
             self._voters[other].take(PeerConnected, one)
             self.on_connected(self._voters[one], self._voters[other])
 
-    def _greet(self, host: HostId, judge: HostId) -> bool:
+    def _greet(self, host: HostId, peer: HostId) -> bool:
         """Returns whether ``peer`` accepts the hello of ``host``. A rejected host is passed to ``on_refused``."""
-        process, theirs = self._voters[host], self._voters[judge]
+        process, theirs = self._voters[host], self._voters[peer]
         try:
-            theirs.disk.store.met.meet(host, process.disk.store.start)
+            theirs.disk.store.known_starts.check_start(host, process.disk.store.start)
         except ProtocolError as error:
             self._on_refused(process, str(error))
             return False
         if process.impersonates and not theirs.impersonates:
-            raise SimulationFailure(f"host {judge} lets host {host} in, which does not run from its newest disk")
+            raise SimulationFailure(f"host {peer} lets host {host} in, which does not run from its newest disk")
         return True
 
 
@@ -206,7 +206,7 @@ class ParentDialer:
         self.child = child
         self.edges: dict[int, TreeEdge] = {}
         """The open connections, by the child's connection number."""
-        self.go_along: Callable[[Process, Process], bool] = lambda parent, child: True
+        self.are_compatible: Callable[[Process, Process], bool] = lambda parent, child: True
         self.on_linked: Callable[[TreeEdge], None] = lambda edge: None
         self._agenda = agenda
         self._random = random
@@ -214,22 +214,22 @@ class ParentDialer:
         self._process_at = process_at
         child.on_dial = self._dial
 
-    def look(self) -> None:
+    def start_polling(self) -> None:
         """Start polling the child's connections for silence, so that the child closes any that were swallowed."""
         for number in self.edges:
             silence = Silence(self.child.config.transport.unanswered_ms_max)
-            self._agenda.after(POLL_US, self._look, number, silence)
+            self._agenda.after(POLL_US, self._poll_silence, number, silence)
 
-    def _look(self, number: int, silence: Silence) -> None:
+    def _poll_silence(self, number: int, silence: Silence) -> None:
         if number not in self.child.streams:
             return
         stream, end = self.child.streams[number]
-        if not self.child.is_paused and silence.is_too_long(stream.sent_in_vain[end], 0):
+        if not self.child.is_paused and silence.is_too_long(stream.swallowed_counts[end], 0):
             self.child.close(number)
             return
-        if silence.is_doubtful:
+        if silence.awaits_reply:
             stream.send(end, ())
-        self._agenda.after(POLL_US, self._look, number, silence)
+        self._agenda.after(POLL_US, self._poll_silence, number, silence)
 
     def process_started(self) -> None:
         """Forget the connections of the child's previous process."""
@@ -253,7 +253,7 @@ class ParentDialer:
         if not self._network.reaches_both_ways(child.node, parent.node):
             self._agenda.after(child.config.transport.connect_timeout_ms * 1000, self._fail, boot, endpoint)
             return
-        if not parent.is_up or not self.go_along(parent, child):
+        if not parent.is_up or not self.are_compatible(parent, child):
             self._fail(boot, endpoint)
             return
         number, ours = child.new_connection()

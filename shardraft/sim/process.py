@@ -28,7 +28,7 @@ from shardraft.host.host import Host
 from shardraft.host.messages import LevelNotice, PeerMessage
 from shardraft.host.ports import Codec
 from shardraft.host.turn import LevelTurn, Turn
-from shardraft.sim.clock import Agenda, DriftingClock, drawing
+from shardraft.sim.clock import Agenda, DriftingClock, make_sampler
 from shardraft.sim.disk import SimDisk
 from shardraft.sim.faults.crash_points import CrashPoint, Point
 from shardraft.sim.network import Stream, StreamEnd
@@ -70,7 +70,7 @@ class Surroundings(Protocol):
         """Called just after ``begin_turn``, before any output of the turn is carried out."""
         ...
 
-    def outcome_leaves(self, process: Process, messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...]) -> None:
+    def messages_released(self, process: Process, messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...]) -> None:
         """Called with the messages that ``finish_turn`` has released, before they are sent."""
         ...
 
@@ -129,7 +129,7 @@ class Process:
         """The open connections by number, as (stream, this process's end of the stream)."""
         self._agenda = agenda
         self._random = random
-        self._draw_turn_delay_us = drawing(random, _TURN_DELAY_US)
+        self._draw_turn_delay_us = make_sampler(random, _TURN_DELAY_US)
         self._codec = codec
         self._world = surroundings
         self._events_max = config.limits.turn_events_max
@@ -280,18 +280,18 @@ class Process:
                     return
             self._carry_out(host.begin_turn(now_us))
             if boot == self.boot and not self._turn_is_due:
-                self._look_ahead(host.next_deadline_us, now_us)
+                self._schedule_wakeup(host.next_deadline_us, now_us)
         except StorageError as error:
             self.disk_failed(error)
 
     def _finish_turns(self, host: Host, numbers: tuple[int, ...], now_us: int) -> None:
         for number in numbers:
-            promised = host.finish_turn(number, now_us).messages
-            if promised:
-                self._world.outcome_leaves(self, promised)
-            for target, messages in promised:
+            released = host.finish_turn(number, now_us).messages
+            if released:
+                self._world.messages_released(self, released)
+            for target, messages in released:
                 self._world.peer_frame(self.node, target, messages)
-                if self.crash_point is not None and self.reaches(Point.PROMISED):
+                if self.crash_point is not None and self.reaches(Point.RELEASED):
                     return
 
     def _carry_out(self, turn: Turn) -> None:
@@ -309,17 +309,17 @@ class Process:
         if turn.replies or turn.link_messages:
             for number, link_messages in (*turn.replies, *turn.link_messages):
                 self._send(number, link_messages)
-                if self.crash_point is not None and self.reaches(Point.ANSWERED):
+                if self.crash_point is not None and self.reaches(Point.REPLIED):
                     return
         if turn.state_batch is not None or turn.shard_map is not None or turn.snapshots or turn.replicas:
-            self._ask_state_disk(turn)
+            self._submit_state_jobs(turn)
         for number in turn.closes:
             self.close(number)
         for endpoint in turn.dials:
             self.on_dial(endpoint)
         for fence in turn.fences:
             for peer in fence.hosts:
-                self.disk.store.met.fence(peer)
+                self.disk.store.known_starts.fence(peer)
             self.take(HostsFenced, fence)
 
     def _carry_out_levels(self, levels: LevelTurn) -> None:
@@ -328,12 +328,12 @@ class Process:
         for command in levels.commands:
             self.disk.submit_state(command)
 
-    def _ask_state_disk(self, turn: Turn) -> None:
+    def _submit_state_jobs(self, turn: Turn) -> None:
         for job in (turn.state_batch, turn.shard_map, *turn.snapshots, *turn.replicas):
             if job is None:
                 continue
             self.disk.submit_state(job)
-            if self.crash_point is not None and self.reaches(Point.ASKED):
+            if self.crash_point is not None and self.reaches(Point.STATE_SUBMITTED):
                 return
 
     def _send(self, number: int, messages: object) -> None:
@@ -348,7 +348,7 @@ class Process:
             stream.close(end)
             self._stream_closed(number)
 
-    def _look_ahead(self, deadline_us: int, now_us: int) -> None:
+    def _schedule_wakeup(self, deadline_us: int, now_us: int) -> None:
         """Schedule a wakeup for the host's next deadline, or another turn if work remains."""
         if self._inbox or deadline_us <= now_us:
             self._schedule_turn()
@@ -372,7 +372,7 @@ class Process:
             self._turn_is_due = True
             self._turn(boot)
         else:
-            self._look_ahead(deadline_us, now_us)
+            self._schedule_wakeup(deadline_us, now_us)
 
     # Connections of clients, children and the parent.
 
@@ -384,7 +384,7 @@ class Process:
             self.node,
             partial(self._received, boot, number),
             partial(self._closed, boot, number),
-            partial(self._heard, boot, number),
+            partial(self._part_received, boot, number),
         )
         return number, end
 
@@ -406,7 +406,7 @@ class Process:
         else:
             self.take(LinkIsReceiving, number)
 
-    def _heard(self, boot: int, number: int) -> None:
+    def _part_received(self, boot: int, number: int) -> None:
         """Notify the host that part of a long message has arrived on connection ``number``."""
         if boot == self.boot and number in self.streams:
             self.take(LinkIsSending, number)

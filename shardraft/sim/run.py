@@ -108,17 +108,17 @@ class Simulation:
         for workload in self._workloads:
             workload.check_progress()
             workload.stop()
-            self._demand([])
+            self._require_recovery([])
         if world.locks is not None:
             world.locks.finish()
         self._read_everything()
         if world.readers is not None:
-            world.readers.demand_proofs()
+            world.readers.require_proofs()
         if world.watchers is not None:
-            world.watchers.demand_changes()
+            world.watchers.require_changes()
         if self.options.probes:
-            self.probes.demand_readiness()
-        compared = self._judge()
+            self.probes.require_readiness()
+        compared = self._check_final_state()
         if addresses is not None:
             addresses.finish()
         return self._report(recovery_ms, compared)
@@ -127,13 +127,13 @@ class Simulation:
         """Check that no call slot has leaked, and that no client dropped a host in a run without faults."""
         for client in self.world.clients:
             try:
-                self.world.workload.check_places(client)
+                self.world.workload.check_call_slots(client)
             except SimulationFailure as failure:
                 raise self.world.failure(failure.reason) from failure
-            if client.given_up and not self.faults.count and not self._is_too_impatient(client):
+            if client.hosts_dropped and not self.faults.count and not self._may_drop_healthy_host(client):
                 raise self.world.failure(f"client {client.node} gave up a host that answers it")
 
-    def _is_too_impatient(self, client: SimClient) -> bool:
+    def _may_drop_healthy_host(self, client: SimClient) -> bool:
         """Returns whether ``client`` may legitimately drop a healthy host as silent.
 
         A healthy host may hold a watcher's read for longer than the silence timeout of some simulated clients.
@@ -158,24 +158,24 @@ class Simulation:
         if world.splitter is not None:
             world.splitter.await_end()
         if world.placement is not None:
-            world.placement.await_silence()
+            world.placement.await_convergence()
         healed_us = world.agenda.now_us
         if is_silent:
-            self._demand([])  # Replicas must catch up before a write wakes the quiescent groups.
-        self._demand([self._probe(shard.shard, self._recovery_us_max) for shard in world.shard_map.shards])
+            self._require_recovery([])  # Replicas must catch up before a write wakes the quiescent groups.
+        self._require_recovery([self._probe(shard.shard, self._recovery_us_max) for shard in world.shard_map.shards])
         return (world.agenda.now_us - healed_us) // 1000
 
     @property
     def _recovery_us_max(self) -> int:
         return RECOVERY_ELECTION_TIMEOUTS_MAX * 2 * self.world.config.raft.election_timeout_ms * 1000
 
-    def _demand(self, probes: list[WriteCall]) -> None:
+    def _require_recovery(self, probes: list[WriteCall]) -> None:
         """Run until all replicas have caught up and ``probes`` have succeeded. Fails after the recovery time limit."""
         world = self.world
         deadline_us = world.agenda.now_us + self._recovery_us_max
         while not self._has_recovered(probes):
             if world.agenda.now_us >= deadline_us:
-                raise world.failure(self._why_not(probes))
+                raise world.failure(self._describe_stall(probes))
             world.run_until(world.agenda.now_us + _STEP_US)
 
     def _probe(self, shard: ShardId, timeout_us: int) -> WriteCall:
@@ -193,7 +193,7 @@ class Simulation:
     def _has_recovered(self, probes: list[WriteCall]) -> bool:
         return self.world.has_settled() and all(probe.done and probe.error is None for probe in probes)
 
-    def _why_not(self, probes: list[WriteCall]) -> str:
+    def _describe_stall(self, probes: list[WriteCall]) -> str:
         world = self.world
         shards = [shard.shard for shard in world.shard_map.shards]
         missing = [f"shard {shard} has no leader" for shard in shards if world.leader_of(shard) is None]
@@ -231,14 +231,14 @@ class Simulation:
             raise world.failure(f"after healing, {key!r} could not be read: {call.error!r}")
         value, revision = call.values[0], call.revisions[0]
         try:
-            world.judge.read_was_told(key, revision, value, call.applied_index)
+            world.result_checks.check_read_result(key, revision, value, call.applied_index)
         except AssertionError as error:
             raise world.failure(str(error)) from error
         returned = world.workload.history.next_position()
         operation = Operation(key, OperationKind.GET, called, returned, value, revision=revision)
         world.workload.history.operations.append(operation)
 
-    def _judge(self) -> int:
+    def _check_final_state(self) -> int:
         """Compare each replica with the committed history, and check the clients' history for linearizability.
 
         Returns the number of replicas compared.
@@ -267,7 +267,7 @@ class Simulation:
 
     def _report(self, recovery_ms: int, compared: int) -> Report:
         world, options = self.world, self.options
-        counts, told = world.invariants.counts, world.workload.counts
+        counts, outcomes = world.invariants.counts, world.workload.counts
         oracles = [world.invariants.oracle(shard.shard) for shard in world.shard_map.shards]
         checked = attrs.asdict(counts) | self._identity_checks
         if world.readers is not None:
@@ -290,16 +290,16 @@ class Simulation:
             trace_hash=world.trace.digest(),
             events=world.trace.records,
             faults=self.faults.count,
-            faults_by_kind=dict(sorted((self.faults.by_kind | world.happened).items())),
+            faults_by_kind=dict(sorted((self.faults.by_kind | world.effect_counts).items())),
             frames_sent=world.network.frames_sent,
             frames_lost=world.network.frames_lost,
             frames_doubled=world.network.frames_doubled,
             frames_late=world.network.frames_late,
-            acknowledged=told.acknowledged,
-            refused=told.refused,
-            unknown=told.unknown,
-            reads=told.reads,
-            stale_reads=told.stale_reads,
+            acknowledged=outcomes.acknowledged,
+            refused=outcomes.refused,
+            unknown=outcomes.unknown,
+            reads=outcomes.reads,
+            stale_reads=outcomes.stale_reads,
             duplicates=sum(oracle.duplicates for oracle in oracles),
             copies=world.snapshots_installed,
             recovery_ms=recovery_ms,
@@ -323,7 +323,7 @@ class Shrunk:
     options: SimulationOptions
     """The smallest failing simulation that was found. Its ``only_faults`` lists the remaining faults."""
     failure: SimulationFailure
-    struck: int
+    faults_drawn: int
     """The number of faults up to the failure in the original simulation."""
     runs: int
     """The number of simulations that the search ran."""
@@ -340,14 +340,17 @@ def shrink(options: SimulationOptions, tried: Callable[[int, int], None] | None 
     failure = search.fails(options)
     if failure is None:
         return None
-    struck = search.struck
+    faults_drawn = search.faults_drawn
     # The run is identical up to the failure, so it can end there. Only a failure in the final checks needs the full
     # duration.
     seconds = min(options.seconds, math.ceil(failure.time_us / 1e6))
-    search.smallest = attrs.evolve(options, seconds=float(seconds), only_faults=tuple(range(1, struck + 1))), failure
+    search.smallest = (
+        attrs.evolve(options, seconds=float(seconds), only_faults=tuple(range(1, faults_drawn + 1))),
+        failure,
+    )
     if not search.without(search.faults):
         search.reduce()
-    return Shrunk(*search.smallest, struck=struck, runs=search.runs)
+    return Shrunk(*search.smallest, faults_drawn=faults_drawn, runs=search.runs)
 
 
 class _Search:
@@ -356,7 +359,7 @@ class _Search:
     def __init__(self, options: SimulationOptions, tried: Callable[[int, int], None] | None) -> None:
         self.smallest: tuple[SimulationOptions, SimulationFailure]
         self.runs = 0
-        self.struck = 0
+        self.faults_drawn = 0
         self._tried = tried
 
     @property
@@ -370,7 +373,7 @@ class _Search:
         try:
             simulation.run()
         except SimulationFailure as failure:
-            self.struck = simulation.faults.struck
+            self.faults_drawn = simulation.faults.faults_drawn
             return failure
         return None
 

@@ -49,10 +49,10 @@ def encode_snapshot(
         fields += (state.transactions,)
     ordered = tuple((key, *_to_tuple(items[key])) for key in sorted(items))
     later = (tuple(sorted(expiries)),) if expiries else ()
-    whole = marshal.dumps((fields, sessions, ordered, *later), _MARSHAL_VERSION)
-    pieces = [whole[at : at + chunk_bytes] for at in range(0, len(whole), chunk_bytes)]
-    whole_checksum = zlib.crc32(whole)
-    return [_chunk(number, len(pieces), whole_checksum, piece) for number, piece in enumerate(pieces)]
+    encoded = marshal.dumps((fields, sessions, ordered, *later), _MARSHAL_VERSION)
+    pieces = [encoded[at : at + chunk_bytes] for at in range(0, len(encoded), chunk_bytes)]
+    snapshot_checksum = zlib.crc32(encoded)
+    return [_chunk(number, len(pieces), snapshot_checksum, piece) for number, piece in enumerate(pieces)]
 
 
 def _to_tuple(stored: Stored) -> tuple[Any, ...]:
@@ -74,8 +74,8 @@ def _results_to_tuples(record: SessionRecord) -> tuple[Any, ...]:
     )
 
 
-def _chunk(number: int, count: int, whole_checksum: int, piece: bytes) -> bytes:
-    rest = _HEADER.pack(0, number, count, whole_checksum)[4:] + piece
+def _chunk(number: int, count: int, snapshot_checksum: int, piece: bytes) -> bytes:
+    rest = _HEADER.pack(0, number, count, snapshot_checksum)[4:] + piece
     return zlib.crc32(rest).to_bytes(4, "little") + rest
 
 
@@ -85,7 +85,7 @@ class StagedSnapshot:
     def __init__(self) -> None:
         self._pieces: list[bytes] = []
         self._count = 0
-        self._whole_checksum = 0
+        self._snapshot_checksum = 0
 
     @property
     def size_bytes(self) -> int:
@@ -96,12 +96,12 @@ class StagedSnapshot:
         """Append the next chunk. Raises ``SnapshotRefused`` if it is corrupt, out of order, or of another snapshot."""
         if len(data) < _HEADER.size or zlib.crc32(memoryview(data)[4:]) != int.from_bytes(data[:4], "little"):
             raise SnapshotRefused(f"chunk {number} of a snapshot is damaged")
-        _, its_number, count, whole_checksum = _HEADER.unpack_from(data)
+        _, its_number, count, snapshot_checksum = _HEADER.unpack_from(data)
         if not self._pieces:
-            self._count, self._whole_checksum = count, whole_checksum
+            self._count, self._snapshot_checksum = count, snapshot_checksum
         if its_number != number or number != len(self._pieces):
             raise SnapshotRefused(f"chunk {its_number} of a snapshot came where chunk {len(self._pieces)} was due")
-        if (count, whole_checksum) != (self._count, self._whole_checksum):
+        if (count, snapshot_checksum) != (self._count, self._snapshot_checksum):
             raise SnapshotRefused(f"chunk {number} belongs to another copy than those before it")
         self._pieces.append(data[_HEADER.size :])
 
@@ -119,10 +119,10 @@ class StagedSnapshot:
 
     def decode(self) -> tuple[MachineState, dict[bytes, Stored], set[Expiry]]:
         """Return the snapshot's state, items and expiry rows. Raises ``SnapshotRefused`` if a chunk is missing."""
-        whole = b"".join(self._pieces)
-        if not self._pieces or len(self._pieces) != self._count or zlib.crc32(whole) != self._whole_checksum:
+        encoded = b"".join(self._pieces)
+        if not self._pieces or len(self._pieces) != self._count or zlib.crc32(encoded) != self._snapshot_checksum:
             raise SnapshotRefused(f"{len(self._pieces)} chunks of {self._count} are no whole copy")
-        fields, sessions, items, *later = marshal.loads(whole)
+        fields, sessions, items, *later = marshal.loads(encoded)
         state = _state(fields, sessions)
         expiries = {(expires_ms, key) for expires_ms, key in later[0]} if later else set()
         found = {key: Expiring(*stored) if len(stored) > 2 else Stored(*stored) for key, *stored in items}

@@ -14,7 +14,7 @@ import attrs
 
 from shardraft.errors import SnapshotFailed, StorageError
 from shardraft.host.identity.incarnations import KnownIncarnations, Start
-from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone, first_state, shards_kept_on
+from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone, first_state, shards_created_on
 from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
@@ -34,7 +34,7 @@ _PLENTY_BYTES: Final = 1 << 40
 
 
 @attrs.define(slots=True)
-class KeptLog:
+class StoredLog:
     """One shard's persisted log and hard state. ``encoded[0]`` is the entry at ``first_index``."""
 
     hard_state: HardState = attrs.field(factory=HardState)
@@ -43,9 +43,9 @@ class KeptLog:
     encoded: list[bytes] = attrs.field(factory=list)
     terms: list[Term] = attrs.field(factory=list)
 
-    def copy(self) -> KeptLog:
+    def copy(self) -> StoredLog:
         """Return an independent copy of the log."""
-        return KeptLog(self.hard_state, self.first_index, self.previous_term, list(self.encoded), list(self.terms))
+        return StoredLog(self.hard_state, self.first_index, self.previous_term, list(self.encoded), list(self.terms))
 
     @property
     def last_index(self) -> Index:
@@ -105,7 +105,7 @@ class KeptLog:
 
 
 @attrs.define(slots=True)
-class KeptState:
+class StoredState:
     """One shard's flushed state."""
 
     state: MachineState
@@ -114,15 +114,15 @@ class KeptState:
     ordered: list[bytes] | None = None
     """A cache of the sorted keys; None if the keys may have changed since they were sorted."""
 
-    def copy(self) -> KeptState:
+    def copy(self) -> StoredState:
         """Return an independent copy of the state."""
-        return KeptState(self.state, dict(self.items), set(self.expiries))
+        return StoredState(self.state, dict(self.items), set(self.expiries))
 
-    def part(self, state: MachineState) -> KeptState:
+    def part(self, state: MachineState) -> StoredState:
         """Return a stored state for ``state`` that has only the keys and expiry rows in its key range."""
         holds = state.key_range.holds
         items = {key: stored for key, stored in self.items.items() if holds(key)}
-        return KeptState(state, items, {row for row in self.expiries if holds(row[1])})
+        return StoredState(state, items, {row for row in self.expiries if holds(row[1])})
 
 
 class SimStore:
@@ -142,13 +142,13 @@ class SimStore:
         self.level = level
         """The feature level to which the data directory is raised."""
         self.level_hold = LEVEL_NOT_HELD
-        self.met = KnownIncarnations({})
+        self.known_starts = KnownIncarnations({})
         """The latest start of each other host that this host has seen. Survives a crash."""
         self.superseded = ""
         """If not empty, the reason why no process may start from this disk: another host has seen a later start."""
         self.shard_map: ShardMap | None = None
-        self.logs: dict[ShardId, KeptLog] = {}
-        self.states: dict[ShardId, KeptState] = {}
+        self.logs: dict[ShardId, StoredLog] = {}
+        self.states: dict[ShardId, StoredState] = {}
         self.replicas: dict[ShardId, ReplicaId] = {}
         """The replica id of each local shard. Empty on a learner."""
         self.tombstones: dict[ShardId, ReplicaId] = {}
@@ -160,15 +160,15 @@ class SimStore:
         """Whether the next chunk that is read from a spooled snapshot has a flipped bit."""
         self.flipped: bytes | Stored | None = None
         """An encoded entry or a stored value, compared by identity, that is read with a flipped bit."""
-        self.room_bytes: int | None = None
+        self.snapshot_space_bytes: int | None = None
         """The disk space for all spooled and staged snapshots together; None if it is unlimited."""
         self.size_bytes: int | None = None
         """The disk space for all logs and states together; None if it is unlimited."""
         self._chunk_bytes = chunk_bytes
         self._first_nonce = first_nonce
-        self._remembered: dict[ShardId, KeptLog] | None = None
+        self._cached_logs: dict[ShardId, StoredLog] | None = None
         """The logs as the page cache shows them, if that includes writes that the disk has lost."""
-        self._held: dict[ShardId, KeptLog] | None = None
+        self._durable_logs: dict[ShardId, StoredLog] | None = None
         """The logs as the disk holds them, if the process recovered from the page cache instead."""
         self._spooled: dict[int, list[bytes]] = {}
         self._pinned: dict[int, tuple[MachineState, list[bytes]]] = {}
@@ -184,8 +184,8 @@ class SimStore:
         self._spooled.clear()
         self._pinned.clear()
         self._staged.clear()
-        if self._held is not None:
-            self.logs, self._held = self._held, None
+        if self._durable_logs is not None:
+            self.logs, self._durable_logs = self._durable_logs, None
 
     def disk_usage(self) -> DiskUsage:
         """Return the free space, and the space that logs and states use."""
@@ -202,16 +202,16 @@ class SimStore:
         """Whether nothing more can be written."""
         return self.size_bytes is not None and self.disk_usage().disk_bytes == 0
 
-    def remember(self, lost: Sequence[LogBatch]) -> None:
+    def cache_lost_writes(self, lost: Sequence[LogBatch]) -> None:
         """Make the page cache show the log batches ``lost``, which never reached the disk, until ``drop_cached``."""
         logs = {shard: log.copy() for shard, log in self.logs.items()}
         for batch in lost:
             _write(logs, batch)
-        self._remembered = logs
+        self._cached_logs = logs
 
     def drop_cached(self) -> None:
         """Drop the page cache, so that the next recovery reads the disk's contents."""
-        self._remembered = None
+        self._cached_logs = None
 
     @property
     def start(self) -> Start:
@@ -227,7 +227,7 @@ class SimStore:
         )
         copy.level_hold = self.level_hold
         copy.identity, copy.shard_map = identity, shard_map
-        copy.met = KnownIncarnations(dict(self.met.in_order()))
+        copy.known_starts = KnownIncarnations(dict(self.known_starts.sorted_starts()))
         copy.logs = {shard: log.copy() for shard, log in self.logs.items()}
         copy.replicas, copy.tombstones = dict(self.replicas), dict(self.tombstones)
         copy.states = {shard: kept.copy() for shard, kept in self.states.items()}
@@ -235,7 +235,7 @@ class SimStore:
 
     def heal(self) -> None:
         """Remove all corruption and all limits on disk space."""
-        self.room_bytes = self.size_bytes = None
+        self.snapshot_space_bytes = self.size_bytes = None
         self.damages_next_chunk = False
         self.flipped = None
 
@@ -246,8 +246,8 @@ class SimStore:
 
         Raises ``StorageError`` if an entry is corrupt, or if the disk is marked as superseded.
         """
-        if self._remembered is not None:
-            self._held, self.logs, self._remembered = self.logs, self._remembered, None
+        if self._cached_logs is not None:
+            self._durable_logs, self.logs, self._cached_logs = self.logs, self._cached_logs, None
         if self.superseded:
             raise StorageError(f"the disk was refused by another host: {self.superseded}")
         if self.flipped is not None:
@@ -289,14 +289,14 @@ class SimStore:
     def save_shard_map(self, shard_map: ShardMap) -> None:
         """Persist the shard map, and create an empty replica of each local shard that has no state or tombstone."""
         self.shard_map = shard_map
-        for shard in shards_kept_on(shard_map, self.identity.host):
+        for shard in shards_created_on(shard_map, self.identity.host):
             replica = shard.membership.replica_on(self.identity.host)
             if shard.shard not in self.states and shard.shard not in self.tombstones:
                 self._create(shard.shard, replica, first_state(shard_map, shard))
 
     def _create(self, shard: ShardId, replica: ReplicaId, state: MachineState) -> None:
-        self.logs[shard] = KeptLog()
-        self.states[shard] = KeptState(state)
+        self.logs[shard] = StoredLog()
+        self.states[shard] = StoredState(state)
         if replica:
             self.replicas[shard] = replica
 
@@ -399,8 +399,8 @@ class SimStore:
         if kept.ordered is None:
             kept.ordered = sorted(kept.items)
         ordered = kept.ordered
-        for place in range(bisect_left(ordered, start), len(ordered)):
-            key = ordered[place]
+        for position in range(bisect_left(ordered, start), len(ordered)):
+            key = ordered[position]
             if end and key >= end:
                 return
             if within is not None and not within.holds(key[SLOT_BYTES:]):
@@ -440,13 +440,13 @@ class SimStore:
 
     def _take_space(self, size_bytes: int) -> None:
         """Raise ``SnapshotFailed`` if ``size_bytes`` do not fit beside the other spooled and staged snapshots."""
-        if self.room_bytes is None:
+        if self.snapshot_space_bytes is None:
             return
         taken = sum(sum(map(len, chunks)) for chunks in self._spooled.values())
         taken += sum(staged.size_bytes for staged in self._staged.values())
-        if taken + size_bytes > self.room_bytes:
+        if taken + size_bytes > self.snapshot_space_bytes:
             raise SnapshotFailed(
-                f"a snapshot takes {size_bytes} bytes, and the disk has {self.room_bytes - taken} free"
+                f"a snapshot takes {size_bytes} bytes, and the disk has {self.snapshot_space_bytes - taken} free"
             )
 
     def read_chunk(self, snapshot_id: int, number: int) -> bytes:
@@ -476,25 +476,25 @@ class SimStore:
     ) -> MachineState:
         """Replace the shard's state with the staged snapshot. This is the first step of an install."""
         state, items, expiries = self._staged.pop(shard, StagedSnapshot()).complete_at(shard, index, term)
-        kept = KeptState(state, items, expiries)
+        kept = StoredState(state, items, expiries)
         if convert is not None:
             kept = kept.part(convert(state))
         self.states[kept.state.shard] = kept
-        self.logs.setdefault(kept.state.shard, KeptLog())
+        self.logs.setdefault(kept.state.shard, StoredLog())
         return kept.state
 
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
         """Divide the parent's keys between the parent and the child. This is the first step of installing a split."""
-        whole = self.states[parent.shard]
-        assert whole.state.last_applied == parent.last_applied - 1, "the parent is flushed up to the split"
+        unsplit = self.states[parent.shard]
+        assert unsplit.state.last_applied == parent.last_applied - 1, "the parent is flushed up to the split"
         assert not self.states[child.shard].state.last_applied, "a child is filled once"
-        self.states[parent.shard], self.states[child.shard] = whole.part(parent), whole.part(child)
+        self.states[parent.shard], self.states[child.shard] = unsplit.part(parent), unsplit.part(child)
 
     def close(self) -> None:
         """Do nothing: an in-memory store has no open files."""
 
 
-def _write(logs: dict[ShardId, KeptLog], batch: LogBatch) -> None:
+def _write(logs: dict[ShardId, StoredLog], batch: LogBatch) -> None:
     for write in batch.writes:
         logs[write.shard].write(write)
     for shard, index, term in batch.compactions:

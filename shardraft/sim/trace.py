@@ -33,7 +33,7 @@ _ADDRESSES: Final = frozenset({"now_us", "shard", "term", "from_replica", "to_re
 """Fields that are not printed as ``name=value``, because they precede the message's name or are redundant."""
 
 
-def tell(node: int, event: object) -> list[str]:
+def describe_event(node: int, event: object) -> list[str]:
     """Format an event that ``node`` receives: one line for each message of a frame, and no line for a ``Tick``."""
     match event:
         case Tick():
@@ -75,7 +75,7 @@ def _show_fields(value: Any) -> str:
 
 
 @attrs.frozen(slots=True)
-class _Standing:
+class _VoterStatus:
     """The Raft state of one voter, as the trace prints it."""
 
     role: str
@@ -87,18 +87,18 @@ class _Standing:
     persisted_index: int
 
 
-class Standings:
+class VoterStatuses:
     """Tracks the Raft state of each voter, so that the trace can print the fields that change."""
 
     def __init__(self) -> None:
-        self._last: dict[tuple[HostId, ShardId], _Standing] = {}
+        self._last: dict[tuple[HostId, ShardId], _VoterStatus] = {}
 
     def changes(self, node: HostId, host: Host) -> list[str]:
         """Return a line for each voter on ``node`` whose state has changed since the previous call."""
         lines = []
         for shard, voter in host.voters.items():
             raft, log = voter.raft, voter.log
-            standing = _Standing(
+            status = _VoterStatus(
                 raft.role.value,
                 raft.term,
                 raft.leader_host,
@@ -108,13 +108,13 @@ class Standings:
                 log.persisted_index,
             )
             before = self._last.get((node, shard))
-            if standing != before:
-                self._last[node, shard] = standing
-                lines.append(f"{node} shard {shard}: {_difference(before, standing)}")
+            if status != before:
+                self._last[node, shard] = status
+                lines.append(f"{node} shard {shard}: {_difference(before, status)}")
         return lines
 
 
-def _difference(before: _Standing | None, after: _Standing) -> str:
+def _difference(before: _VoterStatus | None, after: _VoterStatus) -> str:
     values, former = attrs.asdict(after), attrs.asdict(before) if before else {}
     changed = [name for name in values if former.get(name) != values[name]]
     return ", ".join(f"{name} {f'{former[name]} -> ' if former else ''}{values[name]}" for name in changed)
@@ -124,7 +124,7 @@ class Trace:
     """Hashes the records of a simulation. ``listener``, if given, is called with readable lines for each record."""
 
     def __init__(self, listener: Listener | None = None) -> None:
-        self.is_heard = listener is not None
+        self.has_listener = listener is not None
         """Whether the trace has a listener. If not, callers can skip formatting lines."""
         self._listener = listener
         self._hash = blake2b(digest_size=16)
@@ -140,15 +140,15 @@ class Trace:
         """Record an event that a process or a client has received."""
         self._add((now_us, node, _FLATTENERS[type(event)](event)))
         if self._listener is not None:
-            for line in tell(node, event):
-                self.say(now_us, line)
+            for line in describe_event(node, event):
+                self.emit(now_us, line)
 
-    def note(self, now_us: int, text: str) -> None:
+    def record(self, now_us: int, text: str) -> None:
         """Record a text that describes a world event, such as a fault, a decision or a change of role."""
         self._add((now_us, text.encode()))
-        self.say(now_us, text)
+        self.emit(now_us, text)
 
-    def say(self, now_us: int, line: str) -> None:
+    def emit(self, now_us: int, line: str) -> None:
         """Pass a line to the listener without adding it to the hash."""
         if self._listener is not None:
             self._listener(f"{now_us / 1e6:10.6f} {line}")

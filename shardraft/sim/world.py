@@ -33,7 +33,7 @@ from shardraft.raft.ready import BecameLeader, Role
 from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.checks.elections import Leases
-from shardraft.sim.checks.invariants import Invariants, Judge, is_caught_up, is_settled
+from shardraft.sim.checks.invariants import Invariants, ResultChecks, is_caught_up, is_settled
 from shardraft.sim.client import Crowd, SimClient
 from shardraft.sim.clock import Agenda, DriftingClock
 from shardraft.sim.codec import PlainCodec
@@ -59,11 +59,11 @@ from shardraft.sim.peers import ParentDialer, PeerLinks
 from shardraft.sim.process import Process
 from shardraft.sim.report import FULL, REFUSED, SENT_BY_FOLLOWER, STOPPED, TORN
 from shardraft.sim.store import SimStore
-from shardraft.sim.trace import Listener, Standings, Trace, show
+from shardraft.sim.trace import Listener, Trace, VoterStatuses, show
 from shardraft.sim.workloads.keys import Workload
 from shardraft.sim.workloads.locks import LockWorkload
 from shardraft.sim.workloads.readers import ReplicaReaders
-from shardraft.sim.workloads.watchers import WatchingPrograms
+from shardraft.sim.workloads.watchers import WatchWorkload
 from shardraft.types import FEATURE_LEVEL, HostId, ShardId
 from shardraft_router.core import Call, RouterCore, RouterLimits
 
@@ -89,14 +89,14 @@ class World:
         self.config = self._make_config()
         self.codec = PlainCodec()
         self.trail: deque[str] = deque(maxlen=TRAIL_LINES)
-        self.happened: dict[str, int] = {}
+        self.effect_counts: dict[str, int] = {}
         """How often each effect has occurred, by name: the ``FAULT_EFFECTS``, splits, upgrades and so on."""
         self.on_elected: Callable[[Process], None] = lambda process: None
         self.step_filters: list[StepFilter] = []
         self.silenced: set[ShardId] = set()
         """Shards whose Raft messages are all lost."""
         self.snapshots_installed = 0
-        self._standings = Standings()
+        self._voter_statuses = VoterStatuses()
         self.processes: dict[HostId, Process] = {}
         self.reassigned: dict[str, Process] = {}
         """Endpoints that lead to a different process than the node in their name."""
@@ -109,8 +109,8 @@ class World:
         self.split_listeners: list[SplitListener] = []
         self.invariants = Invariants(self.shard_map, self.codec, self.config)
         self.invariants.on_split = self._was_split
-        for place in self.shard_map.hosts:
-            self._make_process(place.host, is_learner=False)
+        for address in self.shard_map.hosts:
+            self._make_process(address.host, is_learner=False)
         voters = dict(self.processes)
         self.operator = Operator(self.leader_of)
         self.peers = PeerLinks(self.agenda, self.random, self.network, voters, self.refused)
@@ -119,18 +119,18 @@ class World:
         """Hosts that must not start, because they have not joined yet or are permanently lost."""
         self.placement = SimPlacement(self) if options.planner else None
         self.splitter = Splitter(self) if options.splits else None
-        self.programs: UpgradeFaults | None = None
+        self.upgrades: UpgradeFaults | None = None
         self.levels: LevelLinks | None = None
         if options.upgrades:
-            self._make_programs()
+            self._set_up_upgrades()
         workload = options.workload or vary_workload(self.random)
         if options.crowded:
             workload = crowd(workload, options.seed)
         if options.transactions and options.workload is None:
             workload = attrs.evolve(workload, think_ms=5 * workload.think_ms)  # Spend the run's time on transactions.
-        self.judge = Judge(self.invariants)
-        self.workload = Workload(self.agenda, self.random, workload, self.judge, self.config.limits)
-        self.watchers = WatchingPrograms(self) if options.watchers else None
+        self.result_checks = ResultChecks(self.invariants)
+        self.workload = Workload(self.agenda, self.random, workload, self.result_checks, self.config.limits)
+        self.watchers = WatchWorkload(self) if options.watchers else None
         self.readers = ReplicaReaders(self) if options.readers else None
         self.locks = LockWorkload(self) if options.locks else None
         self.clients: list[SimClient] = []
@@ -139,7 +139,7 @@ class World:
             if workload.call_slots:
                 client.crowd = Crowd(workload.call_slots, self.agenda, self.random)
             if workload.bytes_per_second:
-                self.network.lines[client.node] = workload.bytes_per_second
+                self.network.bandwidths[client.node] = workload.bytes_per_second
 
     # Construction.
 
@@ -164,7 +164,7 @@ class World:
 
     def _was_split(self, shard_map: ShardMap) -> None:
         self.shard_map, split = shard_map, shard_map.splits[-1]
-        self.note(f"shard {split.parent} is split at {split.boundary.hex()}, into shard {split.child}")
+        self.record(f"shard {split.parent} is split at {split.boundary.hex()}, into shard {split.child}")
         self.count("shard split")
         for listener in list(self.split_listeners):
             listener(split.parent, split.child)
@@ -209,15 +209,15 @@ class World:
                 self.parents[child.node] = ParentDialer(self.agenda, self.random, self.network, child, self.process_at)
             node, tier_above = node + count, tier or tier_above
 
-    def _make_programs(self) -> None:
+    def _set_up_upgrades(self) -> None:
         """Give the processes different versions, and make their links follow the feature level protocol."""
         links = self.levels = LevelLinks(self.agenda, self.network, self.processes, self.peers, self.parents)
-        self.peers.go_along, self.peers.on_connected = links.go_along, links.connected
+        self.peers.are_compatible, self.peers.on_connected = links.are_compatible, links.connected
         for link in self.parents.values():
-            link.go_along, link.on_linked = links.go_along, links.linked
+            link.are_compatible, link.on_linked = links.are_compatible, links.linked
         for process in self.processes.values():
             links.watch(process)
-        self.programs = UpgradeFaults(self)
+        self.upgrades = UpgradeFaults(self)
 
     def add_client(
         self, limits: RouterLimits, on_completed: Callable[[Call], None] | None = None, endpoints: tuple[str, ...] = ()
@@ -256,8 +256,8 @@ class World:
             self.readers.start()
         if self.watchers is not None:
             self.watchers.start()
-        if self.programs is not None:
-            self.programs.start()
+        if self.upgrades is not None:
+            self.upgrades.start()
         if self.locks is not None:
             self.locks.start()
 
@@ -279,14 +279,14 @@ class World:
         now_us, trail = self.agenda.now_us, tuple(self.trail)
         return SimulationFailure(reason, time_us=now_us, replay=self.options.replay, trail=trail)
 
-    def note(self, text: str) -> None:
+    def record(self, text: str) -> None:
         """Record a world event in the trace, and in the trail that a failure prints."""
-        self.trace.note(self.agenda.now_us, text)
+        self.trace.record(self.agenda.now_us, text)
         self.trail.append(f"{self.agenda.now_us / 1e6:10.6f} {text}")
 
     def count(self, what: str) -> None:
         """Increment the count of the effect named ``what``."""
-        self.happened[what] = self.happened.get(what, 0) + 1
+        self.effect_counts[what] = self.effect_counts.get(what, 0) + 1
 
     # Faults and healing.
 
@@ -294,16 +294,16 @@ class World:
         """Start a stopped process from its disk. It stays down if the disk hangs, is corrupt or is not the newest."""
         process = self.processes[node]
         if process.disk.is_hung or process.impersonates:
-            self.note(f"{node} cannot start from the disk that it has now")
+            self.record(f"{node} cannot start from the disk that it has now")
         else:
             self._start(process)
 
     def _start(self, process: Process) -> None:
         if process.node in self.absent:
             return
-        if self.programs is not None and not self.programs.may_start(process):
+        if self.upgrades is not None and not self.upgrades.may_start(process):
             return
-        self.note(f"start {process.node}")
+        self.record(f"start {process.node}")
         self.invariants.check_recovered(process.node, is_learner=process.is_learner)
         try:
             process.start()
@@ -333,19 +333,19 @@ class World:
         """
         if not process.impersonates:
             raise SimulationFailure(f"host {process.node} runs from its newest disk and is refused: {reason}")
-        self.note(f"{process.node} is refused: {reason}")
+        self.record(f"{process.node} is refused: {reason}")
         self.count(REFUSED)
         process.disk.store.superseded = reason
         self.crash(process.node)
 
     def crash(self, node: HostId) -> None:
         """Kill a process that is up."""
-        self.note(f"crash {node}")
+        self.record(f"crash {node}")
         process = self.processes[node]
         torn = process.disk.torn
         process.crash()
         if process.disk.torn > torn:
-            self.note(f"{node} lost a part of what would have been one commit")
+            self.record(f"{node} lost a part of what would have been one commit")
             self.count(TORN)
         self.network.node_died(node)
         if not process.is_learner:
@@ -364,15 +364,15 @@ class World:
 
     def heal(self) -> None:
         """End all faults: restore the network and the disks, and start the processes that are down."""
-        self.note("heal")
+        self.record("heal")
         self.network.quality = LinkQuality()
         self.network.special.clear()
-        self.network.lines.clear()
+        self.network.bandwidths.clear()
         self.network.cut.clear()
         self.step_filters.clear()
         self.silenced.clear()
-        if self.programs is not None:
-            self.programs.finish()
+        if self.upgrades is not None:
+            self.upgrades.finish()
         for node in sorted(self.processes):
             process = self.processes[node]
             process.crash_point = None
@@ -380,14 +380,14 @@ class World:
             process.disk.release()
             process.disk.store.heal()
             if process.is_up:
-                self.make_room(process)
+                self.free_disk_space(process)
             else:
                 self.start_process(node)
         self.peers.links_changed()
-        if self.programs is not None:
-            self.programs.release()
+        if self.upgrades is not None:
+            self.upgrades.release()
 
-    def make_room(self, process: Process) -> None:
+    def free_disk_space(self, process: Process) -> None:
         """Remove the size limit of the process's disk, and report the free space to the host."""
         process.disk.store.size_bytes = None
         process.take(DiskSpace, process.disk.store.disk_usage())
@@ -461,7 +461,7 @@ class World:
         return all(passes(message, send) for passes in self.step_filters)
 
     def _send_frame(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> None:
-        if not self.peers.passes_on(source, target):
+        if not self.peers.admits_frame(source, target):
             return
         network, take = self.network, self.processes[target].take
         deliver: Callable[[], None] = partial(take, PeerFrameReceived, source, messages)
@@ -469,14 +469,14 @@ class World:
             deliver = self.levels.delivery(source, target, messages)
         if not messages:
             network.send_frame(source, target, take, PeerIsReceiving, source)
-        elif network.narrow.holds_up((source, target)):
-            hear = partial(self._hear_part, source, target)
-            leave = partial(network.send_frame, source, target, deliver)
-            network.narrow.send((source, target), messages, hear, leave)
+        elif network.narrow.is_throttled((source, target)):
+            on_part = partial(self._deliver_part, source, target)
+            on_sent = partial(network.send_frame, source, target, deliver)
+            network.narrow.send((source, target), messages, on_part, on_sent)
         else:
             network.send_frame(source, target, deliver)
 
-    def _hear_part(self, source: HostId, target: HostId) -> None:
+    def _deliver_part(self, source: HostId, target: HostId) -> None:
         if self.network.reaches(source, target) and self.peers.are_connected(source, target):
             self.processes[target].take(PeerIsSending, source)
 
@@ -489,7 +489,7 @@ class World:
         streams = self.network.swallow_streams(chosen)
         if streams:
             for link in self.parents.values():
-                link.look()
+                link.start_polling()
         return streams + sum([self.peers.swallow(*direction) for direction in chosen])
 
     def process_started(self, process: Process) -> None:
@@ -513,15 +513,15 @@ class World:
         kind = type(event)
         assert process.host is not None
         if kind is RequestReceived:
-            self.invariants.note_request(process.node, event)
+            self.invariants.record_request(process.node, event)
             if self.readers is not None:
                 self.readers.observer.requested(process.node, event)
         elif kind is PeerFrameReceived:
-            self.invariants.pre_votes.taken(process.host, event)
+            self.invariants.pre_votes.record_frame(process.host, event)
         elif kind is SnapshotInstalled:
             replica = process.host.replicas.get(event.shard)
             self.snapshots_installed += int(replica is None or not replica.is_being_filled)
-            if process.host.snapshots.installs_ordered(event.shard):
+            if process.host.snapshots.installs_delegated(event.shard):
                 self.count(SENT_BY_FOLLOWER)
             self.invariants.flushed.check_all(process.node, event.shard)
         elif kind is ReplicaCreated:
@@ -535,15 +535,15 @@ class World:
 
     def turn_begun(self, process: Process, turn: Turn) -> None:
         """Check the host's state and the turn's output, before any of the output is sent."""
-        for note in turn.log_events:
-            if type(note) is BecameLeader:
-                self.note(f"{process.node} leads shard {note.shard} in term {note.term}")
-                self.leases.check_elected(process, note)
+        for log_event in turn.log_events:
+            if type(log_event) is BecameLeader:
+                self.record(f"{process.node} leads shard {log_event.shard} in term {log_event.term}")
+                self.leases.check_elected(process, log_event)
                 self.on_elected(process)
             else:
-                self.trace.note(self.agenda.now_us, f"{process.node} {show(note)}")
+                self.trace.record(self.agenda.now_us, f"{process.node} {show(log_event)}")
         if turn.replies:
-            self.operator.hear(turn.replies)
+            self.operator.receive(turn.replies)
         if self.locks is not None and not process.is_learner:
             self.locks.checks.voter_is_awake()
         self.invariants.check_replicas(process)
@@ -557,14 +557,14 @@ class World:
             self.invariants.check_turn(process, turn)
             if process.disk.is_hung:
                 self.invariants.check_hung(process, turn, self.agenda.now_us)
-        if self.trace.is_heard and process.host is not None:
-            for line in self._standings.changes(process.node, process.host):
-                self.trace.say(self.agenda.now_us, line)
+        if self.trace.has_listener and process.host is not None:
+            for line in self._voter_statuses.changes(process.node, process.host):
+                self.trace.emit(self.agenda.now_us, line)
 
-    def outcome_leaves(self, process: Process, messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...]) -> None:
+    def messages_released(self, process: Process, messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...]) -> None:
         """Check that the votes and acknowledgements released after a log commit are backed by persisted state."""
         for _, of_host in () if process.impersonates else messages:
-            self.invariants.check_promises(process.node, of_host)
+            self.invariants.check_persisted(process.node, of_host)
 
     def levels_changed(self, process: Process, notice: LevelNotice) -> None:
         """Send a host's new level notice on all its links."""
@@ -573,7 +573,7 @@ class World:
 
     def crash_point_reached(self, process: Process, crash: CrashPoint) -> None:
         """Crash the process at its crash point, and restart it after ``crash.down_us``."""
-        self.note(f"crash point of {process.node}: {crash.point.value}")
+        self.record(f"crash point of {process.node}: {crash.point.value}")
         self.count(crash.point.crash)
         self.crash(process.node)
         self.agenda.after(crash.down_us, self._start_again, process)
@@ -595,7 +595,7 @@ class World:
         store = process.disk.store
         if store.flipped is None and not store.is_full:
             raise SimulationFailure(f"{process.node} stopped: {error}") from error
-        self.note(f"{process.node} stops: {error}")
+        self.record(f"{process.node} stops: {error}")
         self.count(STOPPED if store.flipped is not None else FULL)
 
 

@@ -213,14 +213,14 @@ def read_backup(path: str | os.PathLike[str], advance: Advance = lambda count: N
 
 def _read_snapshot(reader: _Reader, shard: Shard) -> SavedShard:
     offset = reader.file.tell()
-    copy = CheckedSnapshot(shard.shard, reader.part(_CHUNK))
+    snapshot = CheckedSnapshot(shard.shard, reader.part(_CHUNK))
     keys = 0
-    for number in range(1, copy.chunks):
-        records, _ = copy.take(number, reader.part(_CHUNK))
+    for number in range(1, snapshot.chunks):
+        records, _ = snapshot.take(number, reader.part(_CHUNK))
         keys += len(records)
         for key, record in records:
             check_record(key, record)
-    state = copy.whole_state()
+    state = snapshot.complete_state()
     if state.key_range != shard.key_range:
         raise StorageError(f"shard {shard.shard} has another range than the map says")
-    return SavedShard(attrs.evolve(state, sessions=()), keys, copy.chunks, offset, reader.file.tell() - offset)
+    return SavedShard(attrs.evolve(state, sessions=()), keys, snapshot.chunks, offset, reader.file.tell() - offset)

@@ -34,8 +34,8 @@ PUT_RECORDS_MAX: Final = 1024
 """The most records passed to LMDB in one call. That takes about 1 ms, during which other threads may have to wait."""
 _SPARE_TRANSACTIONS: Final = 8
 _DISK_FULL_BYTES: Final = 1 << 20
-KEPT: Final = "what was acknowledged before is kept"
-CHANGED: Final = "the disk changed it; replace this host under a new id and check the disk"
+NO_DATA_LOST: Final = "what was acknowledged before is kept"
+CORRUPTION_ADVICE: Final = "the disk changed it; replace this host under a new id and check the disk"
 
 
 class Environment:
@@ -53,7 +53,7 @@ class Environment:
         map_bytes: int,
         *,
         create: bool = False,
-        made_at_need: tuple[bytes, ...] = (),
+        optional_databases: tuple[bytes, ...] = (),
     ) -> None:
         """Open the environment, or create it if ``create`` is set. Raises ``StorageError``.
 
@@ -75,7 +75,7 @@ class Environment:
                 map_size=map_bytes,
                 create=create,
                 mode=0o600,
-                max_dbs=1 + len(databases) + len(made_at_need),
+                max_dbs=1 + len(databases) + len(optional_databases),
                 max_readers=READERS_MAX,
                 max_spare_txns=_SPARE_TRANSACTIONS,
                 lib_version=0,
@@ -87,7 +87,7 @@ class Environment:
         try:
             self.lmdb.reader_check()
             self._databases = {name: self.lmdb.open_db(name, create=create) for name in (META, *databases)}
-            self._databases.update({name: self.lmdb.open_db(name) for name in made_at_need})
+            self._databases.update({name: self.lmdb.open_db(name) for name in optional_databases})
         except lmdb.Error as error:
             self.lmdb.close()
             raise StorageError(
@@ -120,14 +120,14 @@ class Environment:
         try:
             return self.lmdb.begin(self._databases[database])
         except lmdb.Error as error:
-            raise self.unreadable(error) from error
+            raise self.read_error(error) from error
 
-    def unreadable(self, error: lmdb.Error) -> StorageError:
+    def read_error(self, error: lmdb.Error) -> StorageError:
         """Return the exception to raise for a failed LMDB read."""
         return StorageError(f"{self.path} cannot be read ({error}): check the disk, then start the host again")
 
     @contextmanager
-    def naming(self, what: str) -> Iterator[None]:
+    def error_context(self, what: str) -> Iterator[None]:
         """Prefix the message of any ``StorageError`` from the block with this environment's path and ``what``."""
         try:
             yield
@@ -141,11 +141,11 @@ class Environment:
             transaction.put(IDENTITY_KEY, encode_identity(identity), db=self._databases[META])
 
     def check_format(self) -> None:
-        with self.naming("format"):
+        with self.error_context("format"):
             self.level = check_format(self._read_meta(FORMAT_KEY), self._purpose)
 
     def read_identity(self) -> Identity:
-        with self.naming("identity"):
+        with self.error_context("identity"):
             return decode_identity(self._read_meta(IDENTITY_KEY))
 
     def write_identity(self, identity: Identity) -> None:
@@ -178,7 +178,7 @@ class Environment:
     def _explain(self, error: Exception) -> str:
         if isinstance(error, lmdb.MapFullError):
             return (
-                f"the map of {self.path} ({self._map_bytes} bytes) is full, {KEPT}: "
+                f"the map of {self.path} ({self._map_bytes} bytes) is full, {NO_DATA_LOST}: "
                 "start the host again with a larger map size (it only reserves addresses)"
             )
         return explain_failure(self.path, error)
@@ -187,9 +187,9 @@ class Environment:
 def explain_failure(path: Path, error: Exception) -> str:
     """Return the error message for a failed write to ``path``, after which nothing more may be written there."""
     if getattr(error, "code", getattr(error, "errno", 0)) == errno.ENOSPC or _disk_is_full(path):
-        return f"the disk under {path} is full, {KEPT}: free some disk space and start the host again"
+        return f"the disk under {path} is full, {NO_DATA_LOST}: free some disk space and start the host again"
     return (
-        f"writing to {path} failed ({error}), {KEPT}: this host stops, since after a failed sync "
+        f"writing to {path} failed ({error}), {NO_DATA_LOST}: this host stops, since after a failed sync "
         "a later one may lie; check the disk, then start it again"
     )
 

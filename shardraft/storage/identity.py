@@ -41,7 +41,7 @@ from shardraft.wire.stored import decode_identity, encode_identity
 _NAMES_IN_BLANK: Final = frozenset({LOCK_NAME, CREATING_NAME, f"{CREATING_NAME}.tmp", RESTORING_NAME, "lost+found"})
 
 
-class IdentityBearer(Protocol):
+class IdentitySource(Protocol):
     """A log or state whose stored identity can be read."""
 
     @property
@@ -50,7 +50,7 @@ class IdentityBearer(Protocol):
     def read_identity(self) -> Identity: ...
 
 
-class IdentityHolder(IdentityBearer, Protocol):
+class IdentityHolder(IdentitySource, Protocol):
     """A log or state whose stored identity can also be replaced, as each start does."""
 
     def write_identity(self, identity: Identity) -> None: ...
@@ -92,11 +92,11 @@ def create_data_directory(directory: Path, cluster_id: bytes, host: HostId, inca
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
         raise StorageError(f"{directory} cannot be made ({error.strerror}): choose another data directory") from error
-    places = DataDirectory(directory)
-    lock = DirectoryLock(places)
+    paths = DataDirectory(directory)
+    lock = DirectoryLock(paths)
     try:
-        _check_blank(places)
-        _fill(places, Identity(cluster_id, host, incarnation, 0))
+        _check_blank(paths)
+        _fill(paths, Identity(cluster_id, host, incarnation, 0))
     except OSError as error:
         raise StorageError(f"{directory} cannot be written ({error.strerror}): check the disk") from error
     finally:
@@ -108,47 +108,47 @@ def discard_unused(directory: Path) -> None:
 
     Raises ``StorageError``.
     """
-    places = DataDirectory(directory)
+    paths = DataDirectory(directory)
     try:
-        replace_file(places.creating, b"")
-        places.identity.unlink()
+        replace_file(paths.creating, b"")
+        paths.identity.unlink()
         sync_directory(directory)
     except OSError as error:
         raise StorageError(f"{directory} cannot be written ({error.strerror}): check the disk") from error
 
 
-def _check_blank(places: DataDirectory) -> None:
-    if places.creating.exists() and not places.identity.exists():
+def _check_blank(paths: DataDirectory) -> None:
+    if paths.creating.exists() and not paths.identity.exists():
         # An interrupted creation. No host has run from this directory, because the identity file is written last.
-        shutil.rmtree(places.log, ignore_errors=True)
-        shutil.rmtree(places.state, ignore_errors=True)
+        shutil.rmtree(paths.log, ignore_errors=True)
+        shutil.rmtree(paths.state, ignore_errors=True)
         return
-    found = sorted(path.name for path in places.path.iterdir() if path.name not in _NAMES_IN_BLANK)
+    found = sorted(path.name for path in paths.path.iterdir() if path.name not in _NAMES_IN_BLANK)
     if found:
         raise StorageError(
-            f"{places.path} is not empty ({found[0]} is there): open it if it is this host's data directory, "
+            f"{paths.path} is not empty ({found[0]} is there): open it if it is this host's data directory, "
             "otherwise choose another for a host that never ran"
         )
 
 
-def _fill(places: DataDirectory, identity: Identity) -> None:
-    replace_file(places.creating, b"")
-    places.log.mkdir(mode=0o700)
-    SegmentedLog.create(places.log, identity)
-    places.state.mkdir(mode=0o700)
-    state = StateEnvironment(places.state, NEW_MAP_BYTES, create=True)
+def _fill(paths: DataDirectory, identity: Identity) -> None:
+    replace_file(paths.creating, b"")
+    paths.log.mkdir(mode=0o700)
+    SegmentedLog.create(paths.log, identity)
+    paths.state.mkdir(mode=0o700)
+    state = StateEnvironment(paths.state, NEW_MAP_BYTES, create=True)
     try:
         state.write_format(identity)
     finally:
         state.close()
-    sync_directory(places.state)
-    replace_file(places.identity, encode_identity(identity))
-    places.creating.unlink()
-    sync_directory(places.path)
-    sync_directory(places.path.resolve().parent)
+    sync_directory(paths.state)
+    replace_file(paths.identity, encode_identity(identity))
+    paths.creating.unlink()
+    sync_directory(paths.path)
+    sync_directory(paths.path.resolve().parent)
 
 
-def condemn(directory: DataDirectory, reason: str) -> None:
+def mark_superseded(directory: DataDirectory, reason: str) -> None:
     """Permanently forbid starting from this directory, because other hosts have seen a later incarnation of its host.
 
     Every start increments the incarnation, so without this marker enough restarts would make an outdated disk look
@@ -233,7 +233,7 @@ def begin_incarnation(
 
 
 def check_holders(
-    directory: DataDirectory, expected: tuple[Identity, ...], holders: tuple[IdentityBearer, ...]
+    directory: DataDirectory, expected: tuple[Identity, ...], holders: tuple[IdentitySource, ...]
 ) -> None:
     """Raise ``StorageError`` unless each holder stores one of the ``expected`` identities, which are oldest first."""
     if any((its.cluster_id, its.host) != (expected[0].cluster_id, expected[0].host) for its in expected):

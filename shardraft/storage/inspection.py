@@ -54,7 +54,7 @@ _META_BYTES: Final = 152
 _PAGE_BYTES_MIN: Final = 256
 _PAGE_BYTES_MAX: Final = 32_768
 
-_NEVER_BELIEVED: Final = frozenset({LOCK_NAME, "lock.mdb"})
+_LOCK_FILES: Final = frozenset({LOCK_NAME, "lock.mdb"})
 """Files that ``drop_cached`` skips.
 
 Locks matter only to running processes, so a failed write must not block a start.
@@ -147,7 +147,7 @@ def drop_cached(*directories: Path) -> None:
     for directory in directories:
         try:
             with os.scandir(directory) as found:
-                paths = [Path(one) for one in found if one.is_file() and one.name not in _NEVER_BELIEVED]
+                paths = [Path(one) for one in found if one.is_file() and one.name not in _LOCK_FILES]
         except OSError:
             continue
         for path in (*sorted(paths), directory):
@@ -177,7 +177,7 @@ def _clear_lost_writes(path: Path, descriptor: int) -> None:
     file was just synced, and the file system reports that the block was never allocated on disk.
     """
     block_bytes = os.fstatvfs(descriptor).f_frsize
-    for start, end in list(_unplaced(descriptor)):
+    for start, end in list(_unallocated_ranges(descriptor)):
         for at in range(start, end, block_bytes):
             try:
                 os.pread(descriptor, 1, at)
@@ -189,20 +189,20 @@ def _clear_lost_writes(path: Path, descriptor: int) -> None:
                     files.sync(file.fileno())
 
 
-def _unplaced(descriptor: int) -> Iterator[tuple[int, int]]:
+def _unallocated_ranges(descriptor: int) -> Iterator[tuple[int, int]]:
     """Yield the byte ranges of a file that were written but have no blocks allocated on disk.
 
     Yields nothing if the file system does not support FIEMAP.
     """
     at, size = 0, os.fstat(descriptor).st_size
     while at < size and sys.platform == "linux":
-        question = _FIEMAP.pack(at, size - at, 0, 0, _EXTENTS_AT_ONCE) + bytes(_EXTENTS_AT_ONCE * _EXTENT.size)
+        request = _FIEMAP.pack(at, size - at, 0, 0, _EXTENTS_AT_ONCE) + bytes(_EXTENTS_AT_ONCE * _EXTENT.size)
         try:
-            answer = fcntl.ioctl(descriptor, _FS_IOC_FIEMAP, question)
+            reply = fcntl.ioctl(descriptor, _FS_IOC_FIEMAP, request)
         except OSError:
             return
-        count = _FIEMAP.unpack_from(answer)[3]
-        for start, length, flags in list(_EXTENT.iter_unpack(answer[_FIEMAP.size :]))[:count]:
+        count = _FIEMAP.unpack_from(reply)[3]
+        for start, length, flags in list(_EXTENT.iter_unpack(reply[_FIEMAP.size :]))[:count]:
             at = start + length
             if flags & _EXTENT_DELALLOC:
                 yield start, min(at, size)

@@ -76,7 +76,7 @@ _RUNS_FORMAT: Final = 3
 _SUMMED_RUNS_FORMAT: Final = 4
 """A format that is read but never written: the run numbers are followed by each run's sum, which is in ``Digests``."""
 _RUN_SUM: Final = struct.Struct("<II")
-_FORMER_RUNS_BYTES_MIN: Final = 8
+_LEGACY_RUNS_BYTES_MIN: Final = 8
 """In formats 1 and 2, the run numbers are padded to at least this length."""
 _REPLICA_BODY: Final = struct.Struct("<BBHI")
 _REPLICA: Final = struct.Struct("<IBBHI")
@@ -154,7 +154,7 @@ def decode_runs(record: bytes | None) -> tuple[int, ...]:
     if record is None:
         return ()
     count = int.from_bytes(record[6:_RUNS_AT], "little")
-    bytes_min = _FORMER_RUNS_BYTES_MIN if are_former_runs(record) else 0
+    bytes_min = _LEGACY_RUNS_BYTES_MIN if are_legacy_runs(record) else 0
     size = max(count, bytes_min) + (_RUN_SUM.size * count if record[4] == _SUMMED_RUNS_FORMAT else 0)
     _check(record, _RUNS_AT + size, _RUNS_KIND, "list of runs", _SUMMED_RUNS_FORMAT)
     return tuple(record[_RUNS_AT : _RUNS_AT + count])
@@ -169,7 +169,7 @@ def decode_run_sums(record: bytes | None) -> dict[int, RunSum]:
     return {run: (leaves, digest) for run, (leaves, digest) in zip(runs, sums, strict=True) if leaves}
 
 
-def are_former_runs(record: bytes | None) -> bool:
+def are_legacy_runs(record: bytes | None) -> bool:
     """Returns whether a list of runs describes legacy runs, which consist of single rows instead of leaves."""
     return record is not None and record[4] < _RUNS_FORMAT
 
@@ -178,7 +178,7 @@ def are_former_runs(record: bytes | None) -> bool:
 class Digests:
     """The digests that the stored state must match (``storage.state.digests``)."""
 
-    start: int
+    identity_crc: int
     """The CRC-32 of the identity record at the time when the digests were written.
 
     Every start changes the identity. So if this value does not match, a version without digests has run since, and the
@@ -195,7 +195,7 @@ class Digests:
 def encode_digests(digests: Digests) -> bytes:
     """Encode all digests as a single record, so that its checksum detects a partial write."""
     counts = len(digests.indexes), len(digests.keys), len(digests.expiries)
-    parts = [_DIGESTS_HEAD.pack(FORMAT_VERSION, _DIGESTS_KIND, len(digests.runs), digests.start, *counts)]
+    parts = [_DIGESTS_HEAD.pack(FORMAT_VERSION, _DIGESTS_KIND, len(digests.runs), digests.identity_crc, *counts)]
     parts += [_DIGESTED_RUN.pack(run, leaves, digest) for run, (leaves, digest) in digests.runs.items()]
     parts += [_DIGESTED_SHARD.pack(shard, index) for shard, index in digests.indexes.items()]
     for namespaces in (digests.keys, digests.expiries):
@@ -212,14 +212,14 @@ def encode_digests(digests: Digests) -> bytes:
 def decode_digests(record: bytes) -> Digests:
     """Decode a record of ``encode_digests``. Raises ``StorageError``."""
     runs_at = _CHECKSUM.size + _DIGESTS_HEAD.size
-    _, _, runs, start, shards, keys, expiries = _DIGESTS_HEAD.unpack_from(record.ljust(runs_at), _CHECKSUM.size)
+    _, _, runs, identity_crc, shards, keys, expiries = _DIGESTS_HEAD.unpack_from(record.ljust(runs_at), _CHECKSUM.size)
     shards_at = runs_at + runs * _DIGESTED_RUN.size
     namespaces_at = shards_at + shards * _DIGESTED_SHARD.size
     _check(record, namespaces_at + (keys + expiries) * _DIGESTED_NAMESPACE.size, _DIGESTS_KIND, "record of digests")
     stored_namespaces = _DIGESTED_NAMESPACE.iter_unpack(record[namespaces_at:])
     namespaces = [(namespace, int.from_bytes(digest, "little", signed=True)) for namespace, digest in stored_namespaces]
     return Digests(
-        start,
+        identity_crc,
         dict(_DIGESTED_SHARD.iter_unpack(record[shards_at:namespaces_at])),
         {run: (leaves, digest) for run, leaves, digest in _DIGESTED_RUN.iter_unpack(record[runs_at:shards_at])},
         dict(namespaces[:keys]),

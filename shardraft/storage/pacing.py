@@ -42,7 +42,7 @@ class Pace:
         """The time spent in the completed transactions of the current flush, excluding pauses."""
         self._left_seconds = 0.0
         """The remaining pause budget of the current flush."""
-        self.is_pressed = False
+        self.is_saturated = False
         """Whether the thread worked longer than it was idle between the starts of the last two flushes."""
 
     def begin_flush(self) -> None:
@@ -52,7 +52,7 @@ class Pace:
         if self._flush_begun is not None:
             idle_seconds = now - self._flush_begun - self._work_seconds
             self._left_seconds = SHARE_OF_IDLE_TIME * idle_seconds
-            self.is_pressed = idle_seconds < self._work_seconds
+            self.is_saturated = idle_seconds < self._work_seconds
         self._flush_begun = now
         self._transaction_begun = None
         self._work_seconds = 0.0
@@ -99,7 +99,7 @@ class LoopPace:
         self._sleep = sleep
         self._own = self._others = 0.0
 
-    def give_way(self) -> None:
+    def yield_to_loop(self) -> None:
         """Pause in proportion to the CPU time used since the previous call. Call this after each step of work."""
         own, others = self._own_seconds(), self._others_seconds()
         pause = SNAPSHOT_PAUSES_PER_WORK * min(own - self._own, others - self._others)

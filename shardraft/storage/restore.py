@@ -38,7 +38,7 @@ A ticket that is reused, say from a script, would give a second cluster the id, 
 """
 
 _TICKET: Final = struct.Struct("<16sQ")
-_SEAL_BYTES: Final = 6
+_TICKET_HASH_BYTES: Final = 6
 _FIRST_TERM: Final = 1
 
 
@@ -49,30 +49,30 @@ class Restore:
     backup: Backup
     hosts: tuple[HostAddress, ...]
     cluster_id: bytes
-    drawn_us: int
+    created_us: int
     """The wall-clock time when the restore was generated. It determines the first index and revision (``start``)."""
 
     @classmethod
-    def draw(cls, backup: Backup, hosts: Sequence[HostAddress], wall_us: int) -> Restore:
+    def generate(cls, backup: Backup, hosts: Sequence[HostAddress], wall_us: int) -> Restore:
         """Begin the restore of a new cluster, with a random cluster id."""
         return cls(backup, tuple(hosts), secrets.token_bytes(16), wall_us)
 
     @classmethod
-    def of_ticket(cls, backup: Backup, hosts: Sequence[HostAddress], ticket: str, wall_us: int) -> Restore:
+    def from_ticket(cls, backup: Backup, hosts: Sequence[HostAddress], ticket: str, wall_us: int) -> Restore:
         """Reconstruct from its ticket a restore that was generated on another machine.
 
         Raises ``InvalidArgument`` if the ticket is malformed or expired, or is for another backup or other host ids.
         """
         ticket = ticket.strip().lower()
         try:
-            restore = cls(backup, tuple(hosts), *_TICKET.unpack(base64.b32decode(ticket.upper())[:-_SEAL_BYTES]))
+            restore = cls(backup, tuple(hosts), *_TICKET.unpack(base64.b32decode(ticket.upper())[:-_TICKET_HASH_BYTES]))
         except (ValueError, struct.error):
             raise InvalidArgument(
                 "invalid restore ticket: give the whole ticket that the restore of the first host printed"
             ) from None
         if restore.ticket != ticket:
             raise InvalidArgument("the ticket is mistyped, or was issued for another backup or other --peer ids")
-        if wall_us - restore.drawn_us > TICKET_SECONDS_MAX * 1_000_000:
+        if wall_us - restore.created_us > TICKET_SECONDS_MAX * 1_000_000:
             raise InvalidArgument("the ticket is older than a day: restore all hosts again, the first without --ticket")
         return restore
 
@@ -81,12 +81,12 @@ class Restore:
         """The cluster id and creation time as a string, with a hash that ties them to this backup and these
         host ids.
         """
-        drawn = _TICKET.pack(self.cluster_id, self.drawn_us)
-        hosts = ",".join(str(place.host) for place in self.hosts).encode()
+        payload = _TICKET.pack(self.cluster_id, self.created_us)
+        hosts = ",".join(str(address.host) for address in self.hosts).encode()
         if self.placed_hosts != self.hosts:
             hosts += b" partly placed"  # Older versions would place shards differently, so they must reject the ticket.
-        seal = hashlib.blake2b(drawn + self.backup.digest + hosts, digest_size=_SEAL_BYTES).digest()
-        return base64.b32encode(drawn + seal).decode().lower()
+        ticket_hash = hashlib.blake2b(payload + self.backup.digest + hosts, digest_size=_TICKET_HASH_BYTES).digest()
+        return base64.b32encode(payload + ticket_hash).decode().lower()
 
     @property
     def founding_id(self) -> bytes:
@@ -97,7 +97,7 @@ class Restore:
     def start(self) -> Index:
         """The number from which the indexes and revisions of all restored shards continue."""
         highest = max(max(saved.state.last_applied, saved.state.revision) for saved in self.backup.shards)
-        return first_number(highest, self.drawn_us)
+        return first_number(highest, self.created_us)
 
     @property
     def placed_hosts(self) -> tuple[HostAddress, ...]:
@@ -141,8 +141,8 @@ class Restore:
         check_vacant(directory)
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         discard(directory)
-        note = f"from a backup of cluster {self.backup.shard_map.cluster_id.hex()}, from index {self.start} on\n"
-        replace_file(DataDirectory(directory).restoring, note.encode())
+        marker_text = f"from a backup of cluster {self.backup.shard_map.cluster_id.hex()}, from index {self.start} on\n"
+        replace_file(DataDirectory(directory).restoring, marker_text.encode())
         create_data_directory(directory, self.cluster_id, host)
         write_record(directory, IdentityRecord(founding_id=self.founding_id))
         store = open_store(directory, cluster_id=self.cluster_id, host=host, limits=limits)
@@ -196,8 +196,8 @@ def check_vacant(directory: Path) -> None:
 
 def finish(directory: Path) -> None:
     """Mark the restore of a directory as complete, so that a host can start from it."""
-    places = DataDirectory(directory)
-    rename_file(places.restoring, places.restored)
+    paths = DataDirectory(directory)
+    rename_file(paths.restoring, paths.restored)
 
 
 def discard(directory: Path) -> None:
@@ -205,14 +205,14 @@ def discard(directory: Path) -> None:
 
     The ``restoring`` marker stays, so still no host can start from the directory.
     """
-    places = DataDirectory(directory)
-    if not places.restoring.exists():
+    paths = DataDirectory(directory)
+    if not paths.restoring.exists():
         return
-    lock = DirectoryLock(places)
+    lock = DirectoryLock(paths)
     try:
-        for folder in (places.log, places.state, places.snapshots):
+        for folder in (paths.log, paths.state, paths.snapshots):
             shutil.rmtree(folder, ignore_errors=True)
-        for file in (places.identity, places.starting, places.creating, directory / RECORD_NAME):
+        for file in (paths.identity, paths.starting, paths.creating, directory / RECORD_NAME):
             file.unlink(missing_ok=True)
             file.with_name(f"{file.name}.tmp").unlink(missing_ok=True)
     finally:

@@ -27,17 +27,17 @@ from shardraft.raft.ready import HardState, LogSummary
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.storage.directory import DataDirectory, DirectoryLock, rename_file
-from shardraft.storage.identity import begin_incarnation, check_directory, condemn
+from shardraft.storage.identity import begin_incarnation, check_directory, mark_superseded
 from shardraft.storage.inspection import REPLACE_HOST, drop_cached, dry_run, inspect_data_file
 from shardraft.storage.log.log import SegmentedLog, StoredLog
-from shardraft.storage.log.migration import take_over
+from shardraft.storage.log.migration import migrate_log
 from shardraft.storage.snapshots.files import in_mib
 from shardraft.storage.snapshots.incoming import IncomingSnapshots
 from shardraft.storage.snapshots.outgoing import OutgoingSnapshots
 from shardraft.storage.state.writing import StateEnvironment
 from shardraft.types import NO_REPLICA, HostId, Identity, Index, ReplicaId, ShardId, Term
 
-MAP_OF_STATE: Final = 2
+MAP_SIZE_FACTOR: Final = 2
 """The LMDB map size (reserved address space) as a multiple of ``state_bytes_max``.
 
 The file grows only as it is filled. It needs headroom because its free pages may be too fragmented to use, and because
@@ -74,21 +74,21 @@ def open_store(
     """
     limits = limits or Limits()
     if map_bytes is None:
-        map_bytes = max(MAP_OF_STATE * limits.state_bytes_max, MAP_BYTES_MIN)
-    places = DataDirectory(directory)
+        map_bytes = max(MAP_SIZE_FACTOR * limits.state_bytes_max, MAP_BYTES_MIN)
+    paths = DataDirectory(directory)
     # Check before locking too, so that no lock file is left in a directory that is not this host's data directory.
-    check_directory(places, cluster_id, host)
-    lock = DirectoryLock(places)
+    check_directory(paths, cluster_id, host)
+    lock = DirectoryLock(paths)
     try:
-        drop_cached(places.path, places.log, places.state)
-        current = check_directory(places, cluster_id, host)
-        _clear_snapshots(places)
-        take_over(places, current)
-        state_is_long = inspect_data_file(places.state)
-        if not state_is_long:
-            dry_run(places.state)
+        drop_cached(paths.path, paths.log, paths.state)
+        current = check_directory(paths, cluster_id, host)
+        _clear_snapshots(paths)
+        migrate_log(paths, current)
+        has_full_length = inspect_data_file(paths.state)
+        if not has_full_length:
+            dry_run(paths.state)
         nonce = boot_nonce if boot_nonce is not None else 1 + secrets.randbits(63)
-        return _open(places, lock, current, map_bytes, nonce, limits)
+        return _open(paths, lock, current, map_bytes, nonce, limits)
     except (OSError, lmdb.Error) as error:
         lock.release()
         raise StorageError(f"{directory} cannot be used ({error}): check the disk and its owner") from error
@@ -102,17 +102,17 @@ def shrink_state(directory: Path, limits: Limits) -> tuple[int, int]:
 
     The incarnation is not incremented, so this cannot make an outdated disk look newer. Raises ``StorageError``.
     """
-    places = DataDirectory(directory)
-    check_directory(places, None, None)
-    lock = DirectoryLock(places)
-    old, new = places.state / "data.mdb", places.snapshots / "data.mdb"
+    paths = DataDirectory(directory)
+    check_directory(paths, None, None)
+    lock = DirectoryLock(paths)
+    old, new = paths.state / "data.mdb", paths.snapshots / "data.mdb"
     try:
-        drop_cached(places.state)
-        _clear_snapshots(places)
-        if not inspect_data_file(places.state):
-            dry_run(places.state)
+        drop_cached(paths.state)
+        _clear_snapshots(paths)
+        if not inspect_data_file(paths.state):
+            dry_run(paths.state)
         before = old.stat()
-        _copy_compactly(places, limits)
+        _copy_compactly(paths, limits)
         with new.open("rb") as file:
             os.fchmod(file.fileno(), before.st_mode)
             os.fchown(file.fileno(), before.st_uid, before.st_gid)
@@ -122,53 +122,53 @@ def shrink_state(directory: Path, limits: Limits) -> tuple[int, int]:
     except (OSError, lmdb.Error) as error:
         raise StorageError(f"{old} cannot be rewritten ({error}): check the disk") from error
     finally:
-        shutil.rmtree(places.snapshots, ignore_errors=True)
+        shutil.rmtree(paths.snapshots, ignore_errors=True)
         lock.release()
 
 
-def _copy_compactly(places: DataDirectory, limits: Limits) -> None:
-    state = StateEnvironment(places.state, max(MAP_OF_STATE * limits.state_bytes_max, MAP_BYTES_MIN))
+def _copy_compactly(paths: DataDirectory, limits: Limits) -> None:
+    state = StateEnvironment(paths.state, max(MAP_SIZE_FACTOR * limits.state_bytes_max, MAP_BYTES_MIN))
     try:
         state.check_format()
         needed_bytes = state.used_bytes() - state.unused_bytes()
-        if needed_bytes > places.free_bytes():
+        if needed_bytes > paths.free_bytes():
             raise StorageError(
-                f"the state holds {in_mib(needed_bytes)} and the disk has {in_mib(places.free_bytes())} for its copy: "
+                f"the state holds {in_mib(needed_bytes)} and the disk has {in_mib(paths.free_bytes())} for its copy: "
                 "free some disk space, or replace this host by a new one"
             )
-        state.lmdb.copy(str(places.snapshots), compact=True)
+        state.lmdb.copy(str(paths.snapshots), compact=True)
     finally:
         state.close()
 
 
-def _clear_snapshots(places: DataDirectory) -> None:
+def _clear_snapshots(paths: DataDirectory) -> None:
     """Delete the snapshot files of an earlier process. They never outlive it, and an interrupted transfer is retried.
 
     This runs before anything is written, because those files may be what fills the disk. If the directory cannot be
     recreated, the host still starts, and each snapshot that needs a file fails with an error.
     """
-    shutil.rmtree(places.snapshots, ignore_errors=True)
+    shutil.rmtree(paths.snapshots, ignore_errors=True)
     with suppress(OSError):
-        places.snapshots.mkdir(mode=0o700, exist_ok=True)
+        paths.snapshots.mkdir(mode=0o700, exist_ok=True)
 
 
 def _open(
-    places: DataDirectory,
+    paths: DataDirectory,
     lock: DirectoryLock,
     current: Identity,
     map_bytes: int,
     boot_nonce: int,
     limits: Limits,
 ) -> DiskStore:
-    log = SegmentedLog(places.log)
-    state = StateEnvironment(places.state, map_bytes)
+    log = SegmentedLog(paths.log)
+    state = StateEnvironment(paths.state, map_bytes)
     try:
         log.check_format()
         state.check_format()
         log.inspect()
-        identity = begin_incarnation(places, current, (log, state), boot_nonce)
-        places.creating.unlink(missing_ok=True)
-        return DiskStore(places, lock, identity, log, state, limits)
+        identity = begin_incarnation(paths, current, (log, state), boot_nonce)
+        paths.creating.unlink(missing_ok=True)
+        return DiskStore(paths, lock, identity, log, state, limits)
     except BaseException:
         log.close()
         state.close()
@@ -188,7 +188,7 @@ class DiskStore:
 
     def __init__(
         self,
-        places: DataDirectory,
+        paths: DataDirectory,
         lock: DirectoryLock,
         identity: Identity,
         log: SegmentedLog,
@@ -197,22 +197,22 @@ class DiskStore:
     ) -> None:
         self.identity = identity
         """The identity of the current incarnation."""
-        self.directory = places.path
-        self._places = places
+        self.directory = paths.path
+        self._paths = paths
         self._lock = lock
         self._log = log
         self._state = state
         chunk_bytes, frame_bytes_max = limits.snapshot_chunk_bytes, limits.frame_bytes_max
         self._outgoing = OutgoingSnapshots(
-            places.snapshots, state, self.space_for_snapshots, chunk_bytes, frame_bytes_max
+            paths.snapshots, state, self.space_for_snapshots, chunk_bytes, frame_bytes_max
         )
         self._limits = limits
         self._disk_free_bytes_min = limits.disk_free_bytes_min
         """The disk space that snapshots and idle merges must leave free for the log and the state."""
-        if (disk_bytes := shutil.disk_usage(places.path).total) < SMALL_DISK_BYTES:
+        if (disk_bytes := shutil.disk_usage(paths.path).total) < SMALL_DISK_BYTES:
             self._disk_free_bytes_min = min(limits.disk_free_bytes_min, disk_bytes // 4)
         self._incoming = IncomingSnapshots(
-            places.snapshots, state, self.space_for_snapshots, self.space_for_state, chunk_bytes, frame_bytes_max
+            paths.snapshots, state, self.space_for_snapshots, self.space_for_state, chunk_bytes, frame_bytes_max
         )
         # Bind the hot paths directly, which saves a method call each.
         self.get = state.get
@@ -233,9 +233,9 @@ class DiskStore:
             shard_map, states, replicas = self._state.recover()
             logs = self._log.recover()
         except lmdb.Error as error:
-            raise StorageError(f"{self._places.path} cannot be read ({error}): check the disk") from error
+            raise StorageError(f"{self._paths.path} cannot be read ({error}): check the disk") from error
         tombstones = tuple(
-            Tombstone(shard, kept.replica) for shard, kept in sorted(replicas.items()) if kept.is_removed
+            Tombstone(shard, stored.replica) for shard, stored in sorted(replicas.items()) if stored.is_removed
         )
         for tombstone in tombstones:
             if logs.pop(tombstone.shard, None) is not None:
@@ -269,7 +269,7 @@ class DiskStore:
         """
         if shard_map.cluster_id != self.identity.cluster_id:
             raise StorageError(
-                f"{self._places.path} belongs to cluster {self.identity.cluster_id.hex()}, the shard map to "
+                f"{self._paths.path} belongs to cluster {self.identity.cluster_id.hex()}, the shard map to "
                 f"{shard_map.cluster_id.hex()}: give this host the endpoints of its own cluster"
             )
         self._state.save_shard_map(shard_map, self.identity.host)
@@ -278,7 +278,7 @@ class DiskStore:
         self._state.create_replica(replica, state)
 
     def remove_replica(self, shard: ShardId, replica: ReplicaId) -> None:
-        self._incoming.forget(shard)
+        self._incoming.discard(shard)
         self._state.remove_replica(shard, replica)
 
     def remove_log(self, shard: ShardId) -> None:
@@ -293,12 +293,12 @@ class DiskStore:
             # A deletion frees no space until its run is merged, and a host that keeps receiving deletes never becomes
             # idle. So merge immediately.
             reserve_bytes = self._limits.delete_free_bytes_min + MERGE_FREE_BYTES_MIN
-            while self._places.free_bytes() >= reserve_bytes and self._state.merge_when_idle():
+            while self._paths.free_bytes() >= reserve_bytes and self._state.merge_when_idle():
                 pass
 
     def _is_low_on_space(self) -> bool:
         limits, state_bytes = self._limits, self._state.used_bytes() - self._state.unused_bytes()
-        left_bytes = min(self._places.free_bytes() - limits.disk_free_bytes_min, limits.state_bytes_max - state_bytes)
+        left_bytes = min(self._paths.free_bytes() - limits.disk_free_bytes_min, limits.state_bytes_max - state_bytes)
         return left_bytes < limits.disk_regained_bytes
 
     def sweep(self) -> bool:
@@ -349,16 +349,16 @@ class DiskStore:
     def reset_log(self, shard: ShardId, index: Index, term: Term) -> None:
         self._log.reset(shard, index, term)
 
-    def condemn(self, reason: str) -> None:
+    def mark_superseded(self, reason: str) -> None:
         """Permanently forbid starting from this directory, because other hosts have seen a later incarnation."""
-        condemn(self._places, reason)
+        mark_superseded(self._paths, reason)
 
     def free_bytes(self) -> int:
         """Return how many more bytes can be written, at least, before the disk or the LMDB map is full.
 
         The call takes a few microseconds.
         """
-        return min(self._places.free_bytes(), self._state.free_bytes())
+        return min(self._paths.free_bytes(), self._state.free_bytes())
 
     def space_for_snapshots(self) -> int:
         """Return the disk space available for snapshot files: the free space minus the reserve for the log and state.
@@ -369,7 +369,7 @@ class DiskStore:
 
     def _disk_bytes(self) -> int:
         try:
-            return self._places.free_bytes()
+            return self._paths.free_bytes()
         except OSError as error:
             raise SnapshotFailed(f"{self.directory} does not say how much is free ({error}): check the disk") from error
 
@@ -392,7 +392,7 @@ class DiskStore:
         """
         unused_bytes = self._state.unused_bytes()
         state_bytes = self._state.used_bytes() - unused_bytes
-        return DiskUsage(self._places.free_bytes(), unused_bytes, state_bytes, self._log.held_bytes)
+        return DiskUsage(self._paths.free_bytes(), unused_bytes, state_bytes, self._log.held_bytes)
 
     def close(self) -> None:
         """Close all files and release the directory lock. All other threads must have stopped using the store."""

@@ -21,7 +21,7 @@ from anyio.to_thread import run_sync
 from shardraft.admin.view import view_of
 from shardraft.errors import InvalidArgument, Unavailable
 from shardraft.local.fork_server import FORK_SERVER, Fork
-from shardraft.local.layout import ASK_SECONDS_MAX, Layout, LayoutOptions, LocalNode, all_work, settle
+from shardraft.local.layout import STATUS_SECONDS_MAX, Layout, LayoutOptions, LocalNode, ensure_layout, is_cluster_ready
 from shardraft.local.sizes import check_host_count, tiers
 from shardraft.reporting import CANNOT_LISTEN
 from shardraft.requests import StatusReply
@@ -81,7 +81,7 @@ class _Processes:
     @property
     def endpoints(self) -> list[str]:
         """The addresses of the voter hosts, for ``open_router``."""
-        return [str(place.endpoint) for place in self._layout.hosts]
+        return [str(node.endpoint) for node in self._layout.hosts]
 
     @property
     def endpoint(self) -> str:
@@ -101,20 +101,20 @@ class _Processes:
 
     def endpoint_of(self, host: HostId) -> str:
         """Return the address of a host or learner."""
-        return str(self._place(host).endpoint)
+        return str(self._node_of(host).endpoint)
 
     def log_of(self, host: HostId) -> str:
         """Return everything that a host or learner has logged so far."""
         return self._log_path(host).read_text(errors="replace")
 
     def _log_path(self, host: HostId) -> Path:
-        return self.data_dir / f"{self._place(host).name}.log"
+        return self.data_dir / f"{self._node_of(host).name}.log"
 
-    def _place(self, host: HostId) -> LocalNode:
-        places = {place.host: place for place in self._layout.nodes}
-        if host not in places:
-            raise InvalidArgument(f"this cluster has no host {host!r}, only {', '.join(map(str, places))}")
-        return places[host]
+    def _node_of(self, host: HostId) -> LocalNode:
+        nodes = {node.host: node for node in self._layout.nodes}
+        if host not in nodes:
+            raise InvalidArgument(f"this cluster has no host {host!r}, only {', '.join(map(str, nodes))}")
+        return nodes[host]
 
 
 class BlockingCluster(_Processes):
@@ -127,12 +127,12 @@ class BlockingCluster(_Processes):
         running.
         """
         shard = None if key is None else self._shard_of(key)
-        looks = self._looks("no leader was elected")
+        polls = self._poll_status("no leader was elected")
         while True:
-            leaders = [each.leader for each in view_of(next(looks)).shards if shard in (None, each.shard)]
+            leaders = [each.leader for each in view_of(next(polls)).shards if shard in (None, each.shard)]
             if leaders and NO_HOST not in leaders:
                 return max(leaders, key=leaders.count)
-            if 2 * sum(place.host in self.pids for place in self._layout.hosts) <= len(self._layout.hosts):
+            if 2 * sum(node.host in self.pids for node in self._layout.hosts) <= len(self._layout.hosts):
                 raise Unavailable("there is no leader, and no majority to elect one: restart a host")
 
     def kill_leader(self, key: bytes | None = None) -> HostId:
@@ -143,7 +143,7 @@ class BlockingCluster(_Processes):
 
     def kill(self, host: HostId) -> None:
         """Kill a host or learner with SIGKILL. It stays down until ``restart``."""
-        fork = self._forks.pop(self._place(host).host, None)
+        fork = self._forks.pop(self._node_of(host).host, None)
         if fork is not None:
             fork.close()
 
@@ -151,31 +151,31 @@ class BlockingCluster(_Processes):
         """Restart a host or learner with its data, killing it first if it is running, and wait until it responds."""
         self.kill(host)
         self._launch(host)
-        looks = self._looks(f"host {host} does not answer")
-        while all(reply.host != host for reply in next(looks)):
+        polls = self._poll_status(f"host {host} does not answer")
+        while all(reply.host != host for reply in next(polls)):
             pass
 
     def _start(self) -> None:
         layout = self._layout
         # Start tier by tier, because a learner that finds no parent backs off before it retries.
-        for tier in sorted({place.tier for place in layout.nodes}):
-            for place in layout.nodes:
-                if place.tier == tier:
-                    self._launch(place.host)
+        for tier in sorted({node.tier for node in layout.nodes}):
+            for node in layout.nodes:
+                if node.tier == tier:
+                    self._launch(node.host)
             begun = attrs.evolve(layout, learners=tuple(each for each in layout.learners if each.tier <= tier))
-            looks = self._looks("the cluster did not get ready")
-            while not all_work(begun, next(looks)):
+            polls = self._poll_status("the cluster did not get ready")
+            while not is_cluster_ready(begun, next(polls)):
                 pass
 
     def _launch(self, host: HostId) -> None:
-        command = self._layout.command_of(self._place(host), self.data_dir)
+        command = self._layout.command_of(self._node_of(host), self.data_dir)
         if self.certificates:
-            command += ("--certificates", str(self.certificates.with_name(self._place(host).name)))
+            command += ("--certificates", str(self.certificates.with_name(self._node_of(host).name)))
         with self._log_path(host).open("ab") as log:
             config = str(self.data_dir / "config.toml")
             self._forks[host] = FORK_SERVER.start([*command, "--config", config], log.fileno())
 
-    def _looks(self, failure: str) -> Iterator[list[StatusReply]]:
+    def _poll_status(self, failure: str) -> Iterator[list[StatusReply]]:
         """Poll the status of all processes, and yield the replies of each poll.
 
         Raises ``Unavailable`` if a process fails, or with the message ``failure`` after ``WAIT_SECONDS_MAX``.
@@ -184,7 +184,7 @@ class BlockingCluster(_Processes):
         while (waited := time.monotonic() - began) < WAIT_SECONDS_MAX:
             for host, fork in self._forks.items():
                 if fork.returncode not in (None, 0, -signal.SIGKILL, -signal.SIGTERM):  # Tests may send these signals.
-                    raise self._failed(f"{self._place(host).name} ended with exit code {fork.returncode}", [host])
+                    raise self._failed(f"{self._node_of(host).name} ended with exit code {fork.returncode}", [host])
             yield self._status()
             time.sleep(0.02 + waited / 20)
         raise self._failed(f"{failure} within {WAIT_SECONDS_MAX:g} s", list(self._forks))
@@ -194,7 +194,7 @@ class BlockingCluster(_Processes):
         return Unavailable("\n".join([what, *lines]))
 
     def _status(self) -> list[StatusReply]:
-        with open_router(self.endpoints, timeout_seconds=ASK_SECONDS_MAX, certificates=self.certificates) as router:
+        with open_router(self.endpoints, timeout_seconds=STATUS_SECONDS_MAX, certificates=self.certificates) as router:
             router._find()[0].logs_outages = False
             return [answer for answer in router.status() if isinstance(answer, StatusReply)]
 
@@ -227,9 +227,9 @@ class AsyncCluster(_Processes):
 class _Starting:
     """The context manager that ``cluster`` returns. It supports both ``with`` and ``async with``."""
 
-    def __init__(self, wish: LayoutOptions, config: Tables, tls: bool) -> None:
+    def __init__(self, requested: LayoutOptions, config: Tables, tls: bool) -> None:
         self._tls = tls
-        self._wish = wish
+        self._requested = requested
         self._config = config
         self._forks: dict[HostId, Fork] = {}
         self._data_dir: Path | None = None
@@ -254,7 +254,7 @@ class _Starting:
         try:
             (data_dir / "config.toml").write_text(_toml_of(self._config))
             read_config(data_dir / "config.toml")
-            started = BlockingCluster(data_dir, settle(data_dir, self._wish), self._forks)
+            started = BlockingCluster(data_dir, ensure_layout(data_dir, self._requested), self._forks)
             if self._tls:
                 from shardraft.local.certificates import certify_local_cluster
 

@@ -107,11 +107,6 @@ class Connection:
         return self._flow.outbox_bytes
 
     @property
-    def closing(self) -> bool:
-        """Whether the connection is closing, so that ``send`` rejects all data."""
-        return self._flow.is_closing
-
-    @property
     def is_plain(self) -> bool:
         """Whether the other side has begun to send without TLS."""
         return self._flow.tls is None and self._flow.bytes_received > 0 and not self._may_begin_tls
@@ -138,7 +133,9 @@ class Connection:
             websocket.ping()
             self.send(b"")
 
-    async def accept_tls(self, credentials: Credentials, turn: Callable[[bytes, bool], Awaitable[None]]) -> None:
+    async def accept_tls(
+        self, credentials: Credentials, wait_for_slot: Callable[[bytes, bool], Awaitable[None]]
+    ) -> None:
         """Perform the TLS handshake if the other side begins one. Raises ``ProtocolError``.
 
         ``wait_for_slot`` is awaited before each handshake step. Its arguments are the connection's first bytes, and
@@ -148,7 +145,7 @@ class Connection:
         first = data = await self._receive_payload()
         sent_before = self.bytes_sent
         if begins_tls(first):
-            await turn(first, False)
+            await wait_for_slot(first, False)
             more = None if self._socket is None else read_at_once(self._socket.fileno())
             if more == b"":
                 # The peer is gone, so skip the error reply and the drain.
@@ -161,7 +158,7 @@ class Connection:
         self._unread = self._flow.decode(data)
         while self.tls is not None and not self.tls.is_established:
             data = await self._receive_payload()
-            await turn(first, self.bytes_sent > sent_before)
+            await wait_for_slot(first, self.bytes_sent > sent_before)
             self._unread = self._flow.decode(data)
 
     async def _receive_payload(self) -> bytes:
@@ -213,7 +210,7 @@ class Connection:
         return self._flow.complete(data)
 
     async def serve_frames(
-        self, take: Callable[[list[bytes]], None], readers: Readers, hear: Callable[[], None] = nothing
+        self, take: Callable[[list[bytes]], None], readers: Readers, on_partial: Callable[[], None] = nothing
     ) -> None:
         """Pass received frames to ``take`` until the other side closes the connection. ``readers`` schedules the reads.
 
@@ -223,13 +220,13 @@ class Connection:
         if self._unread:
             take(await self.receive_frames())
         if self._socket is not None:
-            await _Reader(self._flow, self._socket.fileno(), take, hear, readers).to_the_end()
+            await _Reader(self._flow, self._socket.fileno(), take, on_partial, readers).run_until_closed()
             return
         while (frames := await self._complete_some()) is not None:
             if frames:
                 take(frames)
             else:
-                hear()
+                on_partial()
             await readers.capacity()
 
     async def _receive(self) -> bytes:
@@ -283,14 +280,14 @@ class Connection:
         self._body_scope.cancel()
         self._wakeup.unpark_all()
 
-    def fail(self, fault: ProtocolError, last_words: bytes = b"") -> None:
+    def fail(self, fault: ProtocolError, final_frame: bytes = b"") -> None:
         """Close the connection, and make ``run`` raise ``fault``. ``final_frame`` is sent first if the outbox has
         capacity.
         """
         if self._fault is None:
             self._fault = fault
-        if last_words:
-            self.send(last_words)
+        if final_frame:
+            self.send(final_frame)
         self.close()
 
     def give_up(self, fault: ProtocolError) -> None:
@@ -374,21 +371,21 @@ class _Reader:
         flow: Flow,
         fd: int,
         take: Callable[[list[bytes]], None],
-        hear: Callable[[], None],
+        on_partial: Callable[[], None],
         readers: Readers,
     ) -> None:
         self._flow = flow
         self._take = take
-        self._hear = hear
+        self._on_partial = on_partial
         self._fd = fd
         self._readers = readers
         self._task = trio.lowlevel.current_task()
         self._is_over = False
 
-    async def to_the_end(self) -> None:
+    async def run_until_closed(self) -> None:
         # Do not store the Reading on self: it refers to this object, and the cycle would keep the connection's buffers
         # alive until the next garbage collection.
-        self._readers.add(self._fd, Reading(self._flow, self._take, self._hear, self._end).read)
+        self._readers.add(self._fd, Reading(self._flow, self._take, self._on_partial, self._end).read)
         await trio.lowlevel.wait_task_rescheduled(self._abandon)
 
     def _abandon(self, _: Callable[[], object]) -> trio.lowlevel.Abort:

@@ -32,7 +32,7 @@ class Caller(Protocol):
         """Called with received frames, in order. Raising ``ProtocolError`` closes the connection."""
         ...
 
-    def heard(self) -> None:
+    def received_partial(self) -> None:
         """Called when bytes arrive without completing a frame."""
         ...
 
@@ -52,7 +52,7 @@ class Dialer:
     def __init__(
         self,
         endpoint: Endpoint,
-        greeting: Callable[[], Hello],
+        make_hello: Callable[[], Hello],
         caller: Caller,
         *,
         random: Random,
@@ -65,7 +65,7 @@ class Dialer:
         via: TunnelUrl | None = None,
     ) -> None:
         self.endpoint = endpoint
-        self._greeting = greeting
+        self._make_hello = make_hello
         self._caller = caller
         self._random = random
         self._limits = limits
@@ -99,7 +99,7 @@ class Dialer:
                 # redial in a tight loop.
                 await (trio.sleep_forever() if was_reached else self._is_up.wait())
 
-    def hurry(self) -> None:
+    def skip_backoff(self) -> None:
         """Retry immediately if the last attempt could not reach the endpoint. Call this when the peer is known to be
         up.
         """
@@ -135,20 +135,20 @@ class Dialer:
         )
         self._failures += 1
         try:
-            await connection.run(self._converse)
+            await connection.run(self._run_connection)
         except ProtocolError as error:
             self._record(ConnectionRefused(remote, error.code, str(error)))
         except Exception as error:
             # Data from the other side must never crash this process (docs/protocol.md, "Promises").
             self._record(HandlerFailed(remote, error))
 
-    async def _converse(self, connection: Connection) -> None:
+    async def _run_connection(self, connection: Connection) -> None:
         reply = await self._hello(connection)
         began = trio.current_time()
         self._connection = connection
         self._caller.connected(connection, reply)
         try:
-            await connection.serve_frames(self._caller.received, self._readers, self._caller.heard)
+            await connection.serve_frames(self._caller.received, self._readers, self._caller.received_partial)
         finally:
             if trio.current_time() - began >= self._timing.settled_ms_min / 1000:
                 self._failures = 0
@@ -159,7 +159,7 @@ class Dialer:
         seconds = self._timing.handshake_timeout_ms / 1000
         try:
             with trio.fail_after(seconds):
-                return await shake_hands_as_client(connection, self._greeting())
+                return await shake_hands_as_client(connection, self._make_hello())
         except trio.TooSlowError:
             text = f"did not answer the hello within {seconds:g} s"
             raise ProtocolError(ErrorCode.DEADLINE_EXCEEDED, text) from None

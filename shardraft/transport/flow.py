@@ -178,12 +178,12 @@ class Reading:
         self,
         flow: Flow,
         take: Callable[[list[bytes]], None],
-        hear: Callable[[], None],
+        on_partial: Callable[[], None],
         on_end: Callable[[Exception | None], None],
     ) -> None:
         self._flow = flow
         self._take = take
-        self._hear = hear
+        self._on_partial = on_partial
         self._on_end = on_end
 
     def read(self) -> None:
@@ -195,7 +195,7 @@ class Reading:
             if frames:
                 self._take(frames)
             elif flow.bytes_received > bytes_before:
-                self._hear()
+                self._on_partial()
         except Exception as error:
             self._on_end(error)  # The error is raised in the connection's task, not in the main loop.
             return

@@ -58,12 +58,12 @@ class TlsAcceptor:
 
         Raises ``ProtocolError`` if it fails, or if TLS is required and missing.
         """
-        await connection.accept_tls(self._credentials, self.turn)
+        await connection.accept_tls(self._credentials, self.wait_for_slot)
         if connection.tls is None and not self._takes_plain:
             text = "this port requires TLS and got plain text: connect with --certificates or SHARDRAFT_CERTIFICATES"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
 
-    async def turn(self, first_bytes: bytes, is_half_done: bool = False) -> None:
+    async def wait_for_slot(self, first_bytes: bytes, is_half_done: bool = False) -> None:
         clients = self._half_done if is_half_done else self._clients
         line, called = self._hosts if HOST_PROTOCOL.encode() in first_bytes else clients, trio.Event()
         line[called] = None

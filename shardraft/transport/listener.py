@@ -56,11 +56,6 @@ class Listener:
         self._refusing = 0
 
     @property
-    def connections(self) -> int:
-        """The number of connections being served."""
-        return len(self._connections)
-
-    @property
     def plain_connections(self) -> int:
         """The number of connections that do not use TLS."""
         return sum(each.is_plain for each in self._connections.values())
@@ -74,7 +69,7 @@ class Listener:
         async with trio.open_nursery() as handlers:
             with self._accepting:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._keep_looking)
+                    nursery.start_soon(self._poll_forever)
                     if self._tls is not None:
                         nursery.start_soon(self._tls.run)
                         listeners = [
@@ -97,13 +92,13 @@ class Listener:
             await connection.aclose()
             return
         if len(self._connections) >= self._limits.connections_max:
-            await self._turn_away(connection)
+            await self._reject_over_limit(connection)
             return
         number = self._accepted
         self._accepted += 1
         self._connections[number] = connection
         try:
-            await connection.run(self._converse)
+            await connection.run(self._run_connection)
         except ProtocolError as error:
             self._record(ConnectionRefused(connection.remote, error.code, str(error)))
         except Exception as error:
@@ -123,7 +118,7 @@ class Listener:
             remote=remote_name(stream),
         )
 
-    async def _converse(self, connection: Connection) -> None:
+    async def _run_connection(self, connection: Connection) -> None:
         hello = await self._hello(connection)
         peer = None if connection.tls is None else connection.tls.peer
         if peer is not None and not peer.principal.host and (warning := peer.warning()):
@@ -135,7 +130,7 @@ class Listener:
             await self._handle(connection, hello)
         except ProtocolError as error:
             if connection in self._clients:
-                connection.send(_last_words(error))
+                connection.send(_final_frame(error))
             raise
         finally:
             self._clients.discard(connection)
@@ -150,7 +145,7 @@ class Listener:
             refuse(connection, error)
             raise error from None
 
-    async def _turn_away(self, connection: Connection) -> None:
+    async def _reject_over_limit(self, connection: Connection) -> None:
         limit = self._limits.connections_max
         error = ProtocolError(ErrorCode.OVERLOADED, f"this host has its limit of {limit} connections")
         self._record(ConnectionRefused(connection.remote, error.code, str(error)))
@@ -158,39 +153,39 @@ class Listener:
             await connection.aclose()
             return
 
-        async def say_so(connection: Connection) -> None:
+        async def send_refusal(connection: Connection) -> None:
             refuse(connection, error)
 
         self._refusing += 1
         try:
-            await connection.run(say_so)
+            await connection.run(send_refusal)
         finally:
             self._refusing -= 1
 
-    async def _keep_looking(self) -> NoReturn:
+    async def _poll_forever(self) -> NoReturn:
         """Check all connections periodically in one task, because a timeout per receive would cost more than the
         receive.
         """
         while True:
             await trio.sleep(self._timing.frame_timeout_ms / 1000 / 4)
             for connection in list(self._connections.values()):
-                self._look(connection)
+                self._check(connection)
 
-    def _look(self, connection: Connection) -> None:
+    def _check(self, connection: Connection) -> None:
         """Close the connection if a frame has timed out, the peer is gone or its certificate is outdated."""
         seconds = self._timing.frame_timeout_ms / 1000
         since = connection.incomplete_since
         if since is not None and since <= trio.current_time() - seconds:
             text = f"a frame was not complete within {seconds:g} s"
             fault = ProtocolError(ErrorCode.DEADLINE_EXCEEDED, text)
-            connection.fail(fault, _last_words(fault) if connection in self._clients else b"")
+            connection.fail(fault, _final_frame(fault) if connection in self._clients else b"")
         else:
             connection.end_if_cut_off()
             connection.end_if_outdated()
             connection.ping()
 
 
-def _last_words(fault: ProtocolError) -> bytes:
+def _final_frame(fault: ProtocolError) -> bytes:
     """Encode the error reply that a client receives before its connection is closed.
 
     Hosts and learners get no such reply. For them, the reason is only in this process's log.

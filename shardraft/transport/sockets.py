@@ -124,13 +124,13 @@ def is_cut_off(tcp: trio.socket.SocketType, unacknowledged_ms_max: int) -> bool:
 
     The kernel itself would keep retrying for about 15 minutes.
     """
-    told = tcp_info(tcp, _TCP_STATE.size)
-    return told is not None and is_given_up(told, unacknowledged_ms_max)
+    info = tcp_info(tcp, _TCP_STATE.size)
+    return info is not None and is_dead_connection(info, unacknowledged_ms_max)
 
 
-def is_given_up(told: bytes, unacknowledged_ms_max: int) -> bool:
+def is_dead_connection(info: bytes, unacknowledged_ms_max: int) -> bool:
     """Returns whether the kernel's ``tcp_info`` structure shows a dead connection (see ``is_cut_off``)."""
-    retransmissions, probes, silence_ms = _TCP_STATE.unpack_from(told)
+    retransmissions, probes, silence_ms = _TCP_STATE.unpack_from(info)
     tries: int = max(retransmissions, probes)
     return tries >= _TRIES_MIN and bool(silence_ms >= unacknowledged_ms_max)
 

@@ -36,7 +36,13 @@ _FLAGS: Final = _OPENS_SESSION | _ATOMIC | _CONDITIONS | _POSITIONS | _GROUPS | 
 _ENDS_GROUP: Final = 0x80
 """Set in the kind byte of a group's last operation. A separate column for groups would enlarge every batch."""
 _LAYOUT: Final = layout_of(load("client").Batch)
-assert [*_LAYOUT.places.items()] == [("conditions", 3), ("head", 0), ("keys", 1), ("positions", 4), ("values", 2)]
+assert [*_LAYOUT.pointer_indexes.items()] == [
+    ("conditions", 3),
+    ("head", 0),
+    ("keys", 1),
+    ("positions", 4),
+    ("values", 2),
+]
 
 
 class CapnpBatchCodec:
@@ -78,9 +84,9 @@ class CapnpBatchCodec:
             raise
         except MALFORMED:
             raise InvalidArgument("the batch is not a message of this protocol") from None
-        fault = _fault(batch)
-        if fault:
-            raise InvalidArgument(fault)
+        problem = _validation_error(batch)
+        if problem:
+            raise InvalidArgument(problem)
         return batch
 
 
@@ -137,7 +143,7 @@ def _unmark_groups(marked: bytes) -> tuple[bytes, Sequence[int]]:
     return bytes([kind & ~_ENDS_GROUP for kind in marked]), tuple(sizes)
 
 
-def _fault(batch: Batch) -> str | None:
+def _validation_error(batch: Batch) -> str | None:
     """Return the reason why the columns of ``batch`` are invalid, or None if they are valid."""
     operations = len(batch.kinds)
     if len(batch.keys) != operations or len(batch.values) != operations:

@@ -36,7 +36,7 @@ class Kind:
     column: str
 
     @property
-    def of_bytes(self) -> bool:
+    def bytes_only(self) -> bool:
         """Whether the kind's columns are all byte strings, and so can be encoded without the Cap'n Proto library."""
         raise NotImplementedError
 
@@ -70,9 +70,9 @@ class FrameForm:
         self.schema = getattr(load("peer"), name)
         self.layout = layout_of(self.schema)
 
-    def writer(self, size: int, of_bytes: bool) -> QuickWriter | LibraryWriter:
+    def writer(self, size: int, bytes_only: bool) -> QuickWriter | LibraryWriter:
         """Return a writer for a frame of about ``size`` bytes. The fast writer is used if ``bytes_only`` is set."""
-        return QuickWriter(self.layout) if of_bytes else LibraryWriter(self.schema.new_message(size // 8))
+        return QuickWriter(self.layout) if bytes_only else LibraryWriter(self.schema.new_message(size // 8))
 
 
 @attrs.frozen(slots=True)
@@ -99,7 +99,7 @@ class RecordKind(Kind):
     payloads: Payloads | None = None
 
     @property
-    def of_bytes(self) -> bool:
+    def bytes_only(self) -> bool:
         return True
 
     def payloads_of(self, message: Any) -> Sequence[bytes]:
@@ -139,15 +139,15 @@ class StructKind(Kind):
     size_of: Callable[[Any], int]
 
     @property
-    def of_bytes(self) -> bool:
+    def bytes_only(self) -> bool:
         return False
 
     def bytes_of(self, message: Any, payloads: Sequence[bytes]) -> int:
         return self.size_of(message)
 
     def write(self, frame: Any, messages: list[Any], payloads: list[bytes]) -> None:
-        for place, message in zip(frame.structs(self.column, len(messages)), messages, strict=True):
-            self.write_one(place, message)
+        for builder, message in zip(frame.structs(self.column, len(messages)), messages, strict=True):
+            self.write_one(builder, message)
 
     def read(self, frame: Any, count: int) -> Sequence[Any]:
         readers = frame.structs(self.column)
@@ -177,13 +177,13 @@ class _Column:
         self.payloads: list[bytes] = []
 
 
-class Filling:
+class FrameContents:
     """Collects the messages for one frame. Columns are written in the order in which their kinds first occurred."""
 
     def __init__(self) -> None:
         self.size_bytes = _FIXED_BYTES
         self.kinds: list[int] = []
-        self.of_bytes = True
+        self.bytes_only = True
         self._columns: dict[int, _Column] = {}
         self._last: _Column | None = None
         """The column of the previous message. It is cached because the next message usually has the same kind."""
@@ -202,7 +202,7 @@ class Filling:
         column = self._columns.get(kind.number)
         if column is None:
             column = self._columns[kind.number] = _Column(kind)
-            self.of_bytes = self.of_bytes and kind.of_bytes
+            self.bytes_only = self.bytes_only and kind.bytes_only
         return column
 
     def fill(self, frame: QuickWriter | LibraryWriter) -> bytes:
@@ -221,23 +221,23 @@ def encode_frames(
     A message above that size gets a frame of its own.
     """
     frames: list[bytes] = []
-    filling = Filling()
+    contents = FrameContents()
     for message in messages:
         kind = kinds[type(message)]
         payloads = kind.payloads_of(message)
         size_bytes = kind.bytes_of(message, payloads)
-        count = len(filling.kinds)
-        if count and (filling.size_bytes + size_bytes > frame_bytes_max or count == MESSAGES_MAX):
-            frames.append(_encode_frame(form, filling))
-            filling = Filling()
-        filling.add(kind, message, payloads, size_bytes)
-    if filling.kinds:
-        frames.append(_encode_frame(form, filling))
+        count = len(contents.kinds)
+        if count and (contents.size_bytes + size_bytes > frame_bytes_max or count == MESSAGES_MAX):
+            frames.append(_encode_frame(form, contents))
+            contents = FrameContents()
+        contents.add(kind, message, payloads, size_bytes)
+    if contents.kinds:
+        frames.append(_encode_frame(form, contents))
     return frames
 
 
-def _encode_frame(form: FrameForm, filling: Filling) -> bytes:
-    return filling.fill(form.writer(filling.size_bytes, filling.of_bytes))
+def _encode_frame(form: FrameForm, contents: FrameContents) -> bytes:
+    return contents.fill(form.writer(contents.size_bytes, contents.bytes_only))
 
 
 def read_frame(frame: Any, kinds: Mapping[int, Kind]) -> tuple[Any, ...]:

@@ -19,7 +19,7 @@ _COUNT: Final = struct.Struct("<I")
 _SINGLE_TABLE: Final = struct.Struct("<II")
 _COUNT_BYTES: Final = 4
 
-_FOREIGN: Final[tuple[tuple[bytes, str], ...]] = (
+_OTHER_PROTOCOLS: Final[tuple[tuple[bytes, str], ...]] = (
     (b"GET ", "an HTTP request"),
     (b"POST", "an HTTP request"),
     (b"PUT ", "an HTTP request"),
@@ -114,7 +114,7 @@ class FrameDecoder:
 
 
 def _describe(head: bytes, count: int) -> str:
-    for prefix, name in _FOREIGN:
+    for prefix, name in _OTHER_PROTOCOLS:
         if head.startswith(prefix):
             return f"this is {name}; a shardraft host speaks its own protocol here"
     return f"this is not a frame of this protocol: {count} segments"

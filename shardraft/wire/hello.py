@@ -134,7 +134,7 @@ def decode_hello(frame: bytes) -> Hello:
             incarnation=message.incarnation,
             boot_nonce=message.bootNonce,
             feature_level=message.featureLevel,
-            founding_id=_checked(message.foundingId),
+            founding_id=_valid_founding_id(message.foundingId),
             identity=_read_identity(message.identity),
             is_probe=message.isProbe,
         )
@@ -175,8 +175,8 @@ def decode_hello_reply(frame: bytes) -> HelloReply:
             incarnation=message.incarnation,
             boot_nonce=message.bootNonce,
             feature_level=message.featureLevel,
-            error=HelloRefused(_known(code), message.text) if code else None,
-            founding_id=_checked(message.foundingId),
+            error=HelloRefused(_error_code(code), message.text) if code else None,
+            founding_id=_valid_founding_id(message.foundingId),
             identity=_read_identity(message.identity),
         )
     except MALFORMED:
@@ -204,9 +204,9 @@ def _read_identity(reader: Any) -> PeerIdentity | None:
     if len(reader.founders) % _FOUNDER.size:
         raise ValueError("truncated list of founders")
     return PeerIdentity(
-        founding_id=_checked(reader.foundingId),
+        founding_id=_valid_founding_id(reader.foundingId),
         directory=Directory(reader.directory, reader.generation),
-        vote=Vote(reader.promised, reader.accepted, _checked(reader.proposal)),
+        vote=Vote(reader.promised, reader.accepted, _valid_founding_id(reader.proposal)),
         founders=tuple([(host, directory) for host, directory in _FOUNDER.iter_unpack(reader.founders)]),
         met_incarnation=reader.metIncarnation,
         met_directory=Directory(reader.metDirectory, reader.metGeneration),
@@ -215,13 +215,13 @@ def _read_identity(reader: Any) -> PeerIdentity | None:
     )
 
 
-def _checked(founding_id: bytes) -> bytes:
+def _valid_founding_id(founding_id: bytes) -> bytes:
     if founding_id not in (b"", UPGRADED) and not is_complete(founding_id):
         raise ValueError("invalid founding id")
     return founding_id
 
 
-def _known(code: int) -> ErrorCode:
+def _error_code(code: int) -> ErrorCode:
     try:
         return ErrorCode(code)
     except ValueError:

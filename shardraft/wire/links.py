@@ -23,13 +23,13 @@ from shardraft.learner.messages import (
 )
 from shardraft.wire.columns import Kind, Payloads, RecordKind, StructKind, read_entries
 from shardraft.wire.maps import read_shard_map, shard_map_bytes, write_shard_map
-from shardraft.wire.records import LINKED_KINDS, Rows
+from shardraft.wire.records import COMMON_KINDS, Rows
 
 _ATTACH: Final = struct.Struct("<IIQQQQ")
 _SHARD_INDEX: Final = struct.Struct("<IIQ")
 _COUNT: Final = struct.Struct("<I")
 _OUTCOMES: Final = {int(outcome): outcome for outcome in AttachOutcome}
-_PLACE_BYTES: Final = 64
+_STRUCT_BYTES: Final = 64
 
 
 def _write_child_hello(builder: Any, hello: ChildHello) -> None:
@@ -38,24 +38,24 @@ def _write_child_hello(builder: Any, hello: ChildHello) -> None:
     builder.level = hello.level
     builder.silenceMs = min(hello.silence_ms, 2**32 - 1)
     builder.isGuest = hello.is_guest
-    places = builder.init("descendants", len(hello.descendants))
-    for place, descendant in zip(places, hello.descendants, strict=True):
-        place.host = descendant.host
-        place.endpoint = descendant.endpoint
-        place.tier = descendant.tier
-        place.parent = descendant.parent
+    items = builder.init("descendants", len(hello.descendants))
+    for item, descendant in zip(items, hello.descendants, strict=True):
+        item.host = descendant.host
+        item.endpoint = descendant.endpoint
+        item.tier = descendant.tier
+        item.parent = descendant.parent
 
 
 def _read_child_hello(reader: Any) -> ChildHello:
     descendants = tuple(
-        DescendantAddress(place.host, place.endpoint, place.tier, place.parent) for place in reader.descendants
+        DescendantAddress(item.host, item.endpoint, item.tier, item.parent) for item in reader.descendants
     )
     return ChildHello(reader.child, reader.endpoint, descendants, reader.level, reader.silenceMs, reader.isGuest)
 
 
 def _child_hello_bytes(hello: ChildHello) -> int:
-    endpoints = len(hello.endpoint) + sum(len(place.endpoint) for place in hello.descendants)
-    return _PLACE_BYTES * (2 + len(hello.descendants)) + 4 * endpoints
+    endpoints = len(hello.endpoint) + sum(len(item.endpoint) for item in hello.descendants)
+    return _STRUCT_BYTES * (2 + len(hello.descendants)) + 4 * endpoints
 
 
 def _write_parent_hello(builder: Any, hello: ParentHello) -> None:
@@ -75,14 +75,14 @@ def _read_parent_hello(reader: Any) -> ParentHello:
 
 
 def _parent_hello_bytes(hello: ParentHello) -> int:
-    size = _PLACE_BYTES + 8 * len(hello.path) + _endpoints_bytes(hello.ancestors)
+    size = _STRUCT_BYTES + 8 * len(hello.path) + _endpoints_bytes(hello.ancestors)
     if hello.shard_map is not None:
         size += shard_map_bytes(hello.shard_map)
     return size
 
 
 def _endpoints_bytes(endpoints: tuple[str, ...]) -> int:
-    return sum([_PLACE_BYTES + 4 * len(endpoint) for endpoint in endpoints])
+    return sum([_STRUCT_BYTES + 4 * len(endpoint) for endpoint in endpoints])
 
 
 def _write_referral(builder: Any, referral: Referral) -> None:
@@ -96,7 +96,7 @@ def _read_referral(reader: Any) -> Referral:
 
 
 def _referral_bytes(referral: Referral) -> int:
-    return _PLACE_BYTES + _endpoints_bytes(referral.endpoints)
+    return _STRUCT_BYTES + _endpoints_bytes(referral.endpoints)
 
 
 def _pack_detach(message: Detach) -> bytes:
@@ -134,7 +134,7 @@ def _pack_feed_entries(message: FeedEntries) -> bytes:
     return _SHARD_INDEX.pack(message.shard, len(message.entries), message.commit_index)
 
 
-def _entries_of(rows: Rows) -> int:
+def _entry_count(rows: Rows) -> int:
     return sum([row[1] for row in rows])
 
 
@@ -182,7 +182,7 @@ LINK_KINDS: Final[dict[type, Kind]] = {
         _SHARD_INDEX,
         _pack_feed_entries,
         _unpack_feed_entries,
-        Payloads("entries", lambda message: [entry.encoded for entry in message.entries], _entries_of),
+        Payloads("entries", lambda message: [entry.encoded for entry in message.entries], _entry_count),
     ),
     FeedAck: RecordKind(25, "feedAcks", _SHARD_INDEX, _pack_feed_ack, _unpack_feed_acks),
     FeedHeartbeat: RecordKind(
@@ -190,6 +190,6 @@ LINK_KINDS: Final[dict[type, Kind]] = {
     ),
     Detach: RecordKind(30, "detaches", _COUNT, _pack_detach, _unpack_detaches),
     Referral: StructKind(31, "referrals", _write_referral, _read_referral, _referral_bytes),
-    **LINKED_KINDS,
+    **COMMON_KINDS,
 }
 """The kinds of messages between a parent and a child of the read tree, by message class."""

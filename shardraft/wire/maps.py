@@ -28,15 +28,15 @@ def write_shard_map(builder: Any, shard_map: ShardMap) -> None:
     builder.epoch = shard_map.epoch
     builder.partitioning = int(shard_map.partitioning)
     builder.slots = shard_map.slots
-    for place, host in zip(builder.init("hosts", len(shard_map.hosts)), shard_map.hosts, strict=True):
-        place.host = host.host
-        place.endpoint = host.endpoint
-    for place, shard in zip(builder.init("shards", len(shard_map.shards)), shard_map.shards, strict=True):
-        place.shard = shard.shard
-        place.start = shard.key_range.start
-        place.end = shard.key_range.end
-        write_membership(place.init("membership"), shard.membership)
-        place.membershipIndex = shard.membership_index
+    for item, host in zip(builder.init("hosts", len(shard_map.hosts)), shard_map.hosts, strict=True):
+        item.host = host.host
+        item.endpoint = host.endpoint
+    for item, shard in zip(builder.init("shards", len(shard_map.shards)), shard_map.shards, strict=True):
+        item.shard = shard.shard
+        item.start = shard.key_range.start
+        item.end = shard.key_range.end
+        write_membership(item.init("membership"), shard.membership)
+        item.membershipIndex = shard.membership_index
     _write_marks(builder, "marks", [mark for mark in shard_map.marks if mark.kind <= MarkKind.PLANNER_OFF])
     _write_marks(builder, "laterMarks", [mark for mark in shard_map.marks if mark.kind > MarkKind.PLANNER_OFF])
     if shard_map.splits:
@@ -45,8 +45,8 @@ def write_shard_map(builder: Any, shard_map: ShardMap) -> None:
 
 def _write_marks(builder: Any, field: str, marks: list[Mark]) -> None:
     if marks:
-        for place, mark in zip(builder.init(field, len(marks)), marks, strict=True):
-            place.kind, place.host, place.version, place.value = int(mark.kind), mark.host, mark.version, mark.value
+        for item, mark in zip(builder.init(field, len(marks)), marks, strict=True):
+            item.kind, item.host, item.version, item.value = int(mark.kind), mark.host, mark.version, mark.value
 
 
 def read_shard_map(reader: Any) -> ShardMap:
@@ -56,12 +56,10 @@ def read_shard_map(reader: Any) -> ShardMap:
         reader.epoch,
         Partitioning(reader.partitioning.raw),
         reader.slots,
-        tuple(HostAddress(place.host, place.endpoint) for place in reader.hosts),
+        tuple(HostAddress(item.host, item.endpoint) for item in reader.hosts),
         tuple(
-            Shard(
-                place.shard, KeyRange(place.start, place.end), read_membership(place.membership), place.membershipIndex
-            )
-            for place in reader.shards
+            Shard(item.shard, KeyRange(item.start, item.end), read_membership(item.membership), item.membershipIndex)
+            for item in reader.shards
         ),
         _read_marks(reader),
         decode_splits(reader.splits),
@@ -76,9 +74,9 @@ def _read_marks(reader: Any) -> tuple[Mark, ...]:
 
 def write_membership(builder: Any, membership: Membership) -> None:
     """Write ``membership`` into the builder of a ``Membership`` struct."""
-    for place, member in zip(builder.init("members", len(membership.members)), membership.members, strict=True):
-        place.replica = member.replica
-        place.host = member.host
+    for item, member in zip(builder.init("members", len(membership.members)), membership.members, strict=True):
+        item.replica = member.replica
+        item.host = member.host
     builder.voters = membership.voters
     builder.votersOutgoing = membership.voters_outgoing
     builder.staging = membership.staging
@@ -88,7 +86,7 @@ def write_membership(builder: Any, membership: Membership) -> None:
 def read_membership(reader: Any) -> Membership:
     """Decode a ``Membership`` struct."""
     return Membership(
-        tuple(Member(place.replica, place.host) for place in reader.members),
+        tuple(Member(item.replica, item.host) for item in reader.members),
         tuple(reader.voters),
         tuple(reader.votersOutgoing),
         tuple(reader.staging),

@@ -25,7 +25,7 @@ LINK_FRAME_BYTES_WANTED: Final = 256 << 10
 It is small because these links may be slow, and no message of a frame can be processed until all of it has arrived.
 """
 
-SIGN_OF_LIFE: Final = bytes((0, 0, 0, 0, 1, 0, 0, 0)) + bytes(8)
+KEEPALIVE_FRAME: Final = bytes((0, 0, 0, 0, 1, 0, 0, 0)) + bytes(8)
 """An empty ``PeerFrame`` or ``LinkFrame``, which shows that its sender is alive. Every version accepts it."""
 
 _PEER_FORM: Final = FrameForm("PeerFrame")

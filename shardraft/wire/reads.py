@@ -76,10 +76,10 @@ def decode_read_request(message: bytes) -> ReadRequest | None:
     """Decode a framed read request. Returns None for another request, or for a layout that requires the library."""
     if len(message) < 8 + 8 * _REQUEST_WORDS:
         return None
-    more, words, zero, root, request_id, shard, timeout_ms, epoch, which, near, read, mode, age, index, place, kind = (
+    more, words, zero, root, request_id, shard, timeout_ms, epoch, which, near, read, mode, age, index, offset, kind = (
         _REQUEST.unpack_from(message)
     )
-    if which != _READ or (more, zero, root, near, read, place) != (0, 0, _REQUEST_ROOT, 0, _REQUEST_READ, 1):
+    if which != _READ or (more, zero, root, near, read, offset) != (0, 0, _REQUEST_ROOT, 0, _REQUEST_READ, 1):
         return None
     consistency = _CONSISTENCIES.get(mode & ~_WANTS_TTLS)
     if len(message) != 8 + 8 * words or consistency is None:
@@ -124,10 +124,10 @@ def decode_read_reply(message: bytes) -> ReadReply | None:
     """Decode a framed read reply. Returns None for another reply, or for a layout that requires the library."""
     if len(message) < 8 + 8 * _REPLY_WORDS:
         return None
-    more, words, zero, root, request_id, which, near, read, applied, age, tier, place, kind, far, column = (
+    more, words, zero, root, request_id, which, near, read, applied, age, tier, offset, kind, far, column = (
         _REPLY.unpack_from(message)
     )
-    if which != _READ or (more, zero, root, near, read, place) != (0, 0, _REPLY_ROOT, 0, _REPLY_READ, 5):
+    if which != _READ or (more, zero, root, near, read, offset) != (0, 0, _REPLY_ROOT, 0, _REPLY_READ, 5):
         return None
     count = kind >> 3
     numbers = count if column >> 6 == count else 2 * count

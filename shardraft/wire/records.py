@@ -45,13 +45,13 @@ _ONE: Final = struct.Struct("<IIIIQQ")
 _TWO: Final = struct.Struct("<IIIIQQQ")
 _THREE: Final = struct.Struct("<IIIIQQQQ")
 _CHUNK: Final = struct.Struct("<IIIIQQQQII")
-_ORDERED_CHUNK: Final = struct.Struct("<IIIIQQQQIIQ")
-_ORDER: Final = struct.Struct("<IIIIQQQII")
+_DELEGATED_CHUNK: Final = struct.Struct("<IIIIQQQQIIQ")
+_DELEGATION: Final = struct.Struct("<IIIIQQQII")
 
 # The records of host-level rounds begin with number | version. Their lists are sent as payloads.
 _ROUND: Final = struct.Struct("<QQQ")
 _ROUND_REPLY: Final = struct.Struct("<QQ")
-_PLACE: Final = struct.Struct("<IIIIQ")
+_QUIESCENT_GROUP: Final = struct.Struct("<IIIIQ")
 _LEVELS: Final = struct.Struct("<IIII")
 _ASK: Final = struct.Struct("<IIQQ")
 _PROOF: Final = struct.Struct("<IIQQQ")
@@ -101,7 +101,7 @@ def _pack_append(message: AppendEntries) -> bytes:
     )
 
 
-def _entries_of(rows: Rows) -> int:
+def _entry_count(rows: Rows) -> int:
     return sum([row[3] for row in rows])
 
 
@@ -213,11 +213,11 @@ def _unpack_chunk_replies(rows: Rows, _: list[bytes]) -> Sequence[SnapshotChunkR
     ]
 
 
-def _pack_ordered_chunk(message: DelegatedChunk) -> bytes:
-    return _pack_snapshot_chunk(message) + message.order.to_bytes(8, "little")
+def _pack_delegated_chunk(message: DelegatedChunk) -> bytes:
+    return _pack_snapshot_chunk(message) + message.delegation_id.to_bytes(8, "little")
 
 
-def _unpack_ordered_chunks(rows: Rows, chunks: list[bytes]) -> Sequence[DelegatedChunk]:
+def _unpack_delegated_chunks(rows: Rows, chunks: list[bytes]) -> Sequence[DelegatedChunk]:
     return [
         DelegatedChunk(
             shard, term, sender, target, snapshot_id, index, index_term, number, count, checksum, data, order
@@ -230,7 +230,9 @@ def _unpack_ordered_chunks(rows: Rows, chunks: list[bytes]) -> Sequence[Delegate
 
 def _pack_delegation(message: SnapshotDelegation) -> bytes:
     m = message
-    return _ORDER.pack(m.shard, m.from_replica, m.to_replica, 0, m.term, m.order, m.index_min, m.source, m.target)
+    return _DELEGATION.pack(
+        m.shard, m.from_replica, m.to_replica, 0, m.term, m.delegation_id, m.index_min, m.source, m.target
+    )
 
 
 def _unpack_delegations(rows: Rows, _: list[bytes]) -> Sequence[SnapshotDelegation]:
@@ -242,7 +244,7 @@ def _unpack_delegations(rows: Rows, _: list[bytes]) -> Sequence[SnapshotDelegati
 
 def _pack_delegation_reply(message: SnapshotDelegationReply) -> bytes:
     m = message
-    return _TWO.pack(m.shard, m.from_replica, m.to_replica, m.outcome, m.term, m.order, m.index)
+    return _TWO.pack(m.shard, m.from_replica, m.to_replica, m.outcome, m.term, m.delegation_id, m.index)
 
 
 def _unpack_delegation_replies(rows: Rows, _: list[bytes]) -> Sequence[SnapshotDelegationReply]:
@@ -277,24 +279,27 @@ def _pack_round(message: Round) -> bytes:
 
 
 def _lists_of_round(message: Round) -> Sequence[bytes]:
-    places = [_PLACE.pack(p.shard, p.from_replica, p.to_replica, 0, p.term) for p in message.groups]
-    return b"".join(places), _pack_shards(message.removed)
+    groups = [_QUIESCENT_GROUP.pack(p.shard, p.from_replica, p.to_replica, 0, p.term) for p in message.groups]
+    return b"".join(groups), _pack_shards(message.removed)
 
 
 def _unpack_rounds(rows: Rows, lists: list[bytes]) -> Sequence[Round]:
     return [
-        Round(number, version, since, _read_places(places), _read_shards(removed))
-        for (number, version, since), places, removed in zip(rows, lists[::2], lists[1::2], strict=True)
+        Round(number, version, since, _read_groups(groups), _read_shards(removed))
+        for (number, version, since), groups, removed in zip(rows, lists[::2], lists[1::2], strict=True)
     ]
 
 
-def _lists_of_rounds(rows: Rows) -> int:
+def _round_list_count(rows: Rows) -> int:
     return 2 * len(rows)
 
 
-def _read_places(column: bytes) -> tuple[QuiescentGroup, ...]:
+def _read_groups(column: bytes) -> tuple[QuiescentGroup, ...]:
     return tuple(
-        [QuiescentGroup(shard, term, sender, target) for shard, sender, target, _, term in _PLACE.iter_unpack(column)]
+        [
+            QuiescentGroup(shard, term, sender, target)
+            for shard, sender, target, _, term in _QUIESCENT_GROUP.iter_unpack(column)
+        ]
     )
 
 
@@ -352,15 +357,15 @@ def _read_shards(column: bytes) -> tuple[int, ...]:
     return struct.unpack(f"<{len(column) >> 2}I", column)
 
 
-_ENTRIES: Final = Payloads("entries", lambda message: [entry.encoded for entry in message.entries], _entries_of)
+_ENTRIES: Final = Payloads("entries", lambda message: [entry.encoded for entry in message.entries], _entry_count)
 _OUTCOMES: Final = {int(outcome): outcome for outcome in SnapshotDelegationOutcome}
 _CHUNKS: Final = Payloads("chunks", lambda message: (message.data,))
-_ORDERED_CHUNKS: Final = Payloads("orderedData", lambda message: (message.data,))
+_DELEGATED_CHUNKS: Final = Payloads("orderedData", lambda message: (message.data,))
 _TRANSACTION_DATA: Final = Payloads("transactionData", lambda message: (message.payload,))
-_ROUND_LISTS: Final = Payloads("roundLists", _lists_of_round, _lists_of_rounds)
+_ROUND_LISTS: Final = Payloads("roundLists", _lists_of_round, _round_list_count)
 _EXCEPTED: Final = Payloads("excepted", lambda message: (_pack_shards(message.excepted),))
 
-LINKED_KINDS: Final[dict[type, Kind]] = {
+COMMON_KINDS: Final[dict[type, Kind]] = {
     SnapshotChunk: RecordKind(10, "copyChunks", _CHUNK, _pack_snapshot_chunk, _unpack_snapshot_chunks, _CHUNKS),
     SnapshotChunkReply: RecordKind(11, "copyReplies", _TWO, _pack_chunk_reply, _unpack_chunk_replies),
     LevelNotice: RecordKind(27, "levelNotices", _LEVELS, _pack_level_notice, _unpack_level_notices),
@@ -387,16 +392,16 @@ PEER_KINDS: Final[dict[type, Kind]] = {
     TimeoutNow: RecordKind(9, "timeoutNows", _PLAIN, _pack_timeout_now, _unpack_timeout_nows),
     Round: RecordKind(12, "rounds", _ROUND, _pack_round, _unpack_rounds, _ROUND_LISTS),
     RoundReply: RecordKind(13, "roundReplies", _ROUND_REPLY, _pack_round_reply, _unpack_round_replies, _EXCEPTED),
-    **LINKED_KINDS,
+    **COMMON_KINDS,
     CommitAdvance: RecordKind(14, "commitAdvances", _ONE, _pack_commit_advance, _unpack_commit_advances),
     HashCheck: RecordKind(15, "hashChecks", _TWO, _pack_hash_check, _unpack_hash_checks),
     RemovalNotice: RecordKind(16, "removalNotices", _PLAIN, _pack_removal_notice, _unpack_removal_notices),
-    SnapshotDelegation: RecordKind(17, "copyOrders", _ORDER, _pack_delegation, _unpack_delegations),
+    SnapshotDelegation: RecordKind(17, "copyOrders", _DELEGATION, _pack_delegation, _unpack_delegations),
     SnapshotDelegationReply: RecordKind(
         18, "copyOrderReplies", _TWO, _pack_delegation_reply, _unpack_delegation_replies
     ),
     DelegatedChunk: RecordKind(
-        19, "orderedChunks", _ORDERED_CHUNK, _pack_ordered_chunk, _unpack_ordered_chunks, _ORDERED_CHUNKS
+        19, "orderedChunks", _DELEGATED_CHUNK, _pack_delegated_chunk, _unpack_delegated_chunks, _DELEGATED_CHUNKS
     ),
     TransactionMessage: RecordKind(
         32, "transactions", _TRANSACTION, _pack_transaction, _unpack_transactions, _TRANSACTION_DATA

@@ -178,33 +178,33 @@ def _age(age_us: int) -> int | None:
 
 
 def _encode_map(reply: MapReply) -> bytes:
-    places = sum(48 + 4 * len(learner.endpoint) for learner in reply.learners)
-    message = _begin(reply.request_id, (shard_map_bytes(reply.shard_map) + places) // 8)
+    address_bytes = sum(48 + 4 * len(learner.endpoint) for learner in reply.learners)
+    message = _begin(reply.request_id, (shard_map_bytes(reply.shard_map) + address_bytes) // 8)
     map_reply = message.init("map")
     map_reply.valueBytesMax = reply.value_bytes_max
     map_reply.featureLevel = reply.feature_level
     write_shard_map(map_reply.init("shardMap"), reply.shard_map)
-    for place, learner in zip(map_reply.init("learners", len(reply.learners)), reply.learners, strict=True):
-        place.host = learner.host
-        place.endpoint = learner.endpoint
-        place.tier = learner.tier
-        place.parent = learner.parent
+    for item, learner in zip(map_reply.init("learners", len(reply.learners)), reply.learners, strict=True):
+        item.host = learner.host
+        item.endpoint = learner.endpoint
+        item.tier = learner.tier
+        item.parent = learner.parent
     return _framed(message)
 
 
 def _decode_map(request_id: int, reader: Any) -> ClientReply:
-    learners = tuple(LearnerAddress(place.host, place.endpoint, place.tier, place.parent) for place in reader.learners)
+    learners = tuple(LearnerAddress(item.host, item.endpoint, item.tier, item.parent) for item in reader.learners)
     return MapReply(request_id, read_shard_map(reader.shardMap), learners, reader.valueBytesMax, reader.featureLevel)
 
 
 def _encode_status(reply: StatusReply) -> bytes:
-    places = sum(48 + 4 * len(child.endpoint) for child in reply.children)
+    address_bytes = sum(48 + 4 * len(child.endpoint) for child in reply.children)
     members = sum(32 * len(shard.membership.members) + 32 * len(shard.followers) for shard in reply.shards)
     members += 4 * (len(reply.level.awaited) + len(reply.former_learners))
     texts = [reply.version, reply.room.reason, *[name for name, _ in reply.counters]]
     texts += [reply.build, reply.domain, reply.readiness.code, reply.readiness.reason, reply.readiness.conflict]
     texts += [shard.role + shard.following for shard in reply.shards]
-    size = places + members + sum([32 + 4 * len(text) for text in texts])
+    size = address_bytes + members + sum([32 + 4 * len(text) for text in texts])
     message = _begin(reply.request_id, 16 + 40 * len(reply.shards) + size // 8)
     status = message.init("status")
     status.host = reply.host
@@ -212,23 +212,23 @@ def _encode_status(reply: StatusReply) -> bytes:
     status.tier = reply.tier
     status.parent = reply.parent
     status.uptimeMs = reply.uptime_ms
-    for place, shard in zip(status.init("shards", len(reply.shards)), reply.shards, strict=True):
-        _write_shard_status(place, shard)
-    for place, child in zip(status.init("children", len(reply.children)), reply.children, strict=True):
-        place.host = child.host
-        place.endpoint = child.endpoint
-        place.tier = child.tier
-        place.lagEntries = child.lag_entries
-        place.connected = child.connected
+    for item, shard in zip(status.init("shards", len(reply.shards)), reply.shards, strict=True):
+        _write_shard_status(item, shard)
+    for item, child in zip(status.init("children", len(reply.children)), reply.children, strict=True):
+        item.host = child.host
+        item.endpoint = child.endpoint
+        item.tier = child.tier
+        item.lagEntries = child.lag_entries
+        item.connected = child.connected
     level = status.init("level")
     level.known, level.raised, level.inUse = reply.level.known, reply.level.raised, reply.level.in_use
     level.hold = reply.level.hold
     level.awaited = reply.level.awaited
-    room = status.init("room")
+    disk = status.init("room")
     if reply.room.free_bytes is not None:
-        room.freeBytes = reply.room.free_bytes
-    room.refused = int(reply.room.refused)
-    room.reason = reply.room.reason
+        disk.freeBytes = reply.room.free_bytes
+    disk.refused = int(reply.room.refused)
+    disk.reason = reply.room.reason
     status.build, status.domain = reply.build, reply.domain
     readiness = status.init("readiness")
     readiness.isKnown, readiness.isReady = reply.readiness.ready is not None, bool(reply.readiness.ready)
@@ -238,8 +238,8 @@ def _encode_status(reply: StatusReply) -> bytes:
     if reply.former_learners:
         status.formerLearners = reply.former_learners
     if reply.counters:
-        for place, (name, value) in zip(status.init("counters", len(reply.counters)), reply.counters, strict=True):
-            place.name, place.value = name, value
+        for item, (name, value) in zip(status.init("counters", len(reply.counters)), reply.counters, strict=True):
+            item.name, item.value = name, value
     return _framed(message)
 
 
@@ -266,13 +266,13 @@ def _write_shard_status(builder: Any, status: ShardStatus) -> None:
     builder.sizeBytes = -1 if status.size_bytes is None else status.size_bytes
     builder.operations = -1 if status.operations is None else status.operations
     if stuck := status.stuck_transactions:
-        for place, each in zip(builder.init("stuckTransactions", len(stuck)), stuck, strict=True):
-            place.waitingFor, place.count, place.ageMs = each.waiting_for, each.count, each.age_ms
-    for place, follower in zip(builder.init("followers", len(status.followers)), status.followers, strict=True):
-        place.replica = follower.replica
-        place.matchIndex = follower.match_index
-        place.silentMs = follower.silent_ms
-        place.copying = follower.copying
+        for item, each in zip(builder.init("stuckTransactions", len(stuck)), stuck, strict=True):
+            item.waitingFor, item.count, item.ageMs = each.waiting_for, each.count, each.age_ms
+    for item, follower in zip(builder.init("followers", len(status.followers)), status.followers, strict=True):
+        item.replica = follower.replica
+        item.matchIndex = follower.match_index
+        item.silentMs = follower.silent_ms
+        item.copying = follower.copying
 
 
 def _decode_status(request_id: int, reader: Any) -> ClientReply:
@@ -283,14 +283,14 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
         reader.tier,
         reader.parent,
         reader.uptimeMs,
-        tuple(_read_shard_status(place) for place in reader.shards),
+        tuple(_read_shard_status(item) for item in reader.shards),
         tuple(
-            ChildStatus(place.host, place.endpoint, place.tier, place.lagEntries, place.connected)
-            for place in reader.children
+            ChildStatus(item.host, item.endpoint, item.tier, item.lagEntries, item.connected)
+            for item in reader.children
         ),
         _read_level_status(reader.level),
         _read_disk_status(reader.room),
-        tuple((place.name, place.value) for place in reader.counters),
+        tuple((item.name, item.value) for item in reader.counters),
         reader.build,
         _read_readiness(reader.readiness),
         reader.domain,
@@ -334,10 +334,10 @@ def _read_shard_status(reader: Any) -> ShardStatus:
         size_bytes=None if reader.sizeBytes < 0 else reader.sizeBytes,
         operations=None if reader.operations < 0 else reader.operations,
         stuck_transactions=tuple(
-            StuckTransactions(place.waitingFor, place.count, place.ageMs) for place in reader.stuckTransactions
+            StuckTransactions(item.waitingFor, item.count, item.ageMs) for item in reader.stuckTransactions
         ),
         followers=tuple(
-            FollowerStatus(place.replica, place.matchIndex, place.silentMs, place.copying) for place in reader.followers
+            FollowerStatus(item.replica, item.matchIndex, item.silentMs, item.copying) for item in reader.followers
         ),
     )
 

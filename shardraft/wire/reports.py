@@ -17,7 +17,7 @@ from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes
 from shardraft.wire.schema import load
 
 
-def encode_tell_map(request: PushMapRequest) -> bytes:
+def encode_push_map(request: PushMapRequest) -> bytes:
     """Encode ``request`` as one framed, single-segment message."""
     message = load("client").Request.new_message(24 + shard_map_bytes(request.shard_map) // 8)
     write_shard_map(message.init("tellMap"), request.shard_map)
@@ -26,7 +26,7 @@ def encode_tell_map(request: PushMapRequest) -> bytes:
     return framed
 
 
-def decode_tell_map(request_id: int, message: Any) -> PushMapRequest:
+def decode_push_map(request_id: int, message: Any) -> PushMapRequest:
     return PushMapRequest(request_id, read_shard_map(message.tellMap))
 
 
@@ -38,17 +38,17 @@ def encode_report(reply: HostReport) -> bytes:
     words += len(intent) // 8 + sum([_split_words(each) for each in reply.replicas])
     message = load("client").Reply.new_message(80 + words)
     message.requestId = reply.request_id
-    survey = message.init("survey")
-    survey.host, survey.uptimeMs, survey.domain = reply.host, reply.uptime_ms, reply.domain
-    survey.diskBytes, survey.freeBytes, survey.manualMs = reply.disk_bytes, reply.free_bytes, reply.manual_ms
-    survey.intent, survey.level = intent, reply.level
-    write_shard_map(survey.init("shardMap"), reply.shard_map)
-    _write_config(survey.init("config"), reply.config)
-    for builder, report in zip(survey.init("replicas", len(reply.replicas)), reply.replicas, strict=True):
+    body = message.init("survey")
+    body.host, body.uptimeMs, body.domain = reply.host, reply.uptime_ms, reply.domain
+    body.diskBytes, body.freeBytes, body.manualMs = reply.disk_bytes, reply.free_bytes, reply.manual_ms
+    body.intent, body.level = intent, reply.level
+    write_shard_map(body.init("shardMap"), reply.shard_map)
+    _write_config(body.init("config"), reply.config)
+    for builder, report in zip(body.init("replicas", len(reply.replicas)), reply.replicas, strict=True):
         _write_report(builder, report)
-    _write_hearings(survey.init("heard", len(reply.heard)), reply.heard)
-    for builder, setback in zip(survey.init("setbacks", len(reply.setbacks)), reply.setbacks, strict=True):
-        builder.host, builder.times, builder.agoMs = setback.host, setback.times, setback.ago_ms
+    _write_contacts(body.init("heard", len(reply.heard)), reply.heard)
+    for builder, failed_move in zip(body.init("setbacks", len(reply.setbacks)), reply.setbacks, strict=True):
+        builder.host, builder.times, builder.agoMs = failed_move.host, failed_move.times, failed_move.ago_ms
     framed: bytes = message.to_bytes()
     return framed
 
@@ -70,7 +70,7 @@ def decode_report(request_id: int, reader: Any) -> HostReport:
         read_shard_map(reader.shardMap),
         _read_config(reader.config),
         tuple([_read_report(each) for each in reader.replicas]),
-        _read_hearings(reader.heard),
+        _read_contacts(reader.heard),
         tuple([FailedMove(each.host, max(1, each.times), each.agoMs) for each in reader.setbacks]),
         decode_splits(reader.intent),
         reader.level,
@@ -127,7 +127,7 @@ def _write_report(builder: Any, report: ReplicaReport) -> None:
     builder.togetherMs, builder.retryMs = report.together_ms, report.retry_ms
     if report.operations_per_second is not None:
         builder.operationsPerSecond = report.operations_per_second
-    _write_hearings(builder.init("followers", len(report.followers)), report.followers)
+    _write_contacts(builder.init("followers", len(report.followers)), report.followers)
 
 
 def _read_report(reader: Any) -> ReplicaReport:
@@ -145,7 +145,7 @@ def _read_report(reader: Any) -> ReplicaReport:
         reader.chunks,
         reader.sendsCopy,
         reader.heir,
-        _read_hearings(reader.followers),
+        _read_contacts(reader.followers),
         reader.lastReplica,
         reader.epoch,
         reader.end,
@@ -160,10 +160,10 @@ def _read_report(reader: Any) -> ReplicaReport:
     )
 
 
-def _write_hearings(builders: Any, hearings: tuple[LastContact, ...]) -> None:
-    for builder, hearing in zip(builders, hearings, strict=True):
-        builder.host, builder.silentMs, builder.matchIndex = hearing.host, hearing.silent_ms, hearing.match_index
+def _write_contacts(builders: Any, contacts: tuple[LastContact, ...]) -> None:
+    for builder, contact in zip(builders, contacts, strict=True):
+        builder.host, builder.silentMs, builder.matchIndex = contact.host, contact.silent_ms, contact.match_index
 
 
-def _read_hearings(readers: Any) -> tuple[LastContact, ...]:
+def _read_contacts(readers: Any) -> tuple[LastContact, ...]:
     return tuple([LastContact(each.host, each.silentMs, each.matchIndex) for each in readers])

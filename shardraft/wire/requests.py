@@ -19,7 +19,7 @@ from shardraft.wire.changes import decode_changes_request, encode_changes_reques
 from shardraft.wire.flat import FlatCodecs
 from shardraft.wire.reads import decode_read_request, encode_read_request
 from shardraft.wire.recovery import decode_recovery_request, encode_recovery_request
-from shardraft.wire.reports import decode_tell_map, encode_tell_map
+from shardraft.wire.reports import decode_push_map, encode_push_map
 from shardraft.wire.schema import MALFORMED, data_list, load, open_message
 from shardraft.wire.writes import decode_write_request, pieces_of_write_request
 
@@ -162,7 +162,7 @@ _ENCODERS: Final[dict[str, Callable[[Any], bytes]]] = {
     "scan": _encode_scan,
     "changes": encode_changes_request,
     "rescue": encode_recovery_request,
-    "tellMap": encode_tell_map,
+    "tellMap": encode_push_map,
 }
 _DECODERS: Final[dict[str, Callable[[int, Any], ClientRequest]]] = {
     "write": _decode_write,
@@ -170,6 +170,6 @@ _DECODERS: Final[dict[str, Callable[[int, Any], ClientRequest]]] = {
     "scan": _decode_scan,
     "changes": decode_changes_request,
     "rescue": decode_recovery_request,
-    "tellMap": decode_tell_map,
+    "tellMap": decode_push_map,
 }
 _FLAT: Final = FlatCodecs("Request", {k.name: k.request for k in REQUEST_KINDS.values() if k.name not in _DECODERS})

@@ -45,7 +45,7 @@ _ENVELOPE: Final = struct.Struct("<IBBH")
 _CHECKSUM: Final = struct.Struct("<I")
 _UNCHECKED: Final = struct.Struct("<BBH")
 _HARD_STATE_BODY: Final = struct.Struct("<BBHQQII")
-_HARD_STATE_WHOLE: Final = struct.Struct("<IBBHQQII")
+_HARD_STATE_RECORD: Final = struct.Struct("<IBBHQQII")
 _SESSION: Final = struct.Struct("<16sQQI")
 _RESULT: Final = struct.Struct("<QQHHHH")
 
@@ -64,9 +64,9 @@ class _Columns:
 
 def decode_hard_state(stored: bytes) -> HardState:
     _check_envelope(stored, _HARD_STATE)
-    if len(stored) != _HARD_STATE_WHOLE.size:
+    if len(stored) != _HARD_STATE_RECORD.size:
         raise _damaged(_HARD_STATE)
-    _, _, _, _, current_term, commit_index, voted_for, _ = _HARD_STATE_WHOLE.unpack(stored)
+    _, _, _, _, current_term, commit_index, voted_for, _ = _HARD_STATE_RECORD.unpack(stored)
     return HardState(current_term, voted_for, commit_index)
 
 
@@ -102,7 +102,7 @@ def decode_shard_map(stored: bytes) -> ShardMap:
         raise _damaged(_SHARD_MAP) from None
 
 
-def encode_machine_state(state: MachineState, home: int = 0) -> bytes:
+def encode_machine_state(state: MachineState, namespace: int = 0) -> bytes:
     """Encode ``state``. A session takes 36 bytes, and a stored result 24 bytes plus one per operation.
 
     ``namespace`` is the storage prefix of the shard's keys on this host (``storage.state.namespaces``). It is 0 if the
@@ -128,7 +128,7 @@ def encode_machine_state(state: MachineState, home: int = 0) -> bytes:
     message.revisions = columns.revisions
     message.membership = state.membership
     message.lastReplica = state.last_replica
-    message.home = home
+    message.home = namespace
     message.lineage = state.lineage
     message.splits = state.splits
     if state.founding_id:

@@ -37,7 +37,7 @@ class Layout:
 
     kinds: bytes
     """One byte per pointer, with the type of its target: ``IN_BYTES``, ``OF_POINTERS`` or ``OF_OTHERS``."""
-    places: dict[str, int]
+    pointer_indexes: dict[str, int]
     """The index of each field's pointer, by field name."""
 
 
@@ -47,13 +47,13 @@ def layout_of(schema: Any) -> Layout:
     node = schema.schema.node.struct
     assert node.dataWordCount == 0, "a struct with numbers in it is not written word by word"
     kinds = bytearray([OF_OTHERS]) * node.pointerCount
-    places = {}
+    pointer_indexes = {}
     for name in sorted(fields):
         slot = fields[name].proto.slot
-        places[name] = slot.offset
+        pointer_indexes[name] = slot.offset
         kinds[slot.offset] = _kind_of(slot.type)
-    assert len({*places.values()}) == len(places), "fields of a union share a pointer"
-    return Layout(bytes(kinds), places)
+    assert len({*pointer_indexes.values()}) == len(pointer_indexes), "fields of a union share a pointer"
+    return Layout(bytes(kinds), pointer_indexes)
 
 
 def _kind_of(declared: Any) -> int:
@@ -72,11 +72,11 @@ class QuickWriter:
 
     def put_data(self, name: str, column: bytes) -> None:
         """Set a ``Data`` field. Each field may be set only once."""
-        self._columns[self._layout.places[name]] = column
+        self._columns[self._layout.pointer_indexes[name]] = column
 
     def put_items(self, name: str, column: Sequence[Any]) -> None:
         """Set a ``List(Data)`` field from a list or tuple. Each field may be set only once."""
-        self._columns[self._layout.places[name]] = column
+        self._columns[self._layout.pointer_indexes[name]] = column
 
     def framed(self) -> bytes:
         """Return the encoded message, including its segment table."""
@@ -116,17 +116,17 @@ class QuickReader:
         columns = take_columns(message, layout.kinds, start)
         if columns is None:
             raise OtherLayout
-        self._places = layout.places
+        self._pointer_indexes = layout.pointer_indexes
         self._columns = columns
 
     def data(self, name: str) -> bytes:
         """Return a ``Data`` field; empty if it is not set."""
-        column: bytes = self._columns[self._places[name]]
+        column: bytes = self._columns[self._pointer_indexes[name]]
         return column
 
     def items(self, name: str, items_max: int = ITEMS_MAX) -> list[bytes]:
         """Return the items of a ``List(Data)`` field; empty if it is not set."""
-        items: list[bytes] = self._columns[self._places[name]]
+        items: list[bytes] = self._columns[self._pointer_indexes[name]]
         if len(items) > items_max:
             raise OtherLayout
         return items

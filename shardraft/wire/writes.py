@@ -122,12 +122,12 @@ def decode_write_reply(message: bytes) -> WriteReply | None:
     which: int
     near: int
     write: int
-    place: int
+    offset: int
     kind: int
-    more, words, zero, root, request_id, which, near, write, first, index, place, kind, found, revisions = (
+    more, words, zero, root, request_id, which, near, write, first, index, offset, kind, found, revisions = (
         _REPLY_READ.unpack_from(message)
     )
-    if which != _WRITE or more or zero or near or root != _REPLY_ROOT or write != _REPLY_WRITE or place != 9:
+    if which != _WRITE or more or zero or near or root != _REPLY_ROOT or write != _REPLY_WRITE or offset != 9:
         return None
     end = _REPLY_BYTES + (kind >> 3)
     if found or kind & 7 != IN_BYTES or len(message) != 8 + 8 * words:

@@ -32,7 +32,7 @@ def ready(reply):
     return attrs.evolve(reply, readiness=Readiness(True))
 
 
-def judged(view):
+def verdict_and_codes(view):
     health = health_of(view)
     return [health.verdict, *(finding.code for finding in health.findings)]
 
@@ -43,12 +43,12 @@ def stoppable(view):
 
 def test_any_host_of_a_healthy_cluster_can_stop_but_an_unknown_host_cannot():
     view = view_of(cluster(match_index=COMMIT - IN_SYNC_LAG_ENTRIES_MAX, silent_ms=IN_SYNC_SILENCE_MS_MAX))
-    assert (judged(view), stoppable(view)) == (["healthy"], [1, 2, 3])
+    assert (verdict_and_codes(view), stoppable(view)) == (["healthy"], [1, 2, 3])
 
 
 def test_a_dead_voter_has_an_unknown_lag_and_the_other_voters_cannot_stop():
     view = view_of(cluster()[:2], None, [Unreachable(3, "h:3", "refused")])
-    assert (judged(view), stoppable(view)) == (["degraded", "host-unreachable", "replicas-missing"], [3])
+    assert (verdict_and_codes(view), stoppable(view)) == (["degraded", "host-unreachable", "replicas-missing"], [3])
     assert view.shards[0].follower_lags == {2: 0, 3: None}
 
 
@@ -71,17 +71,17 @@ def test_the_remedy_does_not_suggest_starting_a_fenced_host():
 )
 def test_a_lagging_voter_does_not_count_toward_the_remaining_quorum(third):
     view = view_of(cluster(**third))
-    assert (judged(view), stoppable(view)) == (["degraded", "replicas-behind"], [3])
+    assert (verdict_and_codes(view), stoppable(view)) == (["degraded", "replicas-behind"], [3])
 
 
 def test_a_leader_whose_only_follower_needs_a_snapshot_has_no_quorum():
-    assert judged(view_of(cluster(copying=True)[::2]))[:2] == ["unavailable", "no-quorum"]
+    assert verdict_and_codes(view_of(cluster(copying=True)[::2]))[:2] == ["unavailable", "no-quorum"]
 
 
 def test_a_leader_whose_only_follower_has_a_stalled_disk_has_no_quorum():
     first, second, _ = cluster()
     view = view_of([first, attrs.evolve(second, readiness=Readiness(False, "disk-stalled", "why"))])
-    assert judged(view)[:2] == ["unavailable", "no-quorum"]
+    assert verdict_and_codes(view)[:2] == ["unavailable", "no-quorum"]
 
 
 def test_unreachable_advertised_addresses_are_not_reported_as_a_lost_quorum():
@@ -111,8 +111,8 @@ def test_a_sole_voter_is_healthy_but_cannot_stop():
 
 
 def test_a_shard_with_no_reachable_replica_comes_from_the_map():
-    places = tuple(HostAddress(host, f"h:{host}") for host in range(1, 8))
-    view = view_of(cluster(), ShardMap.bootstrap(b"id", places, 2, voters_max=3))
+    addresses = tuple(HostAddress(host, f"h:{host}") for host in range(1, 8))
+    view = view_of(cluster(), ShardMap.bootstrap(b"id", addresses, 2, voters_max=3))
     (finding,) = health_of(view).findings
     assert (finding.code, finding.shards, finding.hosts) == ("no-quorum", (2,), (4, 5, 6))
     lost = as_value(view)["shards"][1]
@@ -122,19 +122,19 @@ def test_a_shard_with_no_reachable_replica_comes_from_the_map():
 def test_a_deposed_leader_is_not_reported_when_its_successor_is_unreachable():
     second = ready(process(2, attrs.evolve(shard(1, "follower", term=4), leader=3)))
     view = view_of([cluster()[0], second])
-    assert (judged(view), stoppable(view), view.lag_of(second)) == (["unavailable", "no-leader"], [], None)
+    assert (verdict_and_codes(view), stoppable(view), view.lag_of(second)) == (["unavailable", "no-leader"], [], None)
 
 
 def test_without_a_reachable_voter_the_cluster_is_reported_unreachable():
     view = view_of([process(101, shard(1, "learner"), tier=1)])
-    assert (judged(view), stoppable(view)) == (["unavailable", "cluster-unreachable"], [])
+    assert (verdict_and_codes(view), stoppable(view)) == (["unavailable", "cluster-unreachable"], [])
     assert view.learners[0].lag_entries is None
 
 
 @pytest.mark.parametrize(("domains", "warns"), [("aab", 1), ("abc", 0), ("aaa", 0), (["", "", "a"], 0)])
 def test_a_majority_in_one_of_several_domains_is_a_warning(domains, warns):
     view = view_of([attrs.evolve(reply, domain=domain) for reply, domain in zip(cluster(), domains, strict=True)])
-    assert judged(view) == ["healthy"] + ["domain-majority"] * warns
+    assert verdict_and_codes(view) == ["healthy"] + ["domain-majority"] * warns
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,7 @@ def test_a_majority_in_one_of_several_domains_is_a_warning(domains, warns):
 def test_the_readiness_disk_and_certificate_of_a_host_become_findings(change, expected, can_stop):
     *others, third = cluster()
     view = view_of([*others, attrs.evolve(third, **change)])
-    assert (judged(view), stoppable(view)) == (expected, can_stop)
+    assert (verdict_and_codes(view), stoppable(view)) == (expected, can_stop)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import pytest
 from shardraft.admin.backup import back_up
 from shardraft.admin.inventory import CHUNKS_IN_FLIGHT_MAX, fetch_snapshot
 from shardraft.admin.members import CONCURRENT_SHARDS_MAX, MemberChange, change_hosts
-from shardraft.admin.procedure import Send, ask
+from shardraft.admin.procedure import Send, request_one
 from shardraft.errors import DeadlineExceeded, ShardraftError, Unavailable
 from shardraft.host.control.backups import APPLY_US_MAX
 from shardraft.requests.recovery import FetchRequest, RecoveryReply
@@ -74,12 +74,12 @@ def test_a_long_request_waits_for_a_live_host_but_not_for_a_frozen_one():
     started_us = world.agenda.now_us
     world.agenda.after(100_000, world.processes[1].pause, 5_000_000)
     with pytest.raises(Unavailable, match="lags behind"):
-        admin.run(ask(ENDPOINTS[0], never_applied, RecoveryReply))
+        admin.run(request_one(ENDPOINTS[0], never_applied, RecoveryReply))
     assert world.agenda.now_us - started_us > 0.9 * APPLY_US_MAX
 
     world.agenda.after(100_000, world.processes[1].pause, 50_000_000)
     with pytest.raises(Unavailable, match="stopped responding"):
-        admin.run(ask(ENDPOINTS[0], never_applied, RecoveryReply))
+        admin.run(request_one(ENDPOINTS[0], never_applied, RecoveryReply))
 
 
 def test_chunks_are_pipelined_up_to_a_limit():

@@ -6,7 +6,7 @@ import pytest
 from shardraft.admin import operations, splits
 from shardraft.admin.health import health_of, needs_planner_state
 from shardraft.admin.members import MemberChange, change_hosts
-from shardraft.admin.procedure import ask_all
+from shardraft.admin.procedure import request_all
 from shardraft.admin.splits import reshape, split
 from shardraft.admin.view import is_mid_split, view_of
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, Unavailable
@@ -41,12 +41,12 @@ def key_in(slot):
 def record(admin, shard, slot):
     """Record a split without finishing it, like a command that is interrupted after its first step."""
     request = starting_request(admin.run(operations.host_reports()), shard, slot.to_bytes(2, "big"), 1_000)
-    admin.run(operations.ask_leader(1, request))
+    admin.run(operations.request_leader(1, request))
 
 
 def observe(admin):
     replies = admin.run(operations.host_reports())
-    statuses = [each for each in admin.run(ask_all(ENDPOINTS, StatusRequest(0))) if isinstance(each, StatusReply)]
+    statuses = [each for each in admin.run(request_all(ENDPOINTS, StatusRequest(0))) if isinstance(each, StatusReply)]
     return view_of(statuses, map_of(replies)), state_of(replies)
 
 
@@ -150,7 +150,7 @@ def test_the_search_for_the_middle_eventually_times_out(monkeypatch):
         raise DeadlineExceeded("timed out")
 
     _, admin = started()
-    monkeypatch.setattr(splits, "ask_leader", never_answered)
+    monkeypatch.setattr(splits, "request_leader", never_answered)
     monkeypatch.setattr(splits, "MEASURE_US_MAX", 15_000_000)
     with pytest.raises(DeadlineExceeded, match="name a boundary with --at"):
         admin.run(split(1))

@@ -7,7 +7,7 @@ import pytest
 from shardraft.admin import backup, cut
 from shardraft.admin.backup import PAUSES_MS, STALE_WARNING, back_up
 from shardraft.admin.health import health_of
-from shardraft.admin.procedure import ask, ask_all
+from shardraft.admin.procedure import request_all, request_one
 from shardraft.admin.recover import TRANSACTIONS_WARNING, recover
 from shardraft.admin.view import view_of
 from shardraft.errors import InvalidArgument, Unavailable
@@ -23,7 +23,7 @@ from shardraft.sim.snapshots import StagedSnapshot
 from tests.sim.cluster import Cluster
 
 
-class Story:
+class Scenario:
     """A cluster of two shards. Each transaction writes its number to one key in each, and shard 1 coordinates."""
 
     def __init__(self, **options):
@@ -74,7 +74,7 @@ class Story:
         return sum(each.startswith("starting again") for each in self.messages)
 
     def view(self):
-        return view_of(self.admin.run(ask_all(self.endpoints, StatusRequest(0))), self.world.shard_map)
+        return view_of(self.admin.run(request_all(self.endpoints, StatusRequest(0))), self.world.shard_map)
 
     def findings(self, code):
         return [each for each in health_of(self.view()).findings if each.code == code]
@@ -94,133 +94,133 @@ class Sink:
         self.chunks = []
 
     def commit_shard(self):
-        copy = StagedSnapshot()
+        snapshot = StagedSnapshot()
         for number, chunk in enumerate(self.chunks):
-            copy.add(number, chunk)
-        self.values.append([stored.value for stored in copy.decode()[1].values()])
+            snapshot.add(number, chunk)
+        self.values.append([stored.value for stored in snapshot.decode()[1].values()])
         self.chunks = []
 
     def finish(self):
         return self.values
 
 
-def flush(story):
+def flush(scenario):
     """Flush every host's state, so that an unpinned snapshot would include the latest transaction."""
-    story.cluster.run(seconds=0.1)
-    for process in story.world.voters():
+    scenario.cluster.run(seconds=0.1)
+    for process in scenario.world.voters():
         if process.is_up:
-            process.host.flushing.want()
-    story.cluster.run(seconds=0.5)
+            process.host.flusher.want()
+    scenario.cluster.run(seconds=0.5)
 
 
 def test_transactions_continue_during_the_download_and_stay_out_of_the_backup(monkeypatch):
     monkeypatch.setattr(cut, "READS_IN_FLIGHT_MAX", 1)
-    story = Story()
-    story.transact()
-    story.keep_transacting()
-    first, second = story.back_up(lambda: flush(story))
+    scenario = Scenario()
+    scenario.transact()
+    scenario.keep_transacting()
+    first, second = scenario.back_up(lambda: flush(scenario))
     assert first == second
-    assert int(first[0]) < int(story.cluster.read(story.keys[1]))
-    assert (story.restarts, story.sources()) == (0, [])
+    assert int(first[0]) < int(scenario.cluster.read(scenario.keys[1]))
+    assert (scenario.restarts, scenario.sources()) == (0, [])
 
 
 def test_a_backup_restarts_when_the_cluster_runs_its_first_transaction():
-    story = Story()
-    assert (story.back_up(story.transact), story.restarts) == ([[b"0"], [b"0"]], 1)
+    scenario = Scenario()
+    assert (scenario.back_up(scenario.transact), scenario.restarts) == ([[b"0"], [b"0"]], 1)
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_a_lost_pin_restarts_the_backup_only_if_transactions_ran_since(is_busy):
-    story = Story()
-    story.transact()
+    scenario = Scenario()
+    scenario.transact()
 
     def crash_the_source():
-        if not story.restarts:
+        if not scenario.restarts:
             if is_busy:
-                story.transact()
-                flush(story)
-            story.cluster.crash(*story.sources())
+                scenario.transact()
+                flush(scenario)
+            scenario.cluster.crash(*scenario.sources())
 
-    assert (story.back_up(crash_the_source), story.restarts) == ([[b"%d" % is_busy]] * 2, is_busy)
+    assert (scenario.back_up(crash_the_source), scenario.restarts) == ([[b"%d" % is_busy]] * 2, is_busy)
 
 
 @pytest.mark.parametrize(("flush_us", "restarts"), [(3_000_000, 0), (1000 * PAUSE_MS_MAX + 3_000_000, 1)])
 def test_a_pin_waits_for_a_slow_flush_but_not_for_ever(flush_us, restarts):
-    story = Story()
-    story.transact()
-    for process in story.world.voters():
+    scenario = Scenario()
+    scenario.transact()
+    for process in scenario.world.voters():
         process.disk.hang(log=False, state=True)
-        story.world.agenda.after(flush_us, process.disk.release)
-    assert (story.back_up(), story.restarts) == ([[b"0"], [b"0"]], restarts)
+        scenario.world.agenda.after(flush_us, process.disk.release)
+    assert (scenario.back_up(), scenario.restarts) == ([[b"0"], [b"0"]], restarts)
 
 
 def test_a_backup_fails_if_transactions_continue_despite_the_pause(monkeypatch):
-    story, pin = Story(), cut._pin
-    story.transact()
+    scenario, pin = Scenario(), cut._pin
+    scenario.transact()
     monkeypatch.setattr(backup, "PAUSES_MS", [200] * len(PAUSES_MS))
-    monkeypatch.setattr(cut, "_pin", lambda *arguments: story.transact() or pin(*arguments))
+    monkeypatch.setattr(cut, "_pin", lambda *arguments: scenario.transact() or pin(*arguments))
     with pytest.raises(Unavailable, match=r"no consistent backup after 6 attempts \(transactions continued"):
-        story.back_up()
-    assert not story.sources()
+        scenario.back_up()
+    assert not scenario.sources()
 
 
 def test_a_pause_delays_only_cross_shard_writes_and_expires():
-    story = Story()
+    scenario = Scenario()
     with pytest.raises(InvalidArgument, match="at most"):
-        story.admin.run(ask(story.endpoints[0], PauseRequest(0, PAUSE_MS_MAX + 1), RecoveryReply))
-    story.admin.run(ask_all(story.endpoints, PauseRequest(0, 2_000)))
-    SimAdmin(story.world, story.endpoints).run(ask_all(story.endpoints, PauseRequest(0, 0)))
-    call = story.start()
-    story.cluster.run(seconds=1)
-    story.cluster.write(story.keys[0], b"plain")
+        scenario.admin.run(request_one(scenario.endpoints[0], PauseRequest(0, PAUSE_MS_MAX + 1), RecoveryReply))
+    scenario.admin.run(request_all(scenario.endpoints, PauseRequest(0, 2_000)))
+    SimAdmin(scenario.world, scenario.endpoints).run(request_all(scenario.endpoints, PauseRequest(0, 0)))
+    call = scenario.start()
+    scenario.cluster.run(seconds=1)
+    scenario.cluster.write(scenario.keys[0], b"plain")
     assert not call.done
-    story.cluster.run(seconds=1.5)
+    scenario.cluster.run(seconds=1.5)
     assert (call.done, call.error) == (True, None)
 
 
 def test_stale_and_outdated_backups_cause_warnings():
-    story = Story()
-    story.admin.run(ask(story.endpoints[0], FetchRequest(0, 1, 0), RecoveryReply))
-    story.transact()
-    story.back_up(stale=True)
-    assert STALE_WARNING in story.messages
-    assert not story.findings("outdated-backup")
-    story.admin.run(ask(story.endpoints[0], FetchRequest(0, 1, 0), RecoveryReply))
-    assert [(each.severity, each.hosts) for each in story.findings("outdated-backup")] == [("warning", (1,))]
-    story.cluster.host(1).outbox.counters.outdated_backup_us -= OUTDATED_BACKUP_US
-    assert not story.findings("outdated-backup")
+    scenario = Scenario()
+    scenario.admin.run(request_one(scenario.endpoints[0], FetchRequest(0, 1, 0), RecoveryReply))
+    scenario.transact()
+    scenario.back_up(stale=True)
+    assert STALE_WARNING in scenario.messages
+    assert not scenario.findings("outdated-backup")
+    scenario.admin.run(request_one(scenario.endpoints[0], FetchRequest(0, 1, 0), RecoveryReply))
+    assert [(each.severity, each.hosts) for each in scenario.findings("outdated-backup")] == [("warning", (1,))]
+    scenario.cluster.host(1).outbox.counters.outdated_backup_us -= OUTDATED_BACKUP_US
+    assert not scenario.findings("outdated-backup")
 
 
 def with_one_shard_at_risk(shard):
     """Return a scenario in which only ``shard`` needs hosts 2 and 3. The other shard's only voter is on host 1."""
-    story = Story()
+    scenario = Scenario()
     for host in (2, 3):
-        story.cluster.change_members(remove=host, shard=3 - shard)
-    story.cluster.answer(story.cluster.transfer(2, shard))
-    story.transact()
-    story.cluster.run(seconds=1)
-    return story
+        scenario.cluster.change_members(remove=host, shard=3 - shard)
+    scenario.cluster.answer(scenario.cluster.transfer(2, shard))
+    scenario.transact()
+    scenario.cluster.run(seconds=1)
+    return scenario
 
 
 def test_health_and_metrics_name_the_shard_that_a_stuck_transaction_waits_for():
-    story = with_one_shard_at_risk(1)
-    call, table = story.start(), story.cluster.host(1).replicas[2].machine.transactions
-    story.step_until(lambda: table.holds)
-    story.cluster.crash(2, 3)
-    story.cluster.run(seconds=STUCK_US / 1e6 - 1)
-    assert not story.findings("transactions-stuck")
-    story.cluster.run(seconds=2.5)
-    (finding,) = story.findings("transactions-stuck")
+    scenario = with_one_shard_at_risk(1)
+    call, table = scenario.start(), scenario.cluster.host(1).replicas[2].machine.transactions
+    scenario.step_until(lambda: table.holds)
+    scenario.cluster.crash(2, 3)
+    scenario.cluster.run(seconds=STUCK_US / 1e6 - 1)
+    assert not scenario.findings("transactions-stuck")
+    scenario.cluster.run(seconds=2.5)
+    (finding,) = scenario.findings("transactions-stuck")
     assert finding.shards == (1,)
     assert finding.reason.endswith("keys in shard 2 for up to 6 s, waiting for shard 1, which has no leader")
-    samples = [each for family in _of_processes(story.view().hosts, 0) for each in family.samples]
+    samples = [each for family in _of_processes(scenario.view().hosts, 0) for each in family.samples]
     metrics = {(each.name, each.labels.get("shard")): int(each.value) for each in samples}
     assert metrics["shardraft_transactions_stuck", "2"] == 1
     assert metrics["shardraft_transactions_waiting_seconds", "1"] == 6
-    story.cluster.restart(2)
-    story.cluster.wait(call)
+    scenario.cluster.restart(2)
+    scenario.cluster.wait(call)
     assert call.error is None
-    assert not story.findings("transactions-stuck")
+    assert not scenario.findings("transactions-stuck")
 
 
 @pytest.mark.replaces_code
@@ -229,26 +229,26 @@ def test_health_and_metrics_name_the_shard_that_a_stuck_transaction_waits_for():
 @pytest.mark.parametrize("shard", [1, 2])
 def test_recovery_frees_all_keys_and_applies_nothing_twice(shard, is_answered, received):
     """The survivor gets only the first ``received`` entries of a transaction that the healthy shard applies."""
-    story = with_one_shard_at_risk(shard)
-    cluster, survivor = story.cluster, story.cluster.host(1)
+    scenario = with_one_shard_at_risk(shard)
+    cluster, survivor = scenario.cluster, scenario.cluster.host(1)
     healthy, replica = survivor.replicas[3 - shard].machine, survivor.voters[shard]
     revision, last_index, step = healthy.revision, replica.log.last_index + received, survivor._peer_message
-    story.world.invariants = Aftermath(story.world)
+    scenario.world.invariants = Aftermath(scenario.world)
 
     def step_unless_lost(host, message, now_us):
         if not (getattr(message, "entries", None) and replica.log.last_index >= last_index):
             step(host, message, now_us)
 
     survivor._peer_message = step_unless_lost
-    call = story.start()
-    story.step_until(lambda: healthy.revision > revision)
+    call = scenario.start()
+    scenario.step_until(lambda: healthy.revision > revision)
     if is_answered:
         cluster.run(seconds=0.5)
         assert call.done
     cluster.crash(2, 3)
     cluster.run(seconds=3)
     events = []
-    story.admin.run(recover(story.endpoints, [2, 3], 1_800_000_000_000_000, on_progress=events.append))
+    scenario.admin.run(recover(scenario.endpoints, [2, 3], 1_800_000_000_000_000, on_progress=events.append))
     assert TRANSACTIONS_WARNING in [each.message for each in events]
     cluster.run(seconds=5)
     assert call.done
@@ -257,13 +257,13 @@ def test_recovery_frees_all_keys_and_applies_nothing_twice(shard, is_answered, r
     for each in survivor.replicas.values():
         table = each.machine.transactions
         assert table.records == table.holds == table.receipts == {}
-    story.transact()
+    scenario.transact()
 
 
 def test_backup_progress_numbers_shards_by_position_not_by_id():
-    story = Story(splits=True)
-    story.cluster.split(1, (100).to_bytes(2, "big"))
-    story.cluster.settle()
-    story.back_up()
-    saved = [each.partition(":")[0] for each in story.messages if "MB from" in each]
+    scenario = Scenario(splits=True)
+    scenario.cluster.split(1, (100).to_bytes(2, "big"))
+    scenario.cluster.settle()
+    scenario.back_up()
+    saved = [each.partition(":")[0] for each in scenario.messages if "MB from" in each]
     assert saved == ["shard 1 (1 of 3)", "shard 3 (2 of 3)", "shard 2 (3 of 3)"]

@@ -6,7 +6,7 @@ import attrs
 
 from shardraft.admin.view import Unreachable, change_of, level_in_words, view_of
 from shardraft.cli.status import as_value, describe_disk_status
-from shardraft.local.layout import Layout, LocalNode, all_work
+from shardraft.local.layout import Layout, LocalNode, is_cluster_ready
 from shardraft.requests import DiskStatus, FollowerStatus, LevelStatus, Refused, ShardStatus, StatusReply
 from shardraft.types import Endpoint, Member, Membership
 
@@ -118,16 +118,16 @@ def test_an_empty_view_is_not_all_led() -> None:
 
 
 def test_a_cluster_works_when_all_shards_have_leaders_and_no_replica_lags() -> None:
-    assert all_work(LAYOUT, HEALTHY)
+    assert is_cluster_ready(LAYOUT, HEALTHY)
 
 
 def test_a_cluster_does_not_work_while_a_process_or_leader_is_missing_or_lags() -> None:
     for missing in HEALTHY:
-        assert not all_work(LAYOUT, [reply for reply in HEALTHY if reply is not missing])
-    assert not all_work(LAYOUT, replaced(process(1, shard(1, "follower"), shard(2, "follower"))))
-    assert not all_work(LAYOUT, replaced(process(3, shard(1, "follower", applied=9), shard(2, "follower"))))
+        assert not is_cluster_ready(LAYOUT, [reply for reply in HEALTHY if reply is not missing])
+    assert not is_cluster_ready(LAYOUT, replaced(process(1, shard(1, "follower"), shard(2, "follower"))))
+    assert not is_cluster_ready(LAYOUT, replaced(process(3, shard(1, "follower", applied=9), shard(2, "follower"))))
     behind = process(201, shard(1, "learner", applied=9), shard(2, "learner"), tier=2, parent=101)
-    assert not all_work(LAYOUT, replaced(behind))
+    assert not is_cluster_ready(LAYOUT, replaced(behind))
 
 
 def test_the_json_has_shards_learners_and_unreachable_processes() -> None:
@@ -175,9 +175,9 @@ def test_without_a_leader_the_latest_known_configuration_is_shown() -> None:
 
 def test_the_json_describes_a_membership_change_by_host_ids() -> None:
     far = FollowerStatus(replica=4, match_index=3, silent_ms=5, copying=False)
-    (told,) = as_value(view_of([process(1, shard(1, "leader", membership=STAGING, followers=(far,)))]))["shards"]
-    assert (told["voters"], told["leaving"]) == ([1, 2, 3], [3])
-    assert told["staging"] == [{"id": 9, "lag_entries": 7, "copying": False}]
+    (shown,) = as_value(view_of([process(1, shard(1, "leader", membership=STAGING, followers=(far,)))]))["shards"]
+    assert (shown["voters"], shown["leaving"]) == ([1, 2, 3], [3])
+    assert shown["staging"] == [{"id": 9, "lag_entries": 7, "copying": False}]
 
 
 def test_the_status_names_the_hosts_that_block_the_feature_level() -> None:
@@ -210,8 +210,8 @@ def test_the_status_shows_free_disk_space_and_refused_writes() -> None:
     reason = "its disk has 100 MiB left, and 256 MiB are needed"
     low = attrs.evolve(process(3), room=DiskStatus(100 << 20, Refused.PUTS, reason))
     view = view_of([process(1), attrs.evolve(process(2), room=DiskStatus(7 << 30)), low])
-    told = [(host["free_bytes"], host["refuses"], host["reason"]) for host in as_value(view)["hosts"]]
-    assert told == [(None, None, None), (7 << 30, None, None), (100 << 20, "puts", reason)]
+    shown = [(host["free_bytes"], host["refuses"], host["reason"]) for host in as_value(view)["hosts"]]
+    assert shown == [(None, None, None), (7 << 30, None, None), (100 << 20, "puts", reason)]
     assert (
         describe_disk_status(low)
         == f"host 3 is low on disk space: {reason}; it refuses puts where no other host can lead"

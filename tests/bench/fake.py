@@ -10,7 +10,7 @@ from typing import Literal
 import anyio
 
 from bench.harness.rows import Cluster, Kind, Row
-from bench.systems.unoffered import NothingOffered
+from bench.systems.unoffered import BaseClient
 
 FAST = {"seconds": 0.02, "warm_up_seconds": 0.01}
 
@@ -39,7 +39,7 @@ class FakeServers:
         await anyio.lowlevel.checkpoint()
 
 
-class FakeClient(NothingOffered):
+class FakeClient(BaseClient):
     """A client with optional faults.
 
     - ``lost``: every Nth put is acknowledged but dropped; 0 disables this.

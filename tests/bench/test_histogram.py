@@ -6,32 +6,34 @@ from array import array
 
 import pytest
 
-from bench.harness.histogram import LATENCY_US_MAX, count_of, fold, fold_counts, merge, percentiles_ms
+from bench.harness.histogram import LATENCY_US_MAX, count_of, encode_counts, encode_latencies, merge, percentiles_ms
 
 
 def test_percentiles_of_a_thousand_latencies_are_exact_to_three_digits() -> None:
     latencies = array("q", [1_000_000 * number for number in range(1, 1001)])  # 1 ms to 1 s
-    assert percentiles_ms(fold(latencies), [50, 99, 99.9]) == pytest.approx((500, 990, 999), rel=1e-3)
+    assert percentiles_ms(encode_latencies(latencies), [50, 99, 99.9]) == pytest.approx((500, 990, 999), rel=1e-3)
 
 
 def test_merged_histograms_equal_one_histogram_of_all_latencies() -> None:
     low, high = array("q", [1_000_000] * 90), array("q", [50_000_000] * 10)
-    merged = merge([fold(low), "", fold(high)])
+    merged = merge([encode_latencies(low), "", encode_latencies(high)])
     assert count_of(merged) == 100
-    assert percentiles_ms(merged, [50, 90, 91]) == percentiles_ms(fold(low + high), [50, 90, 91])
+    assert percentiles_ms(merged, [50, 90, 91]) == percentiles_ms(encode_latencies(low + high), [50, 90, 91])
 
 
 def test_counts_per_latency_give_the_same_histogram_as_individual_latencies() -> None:
-    assert fold_counts([(1.0, 3), (2.0, 1)]) == fold(array("q", [1_000_000, 2_000_000, 1_000_000, 1_000_000]))
+    assert encode_counts([(1.0, 3), (2.0, 1)]) == encode_latencies(
+        array("q", [1_000_000, 2_000_000, 1_000_000, 1_000_000])
+    )
 
 
 def test_latencies_outside_the_range_are_clamped() -> None:
-    encoded = fold(array("q", [1, 10**12]))
+    encoded = encode_latencies(array("q", [1, 10**12]))
     assert percentiles_ms(encoded, [50, 100]) == pytest.approx((0.001, LATENCY_US_MAX / 1000), rel=1e-3)
 
 
 def test_an_empty_histogram_has_no_percentiles() -> None:
     assert percentiles_ms("", [50]) is None
-    assert percentiles_ms(fold(array("q")), [50]) is None
+    assert percentiles_ms(encode_latencies(array("q")), [50]) is None
     assert merge([]) == ""
     assert count_of("") == 0

@@ -93,9 +93,9 @@ def test_the_timed_parts_use_less_than_60_percent_of_the_time_limit() -> None:
 
 
 def test_the_description_of_the_steady_row_includes_its_duration() -> None:
-    for scale, said in ((FULL, "for 60 s"), (QUICK, "for 6 s")):
+    for scale, expected in ((FULL, "for 60 s"), (QUICK, "for 6 s")):
         rows = [row for block in make_plan(scale, all_systems(), kinds=["puts-256-steady"]) for row in block.rows]
-        assert [row.workload for row in rows] == [f"puts, 256 in flight, {said}"]
+        assert [row.workload for row in rows] == [f"puts, 256 in flight, {expected}"]
 
 
 def test_blocks_round_trip_through_json() -> None:

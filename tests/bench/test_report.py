@@ -12,7 +12,7 @@ import pytest
 from rich.console import Console
 
 from bench.__main__ import save
-from bench.harness.histogram import fold
+from bench.harness.histogram import encode_latencies
 from bench.harness.picture import draw, series
 from bench.harness.results import Results
 from bench.harness.rows import Measurement, Outcome
@@ -23,7 +23,7 @@ MEASURED = Measurement(
     operations=10_000,
     calls=10_000,
     seconds=2.0,
-    histogram=fold(array("q", [2_000_000] * 99 + [9_000_000])),
+    histogram=encode_latencies(array("q", [2_000_000] * 99 + [9_000_000])),
     cpu_seconds=1.0,
     disk_bytes=5_000_000,
     rss_bytes=3 << 20,

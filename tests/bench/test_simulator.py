@@ -55,7 +55,7 @@ def test_idle_hosts_that_do_not_settle_are_counted_as_wrong(monkeypatch: pytest.
     assert simulating.simulate_idle(0.0, 1, ()).wrong == 1
 
 
-class _Kept(BlockRunner):
+class _RecordingRunner(BlockRunner):
     outcomes: list[Outcome]
 
     def report(self, outcome: Outcome) -> None:  # type: ignore[override]  # The base method is static.
@@ -64,7 +64,7 @@ class _Kept(BlockRunner):
 
 def outcome_of(row: Row, cluster: Cluster) -> Outcome:
     block = Block(number=1, system="simulator", cluster=cluster, rows=(row,), seconds_max=60)
-    runner = _Kept(block, find_system("simulator"))
+    runner = _RecordingRunner(block, find_system("simulator"))
     runner.outcomes = []
     anyio.run(runner.run, NoServers(cluster), backend="trio")
     return runner.outcomes[0]

@@ -14,7 +14,7 @@ from bench.harness.rows import Cluster
 from bench.profile_puts import stacks_by_thread
 from bench.systems import all_systems, find_system
 from bench.systems import etcd_messages as messages
-from bench.systems.redis_benchmark import _single
+from bench.systems.redis_benchmark import _bucket_counts
 from bench.systems.slow_sync import slower_disk
 
 
@@ -63,7 +63,7 @@ def test_etcd_responses_are_decoded() -> None:
 
 
 def test_cumulative_counts_are_converted_to_counts_per_bucket() -> None:
-    assert _single([(0.1, 5), (0.2, 8), (0.2, 8), (0.3, 10), (0.4, 10)]) == [(0.1, 5), (0.2, 3), (0.3, 2)]
+    assert _bucket_counts([(0.1, 5), (0.2, 8), (0.2, 8), (0.3, 10), (0.4, 10)]) == [(0.1, 5), (0.2, 3), (0.3, 2)]
 
 
 def test_stacks_are_counted_once_per_function_and_thread() -> None:

@@ -123,7 +123,7 @@ def test_zipfian_ranks_are_skewed_and_repeat() -> None:
     assert again == drawn
 
 
-class _Kept(BlockRunner):
+class _RecordingRunner(BlockRunner):
     outcomes: list[Outcome]
 
     def report(self, outcome: Outcome) -> None:  # type: ignore[override]  # The base method is static.
@@ -132,7 +132,7 @@ class _Kept(BlockRunner):
 
 def run_block(client: FakeClient, *rows: Row) -> list[Outcome]:
     system = FakeSystem(client=client)
-    runner = _Kept(Block(number=1, system="fake", cluster=Cluster(), rows=rows, seconds_max=10), system)
+    runner = _RecordingRunner(Block(number=1, system="fake", cluster=Cluster(), rows=rows, seconds_max=10), system)
     runner.outcomes = []
     anyio.run(runner.run, FakeServers(), backend="trio")
     return runner.outcomes

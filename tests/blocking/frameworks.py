@@ -115,9 +115,9 @@ def running(command: str, *descriptors: int) -> Iterator[None]:
     finally:
         process.terminate()
         code = process.wait(60)
-        print(said := Path("log").read_text())
+        print(output := Path("log").read_text())
     assert code == 0
-    assert "Traceback" not in said
+    assert "Traceback" not in output
 
 
 @pytest.mark.parametrize("options", ["--preload --max-requests 10", "--preload --threads 4", "--worker-class gevent"])
@@ -152,8 +152,8 @@ def test_celery_forks_and_its_soft_time_limit_interrupts_lock_holder_and_waiter(
 
 
 def test_a_notebook_can_use_its_router_after_an_interrupt(router: Router) -> None:
-    said = subprocess.check_output([sys.executable, "-c", NOTEBOOK], text=True, timeout=180)
-    assert said.split() == ["ok", "KeyboardInterrupt", "ok"]
+    output = subprocess.check_output([sys.executable, "-c", NOTEBOOK], text=True, timeout=180)
+    assert output.split() == ["ok", "KeyboardInterrupt", "ok"]
     assert router.get(b"after") == b"the interrupt"
 
 

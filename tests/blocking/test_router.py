@@ -134,12 +134,12 @@ def test_another_thread_takes_over_when_the_polling_thread_is_interrupted(
         eventually(lambda: driver._polling)
         return router.put(b"follower", b"")
 
-    def strike() -> None:
+    def send_signal() -> None:
         eventually(lambda: driver._sleeping)
         signal.pthread_kill(main, signal.SIGUSR1)
 
     with ThreadPoolExecutor(2) as pool, handling(raise_time_limit), paused(cluster):
-        follower, _ = pool.submit(follow), pool.submit(strike)
+        follower, _ = pool.submit(follow), pool.submit(send_signal)
         with pytest.raises(TimeLimit):
             router.put(b"struck", b"")
     assert follower.result() > 0
@@ -168,15 +168,15 @@ def test_a_signal_at_any_point_of_a_call_is_delivered_and_leaves_the_router_usab
     with handling(raise_time_limit):
         router.put(b"anywhere", b"")  # Frees the handler of an earlier test, which may also run a finalizer.
         for calls in range(1, 150):
-            left, struck = calls, False
+            left, interrupted = calls, False
             try:
                 sys.settrace(trace)
                 router.put(b"anywhere", b"")
             except TimeLimit:
-                struck = True
+                interrupted = True
             finally:
                 sys.settrace(None)
-            assert struck == (left <= 0), "no signal is lost"
+            assert interrupted == (left <= 0), "no signal is lost"
         assert router.put(b"anywhere", b"")
     assert (driver_of(router), driver.dispatcher.in_flight) == (driver, 0)
 

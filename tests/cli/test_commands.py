@@ -112,7 +112,7 @@ def test_a_stale_read_is_served_by_the_highest_tier_and_reports_it(cluster: DevC
     def arrived() -> bool:
         record = json.loads(cluster.shardraft("get", "stale/a", "--stale", "--json").stdout)
         assert record["tier"] == 2
-        assert record["served_by"] == cluster.places["learners"][1]["endpoint"]
+        assert record["served_by"] == cluster.ready_info["learners"][1]["endpoint"]
         return bool(record["revision"] == revision)
 
     eventually(arrived)

@@ -15,7 +15,7 @@ import pytest
 
 from shardraft.cli.dev import stop_signals
 from shardraft_router.blocking import open_router
-from tests.dev_cluster import SHARDRAFT, DevCluster, dev_cluster, runs
+from tests.dev_cluster import SHARDRAFT, DevCluster, dev_cluster, is_running
 from tests.eventually import eventually
 
 pytestmark = pytest.mark.slow
@@ -26,22 +26,22 @@ RANGES = ("--partitioning", "range")
 
 def test_the_ready_file_names_every_process_of_the_cluster(tmp_path: Path) -> None:
     with dev_cluster(tmp_path, "--shards", "3", "--learners", "1,1") as cluster:
-        places = cluster.places
-        assert set(places) == {"hosts", "learners", "shards", "http"}
-        assert places["shards"] == 3
-        assert [set(host) for host in places["hosts"]] == [{"id", "endpoint", "pid", "data_dir"}] * 3
-        assert [(host["id"], Path(host["data_dir"])) for host in places["hosts"]] == [
+        ready_info = cluster.ready_info
+        assert set(ready_info) == {"hosts", "learners", "shards", "http"}
+        assert ready_info["shards"] == 3
+        assert [set(host) for host in ready_info["hosts"]] == [{"id", "endpoint", "pid", "data_dir"}] * 3
+        assert [(host["id"], Path(host["data_dir"])) for host in ready_info["hosts"]] == [
             (number, cluster.data_dir / f"host-{number}") for number in (1, 2, 3)
         ]
-        assert [set(learner) for learner in places["learners"]] == [{"id", "tier", "parent", "endpoint", "pid"}] * 2
-        tree = [(learner["id"], learner["tier"], learner["parent"]) for learner in places["learners"]]
+        assert [set(learner) for learner in ready_info["learners"]] == [{"id", "tier", "parent", "endpoint", "pid"}] * 2
+        tree = [(learner["id"], learner["tier"], learner["parent"]) for learner in ready_info["learners"]]
         assert tree == [(101, 1, 1), (201, 2, 101)]
-        assert all(runs(pid) for pid in cluster.pids)
+        assert all(is_running(pid) for pid in cluster.pids)
         said = cluster.output.read_text()
         assert str(cluster.data_dir) in said
         assert all(endpoint in said for endpoint in cluster.endpoints)
         assert "shardraft put hello world" in said
-        with closing(HTTPConnection(places["http"], timeout=60)) as http:
+        with closing(HTTPConnection(ready_info["http"], timeout=60)) as http:
             http.request("GET", "/v1/kv/absent")
             assert http.getresponse().status == 404
         assert cluster.stop(signal.SIGINT) == 0
@@ -69,8 +69,10 @@ def test_fresh_makes_another_cluster_and_deletes_only_the_old_one(tmp_path: Path
 def test_a_host_requires_assertions_and_dev_enables_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONOPTIMIZE", "1")
     with dev_cluster(tmp_path, *ALONE) as cluster:
-        (place,) = cluster.endpoints
-        ran = cluster.shardraft("host", "--id=1", f"--listen={place}", f"--peer=1={place}", f"--data-dir={tmp_path}")
+        (address,) = cluster.endpoints
+        ran = cluster.shardraft(
+            "host", "--id=1", f"--listen={address}", f"--peer=1={address}", f"--data-dir={tmp_path}"
+        )
     assert (ran.returncode, ran.stderr.count(b"\n")) == (2, 1)
     assert ran.stderr.startswith(b"error: a host needs its assertions: start it without python -O")
 
@@ -81,11 +83,11 @@ def test_a_stopped_cluster_leaves_no_process_and_restarts_with_its_data(tmp_path
         endpoints, pids = cluster.endpoints, cluster.pids
         assert cluster.shardraft("put", "k", "v").returncode == 0
         assert cluster.stop(number) == 0
-        assert not any(runs(pid) for pid in pids)
+        assert not any(is_running(pid) for pid in pids)
         assert not cluster.ready_file.exists()
     with dev_cluster(tmp_path) as cluster:
         assert cluster.endpoints == endpoints
-        assert cluster.places["shards"] == 2
+        assert cluster.ready_info["shards"] == 2
         assert cluster.shardraft("get", "k").stdout == b"v\n"
 
 
@@ -116,7 +118,7 @@ def test_no_process_survives_a_killed_supervisor_and_the_next_one_waits_for_them
         cluster.process.kill()
         cluster.process.wait()
     with dev_cluster(tmp_path) as cluster:
-        assert not any(runs(pid) for pid in pids)
+        assert not any(is_running(pid) for pid in pids)
         assert cluster.shardraft("get", "k").stdout == b"v\n"
 
 

@@ -7,33 +7,33 @@ import subprocess
 
 import pytest
 
-from shardraft.cli.explaining import explain_waiting, what_is_missing
+from shardraft.cli.explaining import diagnose_outage, explain_waiting
 from shardraft.errors import DeadlineExceeded, Unavailable
 from shardraft_router import HostUnreachable, open_router
 from tests.admin.test_view import HEALTHY, process, shard
 from tests.dev_cluster import SHARDRAFT
 from tests.router.server import serving
 
-REFUSED = [HostUnreachable(place, Unavailable(f"{place}: Connection refused")) for place in ("a:1", "b:1")]
+REFUSED = [HostUnreachable(address, Unavailable(f"{address}: Connection refused")) for address in ("a:1", "b:1")]
 
 
 def test_an_unreachable_cluster_is_reported_with_a_hint_to_start_one() -> None:
-    said = what_is_missing(REFUSED)
+    said = diagnose_outage(REFUSED)
     assert said.startswith("no host can be reached (a:1: Connection refused, b:1: Connection refused): ")
     assert said.endswith("shardraft dev starts a local one")
 
 
 def test_a_missing_majority_is_reported() -> None:
     alone = process(3, shard(1, "candidate"), shard(2, "follower"))
-    said = what_is_missing([alone, *REFUSED])
+    said = diagnose_outage([alone, *REFUSED])
     assert said.startswith("there is no majority for shard 1: of hosts 1 2 3 only 3 can be reached (a:1: Connection ")
     assert said.endswith("; start the others")
 
 
 def test_no_outage_is_reported_for_a_healthy_or_electing_cluster() -> None:
-    assert what_is_missing(HEALTHY) == ""
+    assert diagnose_outage(HEALTHY) == ""
     electing = [process(host, shard(1, "follower"), shard(2, "candidate")) for host in (1, 2)]
-    assert what_is_missing([*electing, REFUSED[0]]) == ""
+    assert diagnose_outage([*electing, REFUSED[0]]) == ""
 
 
 @pytest.mark.trio
@@ -67,6 +67,6 @@ async def test_an_unresponsive_host_leaves_time_to_query_the_other_hosts(monkeyp
         return []
 
     async with serving() as server, open_router(server.endpoints) as router:
-        monkeypatch.setattr("shardraft_router.runtime.cluster_view.ask_hosts", ask)
+        monkeypatch.setattr("shardraft_router.runtime.cluster_view.call_hosts", ask)
         await router.status(timeout_seconds=60)
     assert deadlines[-1] - deadlines[0] > 10_000_000

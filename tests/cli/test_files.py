@@ -59,7 +59,7 @@ def test_each_format_is_read_in_any_encoding_line_ending_and_compression(kind: s
             for data in (saved.encode(encoding), gzip.compress(saved.encode(encoding))):
                 reading = FileReading()
                 assert {key.decode(): value.decode() for key, value, _ in read(data, reading)} == PAIRS
-                assert reading.taken_for == kind
+                assert reading.detected_format == kind
 
 
 @pytest.mark.parametrize("text", ["crème brûlée", "São Paulo", "España", "£5", "“Zürich”"])
@@ -139,7 +139,7 @@ def test_the_size_limit_applies_to_each_record_and_not_to_an_array(monkeypatch: 
 def test_numbers_keep_their_digits_and_unknown_fields_are_named() -> None:
     reading = FileReading(field_roles("ID", "data"))
     assert read(b'{"id": 7, "data": {"a": [1.10, true]}, "note": 1}', reading) == [Record(b"7", b'{"a":[1.10,true]}')]
-    assert "left out: unknown fields (1): note" in reading.remarks.lines()
+    assert "left out: unknown fields (1): note" in reading.warnings.lines()
 
 
 def test_a_dry_run_lists_everything_that_is_skipped(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -171,7 +171,7 @@ def test_ttls_are_imported_and_exported(cluster: DevCluster, tmp_path: Path) -> 
 
 
 def test_an_export_leaves_locks_out(cluster: DevCluster, capsys: pytest.CaptureFixture[str]) -> None:
-    call = Caller(int(cluster.places["http"].rpartition(":")[2]))
+    call = Caller(int(cluster.ready_info["http"].rpartition(":")[2]))
     fencing = call("POST", "/v1/locks/exported?ttl=600").json["fencing"]
     assert run(["export", "--prefix", ".locks/", "--endpoint", cluster.endpoints[0]]) == 0
     call("DELETE", f"/v1/locks/exported?fencing={fencing}")

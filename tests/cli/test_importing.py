@@ -73,7 +73,7 @@ def numbered(count: int) -> Iterator[Any]:
 async def test_everything_is_written_in_chunks() -> None:
     router = Keys()
     task = await import_into(router, numbered(10_000))
-    assert (task.written, task.taken, task.failures, task.stopped) == (10_000, 10_000, {}, None)
+    assert (task.written, task.records_read, task.failures, task.stopped) == (10_000, 10_000, {}, None)
     assert router.values == dict(numbered(10_000))
     assert router.calls < 100
 
@@ -103,7 +103,7 @@ async def test_the_last_value_of_a_duplicate_key_wins() -> None:
     records = [(b"key-%d" % (number % 7), b"%d" % number) for number in range(5000)]
     task = await import_into(router, iter(records))
     assert router.values == dict(records)
-    assert task.taken == 5000
+    assert task.records_read == 5000
 
 
 async def test_a_record_that_is_too_large_does_not_stop_the_others() -> None:
@@ -118,7 +118,7 @@ async def test_an_unavailable_cluster_stops_the_import() -> None:
     router = Keys(lambda _key: Unavailable("nobody answers"))
     task = await import_into(router, numbered(100_000))
     assert task.written == 0
-    assert task.taken == len(task.failures) <= CHUNKS_IN_FLIGHT_MAX * importing.CHUNK_RECORDS_MAX
+    assert task.records_read == len(task.failures) <= CHUNKS_IN_FLIGHT_MAX * importing.CHUNK_RECORDS_MAX
     assert str(task.stopped) == "nobody answers"
     assert task.exit_code == 3
 
@@ -153,14 +153,14 @@ async def test_a_bad_record_does_not_stop_the_others() -> None:
 async def test_the_import_stops_after_too_many_failures(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importing, "FAILURES_MAX", 5)
     task = await import_into(Keys(), iter([BadRecord(1, "not JSON")] * 50))
-    assert (task.taken, str(task.stopped)) == (5, "5 records have failed")
+    assert (task.records_read, str(task.stopped)) == (5, "5 records have failed")
 
 
 async def test_duplicate_detection_tracks_a_limited_number_of_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importing, "KEYS_REMEMBERED_MAX", 1)
-    remarks = ImportWarnings()
-    assert len(list(importing.prepared([Record(b"a", b""), Record(b"b", b"")] * 2, b"", (), None, remarks))) == 4
-    assert list(remarks.lines()) == ["left out: values that a later record of the same key replaces (1): a"]
+    warnings = ImportWarnings()
+    assert len(list(importing.prepared([Record(b"a", b""), Record(b"b", b"")] * 2, b"", (), None, warnings))) == 4
+    assert list(warnings.lines()) == ["left out: values that a later record of the same key replaces (1): a"]
 
 
 async def test_a_file_is_stored_under_its_path_in_the_directory(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ def load(data, name="", **options):
                 pairs[each.key.decode()] = each.value.decode()
     except UnreadableSource as error:
         errors.append(str(error))
-    return pairs, "\n".join([*errors, *reading.remarks.lines()])
+    return pairs, "\n".join([*errors, *reading.warnings.lines()])
 
 
 @pytest.mark.parametrize(

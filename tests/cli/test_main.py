@@ -10,7 +10,7 @@ import pytest
 
 from shardraft.cli import main
 from shardraft.cli.common import standard_output
-from shardraft.cli.failures import leaf_of
+from shardraft.cli.failures import most_severe
 from shardraft.errors import (
     Conflict,
     DeadlineExceeded,
@@ -140,10 +140,10 @@ def test_an_error_line_mentions_an_unknown_outcome() -> None:
 
 def test_the_most_severe_error_of_a_group_is_reported() -> None:
     known, unknown, interrupt = Conflict(), Unavailable("gone", applied="unknown"), KeyboardInterrupt()
-    assert leaf_of(ExceptionGroup("", [known, ExceptionGroup("", [unknown])])) is unknown
-    assert leaf_of(BaseExceptionGroup("", [unknown, interrupt])) is interrupt
+    assert most_severe(ExceptionGroup("", [known, ExceptionGroup("", [unknown])])) is unknown
+    assert most_severe(BaseExceptionGroup("", [unknown, interrupt])) is interrupt
     bug = KeyError("bug")
-    assert leaf_of(ExceptionGroup("", [unknown, bug])) is bug
+    assert most_severe(ExceptionGroup("", [unknown, bug])) is bug
 
 
 @pytest.mark.parametrize(

@@ -27,11 +27,11 @@ class Newcomer:
 
     def __init__(self, host: int, directory: Path, cluster: DevCluster) -> None:
         self.host = host
-        self.place = f"127.0.0.1:{next(free_ports(()))}"
+        self.address = f"127.0.0.1:{next(free_ports(()))}"
         self.log = directory / f"host-{host}.log"
         data_dir = str(directory / f"host-{host}")
         self._command = [
-            *SHARDRAFT, "host", "--id", str(host), "--listen", self.place, "--data-dir", data_dir,
+            *SHARDRAFT, "host", "--id", str(host), "--listen", self.address, "--data-dir", data_dir,
             "--empty", "--join", ",".join(cluster.endpoints),
         ]  # fmt: skip
         self.start()
@@ -77,9 +77,11 @@ def member(cluster: DevCluster, *arguments: str) -> dict[str, Any]:
 def test_hosts_are_added_made_leader_removed_and_replaced(cluster: DevCluster, newcomers: list[Newcomer]) -> None:
     fourth = newcomers[0]
     out(cluster.shardraft("put", "life/a", "before"))
-    added = member(cluster, "add", "--host", "4", "--at", fourth.place)
+    added = member(cluster, "add", "--host", "4", "--at", fourth.address)
     assert [each["voters"] for each in added["done"]] == [[1, 2, 3, 4], [1, 2, 3, 4]]
-    assert member(cluster, "add", "--host", "4", "--at", fourth.place) == {"done": [], "failed": []}, "it is so already"
+    assert member(cluster, "add", "--host", "4", "--at", fourth.address) == {"done": [], "failed": []}, (
+        "it is so already"
+    )
 
     # Remove the host that leads all shards.
     out(cluster.shardraft("transfer", "--all", "--to", "1"))
@@ -98,7 +100,7 @@ def test_hosts_are_added_made_leader_removed_and_replaced(cluster: DevCluster, n
     eventually(lambda: cluster.shardraft("put", "life/b", "after").returncode == 0, within_seconds=30)
 
     # Replace a dead host. Its replacement is staging before it becomes a voter.
-    third = cluster.places["hosts"][2]["pid"]
+    third = cluster.ready_info["hosts"][2]["pid"]
     subprocess.run(["kill", "-STOP", str(third)], check=True)
     try:
         replaced = cluster.shardraft("member", "replace", "--host", "3", "--by", "5")

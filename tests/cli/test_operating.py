@@ -34,9 +34,9 @@ def test_transfer_moves_the_leadership_of_a_shard_and_reports_it(cluster: DevClu
 
 
 def test_all_shards_are_transferred_at_once(cluster: DevCluster) -> None:
-    told = json.loads(out(cluster.shardraft("transfer", "--all", "--to", "2", "--json")))
-    assert {(each["shard"], each["leader"]) for each in told["done"]} == {(1, 2), (2, 2), (3, 2), (4, 2)}
-    assert told["failed"] == []
+    result = json.loads(out(cluster.shardraft("transfer", "--all", "--to", "2", "--json")))
+    assert {(each["shard"], each["leader"]) for each in result["done"]} == {(1, 2), (2, 2), (3, 2), (4, 2)}
+    assert result["failed"] == []
     assert set(leaders(cluster).values()) == {2}
 
 
@@ -57,11 +57,11 @@ def test_the_snapshot_command_flushes_every_replica_and_compacts_its_log(cluster
 
     def logs_are_short() -> bool:
         # The leader retains its log a little longer if a follower still lacks the last entry, so retry.
-        told = json.loads(out(cluster.shardraft("snapshot", "--json")))
-        assert {(each["shard"], each["host"]) for each in told["done"]} == {
+        result = json.loads(out(cluster.shardraft("snapshot", "--json")))
+        assert {(each["shard"], each["host"]) for each in result["done"]} == {
             (shard, host) for shard in range(1, 5) for host in range(1, 4)
         }
-        return all(each["log_bytes"] == 0 and each["first_index"] == each["index"] + 1 for each in told["done"])
+        return all(each["log_bytes"] == 0 and each["first_index"] == each["index"] + 1 for each in result["done"])
 
     eventually(logs_are_short)
     lines = out(cluster.shardraft("snapshot", "--shard", "2")).splitlines()

@@ -65,7 +65,7 @@ def test_a_learner_is_started_with_its_parents_in_the_order_given(started: list[
 )
 def test_a_wildcard_address_is_never_advertised(arguments: list[str], told: str, started: list[ServerOptions]) -> None:
     assert main.run([*arguments, "--id", "1", "--listen", "0.0.0.0:7400", "--data-dir", "/data"]) == 0
-    assert started[0].told == told
+    assert started[0].announced == told
 
 
 @pytest.mark.parametrize(

@@ -71,7 +71,7 @@ def test_a_violation_can_be_shrunk(monkeypatch: pytest.MonkeyPatch, capsys: Capt
     failure = SimulationFailure("two leaders in term 3", time_us=1_500_000, replay="shardraft sim --only-faults 3")
 
     def shrunk(options: Any, *_arguments: object) -> Shrunk:
-        return Shrunk(attrs.evolve(options, only_faults=(3,)), failure, struck=9, runs=12)
+        return Shrunk(attrs.evolve(options, only_faults=(3,)), failure, faults_drawn=9, runs=12)
 
     monkeypatch.setattr("shardraft.sim.run.shrink", shrunk)
     assert main.run(["sim", "--seed", "9", "--shrink"]) == 1

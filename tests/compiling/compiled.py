@@ -132,7 +132,7 @@ def test_compiled_and_plain_simulations_have_the_same_trace_hashes() -> None:
 
 @pytest.mark.slow
 def test_the_compiled_packages_pass_their_tests() -> None:
-    tests = [f"tests/{room}" for room in UNIT_TESTS]
+    tests = [f"tests/{package}" for package in UNIT_TESTS]
     options = ["-q", "-o", "pythonpath=", "-p", "no:cacheprovider", "-m", "not replaces_code"]
     ran = run(["-m", "pytest", "-n", "2", *options, *tests])
     assert ran.returncode == 0, ran.stdout[-4000:]

@@ -24,8 +24,8 @@ def project(tmp_path, monkeypatch):
     for name in ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE", "shardraft/__init__.py"):
         shutil.copy(ROOT / name, root / name)
     (root / "shardraft/types.py").write_text("ANSWER = 42\n")
-    with (root / "compiling/modules.py").open("a") as rooms:
-        rooms.write("ROOMS, WRITTEN_IN_C = ('shardraft/types.py',), ()\n")
+    with (root / "compiling/modules.py").open("a") as file:
+        file.write("COMPILED_PATHS, WRITTEN_IN_C = ('shardraft/types.py',), ()\n")
     compiler = tmp_path / "cc"
     compiler.write_text('#!/bin/sh\ncase "$*" in *probe.c*) exit 0;; esac\necho "cc: error: out of memory"; exit 1\n')
     compiler.chmod(0o755)

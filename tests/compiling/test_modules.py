@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from compiling.modules import LEFT_AS_THEY_ARE, PACKAGES, ROOMS, compiled_modules
+from compiling.modules import COMPILED_PATHS, NOT_COMPILED, PACKAGES, compiled_modules
 from tests.rules import ROOT
 
 WITHOUT_EFFECT = frozenset({"len", "min", "max"})
@@ -16,8 +16,8 @@ WITHOUT_EFFECT = frozenset({"len", "min", "max"})
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
     """The packages side by side, as in a wheel."""
-    for package, place in PACKAGES.items():
-        (tmp_path / package).symlink_to(ROOT / place)
+    for package, directory in PACKAGES.items():
+        (tmp_path / package).symlink_to(ROOT / directory)
     return tmp_path
 
 
@@ -60,16 +60,16 @@ def _declared_in(kind: ast.ClassDef) -> set[str]:
 
 
 def test_every_excluded_module_exists_in_a_compiled_package() -> None:
-    for path in LEFT_AS_THEY_ARE:
+    for path in NOT_COMPILED:
         package, _, rest = path.partition("/")
         assert (ROOT / PACKAGES[package] / rest).exists()
-        assert any(path.startswith(room) for room in ROOMS)
+        assert any(path.startswith(prefix) for prefix in COMPILED_PATHS)
 
 
 def test_compiled_modules_omit_excluded_modules_and_init_files(tree: Path) -> None:
     modules = set(compiled_modules(tree))
     assert {"shardraft/raft/core.py", "shardraft/types.py", "shardraft_router/core/core.py"} <= modules
-    assert not modules & LEFT_AS_THEY_ARE.keys()
+    assert not modules & NOT_COMPILED.keys()
     assert not any(path.endswith("__init__.py") for path in modules)
 
 

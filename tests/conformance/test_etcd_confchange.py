@@ -53,7 +53,7 @@ REFUSALS = {
 
 
 @attrs.frozen(slots=True)
-class Otherwise:
+class Deviation:
     """A case in which shardraft deliberately differs from etcd: the reason, and shardraft's result."""
 
     reason: str
@@ -61,11 +61,11 @@ class Otherwise:
 
 
 EXCEPTIONS = {
-    ("joint_autoleave", "enter-joint autoleave=true v2 v3"): Otherwise(
+    ("joint_autoleave", "enter-joint autoleave=true v2 v3"): Deviation(
         "there is no such flag: every joint configuration is left by itself as soon as it is committed",
         "voters=(1 2 3)&&(1)\n1: StateProbe match=0 next=1\n2: StateProbe match=0 next=1\n3: StateProbe match=0 next=1",
     ),
-    ("zero", "simple v1 r0 v0 l0"): Otherwise(
+    ("zero", "simple v1 r0 v0 l0"): Deviation(
         "replica 0 means nobody; whoever asks to change it made a mistake, and is told so instead of being ignored",
         "InvalidArgument: 0 is not a replica number",
     ),

@@ -10,7 +10,7 @@ from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiring, Expiry, Stored
 from tests.contracts.store_world import (
     SHARD_MAP,
-    StoreStories,
+    StoreFixtures,
     StoreWorld,
     image_of,
     scanned,
@@ -22,7 +22,7 @@ from tests.contracts.store_world import (
 EARLY, LATE = 2**40, 2**40 + 256
 
 
-class StoreExpiriesContract(StoreStories):
+class StoreExpiriesContract(StoreFixtures):
     """The tests of ``StoreContract`` for expiring keys."""
 
     @pytest.fixture

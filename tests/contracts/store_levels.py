@@ -6,10 +6,10 @@ import pytest
 
 from shardraft.host.ports import Store
 from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD
-from tests.contracts.store_world import StoreStories, StoreWorld, started
+from tests.contracts.store_world import StoreFixtures, StoreWorld, started
 
 
-class StoreLevelsContract(StoreStories):
+class StoreLevelsContract(StoreFixtures):
     """The tests of ``StoreContract`` for feature levels."""
 
     def test_an_unused_store_is_not_raised_and_not_held(self, world: StoreWorld) -> None:

@@ -9,7 +9,7 @@ from shardraft.host.ports import Store
 from shardraft.host.turn import LogBatch
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
 from tests.contracts.store_world import (
-    StoreStories,
+    StoreFixtures,
     StoreWorld,
     append,
     compact,
@@ -24,7 +24,7 @@ from tests.contracts.store_world import (
 )
 
 
-class StoreLogContract(StoreStories):
+class StoreLogContract(StoreFixtures):
     """The tests of ``StoreContract`` for the log."""
 
     # The log.

@@ -13,7 +13,7 @@ from tests.contracts.store_world import (
     LOWER,
     SHARD_MAP,
     UPPER,
-    StoreStories,
+    StoreFixtures,
     StoreWorld,
     append,
     encoded,
@@ -32,7 +32,7 @@ THIRD = MachineState(3, LOWER, 4)
 KEYS = {1: b"k", 2: b"p"}
 
 
-class StoreReplicasContract(StoreStories):
+class StoreReplicasContract(StoreFixtures):
     """The tests of ``StoreContract`` for creating and removing replicas."""
 
     @pytest.fixture

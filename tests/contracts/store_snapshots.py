@@ -13,7 +13,7 @@ from tests.contracts.store_world import (
     CHUNK_BYTES,
     SESSIONS,
     SHARD_MAP,
-    StoreStories,
+    StoreFixtures,
     StoreWorld,
     append,
     encoded,
@@ -28,7 +28,7 @@ from tests.contracts.store_world import (
 )
 
 
-class StoreSnapshotsContract(StoreStories):
+class StoreSnapshotsContract(StoreFixtures):
     """The tests of ``StoreContract`` for snapshots."""
 
     @pytest.fixture

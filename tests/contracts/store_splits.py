@@ -14,7 +14,7 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.splits import SPLITS_LEVEL, Split
 from tests.contracts.store_world import (
     SHARD_MAP,
-    StoreStories,
+    StoreFixtures,
     append,
     entries,
     flush,
@@ -59,7 +59,7 @@ def assert_holds(store, state, items):
     assert [row for row in store.due(state.shard, 99, 10) if state.key_range.holds(row[1])] == rows_of(items)
 
 
-class StoreSplitsContract(StoreStories):
+class StoreSplitsContract(StoreFixtures):
     """The tests of ``StoreContract`` for splits."""
 
     @pytest.fixture

@@ -129,7 +129,7 @@ def send_snapshot(
     return index, term
 
 
-class StoreStories:
+class StoreFixtures:
     """The base class of each part of the contract, with the fixtures that they share."""
 
     @pytest.fixture

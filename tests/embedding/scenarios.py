@@ -98,15 +98,15 @@ def test_four_gunicorn_workers_through_a_reload_and_a_killed_host(options):
 
 
 def test_three_instances_of_the_example_survive_the_loss_of_any_one():
-    places = addresses(6)
-    peers, sites, copies, votes = places[:3], dict(enumerate(places[3:], start=1)), {}, 0
+    endpoints = addresses(6)
+    peers, sites, instances, votes = endpoints[:3], dict(enumerate(endpoints[3:], start=1)), {}, 0
 
     def start(number):
         command = [sys.executable, ROOT / "examples/embedded_cluster.py", str(number), "--peers", *peers]
         command += ["--port", sites[number].split(":")[1]]
-        copies[number] = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
-        stack.callback(copies[number].kill)
-        assert copies[number].stdout.readline().startswith(b"serving")
+        instances[number] = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+        stack.callback(instances[number].kill)
+        assert instances[number].stdout.readline().startswith(b"serving")
 
     with ExitStack() as stack:
         for number in sites:
@@ -117,7 +117,7 @@ def test_three_instances_of_the_example_survive_the_loss_of_any_one():
                 path = Path("votes-data", str(victim))
                 if with_host:
                     kill_host_and_supervisor(path)
-                copies[victim].kill()
+                instances[victim].kill()
                 if not with_host:
                     eventually(lambda path=path: status(path).state == "stopped")
                 for survivor in sites.keys() - {victim}:

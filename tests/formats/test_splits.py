@@ -48,7 +48,7 @@ def test_the_halves_of_a_split_share_their_keys_on_disk(tmp_path):
 
 def test_a_backup_with_a_split_is_restored(tmp_path):
     backup = read_backup(HERE / "backup-2-split.bin")
-    Restore.draw(backup, backup.shard_map.hosts, backup.taken_us).fill(tmp_path, 1, Limits(), lambda count: None)
+    Restore.generate(backup, backup.shard_map.hosts, backup.taken_us).fill(tmp_path, 1, Limits(), lambda count: None)
     finish(tmp_path)
     with closing(open_store(tmp_path, cluster_id=None, host=1)) as store:
         assert [each.state.splits for each in check_halves(store)] == [b"", b""]

@@ -83,9 +83,9 @@ def tab_to(page, target):
 def test_the_page_shows_host_and_learner_failures(browser, tmp_path):
     with (
         dev_cluster(tmp_path, "--no-restart", f"--http=127.0.0.1:{next(free_ports(()))}") as cluster,
-        page_of(browser, f"http://{cluster.places['http']}/") as page,
+        page_of(browser, f"http://{cluster.ready_info['http']}/") as page,
     ):
-        pids = {each["id"]: each["pid"] for each in cluster.places["hosts"] + cluster.places["learners"]}
+        pids = {each["id"]: each["pid"] for each in cluster.ready_info["hosts"] + cluster.ready_info["learners"]}
         assert cluster.shardraft("put", "survivor", "1").returncode == 0
         page.goto(re.search(r"http://\S+/ui/", cluster.output.read_text())[0])
         verdict, edge = page.locator(".verdict h2"), page.locator('.edge.healthy[data-child="201"]').first

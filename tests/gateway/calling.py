@@ -15,11 +15,11 @@ import attrs
 from shardraft.gateway import Gateway
 from shardraft.gateway.serving import GatewayServer
 
-PATIENCE_SECONDS = 60
+TIMEOUT_SECONDS = 60
 
 
 @attrs.frozen
-class Answer:
+class Response:
     status: int
     headers: http.client.HTTPMessage
     body: bytes
@@ -38,13 +38,13 @@ class Answer:
 class Caller:
     port: int
 
-    def __call__(self, method: str, path: str, body: Any = None, **headers: str) -> Answer:
+    def __call__(self, method: str, path: str, body: Any = None, **headers: str) -> Response:
         with self.open(method, path, body, **headers) as response:
-            return Answer(response.status, response.headers, response.read())
+            return Response(response.status, response.headers, response.read())
 
     @contextmanager
     def open(self, method: str, path: str, body: Any = None, **headers: str) -> Iterator[http.client.HTTPResponse]:
-        with closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE_SECONDS)) as connection:
+        with closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_SECONDS)) as connection:
             connection.request(method, path, body, {name.replace("_", "-"): text for name, text in headers.items()})
             with connection.getresponse() as response:
                 yield response
@@ -54,25 +54,25 @@ class Caller:
         backpressure.
         """
         connection = socket.socket()
-        connection.settimeout(PATIENCE_SECONDS)
+        connection.settimeout(TIMEOUT_SECONDS)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16 << 10)
         connection.connect(("127.0.0.1", self.port))
         connection.sendall(sent)
         return connection
 
-    def raw(self, sent: bytes) -> Answer:
+    def raw(self, sent: bytes) -> Response:
         with self.connect(sent) as connection:
-            return answer_on(connection)
+            return read_response(connection)
 
 
 def head(method: str, path: str, *lines: str) -> bytes:
     return "\r\n".join([f"{method} {path} HTTP/1.1", "Host: localhost", *lines, "", ""]).encode()
 
 
-def answer_on(connection: socket.socket) -> Answer:
+def read_response(connection: socket.socket) -> Response:
     with http.client.HTTPResponse(connection) as response:
         response.begin()
-        return Answer(response.status, response.headers, response.read())
+        return Response(response.status, response.headers, response.read())
 
 
 def rest_of(connection: socket.socket) -> bytes:

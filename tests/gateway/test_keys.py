@@ -10,7 +10,7 @@ from shardraft.gateway import Gateway, GatewayLimits
 from shardraft.gateway.routes import ROUTES, Access
 from shardraft.testing import BlockingCluster
 from tests.eventually import eventually
-from tests.gateway.calling import Caller, answer_on, head, served
+from tests.gateway.calling import Caller, head, read_response, served
 
 
 def test_a_key_is_put_read_and_deleted(call: Caller) -> None:
@@ -45,7 +45,7 @@ def test_listings_above_the_limit_wait_for_a_slot(cluster: BlockingCluster) -> N
         assert call("GET", "/v1/kv?cursor=x").status == 400
         for connection in [call.connect(head("GET", "/v1/kv?prefix=none")) for _ in range(5)]:
             with connection:
-                assert answer_on(connection).json == {"items": [], "cursor": None}
+                assert read_response(connection).json == {"items": [], "cursor": None}
 
 
 def test_a_learner_answers_every_policy_at_its_own_tier(cluster: BlockingCluster, call: Caller) -> None:

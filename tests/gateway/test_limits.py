@@ -9,7 +9,7 @@ import pytest
 from shardraft.gateway import Gateway, GatewayLimits
 from shardraft.testing import BlockingCluster
 from tests.eventually import eventually
-from tests.gateway.calling import Caller, answer_on, head, rest_of, served
+from tests.gateway.calling import Caller, head, read_response, rest_of, served
 
 MIB = 1 << 20
 CHUNKED = head("PUT", "/v1/kv/refused", "Transfer-Encoding: chunked")
@@ -39,7 +39,7 @@ def limited(cluster: BlockingCluster, **limits: int) -> Gateway:
 def test_a_bad_request_is_rejected_and_its_connection_closed(call: Caller, kind: str) -> None:
     sent, status = REFUSED[kind]
     with call.connect(sent) as connection:
-        assert answer_on(connection).problem(status)["applied"] == "no"
+        assert read_response(connection).problem(status)["applied"] == "no"
         assert rest_of(connection) == b""
     assert call("GET", "/v1/kv/refused").status == 404
 
@@ -69,9 +69,9 @@ def test_a_put_whose_caller_disconnects_is_applied_only_if_its_body_is_complete(
 def test_an_offer_of_http2_does_not_lose_the_body(call: Caller) -> None:
     offer = head("PUT", "/v1/kv/java", "Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "Content-Length: 4")
     with call.connect(offer + b"bean") as connection:
-        assert answer_on(connection).status == 200
+        assert read_response(connection).status == 200
         connection.sendall(head("GET", "/v1/kv/java"))
-        assert answer_on(connection).body == b"bean"
+        assert read_response(connection).body == b"bean"
 
 
 def test_pipelined_requests_are_limited(call: Caller) -> None:
@@ -112,7 +112,7 @@ def test_slow_readers_are_limited_by_held_bytes_and_do_not_block_small_values(cl
             eventually(lambda: gateway.usage.held_bytes == MIB)
             assert call("GET", "/v1/kv/large").status == 503
             assert call("PUT", "/v1/kv/small", b"v").status == 200
-            assert answer_on(slow).body == bytes(MIB)
+            assert read_response(slow).body == bytes(MIB)
         eventually(lambda: gateway.usage.held_bytes == 0)
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from shardraft.local.layout import free_ports
-from shardraft.server.gateway_process import EARLY_DEATHS_MAX, GatewayProcess, listen_for_http
+from shardraft.server.gateway_process import EARLY_EXITS_MAX, GatewayProcess, listen_for_http
 from shardraft.testing import BlockingCluster
 from shardraft.types import Endpoint
 from tests.dev_cluster import SHARDRAFT
@@ -47,8 +47,8 @@ def child_of(parent: int) -> int:
 
 def test_a_host_restarts_its_gateway_and_stops_it_on_exit(tmp_path: Path) -> None:
     ports = free_ports(())
-    place, call = f"127.0.0.1:{next(ports)}", Caller(next(ports))
-    command = f"host --id 1 --listen {place} --peer 1={place} --shards 1 --http 127.0.0.1:{call.port}".split()
+    address, call = f"127.0.0.1:{next(ports)}", Caller(next(ports))
+    command = f"host --id 1 --listen {address} --peer 1={address} --shards 1 --http 127.0.0.1:{call.port}".split()
     with running(*command, "--data-dir", str(tmp_path)) as host:
         eventually(lambda: status_of(call, "/readyz") == 200)
         assert call("PUT", "/v1/kv/k", b"v").status == 200
@@ -82,7 +82,7 @@ async def test_the_port_of_a_gateway_that_keeps_dying_is_closed() -> None:
     gateway = GatewayProcess(listener, [], warnings.append)
     gateway.command = ["false"]
     await gateway.run()
-    assert len(warnings) == EARLY_DEATHS_MAX + 1
+    assert len(warnings) == EARLY_EXITS_MAX + 1
     assert listener.fileno() == -1
 
 

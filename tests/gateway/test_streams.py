@@ -15,7 +15,7 @@ import pytest
 from shardraft.gateway import Gateway, GatewayLimits
 from shardraft.testing import BlockingCluster
 from tests.eventually import eventually
-from tests.gateway.calling import Caller, answer_on, head, served
+from tests.gateway.calling import Caller, head, read_response, served
 from tests.rules import ROOT
 
 
@@ -91,7 +91,7 @@ def test_a_lock_passes_to_the_waiter_and_its_former_holder_is_rejected(call: Cal
     with call.connect(head("POST", "/v1/locks/job?ttl=600&wait=60")) as waiter:
         eventually(lambda: call("GET", "/v1/locks/job").json == {"holder": "one", "fencing": first, "waiting": 1})
         assert call("PUT", f"/v1/locks/job?fencing={first}&ttl=0.01").status == 200
-        second = answer_on(waiter).json["fencing"]
+        second = read_response(waiter).json["fencing"]
     assert second > first
     for method, path in (
         ("PUT", guarded),

@@ -120,13 +120,13 @@ class Cluster:
         self.now_us = 1_000_000
         self.loses: Callable[[int, int, object], bool] = lambda source, target, message: False
         """Returns whether to drop a message between voter hosts. Called for each message, in the order of sending."""
-        places = tuple(HostAddress(host, f"host{host}:1") for host in range(1, hosts + 1))
-        self.shard_map = ShardMap.bootstrap(CLUSTER_ID, places, shards, partitioning, voters_max=voters_max)
+        addresses = tuple(HostAddress(host, f"host{host}:1") for host in range(1, hosts + 1))
+        self.shard_map = ShardMap.bootstrap(CLUSTER_ID, addresses, shards, partitioning, voters_max=voters_max)
         self.processes: dict[int, Process] = {}
         self._connection = 100
-        for place in places:
-            store = SimStore(CLUSTER_ID, place.host, self.shard_map, level=raised)
-            self.processes[place.host] = Process(place.host, store, self.config, self.now_us, False)
+        for address in addresses:
+            store = SimStore(CLUSTER_ID, address.host, self.shard_map, level=raised)
+            self.processes[address.host] = Process(address.host, store, self.config, self.now_us, False)
 
     def add_learner(self, host: int, parent: int, raised: int = FEATURE_LEVEL) -> Process:
         """Create a learner with an empty store, attach it to ``parent``, and return it."""
@@ -205,7 +205,7 @@ class Cluster:
         """Run one turn of a host and execute its output. Returns whether it had peer messages or disk work."""
         turn = process.host.begin_turn(self.now_us)
         if turn.levels is not None:
-            self._tell_levels(process, turn.levels)
+            self._apply_levels(process, turn.levels)
         self._send(process, turn.messages)
         for connection, messages in turn.link_messages:
             other = process.links.get(connection)
@@ -221,7 +221,7 @@ class Cluster:
             process.store.save_shard_map(turn.shard_map)
             process.host.step(ShardMapPersisted(self.now_us, turn.shard_map))
         for command in turn.snapshots:
-            self._copy(process, command)
+            self._run_snapshot_command(process, command)
         for connection in turn.closes:
             self.cut(process, connection)
         changes = turn.replicas
@@ -234,7 +234,7 @@ class Cluster:
         writes = turn.log_batch or turn.state_batch or turn.snapshots or changes
         return bool(turn.messages or turn.link_messages or writes or turn.levels)
 
-    def _tell_levels(self, process: Process, levels: LevelTurn) -> None:
+    def _apply_levels(self, process: Process, levels: LevelTurn) -> None:
         source = process.host.host
         for host in tuple(process.peers) if levels.notice is not None else ():
             peer = self.processes[host]
@@ -285,7 +285,7 @@ class Cluster:
             store.remove_log(command.shard)
             process.host.step(ReplicaRemoved(self.now_us, command.shard))
 
-    def _copy(self, process: Process, command: SnapshotCommand) -> None:
+    def _run_snapshot_command(self, process: Process, command: SnapshotCommand) -> None:
         store, host = process.store, process.host
         if isinstance(command, SpoolSnapshot):
             process.spooled_levels.append(command.level)
@@ -326,7 +326,7 @@ class Cluster:
         assert leaders, f"nobody leads shard {shard}"
         return max(leaders, key=lambda process: process.host.voters[shard].raft.term)
 
-    def ask(self, process: Process, request: ClientRequest) -> None:
+    def send_request(self, process: Process, request: ClientRequest) -> None:
         process.host.step(RequestReceived(self.now_us, CLIENT, request))
 
     def reply_to(self, process: Process, request_id: int) -> ClientReply | None:

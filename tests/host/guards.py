@@ -13,8 +13,8 @@ OTHER = FRESH + b"b" * 15
 _ids = count(1)
 
 
-def member(host, founding_id=OURS, *, met=None, record=None, generation=0, founders=(1, 2, 3), **policy):
+def member(host, founding_id=OURS, *, known_starts=None, record=None, generation=0, founders=(1, 2, 3), **policy):
     """Return a host's identity guard, for ``record`` or a new directory. An empty ``founding_id`` makes it pending."""
     record = record or IdentityRecord(directory=Directory(next(_ids), generation), founding_id=founding_id)
-    starts, allowed = KnownIncarnations(met or {}), JoinPolicy(founders=founders, **policy)
-    return IdentityGuard(host, record, allowed, starts, starts.meet, lambda _: None, Random(next(_ids)))
+    starts, allowed = KnownIncarnations(known_starts or {}), JoinPolicy(founders=founders, **policy)
+    return IdentityGuard(host, record, allowed, starts, starts.check_start, lambda _: None, Random(next(_ids)))

@@ -42,7 +42,7 @@ def cluster() -> Cluster:
 def put(cluster: Cluster, request_id: int, count: int = 1) -> None:
     leader = cluster.leader_of(SHARD)
     items = {b"\0\0key/%d" % number: b"value" * 20 for number in range(count)}
-    cluster.ask(leader, write_request(request_id, SHARD, put_batch(request_id, items)))
+    cluster.send_request(leader, write_request(request_id, SHARD, put_batch(request_id, items)))
     cluster.run(0.1)
     assert isinstance(cluster.reply_to(leader, request_id), WriteReply)
 
@@ -62,7 +62,7 @@ def leads(cluster: Cluster, host: int) -> bool:
 
 def test_a_transfer_is_answered_once_the_target_leads(cluster: Cluster) -> None:
     first = cluster.processes[1]
-    cluster.ask(first, TransferRequest(7, SHARD, 5_000, host=3))
+    cluster.send_request(first, TransferRequest(7, SHARD, 5_000, host=3))
     assert cluster.reply_to(first, 7) is None
     cluster.settle()
     assert cluster.reply_to(first, 7) == TransferReply(7, leader=3, term=2)
@@ -71,13 +71,13 @@ def test_a_transfer_is_answered_once_the_target_leads(cluster: Cluster) -> None:
 
 def test_the_preferred_leader_does_not_take_a_transferred_shard_back(cluster: Cluster) -> None:
     """Host 1 would otherwise lead again after five seconds (docs/protocol.md, "Handing over leadership")."""
-    cluster.ask(cluster.processes[1], TransferRequest(7, SHARD, 5_000, host=3))
+    cluster.send_request(cluster.processes[1], TransferRequest(7, SHARD, 5_000, host=3))
     cluster.run(30)
     assert leads(cluster, 3)
 
 
 def test_the_preferred_leader_leads_again_after_the_transfer_target_restarts(cluster: Cluster) -> None:
-    cluster.ask(cluster.processes[1], TransferRequest(7, SHARD, 5_000, host=3))
+    cluster.send_request(cluster.processes[1], TransferRequest(7, SHARD, 5_000, host=3))
     cluster.settle()
     cluster.processes[3].start(cluster.now_us)
     cluster.run(12)
@@ -90,7 +90,7 @@ def test_a_transfer_to_the_current_leader_succeeds_at_once_and_keeps_it_leading(
     first.host.touch(first.host.voters[SHARD])
     cluster.settle()
     assert leads(cluster, 3)
-    cluster.ask(third, TransferRequest(7, SHARD, 5_000, host=3))
+    cluster.send_request(third, TransferRequest(7, SHARD, 5_000, host=3))
     cluster.settle()
     assert cluster.reply_to(third, 7) == TransferReply(7, leader=3, term=2)
     cluster.run(12)
@@ -100,7 +100,7 @@ def test_a_transfer_to_the_current_leader_succeeds_at_once_and_keeps_it_leading(
 def test_a_transfer_to_an_unresponsive_target_fails_and_names_the_target(cluster: Cluster) -> None:
     first = cluster.processes[1]
     del cluster.processes[3]
-    cluster.ask(first, TransferRequest(7, SHARD, 5_000, host=3))
+    cluster.send_request(first, TransferRequest(7, SHARD, 5_000, host=3))
     cluster.run(0.9)
     assert cluster.reply_to(first, 7) is None
     cluster.run(0.3)
@@ -115,7 +115,7 @@ def test_a_transfer_to_an_unresponsive_target_fails_and_names_the_target(cluster
 def test_a_transfer_that_exceeds_its_deadline_has_an_unknown_outcome(cluster: Cluster) -> None:
     first = cluster.processes[1]
     del cluster.processes[3]
-    cluster.ask(first, TransferRequest(7, SHARD, 200, host=3))
+    cluster.send_request(first, TransferRequest(7, SHARD, 200, host=3))
     cluster.run(5)
     error = refusal(cluster, first, 7)
     assert isinstance(error, DeadlineExceeded)
@@ -130,7 +130,7 @@ def test_an_invalid_transfer_is_refused_with_a_specific_error(
     cluster: Cluster, host: int, request_shard: int, target: int, expected: type[ShardraftError]
 ) -> None:
     process = cluster.processes[host]
-    cluster.ask(process, TransferRequest(7, request_shard, 5_000, host=target))
+    cluster.send_request(process, TransferRequest(7, request_shard, 5_000, host=target))
     cluster.settle()
     error = refusal(cluster, process, 7)
     assert type(error) is expected
@@ -142,8 +142,8 @@ def test_an_invalid_transfer_is_refused_with_a_specific_error(
 def test_a_transfer_to_another_target_is_refused_while_one_is_in_progress(cluster: Cluster) -> None:
     first = cluster.processes[1]
     del cluster.processes[3]
-    cluster.ask(first, TransferRequest(7, SHARD, 5_000, host=3))
-    cluster.ask(first, TransferRequest(8, SHARD, 5_000, host=2))
+    cluster.send_request(first, TransferRequest(7, SHARD, 5_000, host=3))
+    cluster.send_request(first, TransferRequest(8, SHARD, 5_000, host=2))
     cluster.settle()
     assert isinstance(refusal(cluster, first, 8), Conflict)
 
@@ -153,8 +153,8 @@ def test_admin_requests_count_towards_the_limit_of_requests_in_flight() -> None:
     cluster.run(3)
     first = cluster.processes[1]
     del cluster.processes[3]
-    cluster.ask(first, TransferRequest(7, SHARD, 5_000, host=3))
-    cluster.ask(first, CompactRequest(8, SHARD, 5_000))
+    cluster.send_request(first, TransferRequest(7, SHARD, 5_000, host=3))
+    cluster.send_request(first, CompactRequest(8, SHARD, 5_000))
     cluster.settle()
     assert isinstance(refusal(cluster, first, 8), Overloaded)
 
@@ -162,8 +162,8 @@ def test_admin_requests_count_towards_the_limit_of_requests_in_flight() -> None:
 # Compaction
 
 
-def snapshot(cluster: Cluster, process: Process, request_id: int) -> CompactReply:
-    cluster.ask(process, CompactRequest(request_id, SHARD, 5_000))
+def compact(cluster: Cluster, process: Process, request_id: int) -> CompactReply:
+    cluster.send_request(process, CompactRequest(request_id, SHARD, 5_000))
     cluster.settle()
     reply = cluster.reply_to(process, request_id)
     assert isinstance(reply, CompactReply)
@@ -177,7 +177,7 @@ def test_a_compact_request_flushes_the_state_and_compacts_the_log(cluster: Clust
         replica = process.host.replicas[SHARD]
         applied, before = replica.machine.last_applied, replica.log.log_bytes
         assert replica.machine.flushed_index < applied
-        reply = snapshot(cluster, process, 50)
+        reply = compact(cluster, process, 50)
         assert reply == CompactReply(50, applied, applied + 1, before, 0, 0)
         assert (replica.machine.flushed_index, replica.log.first_index) == (applied, applied + 1)
         process.start(cluster.now_us)
@@ -187,8 +187,8 @@ def test_a_compact_request_flushes_the_state_and_compacts_the_log(cluster: Clust
 def test_a_compact_request_is_answered_at_once_if_the_state_is_already_flushed(cluster: Cluster) -> None:
     put(cluster, 1)
     first = cluster.processes[1]
-    before = snapshot(cluster, first, 50)
-    after = snapshot(cluster, first, 51)
+    before = compact(cluster, first, 50)
+    after = compact(cluster, first, 51)
     assert (after.index, after.log_bytes_before, after.log_bytes) == (before.index, 0, 0)
 
 
@@ -199,11 +199,11 @@ def test_a_compact_request_retains_the_entries_that_a_live_follower_lacks(cluste
     third.is_syncing = False
     held = third.host.replicas[SHARD].log.persisted_index
     put(cluster, 2)
-    reply = snapshot(cluster, first, 50)
+    reply = compact(cluster, first, 50)
     assert (reply.first_index, reply.index) == (held + 1, held + 1)
     third.is_syncing = True
     cluster.run(0.2)
-    assert snapshot(cluster, first, 51).first_index == held + 2
+    assert compact(cluster, first, 51).first_index == held + 2
     assert third.host.replicas[SHARD].machine.last_applied == held + 1
 
 
@@ -212,7 +212,7 @@ def test_a_compact_request_retains_nothing_for_a_follower_that_is_down(cluster: 
     del cluster.processes[3]
     put(cluster, 2)
     cluster.run(3)
-    reply = snapshot(cluster, cluster.processes[1], 50)
+    reply = compact(cluster, cluster.processes[1], 50)
     assert reply.log_bytes == 0
 
 
@@ -223,7 +223,7 @@ def test_a_compact_request_retains_the_entries_that_a_learner_has_not_persisted(
     learner.is_syncing = False
     held = learner.host.replicas[SHARD].log.persisted_index
     put(cluster, 2)
-    assert snapshot(cluster, cluster.processes[1], 50).first_index == held + 1
+    assert compact(cluster, cluster.processes[1], 50).first_index == held + 1
 
 
 def test_a_learner_accepts_a_compact_request_but_refuses_a_transfer(cluster: Cluster) -> None:
@@ -231,15 +231,15 @@ def test_a_learner_accepts_a_compact_request_but_refuses_a_transfer(cluster: Clu
     cluster.run(0.5)
     put(cluster, 1)
     cluster.run(0.5)
-    assert snapshot(cluster, learner, 50).log_bytes == 0
-    cluster.ask(learner, TransferRequest(51, SHARD, 5_000, host=2))
+    assert compact(cluster, learner, 50).log_bytes == 0
+    cluster.send_request(learner, TransferRequest(51, SHARD, 5_000, host=2))
     cluster.settle()
     assert isinstance(refusal(cluster, learner, 51), NotLeader)
 
 
 def test_a_compact_request_for_an_unknown_shard_is_refused(cluster: Cluster) -> None:
     first = cluster.processes[1]
-    cluster.ask(first, CompactRequest(50, 99, 5_000))
+    cluster.send_request(first, CompactRequest(50, 99, 5_000))
     cluster.settle()
     assert isinstance(refusal(cluster, first, 50), WrongShard)
 
@@ -248,7 +248,7 @@ def test_a_compact_request_for_an_unknown_shard_is_refused(cluster: Cluster) -> 
 
 
 def status(cluster: Cluster, process: Process, request_id: int) -> ShardStatus:
-    cluster.ask(process, StatusRequest(request_id))
+    cluster.send_request(process, StatusRequest(request_id))
     cluster.settle()
     reply = cluster.reply_to(process, request_id)
     assert isinstance(reply, StatusReply)
@@ -258,14 +258,14 @@ def status(cluster: Cluster, process: Process, request_id: int) -> ShardStatus:
 def test_the_status_reports_the_membership_and_on_a_leader_the_follower_progress(cluster: Cluster) -> None:
     put(cluster, 1)
     first, second = cluster.processes[1], cluster.processes[2]
-    told = status(cluster, first, 50)
-    assert told.membership.voters == (1, 2, 3)
-    assert [(each.replica, each.match_index, each.copying) for each in told.followers] == [
-        (2, told.last_index, False),
-        (3, told.last_index, False),
+    reported = status(cluster, first, 50)
+    assert reported.membership.voters == (1, 2, 3)
+    assert [(each.replica, each.match_index, each.copying) for each in reported.followers] == [
+        (2, reported.last_index, False),
+        (3, reported.last_index, False),
     ]
     followed = status(cluster, second, 51)
-    assert (followed.membership, followed.followers) == (told.membership, ())
+    assert (followed.membership, followed.followers) == (reported.membership, ())
 
 
 def test_the_followers_of_a_quiescent_group_are_not_reported_as_silent(cluster: Cluster) -> None:
@@ -287,9 +287,9 @@ def test_a_follower_that_is_down_is_reported_as_silent(cluster: Cluster) -> None
 
 def test_a_compact_request_retains_nothing_for_an_installed_snapshot(cluster: Cluster) -> None:
     put(cluster, 1)
-    snapshot(cluster, cluster.processes[1], 50)
+    compact(cluster, cluster.processes[1], 50)
     cluster.add_learner(101, parent=1)
     cluster.run(0.5)
     put(cluster, 2)
     cluster.run(0.5)
-    assert snapshot(cluster, cluster.processes[1], 51).log_bytes == 0
+    assert compact(cluster, cluster.processes[1], 51).log_bytes == 0

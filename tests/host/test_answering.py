@@ -32,16 +32,16 @@ def cluster() -> Cluster:
 def one_host(limits: Limits) -> Cluster:
     cluster = Cluster(hosts=1, shards=1, config=HostConfig(limits=limits))
     cluster.run(3)
-    cluster.ask(cluster.processes[1], write_request(1, SHARD, put_batch(1, dict.fromkeys(KEYS, VALUE))))
+    cluster.send_request(cluster.processes[1], write_request(1, SHARD, put_batch(1, dict.fromkeys(KEYS, VALUE))))
     cluster.run(1)
     cluster.processes[1].replies.clear()
     return cluster
 
 
-def ask_reads(cluster: Cluster, consistency: Consistency, timeout_ms: int = 5_000) -> None:
+def send_reads(cluster: Cluster, consistency: Consistency, timeout_ms: int = 5_000) -> None:
     for number in range(READS):
         request = ReadRequest(number, SHARD, 1, timeout_ms, consistency, KEYS[:1])
-        cluster.ask(cluster.processes[1], request)
+        cluster.send_request(cluster.processes[1], request)
 
 
 def turns(cluster: Cluster, count: int) -> list[int]:
@@ -59,7 +59,7 @@ def turns(cluster: Cluster, count: int) -> list[int]:
 def test_reads_that_exceed_the_budget_of_a_turn_are_answered_in_order_by_later_turns(
     cluster: Cluster, consistency: Consistency
 ) -> None:
-    ask_reads(cluster, consistency)
+    send_reads(cluster, consistency)
     assert turns(cluster, 7) == [8, 8, 8, 8, 8, 8, 2]
     replies = cluster.processes[1].replies
     assert [reply.request_id for reply in replies] == list(range(READS))
@@ -68,23 +68,23 @@ def test_reads_that_exceed_the_budget_of_a_turn_are_answered_in_order_by_later_t
 
 
 def test_the_next_turn_is_due_at_once_while_reads_are_waiting(cluster: Cluster) -> None:
-    ask_reads(cluster, Consistency.STALE)
+    send_reads(cluster, Consistency.STALE)
     turns(cluster, 1)
     assert cluster.processes[1].host.next_deadline_us == 0
     turns(cluster, 6)
     assert cluster.processes[1].host.next_deadline_us > cluster.now_us
 
 
-def ask_scan(cluster: Cluster, request_id: int, start: bytes, *, limit: int = 10, keys_only: bool = False) -> None:
+def send_scan(cluster: Cluster, request_id: int, start: bytes, *, limit: int = 10, keys_only: bool = False) -> None:
     request = ScanRequest(request_id, SHARD, 1, 5_000, Consistency.STALE, start, b"", limit, keys_only=keys_only)
-    cluster.ask(cluster.processes[1], request)
+    cluster.send_request(cluster.processes[1], request)
 
 
 @pytest.mark.parametrize("start", [b"", b"\xff"], ids=["what is found", "nothing"])
 def test_keys_only_and_empty_scans_count_towards_the_budget_of_a_turn(start: bytes) -> None:
     cluster = one_host(Limits(turn_read_bytes_max=100_000))
     for number in range(READS):
-        ask_scan(cluster, number, start, keys_only=True)
+        send_scan(cluster, number, start, keys_only=True)
     assert max(turns(cluster, 10)) < 5
 
 
@@ -96,15 +96,15 @@ def test_a_scan_over_many_deleted_keys_takes_several_turns_and_blocks_no_other_r
     deletes = attrs.evolve(put_batch(2, dict.fromkeys(jobs, b"")), kinds=bytes([DELETE]) * len(jobs))
     last = b"\x00\x01z"
     for request_id, batch in enumerate([put_batch(3, dict.fromkeys([*jobs, last], b"job")), deletes], 1_000):
-        cluster.ask(process, write_request(request_id, SHARD, attrs.evolve(batch, session=b"q" * 16)))
+        cluster.send_request(process, write_request(request_id, SHARD, attrs.evolve(batch, session=b"q" * 16)))
         cluster.run(0.1)
     applied_index = process.host.replicas[SHARD].machine.last_applied
     process.replies.clear()
 
-    ask_scan(cluster, 1, jobs[0], limit=1)
+    send_scan(cluster, 1, jobs[0], limit=1)
     assert turns(cluster, 1) == [0]
-    ask_scan(cluster, 2, last)
-    cluster.ask(process, write_request(3, SHARD, put_batch(4, {jobs[0]: b"late"})))
+    send_scan(cluster, 2, last)
+    cluster.send_request(process, write_request(3, SHARD, put_batch(4, {jobs[0]: b"late"})))
     while process.host.reads.waiting:
         cluster.turn(process)
     assert [reply.request_id for reply in process.replies] == [2, 3, 1]
@@ -118,12 +118,12 @@ def test_a_scan_with_goes_on_gets_an_empty_page_and_a_continuation_key_at_once()
     cluster = one_host(Limits(page_bytes_max=2_000))
     process = cluster.processes[1]
     delete_keys = attrs.evolve(put_batch(2, dict.fromkeys(KEYS, b"")), kinds=bytes([DELETE]) * len(KEYS))
-    cluster.ask(process, write_request(1, SHARD, delete_keys))
+    cluster.send_request(process, write_request(1, SHARD, delete_keys))
     cluster.run(0.1)
     process.replies.clear()
     request = ScanRequest(1, SHARD, 1, 5_000, Consistency.STALE, KEYS[0], KEYS[-1] + b"z", 10, goes_on=True)
     while True:
-        cluster.ask(process, request)
+        cluster.send_request(process, request)
         cluster.turn(process)
         (reply,) = process.replies
         assert isinstance(reply, ScanReply)
@@ -136,15 +136,15 @@ def test_a_scan_with_goes_on_gets_an_empty_page_and_a_continuation_key_at_once()
 
 
 def test_writes_proceed_while_reads_are_waiting(cluster: Cluster) -> None:
-    ask_reads(cluster, Consistency.STALE)
-    cluster.ask(cluster.processes[1], write_request(99, SHARD, put_batch(2, {KEYS[1]: b"new"})))
+    send_reads(cluster, Consistency.STALE)
+    cluster.send_request(cluster.processes[1], write_request(99, SHARD, put_batch(2, {KEYS[1]: b"new"})))
     turns(cluster, 3)
     assert cluster.reply_to(cluster.processes[1], 99) is not None
     assert cluster.processes[1].host.reads.waiting
 
 
 def test_the_waiting_reads_of_a_closed_connection_are_dropped(cluster: Cluster) -> None:
-    ask_reads(cluster, Consistency.STALE)
+    send_reads(cluster, Consistency.STALE)
     turns(cluster, 1)
     cluster.processes[1].host.step(ConnectionClosed(cluster.now_us, CLIENT))
     assert turns(cluster, 2) == [0, 0]
@@ -153,7 +153,7 @@ def test_the_waiting_reads_of_a_closed_connection_are_dropped(cluster: Cluster) 
 
 
 def test_a_read_whose_deadline_passes_while_it_waits_is_refused_once(cluster: Cluster) -> None:
-    ask_reads(cluster, Consistency.STALE, timeout_ms=1)
+    send_reads(cluster, Consistency.STALE, timeout_ms=1)
     turns(cluster, 1)
     cluster.now_us += 2_000
     turns(cluster, 7)

@@ -33,7 +33,7 @@ class Leader:
     def write(self, *operations, **fields):
         number = next(self.numbers)
         batch = batch_of(*operations, **{"sequence": number, **fields})
-        self.cluster.ask(self.process, write_request(number, SHARD, batch))
+        self.cluster.send_request(self.process, write_request(number, SHARD, batch))
         self.cluster.settle()
         return self.cluster.reply_to(self.process, number)
 
@@ -79,7 +79,9 @@ def test_an_entry_that_names_many_large_values_reads_them_over_several_turns(ope
     for key in keys:
         leader.write(put(key, value))
     cluster.run(35)
-    cluster.ask(leader.process, write_request(99, SHARD, batch_of(*map(operation, keys), sequence=99, atomic=True)))
+    cluster.send_request(
+        leader.process, write_request(99, SHARD, batch_of(*map(operation, keys), sequence=99, atomic=True))
+    )
     for _ in range(20):
         if cluster.reply_to(leader.process, 99) is None:
             assert machine.get(keys[0]).value == value

@@ -19,11 +19,11 @@ def cluster() -> Cluster:
 
 
 def change(cluster: Cluster, process: Process, request_id: int, *, add: int = 0, remove: int = 0) -> None:
-    cluster.ask(process, ChangeMembersRequest(request_id, SHARD, 5_000, add, remove))
+    cluster.send_request(process, ChangeMembersRequest(request_id, SHARD, 5_000, add, remove))
     cluster.settle()
 
 
-def begun(cluster: Cluster, process: Process, request_id: int) -> Membership:
+def accepted_membership(cluster: Cluster, process: Process, request_id: int) -> Membership:
     reply = cluster.reply_to(process, request_id)
     assert isinstance(reply, ChangeMembersReply), reply
     return reply.membership
@@ -32,7 +32,7 @@ def begun(cluster: Cluster, process: Process, request_id: int) -> Membership:
 def test_an_added_host_starts_as_staging_with_an_unused_replica_id(cluster: Cluster) -> None:
     first = cluster.processes[1]
     change(cluster, first, 7, add=9)
-    membership = begun(cluster, first, 7)
+    membership = accepted_membership(cluster, first, 7)
     assert (membership.voters, membership.staging) == ((1, 2, 3), (4,))
     assert membership.host_of(4) == 9
 
@@ -41,8 +41,8 @@ def test_repeating_the_change_in_progress_has_no_effect(cluster: Cluster) -> Non
     first = cluster.processes[1]
     change(cluster, first, 7, add=9, remove=3)
     change(cluster, first, 8, add=9, remove=3)
-    assert begun(cluster, first, 7) == begun(cluster, first, 8)
-    assert begun(cluster, first, 7).leaving == (3,)
+    assert accepted_membership(cluster, first, 7) == accepted_membership(cluster, first, 8)
+    assert accepted_membership(cluster, first, 7).leaving == (3,)
 
 
 def test_a_change_that_is_already_in_effect_appends_nothing(cluster: Cluster) -> None:
@@ -50,7 +50,7 @@ def test_a_change_that_is_already_in_effect_appends_nothing(cluster: Cluster) ->
     before = first.host.voters[SHARD].raft.log.last_index
     for number, (add, remove) in enumerate([(2, 0), (0, 9), (2, 9)], start=7):
         change(cluster, first, number, add=add, remove=remove)
-        assert begun(cluster, first, number) == cluster.shard_map.shards[0].membership
+        assert accepted_membership(cluster, first, number) == cluster.shard_map.shards[0].membership
     assert first.host.voters[SHARD].raft.log.last_index == before
 
 
@@ -68,9 +68,9 @@ def test_removing_a_staging_host_cancels_its_change(cluster: Cluster) -> None:
     first = cluster.processes[1]
     change(cluster, first, 7, add=9)
     change(cluster, first, 8, remove=9)
-    assert begun(cluster, first, 8).staging == ()
+    assert accepted_membership(cluster, first, 8).staging == ()
     change(cluster, first, 9, add=9)
-    assert begun(cluster, first, 9).staging == (5,), "its number is never given again"
+    assert accepted_membership(cluster, first, 9).staging == (5,), "its number is never given again"
 
 
 def test_a_change_that_would_lose_the_quorum_is_refused(cluster: Cluster) -> None:
@@ -82,13 +82,13 @@ def test_a_change_that_would_lose_the_quorum_is_refused(cluster: Cluster) -> Non
     assert isinstance(error, Conflict)
     assert "host 3 is unreachable, so the 2 new voters would have no quorum" in str(error)
     change(cluster, first, 8, remove=3)
-    assert begun(cluster, first, 8).voters == (1, 2)
+    assert accepted_membership(cluster, first, 8).voters == (1, 2)
 
 
 def test_a_new_leader_counts_only_followers_that_have_replied_as_alive(cluster: Cluster) -> None:
     del cluster.processes[3]
     cluster.run(3)
-    cluster.ask(cluster.processes[1], TransferRequest(7, SHARD, 5_000, host=2))
+    cluster.send_request(cluster.processes[1], TransferRequest(7, SHARD, 5_000, host=2))
     cluster.run(0.1)
     second = cluster.leader_of(SHARD)
     assert second.host.host == 2
@@ -133,7 +133,7 @@ def test_a_change_is_answered_when_its_first_step_is_committed_and_not_before(cl
     assert cluster.reply_to(first, 7) is None
     cluster.processes[2].is_syncing = True
     cluster.run(0.2)
-    assert begun(cluster, first, 7).staging == (4,)
+    assert accepted_membership(cluster, first, 7).staging == (4,)
 
 
 def test_a_change_has_an_unknown_outcome_if_the_leader_steps_down(cluster: Cluster) -> None:
@@ -157,6 +157,6 @@ def test_a_follower_refuses_a_change_and_names_the_leader(cluster: Cluster) -> N
 def test_a_change_during_a_leadership_transfer_is_refused_as_overloaded(cluster: Cluster) -> None:
     first = cluster.processes[1]
     del cluster.processes[3]
-    cluster.ask(first, TransferRequest(7, SHARD, 5_000, host=3))
+    cluster.send_request(first, TransferRequest(7, SHARD, 5_000, host=3))
     change(cluster, first, 8, add=9)
     assert isinstance(refusal(cluster, first, 8), Overloaded)

@@ -17,7 +17,7 @@ from tests.host.test_host import SHARD, key_of, put
 LIMITS = Limits(log_bytes_max=8_000, log_held_bytes_max=40_000, log_hold_ms_max=30_000, flush_age_ms_max=100)
 
 
-class Story:
+class LaggingFollower:
     """Three hosts with one shard. ``slow`` is the follower that lags behind, and ``log`` is the leader's log."""
 
     def __init__(self, limits: Limits = LIMITS) -> None:
@@ -54,81 +54,81 @@ class Story:
 
     @property
     def snapshots_installed(self) -> int:
-        return said(self.slow, "installed a copy")
+        return count_events(self.slow, "installed a copy")
 
 
-def said(process: Process, what: str) -> int:
+def count_events(process: Process, what: str) -> int:
     """Return how many of the host's snapshot log events contain the text ``what``."""
-    return sum(1 for note in process.log_events if isinstance(note, SnapshotLogEvent) and what in note.what)
+    return sum(1 for event in process.log_events if isinstance(event, SnapshotLogEvent) and what in event.what)
 
 
 def test_a_follower_with_a_slow_disk_catches_up_from_the_log() -> None:
-    story = Story()
-    story.slow.is_syncing = False
-    story.write_until_log_holds(36_000)
-    story.slow.is_syncing = True
-    story.cluster.sync(story.slow)
-    story.write(5)
-    assert story.caught_up()
-    assert story.snapshots_installed == 0
-    assert story.log.log_bytes <= LIMITS.log_bytes_max, "nobody needs the others any more"
+    scenario = LaggingFollower()
+    scenario.slow.is_syncing = False
+    scenario.write_until_log_holds(36_000)
+    scenario.slow.is_syncing = True
+    scenario.cluster.sync(scenario.slow)
+    scenario.write(5)
+    assert scenario.caught_up()
+    assert scenario.snapshots_installed == 0
+    assert scenario.log.log_bytes <= LIMITS.log_bytes_max, "nobody needs the others any more"
 
 
 def test_a_follower_that_was_briefly_down_needs_no_snapshot() -> None:
-    story = Story()
-    story.leave()
-    story.write_until_log_holds(36_000)
-    story.come_back()
-    story.write(5)
-    assert story.caught_up()
-    assert story.snapshots_installed == 0
+    scenario = LaggingFollower()
+    scenario.leave()
+    scenario.write_until_log_holds(36_000)
+    scenario.come_back()
+    scenario.write(5)
+    assert scenario.caught_up()
+    assert scenario.snapshots_installed == 0
 
 
 def test_entries_are_retained_up_to_the_limit_and_the_dropped_follower_is_logged_once() -> None:
-    story = Story()
-    story.slow.is_syncing = False
-    story.write_until_log_holds(39_000)
-    story.write(200)
-    assert story.log.first_index > 1
-    assert 40_000 - 8_000 <= story.log.log_bytes <= 40_500
-    assert said(story.leader, "the follower is at 1") == 1
+    scenario = LaggingFollower()
+    scenario.slow.is_syncing = False
+    scenario.write_until_log_holds(39_000)
+    scenario.write(200)
+    assert scenario.log.first_index > 1
+    assert 40_000 - 8_000 <= scenario.log.log_bytes <= 40_500
+    assert count_events(scenario.leader, "the follower is at 1") == 1
 
 
 def test_no_entries_are_retained_for_a_follower_that_is_silent_for_too_long() -> None:
-    story = Story(Limits(log_bytes_max=8_000, log_hold_ms_max=5_000, flush_age_ms_max=100))
-    story.leave()
-    story.write(48)  # Each write takes 100 ms. The follower's last reply may be 166 ms older than the first write.
-    assert story.log.first_index == 1
-    story.write(3)
-    assert story.log.log_bytes <= 8_000
-    story.come_back()
-    story.write(20)
-    assert story.caught_up()
-    assert story.snapshots_installed == 1
+    scenario = LaggingFollower(Limits(log_bytes_max=8_000, log_hold_ms_max=5_000, flush_age_ms_max=100))
+    scenario.leave()
+    scenario.write(48)  # Each write takes 100 ms. The follower's last reply may be 166 ms older than the first write.
+    assert scenario.log.first_index == 1
+    scenario.write(3)
+    assert scenario.log.log_bytes <= 8_000
+    scenario.come_back()
+    scenario.write(20)
+    assert scenario.caught_up()
+    assert scenario.snapshots_installed == 1
 
 
 def test_retained_entries_never_exceed_the_log_limit_of_the_host() -> None:
-    story = Story(Limits(log_bytes_max=8_000, host_log_bytes_max=20_000, flush_age_ms_max=100))
-    story.slow.is_syncing = False
-    story.write(200)
-    assert 20_000 - 8_000 <= story.log.log_bytes <= 21_000
+    scenario = LaggingFollower(Limits(log_bytes_max=8_000, host_log_bytes_max=20_000, flush_age_ms_max=100))
+    scenario.slow.is_syncing = False
+    scenario.write(200)
+    assert 20_000 - 8_000 <= scenario.log.log_bytes <= 21_000
 
 
 def test_a_log_with_retained_entries_is_not_compacted_entry_by_entry() -> None:
     """The slow follower acknowledges one entry at a time, and stays a constant distance behind the leader."""
-    story = Story()
-    story.slow.is_syncing = False
-    story.write(60)
-    cuts = []
-    compact = story.leader.host.compaction._compact
-    story.leader.host.compaction._compact = lambda cut: (cuts.append(cut), compact(cut))[0]  # type: ignore[func-returns-value]
+    scenario = LaggingFollower()
+    scenario.slow.is_syncing = False
+    scenario.write(60)
+    compactions = []
+    compact = scenario.leader.host.compaction._compact
+    scenario.leader.host.compaction._compact = lambda cut: (compactions.append(cut), compact(cut))[0]  # type: ignore[func-returns-value]
     for _ in range(60):
-        oldest = story.slow.unsynced.pop(0)
-        story.slow.unsynced, rest = [oldest], story.slow.unsynced
-        story.cluster.sync(story.slow)
-        story.slow.unsynced = rest
-        story.write(1)
-    assert 1 <= len(cuts) <= 20
+        oldest = scenario.slow.unsynced.pop(0)
+        scenario.slow.unsynced, later = [oldest], scenario.slow.unsynced
+        scenario.cluster.sync(scenario.slow)
+        scenario.slow.unsynced = later
+        scenario.write(1)
+    assert 1 <= len(compactions) <= 20
 
 
 @pytest.mark.parametrize("from_the_leader", [True, False])
@@ -141,25 +141,25 @@ def test_entries_are_retained_during_a_snapshot_transfer_and_until_the_target_ca
         snapshot_bytes_per_second_max=2_000,
         snapshot_chunks_in_flight_max=1,
     )
-    story = Story(limits)
-    story.cluster.loses = lambda source, target, message: from_the_leader and isinstance(message, SnapshotDelegation)
-    story.leave()
-    story.write(150)
-    story.come_back()
+    scenario = LaggingFollower(limits)
+    scenario.cluster.loses = lambda source, target, message: from_the_leader and isinstance(message, SnapshotDelegation)
+    scenario.leave()
+    scenario.write(150)
+    scenario.come_back()
     longest = 0
     for _ in range(400):
-        story.write(1)
-        if story.snapshots_installed:
+        scenario.write(1)
+        if scenario.snapshots_installed:
             break
-        longest = max(longest, story.log.log_bytes)
+        longest = max(longest, scenario.log.log_bytes)
     assert longest > 20_000
-    story.write(20)
-    assert story.caught_up()
-    assert story.snapshots_installed == 1
+    scenario.write(20)
+    assert scenario.caught_up()
+    assert scenario.snapshots_installed == 1
     kept = "the leader's snapshot is kept for a while, and so is what follows it"
-    assert (story.log.log_bytes > 20_000) is from_the_leader, kept
-    story.write(100)
-    assert story.log.log_bytes <= 8_000
+    assert (scenario.log.log_bytes > 20_000) is from_the_leader, kept
+    scenario.write(100)
+    assert scenario.log.log_bytes <= 8_000
 
 
 def test_the_largest_logs_are_compacted_to_stay_within_the_log_limit_of_the_host() -> None:
@@ -171,7 +171,7 @@ def test_the_largest_logs_are_compacted_to_stay_within_the_log_limit_of_the_host
     for request_id in range(1, 300):
         shard = quiet.shard if request_id <= 20 else busy.shard
         batch = put_batch(request_id, {key_of(cluster, b"k%d" % request_id, shard): b"v" * 200})
-        cluster.ask(cluster.leader_of(shard), write_request(request_id, shard, batch))
+        cluster.send_request(cluster.leader_of(shard), write_request(request_id, shard, batch))
         cluster.settle()
     cluster.run(1)
     assert quiet.log.first_index == 1, "a small log is left alone"
@@ -180,7 +180,7 @@ def test_the_largest_logs_are_compacted_to_stay_within_the_log_limit_of_the_host
 
 
 @pytest.mark.parametrize(
-    ("logs_bytes", "each_max", "room_bytes"),
+    ("logs_bytes", "each_max", "retained_bytes_max"),
     [
         ([], 64, 100),
         ([50, 50], 64, 100),
@@ -192,11 +192,11 @@ def test_the_largest_logs_are_compacted_to_stay_within_the_log_limit_of_the_host
     ],
 )
 def test_the_space_that_small_logs_leave_unused_is_shared_evenly(
-    logs_bytes: list[int], each_max: int, room_bytes: int
+    logs_bytes: list[int], each_max: int, retained_bytes_max: int
 ) -> None:
     config = HostConfig(limits=Limits(log_bytes_max=64, host_log_bytes_max=100))
     compaction = Cluster(hosts=1, shards=1, config=config).processes[1].host.compaction
     compaction.share_space(logs_bytes)
-    assert (compaction.log_bytes_max, compaction.room_bytes) == (each_max, room_bytes)
+    assert (compaction.log_bytes_max, compaction.retained_bytes_max) == (each_max, retained_bytes_max)
     compaction.share_space([])
     assert compaction.log_bytes_max == 64, "what was scarce is not so for ever"

@@ -24,15 +24,15 @@ from shardraft.raft.messages import AppendEntries, Heartbeat
 from shardraft.raft.ready import Refused
 from shardraft.types import FEATURE_LEVEL, TERM_MAX
 from tests.host.cluster import Cluster, Process
-from tests.host.test_compaction import Story, said
+from tests.host.test_compaction import LaggingFollower, count_events
 from tests.host.test_host import SHARD, put
 
 LIMITS = Limits(log_bytes_max=8_000, log_hold_ms_max=2_000, flush_age_ms_max=100, snapshots_max=1)
 SLOW = attrs.evolve(LIMITS, snapshot_bytes_per_second_max=4_000, snapshot_chunks_in_flight_max=1)
-ORDER_MS = LIMITS.snapshot_order_ms_max
+DELEGATION_MS = LIMITS.snapshot_order_ms_max
 
 
-class Orders(Story):
+class Delegating(LaggingFollower):
     """A cluster whose ``slow`` follower is down and needs a snapshot. ``source`` is the other follower."""
 
     def __init__(self, limits: Limits = LIMITS) -> None:
@@ -58,7 +58,7 @@ class Orders(Story):
     def senders(self) -> list[int]:
         """Return the ids of the hosts that sent chunks, in order, with consecutive repeats collapsed."""
         hosts = [host for host, _ in self.sent]
-        return [host for place, host in enumerate(hosts) if place == 0 or hosts[place - 1] != host]
+        return [host for position, host in enumerate(hosts) if position == 0 or hosts[position - 1] != host]
 
     def run_until_installed(self, *, seconds_max: int = 60) -> float:
         begun_us = self.cluster.now_us
@@ -69,130 +69,130 @@ class Orders(Story):
 
 
 def test_a_follower_that_needs_a_snapshot_gets_it_from_another_follower() -> None:
-    story = Orders()
-    story.come_back()
-    assert story.run_until_installed() < 1
-    story.write(5)
-    assert story.caught_up()
-    assert story.snapshots_installed == 1
-    assert story.senders() == [story.source.host.host]
-    assert all(type(chunk) is DelegatedChunk for _, chunk in story.sent)
-    assert (said(story.leader, "copy begun"), said(story.source, "copy begun")) == (0, 1)
+    scenario = Delegating()
+    scenario.come_back()
+    assert scenario.run_until_installed() < 1
+    scenario.write(5)
+    assert scenario.caught_up()
+    assert scenario.snapshots_installed == 1
+    assert scenario.senders() == [scenario.source.host.host]
+    assert all(type(chunk) is DelegatedChunk for _, chunk in scenario.sent)
+    assert (count_events(scenario.leader, "copy begun"), count_events(scenario.source, "copy begun")) == (0, 1)
 
 
 def test_a_snapshot_has_the_format_of_the_feature_level_in_use() -> None:
-    story = Orders()
-    story.come_back()
-    story.run_until_installed()
-    assert story.source.host.levels.in_use == FEATURE_LEVEL
-    assert story.source.spooled_levels == [FEATURE_LEVEL]
+    scenario = Delegating()
+    scenario.come_back()
+    scenario.run_until_installed()
+    assert scenario.source.host.levels.in_use == FEATURE_LEVEL
+    assert scenario.source.spooled_levels == [FEATURE_LEVEL]
 
 
 def test_the_leader_sends_the_snapshot_if_no_other_follower_is_alive() -> None:
-    story = Orders()
-    story.lose(AppendEntries, story.leader, story.slow)
-    story.come_back()
-    del story.cluster.processes[story.source.host.host]
-    story.cluster.run(3)
-    assert story.sent == []
-    story.lost.clear()
-    assert story.run_until_installed() < 1
-    assert story.senders() == [story.leader.host.host]
-    assert said(story.leader, "copy ordered") == 0
+    scenario = Delegating()
+    scenario.lose(AppendEntries, scenario.leader, scenario.slow)
+    scenario.come_back()
+    del scenario.cluster.processes[scenario.source.host.host]
+    scenario.cluster.run(3)
+    assert scenario.sent == []
+    scenario.lost.clear()
+    assert scenario.run_until_installed() < 1
+    assert scenario.senders() == [scenario.leader.host.host]
+    assert count_events(scenario.leader, "copy ordered") == 0
 
 
 def test_the_leader_sends_the_snapshot_if_the_delegation_gets_no_reply() -> None:
-    story = Orders()
-    story.lose(SnapshotDelegation, story.leader, story.source)
-    story.come_back()
-    assert ORDER_MS / 1000 <= story.run_until_installed() < ORDER_MS / 1000 + 1
-    assert story.senders() == [story.leader.host.host]
-    assert said(story.leader, "nothing was heard of the order") == 1
+    scenario = Delegating()
+    scenario.lose(SnapshotDelegation, scenario.leader, scenario.source)
+    scenario.come_back()
+    assert DELEGATION_MS / 1000 <= scenario.run_until_installed() < DELEGATION_MS / 1000 + 1
+    assert scenario.senders() == [scenario.leader.host.host]
+    assert count_events(scenario.leader, "nothing was heard of the order") == 1
 
 
 def test_a_lost_delegation_is_sent_again() -> None:
-    story = Orders()
-    story.lose(SnapshotDelegation, story.leader, story.source)
-    story.come_back()
-    story.cluster.run(0.5)
-    assert story.sent == []
-    story.lost.clear()
-    assert story.run_until_installed() < ORDER_MS / 1000
-    assert story.senders() == [story.source.host.host]
+    scenario = Delegating()
+    scenario.lose(SnapshotDelegation, scenario.leader, scenario.source)
+    scenario.come_back()
+    scenario.cluster.run(0.5)
+    assert scenario.sent == []
+    scenario.lost.clear()
+    assert scenario.run_until_installed() < DELEGATION_MS / 1000
+    assert scenario.senders() == [scenario.source.host.host]
 
 
 def test_a_target_refuses_chunks_until_it_has_received_the_delegation() -> None:
-    story = Orders()
-    story.lose(SnapshotDelegation, story.leader, story.slow)
-    story.come_back()
-    story.cluster.run(1)
-    assert story.snapshots_installed == 0
-    assert refusals(story.slow, "was not ordered")
-    story.lost.clear()
-    story.run_until_installed()
-    assert story.senders() == [story.source.host.host]
+    scenario = Delegating()
+    scenario.lose(SnapshotDelegation, scenario.leader, scenario.slow)
+    scenario.come_back()
+    scenario.cluster.run(1)
+    assert scenario.snapshots_installed == 0
+    assert refusals(scenario.slow, "was not ordered")
+    scenario.lost.clear()
+    scenario.run_until_installed()
+    assert scenario.senders() == [scenario.source.host.host]
 
 
 def test_the_leader_sends_the_snapshot_at_once_if_the_source_is_at_its_transfer_limit() -> None:
-    story = Orders(SLOW)
-    story.cluster.add_learner(9, story.source.host.host)
-    story.cluster.run(1)
-    del story.cluster.processes[9]
-    story.come_back()
-    story.cluster.run(1)
-    assert story.senders() == [story.leader.host.host]
-    assert said(story.leader, "the order failed") == 1
+    scenario = Delegating(SLOW)
+    scenario.cluster.add_learner(9, scenario.source.host.host)
+    scenario.cluster.run(1)
+    del scenario.cluster.processes[9]
+    scenario.come_back()
+    scenario.cluster.run(1)
+    assert scenario.senders() == [scenario.leader.host.host]
+    assert count_events(scenario.leader, "the order failed") == 1
 
 
 def test_a_transfer_resumes_after_the_link_to_the_source_recovers() -> None:
-    story = Orders(attrs.evolve(SLOW, snapshot_chunk_bytes=500))
-    story.come_back()
-    while len(story.sent) < 3:
-        story.cluster.run(0.1)
-    story.lose(DelegatedChunk, story.source, story.slow)
-    story.cluster.run(4)
-    story.lost.clear()
-    story.run_until_installed()
-    assert [chunk.number for _, chunk in story.sent].count(0) == 1
-    assert story.senders() == [story.source.host.host]
+    scenario = Delegating(attrs.evolve(SLOW, snapshot_chunk_bytes=500))
+    scenario.come_back()
+    while len(scenario.sent) < 3:
+        scenario.cluster.run(0.1)
+    scenario.lose(DelegatedChunk, scenario.source, scenario.slow)
+    scenario.cluster.run(4)
+    scenario.lost.clear()
+    scenario.run_until_installed()
+    assert [chunk.number for _, chunk in scenario.sent].count(0) == 1
+    assert scenario.senders() == [scenario.source.host.host]
 
 
 def test_two_sources_never_send_to_one_target_at_the_same_time() -> None:
     """The source's replies are lost, so the leader takes over. It notifies the source, which stops sending."""
-    story = Orders(attrs.evolve(SLOW, snapshot_bytes_per_second_max=1_000))
-    story.lose(SnapshotDelegationReply, story.source, story.leader)
-    story.come_back()
-    story.run_until_installed()
-    assert story.senders() == [story.source.host.host, story.leader.host.host]
-    assert story.snapshots_installed == 1
+    scenario = Delegating(attrs.evolve(SLOW, snapshot_bytes_per_second_max=1_000))
+    scenario.lose(SnapshotDelegationReply, scenario.source, scenario.leader)
+    scenario.come_back()
+    scenario.run_until_installed()
+    assert scenario.senders() == [scenario.source.host.host, scenario.leader.host.host]
+    assert scenario.snapshots_installed == 1
 
 
 def test_chunks_of_a_superseded_delegation_are_ignored() -> None:
-    story = Orders(SLOW)
-    story.come_back()
-    while not story.sent:
-        story.cluster.run(0.1)
-    _, old = story.sent[0]
+    scenario = Delegating(SLOW)
+    scenario.come_back()
+    while not scenario.sent:
+        scenario.cluster.run(0.1)
+    _, old = scenario.sent[0]
     assert isinstance(old, DelegatedChunk)
-    order = order_for(story, source=story.leader, order=old.order + 1)
-    hear(story, story.slow, story.leader, order)
-    reply = story.slow.host.begin_turn(story.cluster.now_us)
-    hear(story, story.slow, story.source, old)
-    turn = story.slow.host.begin_turn(story.cluster.now_us)
+    delegation = delegation_for(scenario, source=scenario.leader, delegation_id=old.delegation_id + 1)
+    deliver(scenario, scenario.slow, scenario.leader, delegation)
+    reply = scenario.slow.host.begin_turn(scenario.cluster.now_us)
+    deliver(scenario, scenario.slow, scenario.source, old)
+    turn = scenario.slow.host.begin_turn(scenario.cluster.now_us)
     assert (turn.messages, turn.snapshots, turn.log_events) == ((), (), ()), "it is merely late"
     assert reply.snapshots == ()
 
 
 def test_delegations_end_with_the_term() -> None:
-    story = Orders(SLOW)
-    story.come_back()
-    while not story.sent:
-        story.cluster.run(0.1)
-    raft = raft_of(story.source)
-    beat = Heartbeat(SHARD, raft.term + 1, raft_of(story.slow).replica, raft.replica, 0, 1)
-    hear(story, story.source, story.slow, beat)
-    story.source.host.begin_turn(story.cluster.now_us)
-    assert not story.source.host.snapshots._outbound.is_full
+    scenario = Delegating(SLOW)
+    scenario.come_back()
+    while not scenario.sent:
+        scenario.cluster.run(0.1)
+    raft = raft_of(scenario.source)
+    beat = Heartbeat(SHARD, raft.term + 1, raft_of(scenario.slow).replica, raft.replica, 0, 1)
+    deliver(scenario, scenario.source, scenario.slow, beat)
+    scenario.source.host.begin_turn(scenario.cluster.now_us)
+    assert not scenario.source.host.snapshots._outbound.is_full
 
 
 # Invalid chunks and delegations.
@@ -206,80 +206,89 @@ def raft_of(process: Process) -> Raft:
     return voter_of(process).raft
 
 
-def hear(story: Story, receiver: Process, sender: Process, message: PeerMessage) -> None:
-    receiver.host.step(PeerFrameReceived(story.cluster.now_us, sender.host.host, (message,)))
+def deliver(scenario: LaggingFollower, receiver: Process, sender: Process, message: PeerMessage) -> None:
+    receiver.host.step(PeerFrameReceived(scenario.cluster.now_us, sender.host.host, (message,)))
 
 
 def refusals(process: Process, what: str) -> int:
-    return sum(1 for note in process.log_events if isinstance(note, Refused) and what in note.reason)
+    return sum(1 for event in process.log_events if isinstance(event, Refused) and what in event.reason)
 
 
-def order_for(story: Orders, *, source: Process, order: int = 1) -> SnapshotDelegation:
-    leader, slow = raft_of(story.leader), raft_of(story.slow)
+def delegation_for(scenario: Delegating, *, source: Process, delegation_id: int = 1) -> SnapshotDelegation:
+    leader, slow = raft_of(scenario.leader), raft_of(scenario.slow)
     return SnapshotDelegation(
-        SHARD, leader.term, leader.replica, slow.replica, order, 1, raft_of(source).replica, slow.replica
+        SHARD, leader.term, leader.replica, slow.replica, delegation_id, 1, raft_of(source).replica, slow.replica
     )
 
 
 @pytest.fixture
-def ordered() -> Orders:
+def ordered() -> Delegating:
     """A cluster whose slow follower is back, knows its leader, and has received a delegation that names ``source``."""
-    story = Orders()
-    story.cluster.loses = lambda source, target, message: isinstance(message, SnapshotDelegation | SnapshotChunk)
-    story.come_back()
-    story.cluster.run(1)
-    hear(story, story.slow, story.leader, order_for(story, source=story.source, order=1 << 60))
-    story.slow.host.begin_turn(story.cluster.now_us)
-    return story
+    scenario = Delegating()
+    scenario.cluster.loses = lambda source, target, message: isinstance(message, SnapshotDelegation | SnapshotChunk)
+    scenario.come_back()
+    scenario.cluster.run(1)
+    deliver(
+        scenario,
+        scenario.slow,
+        scenario.leader,
+        delegation_for(scenario, source=scenario.source, delegation_id=1 << 60),
+    )
+    scenario.slow.host.begin_turn(scenario.cluster.now_us)
+    return scenario
 
 
-def chunk_of(story: Orders, **changes: int) -> DelegatedChunk:
-    source, slow = raft_of(story.source), raft_of(story.slow)
+def chunk_of(scenario: Delegating, **changes: int) -> DelegatedChunk:
+    source, slow = raft_of(scenario.source), raft_of(scenario.slow)
     index = source.commit_index
     chunk = DelegatedChunk(
-        SHARD, source.term, source.replica, slow.replica, 1, index, source.term, 0, 2, 0, b"", order=1 << 60
+        SHARD, source.term, source.replica, slow.replica, 1, index, source.term, 0, 2, 0, b"", delegation_id=1 << 60
     )
     return attrs.evolve(chunk, **changes)
 
 
-def test_a_chunk_that_matches_the_delegation_is_staged(ordered: Orders) -> None:
-    hear(ordered, ordered.slow, ordered.source, chunk_of(ordered))
+def test_a_chunk_that_matches_the_delegation_is_staged(ordered: Delegating) -> None:
+    deliver(ordered, ordered.slow, ordered.source, chunk_of(ordered))
     turn = ordered.slow.host.begin_turn(ordered.cluster.now_us)
     assert [type(command).__name__ for command in turn.snapshots] == ["StageChunk"]
 
 
 @pytest.mark.parametrize("wrong", ["order", "term", "impossible term", "source"])
-def test_a_chunk_that_does_not_match_the_delegation_is_refused_and_logged(ordered: Orders, wrong: str) -> None:
+def test_a_chunk_that_does_not_match_the_delegation_is_refused_and_logged(ordered: Delegating, wrong: str) -> None:
     term = raft_of(ordered.slow).term
     changes = {
-        "order": {"order": (1 << 60) + 1},
+        "order": {"delegation_id": (1 << 60) + 1},
         "term": {"term": term + 1},
         "impossible term": {"term": TERM_MAX + 1},
         "source": {"from_replica": raft_of(ordered.leader).replica},
     }[wrong]
     sender = ordered.leader if wrong == "source" else ordered.source
     before = state_of(ordered.slow)
-    hear(ordered, ordered.slow, sender, chunk_of(ordered, **changes))
+    deliver(ordered, ordered.slow, sender, chunk_of(ordered, **changes))
     turn = ordered.slow.host.begin_turn(ordered.cluster.now_us)
-    assert [type(note) for note in turn.log_events] == [Refused]
+    assert [type(event) for event in turn.log_events] == [Refused]
     assert (turn.snapshots, turn.messages) == ((), ())
     assert state_of(ordered.slow) == before
 
 
-def test_a_leader_refuses_a_delegated_chunk(ordered: Orders) -> None:
+def test_a_leader_refuses_a_delegated_chunk(ordered: Delegating) -> None:
     leader = raft_of(ordered.leader)
     before = state_of(ordered.leader)
     ordered.leader.host.begin_turn(ordered.cluster.now_us)
-    hear(ordered, ordered.leader, ordered.source, chunk_of(ordered, to_replica=leader.replica))
+    deliver(ordered, ordered.leader, ordered.source, chunk_of(ordered, to_replica=leader.replica))
     turn = ordered.leader.host.begin_turn(ordered.cluster.now_us)
-    assert [type(note) for note in turn.log_events] == [Refused]
+    assert [type(event) for event in turn.log_events] == [Refused]
     assert (turn.snapshots, state_of(ordered.leader)) == ((), before)
 
 
 @pytest.mark.parametrize("wrong", ["sender", "later term", "earlier term", "source is target"])
-def test_a_delegation_that_is_invalid_or_not_from_the_current_leader_has_no_effect(ordered: Orders, wrong: str) -> None:
+def test_a_delegation_that_is_invalid_or_not_from_the_current_leader_has_no_effect(
+    ordered: Delegating, wrong: str
+) -> None:
     source, slow = raft_of(ordered.source), raft_of(ordered.slow)
-    order = attrs.evolve(order_for(ordered, source=ordered.source, order=1 << 61), to_replica=source.replica)
+    delegation = attrs.evolve(
+        delegation_for(ordered, source=ordered.source, delegation_id=1 << 61), to_replica=source.replica
+    )
     changes = {
         "sender": {"from_replica": slow.replica},
         "later term": {"term": source.term + 1},
@@ -287,9 +296,14 @@ def test_a_delegation_that_is_invalid_or_not_from_the_current_leader_has_no_effe
         "source is target": {"target": source.replica},
     }[wrong]
     before = state_of(ordered.source)
-    hear(ordered, ordered.source, ordered.slow if wrong == "sender" else ordered.leader, attrs.evolve(order, **changes))
+    deliver(
+        ordered,
+        ordered.source,
+        ordered.slow if wrong == "sender" else ordered.leader,
+        attrs.evolve(delegation, **changes),
+    )
     turn = ordered.source.host.begin_turn(ordered.cluster.now_us)
-    assert [type(note) for note in turn.log_events] == ([] if wrong == "earlier term" else [Refused])
+    assert [type(event) for event in turn.log_events] == ([] if wrong == "earlier term" else [Refused])
     assert (turn.snapshots, turn.messages) == ((), ())
     assert state_of(ordered.source) == before
 
@@ -313,24 +327,24 @@ def test_a_source_first_flushes_up_to_the_index_that_the_delegation_requires() -
     assert machine.flushed_index < machine.last_applied
     answers: list[SnapshotDelegationReply] = []
 
-    def note(sender: int, receiver: int, message: object) -> bool:
+    def record_reply(sender: int, receiver: int, message: object) -> bool:
         if isinstance(message, SnapshotDelegationReply):
             answers.append(message)
         return isinstance(message, SnapshotDelegationReply | SnapshotChunk)
 
-    cluster.loses = note
+    cluster.loses = record_reply
     leads = raft_of(leader)
     between = (SHARD, leads.term, leads.replica, raft.replica)
-    order = SnapshotDelegation(*between, 5, machine.last_applied, raft.replica, raft_of(target).replica)
-    source.host.step(PeerFrameReceived(cluster.now_us, leader.host.host, (order,)))
+    delegation = SnapshotDelegation(*between, 5, machine.last_applied, raft.replica, raft_of(target).replica)
+    source.host.step(PeerFrameReceived(cluster.now_us, leader.host.host, (delegation,)))
     cluster.run(0.1)
-    assert machine.flushed_index == order.index_min
+    assert machine.flushed_index == delegation.index_min
     assert [(answer.outcome, answer.index) for answer in answers] == [
         (SnapshotDelegationOutcome.SENDING, 0),
-        (SnapshotDelegationOutcome.SENDING, order.index_min),
+        (SnapshotDelegationOutcome.SENDING, delegation.index_min),
     ]
     answers.clear()
-    later = attrs.evolve(order, order=6, index_min=machine.last_applied + 9)
+    later = attrs.evolve(delegation, delegation_id=6, index_min=machine.last_applied + 9)
     source.host.step(PeerFrameReceived(cluster.now_us, leader.host.host, (later,)))
     cluster.run(5.1)
     assert [answer.outcome for answer in answers] == [
@@ -346,26 +360,31 @@ def test_a_source_first_flushes_up_to_the_index_that_the_delegation_requires() -
 @pytest.mark.parametrize("outcome", SnapshotDelegationOutcome)
 def test_an_invalid_reply_does_not_end_a_delegation(outcome: SnapshotDelegationOutcome, wrong: str) -> None:
     """A reply from the wrong replica or beyond the log is refused. A reply to an unknown delegation is only ignored."""
-    story = Orders(SLOW)
-    story.come_back()
-    while not story.sent:
-        story.cluster.run(0.1)
-    _, chunk = story.sent[0]
+    scenario = Delegating(SLOW)
+    scenario.come_back()
+    while not scenario.sent:
+        scenario.cluster.run(0.1)
+    _, chunk = scenario.sent[0]
     assert isinstance(chunk, DelegatedChunk)
-    leader, source, slow = (raft_of(process) for process in (story.leader, story.source, story.slow))
+    leader, source, slow = (raft_of(process) for process in (scenario.leader, scenario.source, scenario.slow))
     reply = SnapshotDelegationReply(
-        SHARD, leader.term, source.replica, leader.replica, chunk.order, chunk.index, outcome
+        SHARD, leader.term, source.replica, leader.replica, chunk.delegation_id, chunk.index, outcome
     )
     changes = {
         "sender": {"from_replica": slow.replica},
         "index": {"index": leader.log.last_index + 1},
-        "unknown order": {"order": chunk.order + 1},
+        "unknown order": {"delegation_id": chunk.delegation_id + 1},
     }[wrong]
-    story.leader.host.begin_turn(story.cluster.now_us)
-    hear(story, story.leader, story.slow if wrong == "sender" else story.source, attrs.evolve(reply, **changes))
-    turn = story.leader.host.begin_turn(story.cluster.now_us)
-    assert [type(note) for note in turn.log_events] == ([] if wrong == "unknown order" else [Refused])
+    scenario.leader.host.begin_turn(scenario.cluster.now_us)
+    deliver(
+        scenario,
+        scenario.leader,
+        scenario.slow if wrong == "sender" else scenario.source,
+        attrs.evolve(reply, **changes),
+    )
+    turn = scenario.leader.host.begin_turn(scenario.cluster.now_us)
+    assert [type(event) for event in turn.log_events] == ([] if wrong == "unknown order" else [Refused])
     assert (turn.messages, turn.snapshots) == ((), ())
-    assert story.leader.host.snapshots.orders.has_given(SHARD, slow.replica)
+    assert scenario.leader.host.snapshots.delegations.is_delegated(SHARD, slow.replica)
     assert leader.leading is not None
-    assert leader.leading.progress[slow.replica].copying
+    assert leader.leading.progress[slow.replica].in_snapshot

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.errors import NotLeader, Overloaded, ShardraftError
-from shardraft.host.events import StopAsked
+from shardraft.host.events import StopRequested
 from shardraft.requests import ErrorReply
 from tests.host.cluster import Cluster, Process, put_batch, write_request
 
@@ -23,7 +23,7 @@ def put(cluster: Cluster, process: Process, request_id: int) -> None:
     found = cluster.shard_map.shard_by_id(SHARD)
     assert found is not None
     key = (found.key_range.start or b"\0\0") + b"k"
-    cluster.ask(process, write_request(request_id, SHARD, put_batch(request_id, {key: b"value"})))
+    cluster.send_request(process, write_request(request_id, SHARD, put_batch(request_id, {key: b"value"})))
 
 
 def refusal(cluster: Cluster, process: Process, request_id: int) -> ShardraftError:
@@ -42,7 +42,7 @@ def test_a_stopping_host_transfers_all_its_leaderships(cluster: Cluster) -> None
     leader = cluster.leader_of(SHARD)
     led = leader.host.leads()
     assert not leader.host.departure.is_done
-    leader.host.step(StopAsked(cluster.now_us))
+    leader.host.step(StopRequested(cluster.now_us))
     assert not leader.host.departure.is_done
     cluster.settle()
     assert leader.host.departure.is_done
@@ -53,7 +53,7 @@ def test_a_stopping_host_transfers_all_its_leaderships(cluster: Cluster) -> None
 
 def test_a_write_is_refused_during_the_transfer_and_redirected_to_the_new_leader_after_it(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
-    leader.host.step(StopAsked(cluster.now_us))
+    leader.host.step(StopRequested(cluster.now_us))
     put(cluster, leader, 1)
     cluster.settle()
     refused = refusal(cluster, leader, 1)
@@ -70,6 +70,6 @@ def test_a_stopping_host_without_other_voters_keeps_its_leadership_and_is_done_a
     cluster = Cluster(hosts=1)
     cluster.run(3)
     only = cluster.leader_of(SHARD)
-    only.host.step(StopAsked(cluster.now_us))
+    only.host.step(StopRequested(cluster.now_us))
     assert only.host.departure.is_done
     assert SHARD in only.host.leads()

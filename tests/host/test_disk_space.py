@@ -26,19 +26,19 @@ def cluster() -> Cluster:
     return cluster
 
 
-def measure(cluster: Cluster, room: DiskUsage, *processes: Process) -> None:
+def measure(cluster: Cluster, usage: DiskUsage, *processes: Process) -> None:
     """Report a disk space measurement to ``processes``, or to every host if none are given."""
     for process in processes or cluster.processes.values():
-        process.host.step(DiskSpace(cluster.now_us, room))
+        process.host.step(DiskSpace(cluster.now_us, usage))
 
 
 def delete(cluster: Cluster, process: Process, request_id: int, name: bytes) -> None:
     batch = put_batch(request_id, {key_of(cluster, name): b""})
-    cluster.ask(process, write_request(request_id, SHARD, attrs.evolve(batch, kinds=bytes([DELETE]))))
+    cluster.send_request(process, write_request(request_id, SHARD, attrs.evolve(batch, kinds=bytes([DELETE]))))
 
 
 def status(cluster: Cluster, process: Process) -> DiskStatus:
-    cluster.ask(process, StatusRequest(99))
+    cluster.send_request(process, StatusRequest(99))
     cluster.settle()
     reply = process.replies.pop()
     assert isinstance(reply, StatusReply)
@@ -101,7 +101,7 @@ def test_a_batch_with_a_delete_and_a_put_is_refused_on_low_disk_space(cluster: C
     measure(cluster, LOW)
     cluster.run(0.2)
     batch = put_batch(1, {key_of(cluster, b"a"): b"", key_of(cluster, b"b"): b""})
-    cluster.ask(leader, write_request(1, SHARD, attrs.evolve(batch, kinds=bytes([DELETE, 1]))))
+    cluster.send_request(leader, write_request(1, SHARD, attrs.evolve(batch, kinds=bytes([DELETE, 1]))))
     cluster.settle()
     assert isinstance(refusal(cluster, leader, 1), Overloaded)
 
@@ -117,7 +117,7 @@ def test_low_disk_space_ends_only_at_a_margin_above_the_minimum(cluster: Cluster
         host.step(DiskSpace(cluster.now_us, DiskUsage(free_bytes)))
         assert host.disk_space.is_low is is_low
     log_events = [
-        note.is_low for note in host.begin_turn(cluster.now_us).log_events if isinstance(note, DiskSpaceLogEvent)
+        event.is_low for event in host.begin_turn(cluster.now_us).log_events if isinstance(event, DiskSpaceLogEvent)
     ]
     assert log_events == [True, False]
 
@@ -152,7 +152,7 @@ def test_a_new_replica_is_notified_that_its_host_is_low_on_disk_space(cluster: C
     host.step(DiskSpace(cluster.now_us, LOW))
     voter = host.voters[SHARD]
     voter.raft.lacks_space = False  # Like a replica that was just created.
-    host.disk_space.tell(voter, cluster.now_us)
+    host.disk_space.notify(voter, cluster.now_us)
     assert voter.raft.lacks_space
 
 
@@ -160,12 +160,12 @@ def test_the_log_limit_shrinks_when_disk_space_is_low(cluster: Cluster) -> None:
     limits, compaction = Limits(), cluster.leader_of(SHARD).host.compaction
     logs = [1 << 30, 1 << 30]
     spare = limits.disk_free_bytes_min + limits.disk_regained_bytes
-    for room, each in (
+    for usage, each in (
         (PLENTY, limits.log_bytes_max),
         (DiskUsage(spare, log_bytes=60 * MIB), 10 * MIB),
         (DiskUsage(spare + 30 * MIB, log_bytes=30 * MIB), 10 * MIB),
         (DiskUsage(0), limits.host_log_bytes_min // 2),
     ):
-        assert compaction.space_measured(room) is (room is not PLENTY)
+        assert compaction.space_measured(usage) is (usage is not PLENTY)
         compaction.share_space(logs)
         assert compaction.log_bytes_max == each

@@ -27,7 +27,7 @@ def test_applied_state_is_flushed_within_the_maximum_flush_age(cluster: Cluster)
     machine = leader.host.replicas[SHARD].machine
     assert machine.flushed_index == machine.last_applied > 0
     assert machine.buffer_bytes == 0
-    assert leader.host.flushing.buffer_bytes == 0
+    assert leader.host.flusher.buffer_bytes == 0
 
 
 @pytest.mark.replaces_code
@@ -44,7 +44,7 @@ def test_applying_stalls_while_the_write_buffer_is_at_twice_its_limit() -> None:
         put(cluster, leader, request_id, b"k%d" % request_id, b"v" * 200)
         cluster.settle()
     assert flushes
-    assert leader.host.flushing.stalled
+    assert leader.host.flusher.stalled
     assert leader.host.voters[SHARD].applied_behind
 
 
@@ -70,7 +70,7 @@ def test_applying_deletes_is_limited_by_the_number_of_lookups_per_turn() -> None
     cluster.run(3)
     process = cluster.leader_of(SHARD)
     keys = [b"\0\0%05d" % number for number in range(4_000)]
-    cluster.ask(process, write_request(1, SHARD, put_batch(1, dict.fromkeys(keys, b"v"))))
+    cluster.send_request(process, write_request(1, SHARD, put_batch(1, dict.fromkeys(keys, b"v"))))
     cluster.run(1)
     machine = process.host.replicas[SHARD].machine
     assert machine.flushed_index == machine.last_applied
@@ -78,7 +78,7 @@ def test_applying_deletes_is_limited_by_the_number_of_lookups_per_turn() -> None
     for number in range(2, 18):
         deleted = dict.fromkeys(keys[250 * (number - 2) :][:250], b"")
         batch = attrs.evolve(put_batch(number, deleted), kinds=bytes([DELETE]) * 250)
-        cluster.ask(process, write_request(number, SHARD, batch))
+        cluster.send_request(process, write_request(number, SHARD, batch))
     cluster.turn(process)
     cluster.sync(process)
     lookups = [machine.lookups]

@@ -51,11 +51,13 @@ def key_of(cluster: Cluster, name: bytes, shard: int = SHARD) -> bytes:
 
 
 def put(cluster: Cluster, process: Process, request_id: int, name: bytes, value: bytes = b"value") -> None:
-    cluster.ask(process, write_request(request_id, SHARD, put_batch(request_id, {key_of(cluster, name): value})))
+    cluster.send_request(
+        process, write_request(request_id, SHARD, put_batch(request_id, {key_of(cluster, name): value}))
+    )
 
 
 def read(process: Process, cluster: Cluster, request_id: int, name: bytes, consistency: Consistency) -> None:
-    cluster.ask(process, ReadRequest(request_id, SHARD, 1, 5_000, consistency, (key_of(cluster, name),)))
+    cluster.send_request(process, ReadRequest(request_id, SHARD, 1, 5_000, consistency, (key_of(cluster, name),)))
 
 
 def refusal(cluster: Cluster, process: Process, request_id: int) -> ShardraftError:
@@ -156,7 +158,7 @@ def test_an_acknowledged_write_survives_the_crash_of_every_host(cluster: Cluster
 def test_a_retry_after_the_crash_of_every_host_applies_once(cluster: Cluster) -> None:
     batch = put_batch(1, {key_of(cluster, b"k"): b"v"})
     leader = cluster.leader_of(SHARD)
-    cluster.ask(leader, write_request(1, SHARD, batch))
+    cluster.send_request(leader, write_request(1, SHARD, batch))
     cluster.settle()
     first = cluster.reply_to(leader, 1)
     for process in cluster.processes.values():
@@ -164,7 +166,7 @@ def test_a_retry_after_the_crash_of_every_host_applies_once(cluster: Cluster) ->
         process.start(cluster.now_us)
     cluster.run(5)
     leader = cluster.leader_of(SHARD)
-    cluster.ask(leader, write_request(2, SHARD, batch))
+    cluster.send_request(leader, write_request(2, SHARD, batch))
     cluster.settle()
     again = cluster.reply_to(leader, 2)
     assert isinstance(first, WriteReply)
@@ -189,7 +191,7 @@ def test_a_write_to_a_follower_is_refused_with_the_leader_named(cluster: Cluster
 def test_a_deposed_leader_reports_an_unknown_outcome_for_a_write_that_it_appended(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     lost = cluster.processes.pop(leader.host.host)
-    cluster.ask(lost, write_request(1, SHARD, put_batch(1, {key_of(cluster, b"k"): b"v"})))
+    cluster.send_request(lost, write_request(1, SHARD, put_batch(1, {key_of(cluster, b"k"): b"v"})))
     cluster.turn(lost)
     for process in cluster.processes.values():
         process.host.step(PeerDisconnected(cluster.now_us, leader.host.host))
@@ -239,9 +241,9 @@ def test_a_linearizable_read_is_not_answered_without_a_quorum(cluster: Cluster) 
 def test_a_scan_page_ends_at_its_limit_and_reports_that_there_is_more(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     items = {key_of(cluster, b"k%03d" % number): b"v" for number in range(10)}
-    cluster.ask(leader, write_request(1, SHARD, put_batch(1, items)))
+    cluster.send_request(leader, write_request(1, SHARD, put_batch(1, items)))
     cluster.settle()
-    cluster.ask(leader, ScanRequest(2, SHARD, 1, 5_000, Consistency.LINEARIZABLE, b"", b"", 4))
+    cluster.send_request(leader, ScanRequest(2, SHARD, 1, 5_000, Consistency.LINEARIZABLE, b"", b"", 4))
     cluster.settle()
     reply = cluster.reply_to(leader, 2)
     assert isinstance(reply, ScanReply)
@@ -254,9 +256,9 @@ def test_a_read_reply_is_cut_short_at_page_bytes_max() -> None:
     cluster.run(3)
     leader = cluster.leader_of(SHARD)
     keys = [key_of(cluster, b"k%d" % number) for number in range(5)]
-    cluster.ask(leader, write_request(1, SHARD, put_batch(1, dict.fromkeys(keys, b"v" * 400))))
+    cluster.send_request(leader, write_request(1, SHARD, put_batch(1, dict.fromkeys(keys, b"v" * 400))))
     cluster.settle()
-    cluster.ask(leader, ReadRequest(2, SHARD, 1, 5_000, Consistency.STALE, keys))
+    cluster.send_request(leader, ReadRequest(2, SHARD, 1, 5_000, Consistency.STALE, keys))
     cluster.settle()
     reply = cluster.reply_to(leader, 2)
     assert isinstance(reply, ReadReply)
@@ -267,7 +269,7 @@ def test_a_read_is_refused_if_any_key_belongs_to_another_shard(cluster: Cluster)
     leader = cluster.leader_of(SHARD)
     own, other = key_of(cluster, b"k"), key_of(cluster, b"k", shard=2)
     for request_id, keys in enumerate([(own, other), (other, own), (other,)], start=1):
-        cluster.ask(leader, ReadRequest(request_id, SHARD, 1, 5_000, Consistency.STALE, keys))
+        cluster.send_request(leader, ReadRequest(request_id, SHARD, 1, 5_000, Consistency.STALE, keys))
         cluster.settle()
         assert isinstance(refusal(cluster, leader, request_id), WrongShard)
 
@@ -279,13 +281,13 @@ def test_invalid_requests_are_refused_with_specific_errors_and_certainly_not_app
     leader = cluster.leader_of(SHARD)
     elsewhere = put_batch(1, {key_of(cluster, b"k", shard=2): b"v"})
     empty_key = put_batch(1, {b"": b"v"})
-    cluster.ask(leader, write_request(1, SHARD, elsewhere))
-    cluster.ask(leader, write_request(2, SHARD, empty_key))
-    cluster.ask(leader, WriteRequest(3, SHARD, 1, 5_000, b"garbage"))
-    cluster.ask(leader, ReadRequest(4, SHARD, 1, 5_000, Consistency.STALE, ()))
-    cluster.ask(leader, ScanRequest(5, SHARD, 1, 5_000, Consistency.STALE, b"b", b"a", 1))
-    cluster.ask(leader, ReadRequest(6, 77, 1, 5_000, Consistency.STALE, (b"k",)))
-    cluster.ask(leader, attrs.evolve(write_request(7, SHARD, elsewhere), timeout_ms=0))
+    cluster.send_request(leader, write_request(1, SHARD, elsewhere))
+    cluster.send_request(leader, write_request(2, SHARD, empty_key))
+    cluster.send_request(leader, WriteRequest(3, SHARD, 1, 5_000, b"garbage"))
+    cluster.send_request(leader, ReadRequest(4, SHARD, 1, 5_000, Consistency.STALE, ()))
+    cluster.send_request(leader, ScanRequest(5, SHARD, 1, 5_000, Consistency.STALE, b"b", b"a", 1))
+    cluster.send_request(leader, ReadRequest(6, 77, 1, 5_000, Consistency.STALE, (b"k",)))
+    cluster.send_request(leader, attrs.evolve(write_request(7, SHARD, elsewhere), timeout_ms=0))
     cluster.settle()
     expected = [WrongShard, InvalidArgument, InvalidArgument, InvalidArgument, InvalidArgument, WrongShard]
     expected.append(DeadlineExceeded)
@@ -299,7 +301,7 @@ def test_invalid_requests_are_refused_with_specific_errors_and_certainly_not_app
 def test_an_unknown_session_is_refused_and_its_outcome_unknown(cluster: Cluster) -> None:
     leader = cluster.leader_of(SHARD)
     batch = attrs.evolve(put_batch(7, {key_of(cluster, b"k"): b"v"}), opens_session=False)
-    cluster.ask(leader, write_request(1, SHARD, batch))
+    cluster.send_request(leader, write_request(1, SHARD, batch))
     cluster.settle()
     error = refusal(cluster, leader, 1)
     assert isinstance(error, SessionExpired)
@@ -324,7 +326,7 @@ def test_a_write_whose_deadline_passes_is_answered_with_an_unknown_outcome(clust
     for process in cluster.processes.values():
         process.is_syncing = process is leader
     request = write_request(1, SHARD, put_batch(1, {key_of(cluster, b"k"): b"v"}))
-    cluster.ask(leader, attrs.evolve(request, timeout_ms=200))
+    cluster.send_request(leader, attrs.evolve(request, timeout_ms=200))
     cluster.run(0.3)
     error = refusal(cluster, leader, 1)
     assert isinstance(error, DeadlineExceeded)
@@ -340,7 +342,7 @@ def test_a_large_write_that_is_retried_while_in_flight_is_appended_once(cluster:
     batch = put_batch(1, {key_of(cluster, b"k"): bytes(100_000)})
     other = put_batch(2, {key_of(cluster, b"k"): bytes(100_000)}, session=b"t" * 16)
     for request_id, each in enumerate((batch, batch, other, batch), 1):
-        cluster.ask(leader, write_request(request_id, SHARD, each))
+        cluster.send_request(leader, write_request(request_id, SHARD, each))
         cluster.settle()
     assert log.last_index == last_index + 2
     cluster.loses = lambda source, target, message: False
@@ -354,7 +356,7 @@ def test_every_attempt_of_a_large_write_gets_an_error_when_the_leader_steps_down
     cluster.loses = lambda source, target, message: leader.host.host in (source, target)
     batch = put_batch(1, {key_of(cluster, b"k"): bytes(100_000)})
     for request_id in (1, 2):
-        cluster.ask(leader, write_request(request_id, SHARD, batch))
+        cluster.send_request(leader, write_request(request_id, SHARD, batch))
     cluster.run(3)
     for request_id in (1, 2):
         error = refusal(cluster, leader, request_id)
@@ -375,8 +377,8 @@ def test_a_message_for_another_replica_changes_nothing(cluster: Cluster) -> None
 
 def test_a_follower_answers_map_and_status_requests(cluster: Cluster) -> None:
     follower = follower_of(cluster)
-    cluster.ask(follower, MapRequest(1))
-    cluster.ask(follower, StatusRequest(2))
+    cluster.send_request(follower, MapRequest(1))
+    cluster.send_request(follower, StatusRequest(2))
     cluster.settle()
     shard_map, status = cluster.reply_to(follower, 1), cluster.reply_to(follower, 2)
     assert isinstance(shard_map, MapReply)

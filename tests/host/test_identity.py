@@ -107,7 +107,7 @@ def test_hosts_that_admitted_different_directories_of_a_founder_do_not_connect()
 
 @pytest.mark.parametrize("ours", [OURS, UPGRADED, COMMITTED])
 def test_another_founding_id_is_a_conflict_even_if_that_cluster_has_fenced_this_host(ours):
-    intact, foreign = member(3, ours), member(1, OTHER, met={3: FENCED})
+    intact, foreign = member(3, ours), member(1, OTHER, known_starts={3: FENCED})
     assert refusal(intact, foreign) is refusal(foreign, intact) is ErrorCode.CONFLICT
     assert intact.record.founding_id == ours
     assert "shardraft recover" in intact.blocking_conflict((1, 2), ())
@@ -117,7 +117,7 @@ def test_another_founding_id_is_a_conflict_even_if_that_cluster_has_fenced_this_
 @pytest.mark.parametrize(("founding_id", "met"), [(COMMITTED, {}), (OURS, {3: Start(1, 1)})])
 def test_an_upgraded_directory_adopts_the_founding_id_of_its_own_cluster(founding_id, met):
     upgraded = member(3, UPGRADED)
-    link(member(1, founding_id, met=met), upgraded)
+    link(member(1, founding_id, known_starts=met), upgraded)
     assert upgraded.record.founding_id == founding_id
 
 
@@ -140,13 +140,13 @@ def test_a_directory_that_was_replaced_by_rejoining_is_stale():
 
 def test_a_fenced_host_cannot_rejoin():
     emptied = member(3, b"", may_rejoin=True)
-    probe(emptied, member(1, met={3: FENCED}))
+    probe(emptied, member(1, known_starts={3: FENCED}))
     assert "given up as lost" in emptied.failure
 
 
 def test_a_second_process_does_not_replace_a_running_host():
     twin = member(3, b"", may_rejoin=True)
-    probe(twin, member(1, met={3: Start(1, 1)}))
+    probe(twin, member(1, known_starts={3: Start(1, 1)}))
     twin.answers[1] = attrs.evolve(twin.answers[1], is_connected=True)
     with pytest.raises(Unavailable, match="another process is connected as host 3"):
         plan_rejoin(twin, HostAddress(3, "three:1"), [])

@@ -95,13 +95,13 @@ def test_a_staging_replica_feeds_no_learner(cluster: Cluster) -> None:
 
 
 def test_a_replica_that_stopped_after_losing_state_feeds_no_learner(cluster: Cluster) -> None:
-    astray = cluster.processes[a_follower(cluster)]
-    earlier = astray.store.logs[SHARD].copy()
-    assert astray.host.tree.feed.holds(SHARD)
+    faulty = cluster.processes[a_follower(cluster)]
+    earlier = faulty.store.logs[SHARD].copy()
+    assert faulty.host.tree.feed.holds(SHARD)
     put(cluster, cluster.leader_of(SHARD), 1, b"k")
     cluster.settle()
-    astray.store.logs[SHARD] = earlier
-    astray.start(cluster.now_us)
+    faulty.store.logs[SHARD] = earlier
+    faulty.start(cluster.now_us)
     cluster.run(3)
-    assert astray.host.voters[SHARD].stopped
-    assert not astray.host.tree.feed.holds(SHARD)
+    assert faulty.host.voters[SHARD].stopped
+    assert not faulty.host.tree.feed.holds(SHARD)

@@ -58,15 +58,17 @@ def levels(cluster: Cluster) -> list[tuple[int, int]]:
     return [(process.store.level, process.host.levels.in_use) for process in cluster.processes.values()]
 
 
-def ask(cluster: Cluster, host: int, request: HoldLevelRequest | StatusRequest | ChangeMembersRequest) -> object:
+def send_request(
+    cluster: Cluster, host: int, request: HoldLevelRequest | StatusRequest | ChangeMembersRequest
+) -> object:
     process = cluster.processes[host]
-    cluster.ask(process, request)
+    cluster.send_request(process, request)
     cluster.run(0.5)
     return cluster.reply_to(process, request.request_id)
 
 
 def status(cluster: Cluster, host: int, request_id: int = 99) -> LevelStatus:
-    reply = ask(cluster, host, StatusRequest(request_id))
+    reply = send_request(cluster, host, StatusRequest(request_id))
     assert isinstance(reply, StatusReply)
     return reply.level
 
@@ -100,7 +102,7 @@ def test_a_write_may_be_retried_while_newly_connected_hosts_agree_on_the_level(c
     leader = cluster.leader_of(SHARD)
     batch = batch_of(1, [(PUT_EXPIRING, b"key", with_ttl(1000), ANY_REVISION)], cross_shard=cross_shard)
     for request_id in (1, 2):
-        cluster.ask(leader, write_request(request_id, SHARD, batch))
+        cluster.send_request(leader, write_request(request_id, SHARD, batch))
         cluster.run(6)  # Hosts 2 and 3 never connect, so the level does not rise.
     assert [type(reply.error) for reply in leader.replies] == [first_error, InvalidArgument]
 
@@ -135,7 +137,7 @@ def test_a_host_that_is_down_blocks_the_level_until_it_is_removed(cluster_of_old
     assert levels(cluster)[:2] == [(0, 0)] * 2
     assert status(cluster, 1).awaited == (3,)
     leader = cluster.leader_of(SHARD).host.host
-    assert isinstance(ask(cluster, leader, ChangeMembersRequest(7, SHARD, 5_000, 0, 3)), ChangeMembersReply)
+    assert isinstance(send_request(cluster, leader, ChangeMembersRequest(7, SHARD, 5_000, 0, 3)), ChangeMembersReply)
     cluster.run(1)
     assert levels(cluster)[:2] == [(1, 1)] * 2
 
@@ -196,13 +198,13 @@ def test_a_host_adopts_the_level_that_a_peer_reports_as_in_use() -> None:
 def test_a_hold_on_one_host_blocks_the_level_and_survives_a_restart(cluster_of_old: Cluster) -> None:
     cluster = cluster_of_old
     restart(cluster, 1)
-    assert ask(cluster, 1, HoldLevelRequest(7, 0)) == HoldLevelReply(7)
+    assert send_request(cluster, 1, HoldLevelRequest(7, 0)) == HoldLevelReply(7)
     for host in (1, 2, 3):
         restart(cluster, host)
     cluster.run(1)
     assert levels(cluster) == [(0, 0)] * 3
     assert status(cluster, 2).awaited == (1,)
-    ask(cluster, 1, HoldLevelRequest(8, LEVEL_NOT_HELD))
+    send_request(cluster, 1, HoldLevelRequest(8, LEVEL_NOT_HELD))
     cluster.run(1)
     assert levels(cluster) == [(1, 1)] * 3
 
@@ -211,17 +213,17 @@ def test_a_process_may_be_started_with_a_hold() -> None:
     cluster = make_cluster(NEW, NEW, NEW, hold=0)
     assert levels(cluster) == [(0, 0)] * 3
     for host in (1, 2, 3):
-        ask(cluster, host, HoldLevelRequest(host, LEVEL_NOT_HELD))
+        send_request(cluster, host, HoldLevelRequest(host, LEVEL_NOT_HELD))
     cluster.run(1)
     assert levels(cluster) == [(1, 1)] * 3
 
 
 def test_a_hold_below_the_raised_level_is_refused() -> None:
     cluster = make_cluster(NEW, NEW, NEW)
-    reply = ask(cluster, 2, HoldLevelRequest(7, 0))
+    reply = send_request(cluster, 2, HoldLevelRequest(7, 0))
     assert isinstance(reply, ErrorReply)
     assert isinstance(reply.error, Conflict)
-    assert ask(cluster, 2, HoldLevelRequest(8, 1)) == HoldLevelReply(8)
+    assert send_request(cluster, 2, HoldLevelRequest(8, 1)) == HoldLevelReply(8)
     assert levels(cluster) == [(1, 1)] * 3
 
 
@@ -246,16 +248,16 @@ def test_a_host_ignores_a_peer_that_uses_a_higher_level_until_it_is_raised_itsel
     process.is_raising = False
     raft = process.host.voters[SHARD].raft
 
-    def is_heard(term: int) -> bool:
+    def is_accepted(term: int) -> bool:
         process.host.step(PeerFrameReceived(cluster.now_us, 2, (Heartbeat(SHARD, term, 2, raft.replica, 0, 1),)))
         return raft.term == term
 
-    assert is_heard(term=50)
+    assert is_accepted(term=50)
     process.host.step(PeerFrameReceived(cluster.now_us, 2, (RISEN,)))
     cluster.turn(process)
-    assert not is_heard(term=51)
+    assert not is_accepted(term=51)
     cluster.raise_directory(process)
-    assert is_heard(term=51)
+    assert is_accepted(term=51)
 
 
 def test_a_notice_of_an_unsupported_level_blocks_its_sender_and_is_not_adopted() -> None:

@@ -71,7 +71,7 @@ def follower(cluster: Cluster) -> int:
     return next(host for host in holders(cluster) if host != leader)
 
 
-def hear(cluster: Cluster, process: Process, host: int, message: object) -> None:
+def deliver(cluster: Cluster, process: Process, host: int, message: object) -> None:
     process.host.step(PeerFrameReceived(cluster.now_us, host, (message,)))  # type: ignore[arg-type]
     cluster.settle()
 
@@ -119,7 +119,7 @@ def test_a_new_replica_keeps_its_id_and_configuration_after_a_restart(cluster: C
 
 def test_a_new_replica_without_entries_is_not_a_voter_and_starts_no_election(cluster: Cluster) -> None:
     new = cluster.processes[NEW_HOST]
-    hear(cluster, new, cluster.leader_of(SHARD).host.host, append_to(cluster, NEW_REPLICA))
+    deliver(cluster, new, cluster.leader_of(SHARD).host.host, append_to(cluster, NEW_REPLICA))
     new.start(cluster.now_us)
     term = cluster.leader_of(SHARD).host.voters[SHARD].raft.term
     cluster.run(5)
@@ -127,29 +127,29 @@ def test_a_new_replica_without_entries_is_not_a_voter_and_starts_no_election(clu
     assert cluster.leader_of(SHARD).host.voters[SHARD].raft.term == term
 
 
-@pytest.mark.parametrize("is_ordered", [True, False])
+@pytest.mark.parametrize("is_delegated", [True, False])
 def test_a_snapshot_chunk_from_the_leader_creates_a_replica_but_a_delegated_one_does_not(
-    cluster: Cluster, is_ordered: bool
+    cluster: Cluster, is_delegated: bool
 ) -> None:
     new = cluster.processes[NEW_HOST]
     chunk = SnapshotChunk(SHARD, 9, 1, NEW_REPLICA, 1, 5, 9, 0, 2, 0, b"")
-    hear(cluster, new, 1, DelegatedChunk(**attrs.asdict(chunk), order=7) if is_ordered else chunk)
-    assert holders(cluster) == ([1, 2, 3] if is_ordered else [1, 2, 3, NEW_HOST])
+    deliver(cluster, new, 1, DelegatedChunk(**attrs.asdict(chunk), delegation_id=7) if is_delegated else chunk)
+    assert holders(cluster) == ([1, 2, 3] if is_delegated else [1, 2, 3, NEW_HOST])
 
 
 @pytest.mark.parametrize("shard", [SHARD, 99])
 def test_no_replica_is_created_for_a_vote_request_or_an_unknown_shard(cluster: Cluster, shard: int) -> None:
     new = cluster.processes[NEW_HOST]
     message = RequestVote(SHARD, 9, 1, NEW_REPLICA, 9, 9) if shard == SHARD else AppendEntries(99, 9, 1, 7, 0, 0, 0, ())
-    hear(cluster, new, 1, message)
+    deliver(cluster, new, 1, message)
     assert holders(cluster) == [1, 2, 3]
-    assert [type(note) for note in new.log_events] == ([] if shard == SHARD else [Refused])
+    assert [type(event) for event in new.log_events] == ([] if shard == SHARD else [Refused])
 
 
 def test_a_replica_that_never_became_a_member_is_replaced_by_one_with_a_higher_id(cluster: Cluster) -> None:
     """The old replica requests no votes, so it is not notified until the leader addresses a higher replica id."""
     new = cluster.processes[NEW_HOST]
-    hear(cluster, new, cluster.leader_of(SHARD).host.host, append_to(cluster, NEW_REPLICA - 1))
+    deliver(cluster, new, cluster.leader_of(SHARD).host.host, append_to(cluster, NEW_REPLICA - 1))
     change(cluster, add={NEW_REPLICA: NEW_HOST})
     assert replica_on(cluster, NEW_HOST) == NEW_REPLICA
     assert membership(cluster).voters == (1, 2, 3, NEW_REPLICA)
@@ -165,10 +165,10 @@ def test_a_removed_replica_is_deleted_and_its_id_is_never_created_again(cluster:
     assert host not in holders(cluster)
     assert process.log_events.count(ReplicaLeft(SHARD, replica)) == 1
     assert (process.store.states, process.store.logs) == ({}, {})
-    hear(cluster, process, cluster.leader_of(SHARD).host.host, append_to(cluster, replica))
+    deliver(cluster, process, cluster.leader_of(SHARD).host.host, append_to(cluster, replica))
     assert host not in holders(cluster)
     process.start(cluster.now_us)
-    hear(cluster, process, cluster.leader_of(SHARD).host.host, append_to(cluster, replica))
+    deliver(cluster, process, cluster.leader_of(SHARD).host.host, append_to(cluster, replica))
     assert host not in holders(cluster)
 
 
@@ -211,27 +211,27 @@ def test_a_host_may_hold_a_shard_again_with_a_new_replica_id(cluster: Cluster) -
 def test_a_host_that_was_removed_while_down_and_added_again_gets_a_new_replica(cluster: Cluster) -> None:
     """The old replica requests votes, learns of its removal, and is deleted so that the new replica can be created."""
     host = follower(cluster)
-    away = cluster.processes.pop(host)
-    old = away.host.voters[SHARD].raft.replica
+    absent = cluster.processes.pop(host)
+    old = absent.host.voters[SHARD].raft.replica
     change(cluster, remove=(old,))
     write_much(cluster)
-    cluster.processes[host] = away
+    cluster.processes[host] = absent
     change(cluster, add={9: host})
     assert replica_on(cluster, host) == 9
     assert membership(cluster).host_of(9) == host
-    assert away.log_events.count(ReplicaLeft(SHARD, old)) == 1
+    assert absent.log_events.count(ReplicaLeft(SHARD, old)) == 1
 
 
 def test_a_replica_that_missed_its_removal_is_notified_even_after_the_entry_is_compacted(cluster: Cluster) -> None:
     """Any member that has applied the removal sends a ``RemovalNotice`` (docs/protocol.md, "Members")."""
     host = follower(cluster)
-    away = cluster.processes.pop(host)
-    change(cluster, remove=(away.host.voters[SHARD].raft.replica,))
+    absent = cluster.processes.pop(host)
+    change(cluster, remove=(absent.host.voters[SHARD].raft.replica,))
     write_much(cluster)
     leader = cluster.leader_of(SHARD).host.voters[SHARD]
-    assert not leader.raft.configurations.knows(away.host.voters[SHARD].raft.replica)
+    assert not leader.raft.configurations.knows(absent.host.voters[SHARD].raft.replica)
     term = leader.raft.term
-    cluster.processes[host] = away
+    cluster.processes[host] = absent
     cluster.run(5)
     assert host not in holders(cluster)
     assert cluster.leader_of(SHARD).host.voters[SHARD].raft.term == term, "it disturbed nobody"
@@ -239,8 +239,8 @@ def test_a_replica_that_missed_its_removal_is_notified_even_after_the_entry_is_c
 
 def test_a_removed_replica_gets_a_removal_notice_only_in_reply_to_a_vote_request(cluster: Cluster) -> None:
     host = follower(cluster)
-    away = cluster.processes.pop(host)
-    replica = away.host.voters[SHARD].raft.replica
+    absent = cluster.processes.pop(host)
+    replica = absent.host.voters[SHARD].raft.replica
     change(cluster, remove=(replica,))
     write_much(cluster)
     other = cluster.processes[follower(cluster)]
@@ -252,7 +252,7 @@ def test_a_removed_replica_gets_a_removal_notice_only_in_reply_to_a_vote_request
     ):
         other.host.step(PeerFrameReceived(cluster.now_us, host, (message,)))  # type: ignore[arg-type]
         turn = other.host.begin_turn(cluster.now_us)
-        assert [type(said) for target, of_host in turn.messages if target == host for said in of_host] == answers
+        assert [type(sent) for target, of_host in turn.messages if target == host for sent in of_host] == answers
 
 
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
@@ -260,18 +260,18 @@ def test_a_removed_replica_gets_a_removal_notice_even_while_the_log_still_lists_
     cluster: Cluster, leads: bool
 ) -> None:
     host = follower(cluster)
-    away = cluster.processes.pop(host)
-    replica = away.host.voters[SHARD].raft.replica
+    absent = cluster.processes.pop(host)
+    replica = absent.host.voters[SHARD].raft.replica
     change(cluster, remove=(replica,))
     cluster.run(1)
     asked = cluster.leader_of(SHARD) if leads else cluster.processes[follower(cluster)]
     raft = asked.host.voters[SHARD].raft
     assert raft.configurations.knows(replica)
     asked.host.begin_turn(cluster.now_us)
-    question = RequestPreVote(SHARD, raft.term + 1, replica, raft.replica, 0, 0)
-    asked.host.step(PeerFrameReceived(cluster.now_us, host, (question,)))
+    request = RequestPreVote(SHARD, raft.term + 1, replica, raft.replica, 0, 0)
+    asked.host.step(PeerFrameReceived(cluster.now_us, host, (request,)))
     turn = asked.host.begin_turn(cluster.now_us)
-    assert RemovalNotice in [type(said) for target, of_host in turn.messages if target == host for said in of_host]
+    assert RemovalNotice in [type(sent) for target, of_host in turn.messages if target == host for sent in of_host]
 
 
 def test_a_replica_is_deleted_only_after_its_pending_disk_writes_complete(cluster: Cluster) -> None:
@@ -291,5 +291,5 @@ def test_a_replica_is_deleted_only_after_its_pending_disk_writes_complete(cluste
     cluster.run(4)
     assert host not in holders(cluster)
     assert (process.store.states, process.store.logs) == ({}, {})
-    assert process.host.flushing.buffer_bytes == 0
-    assert process.host.flushing.idle
+    assert process.host.flusher.buffer_bytes == 0
+    assert process.host.flusher.idle

@@ -21,7 +21,7 @@ def after_windows(*windows, requests=400):
     load.review(LEADERSHIP, Partitioning.RANGE, SECOND, 0)
     for number, keys in enumerate(windows, 1):
         for _ in range(requests):
-            load.note([next(keys)])
+            load.record([next(keys)])
         load.review(LEADERSHIP, Partitioning.RANGE, SECOND, number * SECOND)
     return load
 
@@ -71,7 +71,7 @@ def test_a_leader_counts_the_keys_of_writes_and_reads():
     cluster.run(3)
     keys = [b"\0\1a", b"\0\1b", b"\0\1c"]
     for process in cluster.processes.values():
-        cluster.ask(process, write_request(1, 1, put_batch(1, dict.fromkeys(keys[:2], b"v"))))
-        cluster.ask(process, ReadRequest(2, 1, 1, 1000, Consistency.LINEARIZABLE, keys))
+        cluster.send_request(process, write_request(1, 1, put_batch(1, dict.fromkeys(keys[:2], b"v"))))
+        cluster.send_request(process, ReadRequest(2, 1, 1, 1000, Consistency.LINEARIZABLE, keys))
     cluster.run(0.1)
     assert sorted(each.host.voters[1].load.operations for each in cluster.processes.values()) == [0, 0, 5]

@@ -13,7 +13,7 @@ from tests.host.cluster import Cluster, Process
 from tests.host.test_host import SHARD, put
 
 STEP_SECONDS = 0.05
-LINE_SECONDS = 4.0
+LINK_DELAY_SECONDS = 4.0
 """The delay of every message from the leader's host. It spans many election timeouts."""
 
 
@@ -41,25 +41,25 @@ class SlowLeader(Cluster):
             if not of_host:
                 self.processes[host].host.step(PeerIsReceiving(self.now_us, source))
             elif source == self.slow:
-                arrives_us = self.now_us + int(LINE_SECONDS * 1e6)
+                arrives_us = self.now_us + int(LINK_DELAY_SECONDS * 1e6)
                 self.in_flight.append(Frame(arrives_us, source, host, of_host))  # type: ignore[arg-type]
             else:
                 super()._send(process, ((host, of_host),))
 
-    def run_slowly(self, seconds: float, *, parts_are_heard: bool = True) -> None:
+    def run_slowly(self, seconds: float, *, parts_arrive: bool = True) -> None:
         for _ in range(int(seconds / STEP_SECONDS)):
             self.run(STEP_SECONDS)
             while self.in_flight and self.in_flight[0].arrives_us <= self.now_us:
                 frame = self.in_flight.pop(0)
                 receiver = self.processes[frame.target].host
                 receiver.step(PeerFrameReceived(self.now_us, frame.source, frame.messages))
-            if parts_are_heard:
+            if parts_arrive:
                 for target, source in sorted({(frame.target, frame.source) for frame in self.in_flight}):
                     self.processes[target].host.step(PeerIsSending(self.now_us, source))
 
     def elections(self) -> list[object]:
-        log_events = [note for process in self.processes.values() for note in process.log_events]
-        return [note for note in log_events if isinstance(note, Campaigned | BecameFollower)]
+        log_events = [event for process in self.processes.values() for event in process.log_events]
+        return [event for event in log_events if isinstance(event, Campaigned | BecameFollower)]
 
 
 def slow_leader(config: HostConfig | None = None) -> tuple[SlowLeader, Process]:
@@ -75,27 +75,27 @@ def slow_leader(config: HostConfig | None = None) -> tuple[SlowLeader, Process]:
 def test_a_write_is_committed_over_a_link_whose_delay_exceeds_the_election_timeout() -> None:
     cluster, leader = slow_leader()
     put(cluster, leader, 1, b"k")
-    cluster.run_slowly(3 * LINE_SECONDS)
+    cluster.run_slowly(3 * LINK_DELAY_SECONDS)
     assert cluster.reply_to(leader, 1) is not None
     assert cluster.elections() == []
 
 
 def test_a_slow_link_causes_no_election_in_quiescent_groups() -> None:
     cluster, _ = slow_leader()
-    cluster.run_slowly(3 * LINE_SECONDS)
+    cluster.run_slowly(3 * LINK_DELAY_SECONDS)
     assert cluster.elections() == []
 
 
 def test_a_link_on_which_no_bytes_arrive_causes_an_election() -> None:
     cluster, leader = slow_leader()
     put(cluster, leader, 1, b"k")
-    cluster.run_slowly(LINE_SECONDS, parts_are_heard=False)
+    cluster.run_slowly(LINK_DELAY_SECONDS, parts_arrive=False)
     assert cluster.elections() != []
 
 
 def test_partial_frames_prevent_an_election_only_up_to_long_message_ms_max() -> None:
-    patience = HostConfig(raft=RaftConfig(long_message_ms_max=2_000))
-    cluster, leader = slow_leader(patience)
+    config = HostConfig(raft=RaftConfig(long_message_ms_max=2_000))
+    cluster, leader = slow_leader(config)
     put(cluster, leader, 1, b"k")
     cluster.run_slowly(1.9)
     assert cluster.elections() == []
@@ -111,16 +111,16 @@ def test_a_host_that_receives_part_of_a_frame_sends_a_keepalive_at_once() -> Non
     assert (1, ()) in host.begin_turn(cluster.now_us).messages
 
 
-@pytest.mark.parametrize("parts_are_heard", [True, False])
-def test_a_follower_considers_its_leader_alive_while_parts_of_a_frame_arrive(parts_are_heard: bool) -> None:
+@pytest.mark.parametrize("parts_arrive", [True, False])
+def test_a_follower_considers_its_leader_alive_while_parts_of_a_frame_arrive(parts_arrive: bool) -> None:
     cluster, leader = slow_leader()
     put(cluster, leader, 1, b"k")
     cluster.run_slowly(0.4)
     voter = next(process for process in cluster.processes.values() if process is not leader).host.voters[SHARD]
     cluster.now_us += 600_000
-    if parts_are_heard:
+    if parts_arrive:
         cluster.processes[voter.raft.host_of(voter.raft.replica)].host.step(
             PeerIsSending(cluster.now_us, leader.host.host)
         )
     voter.raft.advance(cluster.now_us)
-    assert voter.raft.state.hears_leader() is parts_are_heard
+    assert voter.raft.state.has_live_leader() is parts_arrive

@@ -22,14 +22,14 @@ def cluster_with(keys, hosts=1, shards=1):
     cluster.run(3)
     for number, first in enumerate(range(0, len(keys), 500), 1):
         batch = put_batch(number, dict.fromkeys(keys[first : first + 500], b"value"))
-        cluster.ask(cluster.leader_of(1), write_request(1000 + number, 1, batch))
+        cluster.send_request(cluster.leader_of(1), write_request(1000 + number, 1, batch))
         cluster.settle()
     return cluster
 
 
 def measure(cluster, process=None):
     process = process or cluster.leader_of(1)
-    cluster.ask(process, MeasureRequest(7, 1, 5000))
+    cluster.send_request(process, MeasureRequest(7, 1, 5000))
     cluster.run(1)
     return cluster.reply_to(process, 7)
 
@@ -72,7 +72,7 @@ def test_unflushed_keys_are_measured_over_several_turns():
     cluster = cluster_with(keys)
     leader = cluster.leader_of(1)
     assert leader.host.voters[1].machine.buffer_bytes
-    cluster.ask(leader, MeasureRequest(6, 1, 1))
+    cluster.send_request(leader, MeasureRequest(6, 1, 1))
     cluster.run(0.002)
     cluster.now_us += 1_000_000  # The next step of the walk must not grow because the main loop stalled.
     cluster.turn(leader)

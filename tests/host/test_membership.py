@@ -67,8 +67,8 @@ def test_a_restarted_voter_recovers_a_configuration_whose_entry_is_compacted() -
 def test_a_state_written_by_an_earlier_version_gets_its_configuration_from_the_map() -> None:
     cluster = Cluster(shards=1)
     process = cluster.processes[1]
-    kept = process.store.states[SHARD]
-    kept.state = MachineState(SHARD, kept.state.key_range, kept.state.epoch)
+    stored = process.store.states[SHARD]
+    stored.state = MachineState(SHARD, stored.state.key_range, stored.state.epoch)
     process.store.replicas.clear()
     process.start(cluster.now_us)
     voter = process.host.voters[SHARD]

@@ -17,29 +17,29 @@ class Moving(Cluster):
         super().__init__(hosts=hosts, shards=1, voters_max=3)
         self.cut_off: set[int] = set()
         self.loses = lambda source, target, message: not self.cut_off.isdisjoint((source, target))
-        self._asked = 0
+        self._last_request_id = 0
         self.run(3)
 
     def request_id(self) -> int:
-        self._asked += 1
-        return self._asked
+        self._last_request_id += 1
+        return self._last_request_id
 
     def change(self, process: Process, *, add: int = 0, remove: int = 0) -> int:
         """Send a membership change to ``process``, and return the request id."""
         number = self.request_id()
-        self.ask(process, ChangeMembersRequest(number, SHARD, 5_000, add, remove))
+        self.send_request(process, ChangeMembersRequest(number, SHARD, 5_000, add, remove))
         return number
 
     def lead(self, host: int) -> None:
         """Transfer the leadership to ``host``."""
-        self.ask(self.leader_of(SHARD), TransferRequest(self.request_id(), SHARD, 5_000, host))
+        self.send_request(self.leader_of(SHARD), TransferRequest(self.request_id(), SHARD, 5_000, host))
         self.run(2)
         assert self.leader_of(SHARD).host.host == host
 
     def write(self) -> None:
         """Write a key, and assert that the write succeeds."""
         leader, number = self.leader_of(SHARD), self.request_id()
-        self.ask(leader, write_request(number, SHARD, put_batch(number, {b"\0\0k": b"v"})))
+        self.send_request(leader, write_request(number, SHARD, put_batch(number, {b"\0\0k": b"v"})))
         self.run(1)
         assert isinstance(self.reply_to(leader, number), WriteReply)
 
@@ -94,45 +94,45 @@ def test_a_quiescent_group_notices_a_follower_that_returns_without_knowing_its_l
 
 
 TO_OTHER_HOSTS = ((4, 3), (5, 1), (6, 2))
-TO_NEW_NUMBERS = ((4, 3), (5, 1), (1, 2), (2, 5))
+TO_NEW_REPLICA_IDS = ((4, 3), (5, 1), (1, 2), (2, 5))
 """Moves after which hosts 1 and 2 hold the shard again, but with replica ids that host 3 does not know."""
 
 
-def replace_all_while_away(cluster: Moving, moves: tuple[tuple[int, int], ...]) -> Process:
+def replace_all_while_down(cluster: Moving, moves: tuple[tuple[int, int], ...]) -> Process:
     """Stop host 3, replace all voters with ``moves`` (pairs of hosts to add and remove), restart host 3 and
     return it.
     """
-    away = cluster.processes.pop(3)
+    absent = cluster.processes.pop(3)
     for add, remove in moves:
         leader = cluster.leader_of(SHARD)
         number = cluster.change(leader, add=add, remove=remove)
         cluster.run(4)
         assert isinstance(cluster.reply_to(leader, number), ChangeMembersReply)
     assert {process.host.voters[SHARD].raft.replica for process in cluster.holders()}.isdisjoint((1, 2, 3))
-    cluster.processes[3] = away
-    away.start(cluster.now_us)
-    return away
+    cluster.processes[3] = absent
+    absent.start(cluster.now_us)
+    return absent
 
 
-@pytest.mark.parametrize("moves", [TO_OTHER_HOSTS, TO_NEW_NUMBERS], ids=["to other hosts", "to new numbers"])
+@pytest.mark.parametrize("moves", [TO_OTHER_HOSTS, TO_NEW_REPLICA_IDS], ids=["to other hosts", "to new numbers"])
 def test_a_replica_that_was_down_while_all_voters_were_replaced_learns_of_its_removal(
     moves: tuple[tuple[int, int], ...],
 ) -> None:
     cluster = Moving(hosts=6)
-    away = replace_all_while_away(cluster, moves)
+    absent = replace_all_while_down(cluster, moves)
     holders = {process.host.host for process in cluster.holders()} - {3}
     cluster.run(10)
-    assert SHARD not in away.host.voters
-    assert away.host.lifecycle.leader_hint(SHARD) in holders, "who told it"
+    assert SHARD not in absent.host.voters
+    assert absent.host.lifecycle.leader_hint(SHARD) in holders, "who told it"
 
 
 def test_a_host_whose_old_replica_knows_no_current_member_can_hold_the_shard_again() -> None:
     """There is no delay, because the host asks the leader that addresses the new replica about the old replica."""
     cluster = Moving(hosts=6)
-    away = replace_all_while_away(cluster, TO_OTHER_HOSTS)
+    absent = replace_all_while_down(cluster, TO_OTHER_HOSTS)
     cluster.change(cluster.leader_of(SHARD), add=3)
     cluster.run(0.1)
-    assert away.host.voters[SHARD].raft.replica == 7
+    assert absent.host.voters[SHARD].raft.replica == 7
     cluster.run(2)
-    assert away.host.voters[SHARD].raft.is_voter
+    assert absent.host.voters[SHARD].raft.is_voter
     assert len(cluster.commits()) == 1

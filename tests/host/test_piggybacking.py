@@ -27,10 +27,10 @@ def cluster() -> Cluster:
 def put(cluster: Cluster, leader: Process, request_id: int) -> None:
     (shard,) = leader.host.leads()
     batch = put_batch(request_id, {key_of(cluster, b"k", shard): b"v"}, session=bytes([leader.host.host]) * 16)
-    cluster.ask(leader, write_request(request_id, shard, batch))
+    cluster.send_request(leader, write_request(request_id, shard, batch))
 
 
-def told(cluster: Cluster) -> list[Frame]:
+def record_commit_frames(cluster: Cluster) -> list[Frame]:
     """Return a list that records each later frame with a ``CommitAdvance``: its receiver and its other message
     types.
     """
@@ -54,7 +54,7 @@ def told(cluster: Cluster) -> list[Frame]:
 
 
 def test_without_other_traffic_a_commit_index_is_sent_after_the_push_delay(cluster: Cluster) -> None:
-    frames = told(cluster)
+    frames = record_commit_frames(cluster)
     put(cluster, cluster.processes[1], 1)
     cluster.settle()
     assert frames == []
@@ -64,7 +64,7 @@ def test_without_other_traffic_a_commit_index_is_sent_after_the_push_delay(clust
 
 def test_a_commit_index_is_piggybacked_on_an_acknowledgement_for_another_group(cluster: Cluster) -> None:
     """This driver sends the acknowledgement and the commit index in separate frames. The real server uses one frame."""
-    frames = told(cluster)
+    frames = record_commit_frames(cluster)
     put(cluster, cluster.processes[1], 1)
     cluster.settle()
     cluster.run(0.001)
@@ -83,17 +83,17 @@ def test_a_commit_index_is_piggybacked_on_entries_for_another_group(cluster: Clu
     cluster.run(1)
     both = cluster.processes[1].host.leads()
     assert len(both) == 2
-    frames = told(cluster)
+    frames = record_commit_frames(cluster)
     for request_id, led in enumerate(both, 1):
         cluster.run(0.001)
         batch = put_batch(request_id, {key_of(cluster, b"k", led): b"v"})
-        cluster.ask(cluster.processes[1], write_request(request_id, led, batch))
+        cluster.send_request(cluster.processes[1], write_request(request_id, led, batch))
         cluster.settle()
     assert frames == [(2, {AppendEntries}), (3, {AppendEntries})]
 
 
 def test_each_commit_index_is_sent_to_each_follower_once(cluster: Cluster) -> None:
-    frames = told(cluster)
+    frames = record_commit_frames(cluster)
     leader = cluster.processes[1]
     (shard,) = leader.host.leads()
     for request_id in range(1, 6):
@@ -106,7 +106,7 @@ def test_each_commit_index_is_sent_to_each_follower_once(cluster: Cluster) -> No
 
 
 def test_a_stopped_replica_sends_no_commit_index(cluster: Cluster) -> None:
-    frames = told(cluster)
+    frames = record_commit_frames(cluster)
     host = cluster.processes[1].host
     put(cluster, cluster.processes[1], 1)
     cluster.settle()

@@ -9,7 +9,7 @@ import pytest
 
 from shardraft.config import HostConfig, Limits, PlannerConfig
 from shardraft.host.events import DiskSpace
-from shardraft.host.splits.measuring import HALF_SHARE_MIN, REST_PER_WALK
+from shardraft.host.splits.measuring import HALF_SHARE_MIN, PAUSE_PER_WALK
 from shardraft.host.splits.sizes import REFRESH_US, REMEASURE_SHARE
 from shardraft.kv.records import HEADER_BYTES
 from shardraft.kv.splits import CANCEL, SplitStep, encode_split_step
@@ -18,7 +18,7 @@ from shardraft.placement.splits import finishing_request, starting_request
 from shardraft.placement.state import state_of
 from shardraft.raft.entry import EntryKind
 from shardraft.requests import Consistency, ReadRequest
-from shardraft.requests.placement import HostReportRequest, PushMapRequest, map_of, map_to_tell
+from shardraft.requests.placement import HostReportRequest, PushMapRequest, map_of, map_to_push
 from shardraft.shards.keyspace import Partitioning
 from shardraft.shards.marks import MarkKind
 from tests.host.cluster import Cluster, put_batch, write_request
@@ -42,51 +42,55 @@ class Planned:
             self.cluster.connect(*pair)
         self.cluster.run(3)
         if reshaping:
-            shard_map = map_to_tell(self.survey(), (MarkKind.RESHAPE, 0, 1))
+            shard_map = map_to_push(self.host_reports(), (MarkKind.RESHAPE, 0, 1))
             for process in self.cluster.processes.values():
-                self.ask(process, PushMapRequest(1, shard_map))
+                self.send_request(process, PushMapRequest(1, shard_map))
 
-    def ask(self, process, request):
+    def send_request(self, process, request):
         process.replies.clear()
-        self.cluster.ask(process, request)
+        self.cluster.send_request(process, request)
         self.cluster.settle()
         return process.replies[-1] if process.replies else None
 
-    def survey(self):
+    def host_reports(self):
         for process in self.cluster.processes.values():
             process.host.step(DiskSpace(self.cluster.now_us, process.store.disk_usage()))
-        return [self.ask(process, HostReportRequest(1)) for process in self.cluster.processes.values()]
+        return [self.send_request(process, HostReportRequest(1)) for process in self.cluster.processes.values()]
 
     def shards(self):
-        return state_of(self.survey()).shards
+        return state_of(self.host_reports()).shards
 
     def put(self, user_keys):
         """Write ``user_keys``, with values that make each row exactly ``ROW_BYTES`` long."""
-        shard_map, by_shard = map_of(self.survey()), {}
+        shard_map, by_shard = map_of(self.host_reports()), {}
         for shard, key in map(shard_map.locate, user_keys):
             by_shard.setdefault(shard.shard, {})[key] = b"v" * (ROW_BYTES - HEADER_BYTES - len(key))
         for shard, items in by_shard.items():
             batch = put_batch(1, items, session=b"%016d" % next(self.sequences))
-            assert self.ask(self.cluster.leader_of(shard), write_request(1, shard, batch)).result
+            assert self.send_request(self.cluster.leader_of(shard), write_request(1, shard, batch)).result
         self.cluster.run(0.3)
 
     def get(self, key):
-        shard = map_of(self.survey()).shard_of(key).shard
-        self.ask(self.cluster.leader_of(shard), ReadRequest(1, shard, 1, 1000, Consistency.LINEARIZABLE, [key]))
+        shard = map_of(self.host_reports()).shard_of(key).shard
+        self.send_request(
+            self.cluster.leader_of(shard), ReadRequest(1, shard, 1, 1000, Consistency.LINEARIZABLE, [key])
+        )
 
     def coordinate(self, rounds):
         for _ in range(rounds):
-            decision = self.cluster.leader_of(1).host.reporter.coordinator.decide(self.survey(), self.cluster.now_us)
+            decision = self.cluster.leader_of(1).host.reporter.coordinator.decide(
+                self.host_reports(), self.cluster.now_us
+            )
             for host, request in [*decision.splits, *[(move.leader, move.request) for move in decision.moves]]:
-                self.ask(self.cluster.processes[host], request)
+                self.send_request(self.cluster.processes[host], request)
             self.cluster.run(0.5)
 
     def record_split(self, boundary):
-        self.ask(self.cluster.leader_of(1), starting_request(self.survey(), 1, boundary, 2000))
+        self.send_request(self.cluster.leader_of(1), starting_request(self.host_reports(), 1, boundary, 2000))
         self.cluster.run(0.1)
 
     def plan(self):
-        return "\n".join(map(describe, plan(state_of(self.survey()))))
+        return "\n".join(map(describe, plan(state_of(self.host_reports()))))
 
 
 @BOTH
@@ -98,7 +102,7 @@ def test_a_large_shard_is_split_until_all_parts_are_small_enough(partitioning):
     assert sizes == pytest.approx([250 * ROW_BYTES] * 4, rel=0.1)
     assert all(shard.together_ms for shard in planned.shards())
     planned.cluster.now_us += 1000 * PlannerConfig().split_cooldown_ms
-    assert not any(report.together_ms for reply in planned.survey() for report in reply.replicas)
+    assert not any(report.together_ms for reply in planned.host_reports() for report in reply.replicas)
 
 
 def test_nothing_is_measured_or_split_while_reshaping_is_off():
@@ -135,7 +139,7 @@ def test_a_shard_is_measured_again_only_after_enough_changes_and_a_pause():
     while measuring.is_walking(1):
         planned.cluster.run(0.004)
     took_us = planned.cluster.now_us - began_us
-    assert measuring.rest_until_us == planned.cluster.now_us + REST_PER_WALK * took_us
+    assert measuring.paused_until_us == planned.cluster.now_us + PAUSE_PER_WALK * took_us
     planned.put(names(3200 // REMEASURE_SHARE // 2, b"{tag}"))
     assert not planned.shards()[0].is_measuring
     planned.put(names(3200 // REMEASURE_SHARE, b"{tag}"))
@@ -158,7 +162,7 @@ def test_each_cancelled_split_doubles_the_wait_up_to_a_limit():
     leader = planned.cluster.leader_of(1)
     for _ in range(3):
         planned.record_split(b"m")
-        cancel(planned, finishing_request(planned.survey(), 2000))
+        cancel(planned, finishing_request(planned.host_reports(), 2000))
         waits_ms.append(planned.shards()[0].retry_ms)
     assert waits_ms == [2000, 4000, 5000]
     assert leader.host.outbox.counters.splits_cancelled == 3

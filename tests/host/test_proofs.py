@@ -43,7 +43,7 @@ class Chain:
 
     def put(self, value: bytes) -> int:
         number = next(self._numbers)
-        self.cluster.ask(self.leader, write_request(number, self.shard, put_batch(number, {self.key: value})))
+        self.cluster.send_request(self.leader, write_request(number, self.shard, put_batch(number, {self.key: value})))
         self.cluster.settle()
         reply = self.cluster.reply_to(self.leader, number)
         assert isinstance(reply, WriteReply)
@@ -52,7 +52,9 @@ class Chain:
     def read(self, at: Process, age_us: int | None = None, index: int = 0, timeout_ms: int = 5_000) -> int:
         mode = Consistency.BOUNDED if age_us is not None else Consistency.AT_LEAST if index else Consistency.STALE
         number = next(self._numbers)
-        self.cluster.ask(at, ReadRequest(number, self.shard, 1, timeout_ms, mode, [self.key], age_us or 0, index))
+        self.cluster.send_request(
+            at, ReadRequest(number, self.shard, 1, timeout_ms, mode, [self.key], age_us or 0, index)
+        )
         self.cluster.settle()
         return number
 
@@ -119,7 +121,7 @@ def test_a_bounded_read_requests_a_new_proof_at_half_its_bound_without_waiting_f
     for expected in ([], [500_000]):
         chain.cluster.run(0.4)
         chain.answer(chain.leaf, chain.read(chain.leaf, 1_000_000))
-        assert [ask.age_us_max for ask in chain.asks] == expected
+        assert [proof_request.age_us_max for proof_request in chain.asks] == expected
 
 
 def test_a_parent_answers_its_children_from_its_own_proof(chain: Chain) -> None:
@@ -170,12 +172,12 @@ def test_proof_requests_in_flight_are_limited_and_later_reads_wait_for_the_next_
 
 
 def test_the_oldest_proof_requests_of_a_sender_are_dropped_at_the_limit(chain: Chain) -> None:
-    told: list[object] = []
-    chain.cluster.loses = lambda source, target, message: bool(told.append(message))
+    sent: list[object] = []
+    chain.cluster.loses = lambda source, target, message: bool(sent.append(message))
     asks = tuple(Ask(chain.shard, number, 0) for number in range(100))
     chain.leader.host.step(PeerFrameReceived(chain.cluster.now_us, chain.follower.host.host, asks))
     chain.cluster.settle()
-    assert [each.number for each in told if isinstance(each, Proof)] == list(range(100 - ASKS_MAX, 100))
+    assert [each.number for each in sent if isinstance(each, Proof)] == list(range(100 - ASKS_MAX, 100))
 
 
 def test_a_proof_that_matches_no_request_or_comes_from_a_child_is_ignored(chain: Chain) -> None:

@@ -30,7 +30,7 @@ from shardraft.types import TERM_MAX, Member, Membership
 from tests.host.cluster import Cluster, put_batch, write_request
 
 KEY, VALUE = b"\0\0key", b"value" * 2000
-REVIVE = ForceRecoverRequest(1, 1, lineage=0, start=NUMBERS_GAP, term=1000, last_replica=1000)
+FORCE_RECOVER = ForceRecoverRequest(1, 1, lineage=0, start=NUMBERS_GAP, term=1000, last_replica=1000)
 NOW_US = 1_800_000_000_000_000
 
 
@@ -39,13 +39,13 @@ def cluster() -> Cluster:
     """A cluster with one key written, of which only host 1 has survived."""
     hosts = Cluster(shards=1)
     hosts.run(3)
-    hosts.ask(hosts.leader_of(1), write_request(99, 1, put_batch(1, {KEY: VALUE})))
+    hosts.send_request(hosts.leader_of(1), write_request(99, 1, put_batch(1, {KEY: VALUE})))
     hosts.run(1)
     del hosts.processes[2], hosts.processes[3]
     return hosts
 
 
-def ask(cluster: Cluster, request: ClientRequest, connection: int = 1, seconds: float = 0.2) -> Any:
+def send_request(cluster: Cluster, request: ClientRequest, connection: int = 1, seconds: float = 0.2) -> Any:
     """Send a request to host 1, and return the reply, or the class of the error if it was refused."""
     process = cluster.processes[1]
     process.replies.clear()
@@ -58,23 +58,23 @@ def ask(cluster: Cluster, request: ClientRequest, connection: int = 1, seconds: 
 def test_backup_snapshots_are_limited_and_dropped_on_disconnect_or_idle_timeout(cluster: Cluster) -> None:
     process, first = cluster.processes[1], FetchRequest(1, 1, 0, index_min=2)
     for connection in range(1, FETCHES_MAX + 1):
-        assert ask(cluster, first, connection).chunks > 1
-    assert ask(cluster, first, 9) is Overloaded
+        assert send_request(cluster, first, connection).chunks > 1
+    assert send_request(cluster, first, 9) is Overloaded
     process.host.step(ConnectionClosed(cluster.now_us, 1))
-    assert ask(cluster, first, 9).index == 2
+    assert send_request(cluster, first, 9).index == 2
     cluster.now_us += FETCH_IDLE_US_MAX
     cluster.run(1)
     assert not process.store._spooled
-    assert ask(cluster, FetchRequest(1, 1, 1), 9) is Conflict
+    assert send_request(cluster, FetchRequest(1, 1, 1), 9) is Conflict
 
 
 def test_pinned_snapshots_are_spooled_ahead_up_to_a_limit() -> None:
     hosts = Cluster(shards=SPOOLED_AHEAD_MAX + 1)
     store = hosts.processes[1].store
     del hosts.processes[2], hosts.processes[3]
-    ask(hosts, PinRequest(1, tuple((shard, 0) for shard in store.states)), seconds=1)
+    send_request(hosts, PinRequest(1, tuple((shard, 0) for shard in store.states)), seconds=1)
     assert (len(store._spooled), len(store._pinned)) == (SPOOLED_AHEAD_MAX, 1)
-    ask(hosts, PinRequest(1))
+    send_request(hosts, PinRequest(1))
     assert store._spooled == store._pinned == {}
 
 
@@ -82,23 +82,23 @@ def test_a_pin_stays_while_it_is_kept_alive_and_disk_space_lasts(cluster: Cluste
     host, store = cluster.processes[1].host, cluster.processes[1].store
     reserve = host.config.limits.disk_free_bytes_min
     host.step(DiskSpace(cluster.now_us, DiskUsage(reserve + 1000, state_bytes=1000)))
-    ask(cluster, PinRequest(1, ((1, 2),)))
+    send_request(cluster, PinRequest(1, ((1, 2),)))
     for _ in range(3):
         cluster.now_us += FETCH_IDLE_US_MAX // 2
-        ask(cluster, PauseRequest(1))
+        send_request(cluster, PauseRequest(1))
     assert (len(store._spooled), len(store._pinned)) == (0, 1)
-    assert ask(cluster, FetchRequest(1, 1, 0, index_min=2)).index == 2
-    ask(cluster, PinRequest(1, ((1, 2),)))
+    assert send_request(cluster, FetchRequest(1, 1, 0, index_min=2)).index == 2
+    send_request(cluster, PinRequest(1, ((1, 2),)))
     host.step(DiskSpace(cluster.now_us, DiskUsage(reserve)))
     cluster.run(0.1)
     assert store._spooled == store._pinned == {}
 
 
 def test_a_snapshot_that_cannot_be_made_is_refused(cluster: Cluster) -> None:
-    assert ask(cluster, FetchRequest(1, 7, 0)) is Unavailable
-    assert ask(cluster, FetchRequest(1, 1, 0, index_min=500), seconds=APPLY_US_MAX / 1e6 + 3) is Unavailable
-    cluster.processes[1].store.room_bytes = 0
-    assert ask(cluster, FetchRequest(1, 1, 0)) is Overloaded
+    assert send_request(cluster, FetchRequest(1, 7, 0)) is Unavailable
+    assert send_request(cluster, FetchRequest(1, 1, 0, index_min=500), seconds=APPLY_US_MAX / 1e6 + 3) is Unavailable
+    cluster.processes[1].store.snapshot_space_bytes = 0
+    assert send_request(cluster, FetchRequest(1, 1, 0)) is Overloaded
 
 
 @pytest.mark.parametrize(
@@ -106,17 +106,17 @@ def test_a_snapshot_that_cannot_be_made_is_refused(cluster: Cluster) -> None:
     [{"shard": 7}, {"start": 1}, {"start": TERM_MAX}, {"term": 0}, {"last_replica": 0}, {"others": (Member(9, 1),)}],
 )
 def test_an_invalid_force_recover_request_changes_nothing(cluster: Cluster, mistake: dict[str, Any]) -> None:
-    before = ask(cluster, InventoryRequest(1))
-    assert ask(cluster, attrs.evolve(REVIVE, **mistake)) is InvalidArgument
-    assert ask(cluster, InventoryRequest(1)) == before
+    before = send_request(cluster, InventoryRequest(1))
+    assert send_request(cluster, attrs.evolve(FORCE_RECOVER, **mistake)) is InvalidArgument
+    assert send_request(cluster, InventoryRequest(1)) == before
 
 
 def test_a_bad_snapshot_loses_no_data_and_a_competing_recovery_is_refused(cluster: Cluster) -> None:
-    ask(cluster, StageRequest(1, 1, 0, b"no chunk"))
-    assert ask(cluster, attrs.evolve(REVIVE, staged_index=5, staged_term=1)) is Conflict
-    assert [held.last_index for held in ask(cluster, InventoryRequest(1)).holdings] == [2]
-    assert ask(cluster, REVIVE) == RecoveryReply(1)
-    assert ask(cluster, attrs.evolve(REVIVE, start=2 * NUMBERS_GAP, term=2000)) is Conflict
+    send_request(cluster, StageRequest(1, 1, 0, b"no chunk"))
+    assert send_request(cluster, attrs.evolve(FORCE_RECOVER, staged_index=5, staged_term=1)) is Conflict
+    assert [held.last_index for held in send_request(cluster, InventoryRequest(1)).holdings] == [2]
+    assert send_request(cluster, FORCE_RECOVER) == RecoveryReply(1)
+    assert send_request(cluster, attrs.evolve(FORCE_RECOVER, start=2 * NUMBERS_GAP, term=2000)) is Conflict
     stored = cluster.leader_of(1).host.voters[1].machine.get(KEY)
     assert stored is not None
     assert (stored.revision, stored.value) == (1, VALUE)
@@ -150,8 +150,8 @@ def test_fencing_refuses_connected_hosts_and_replies_only_when_it_is_durable(clu
     host = cluster.processes[1].host
     host.fencing.is_connected = lambda peer: peer == 2
     for hosts in ((1,), (3, 2)):
-        assert ask(cluster, FenceRequest(1, hosts)) is Conflict
-    assert ask(cluster, FenceRequest(1, (3,), is_trial=True)) == RecoveryReply(1)
+        assert send_request(cluster, FenceRequest(1, hosts)) is Conflict
+    assert send_request(cluster, FenceRequest(1, (3,), is_trial=True)) == RecoveryReply(1)
 
     host.step(RequestReceived(cluster.now_us, 1, FenceRequest(2, (3,))))
     turn = host.begin_turn(cluster.now_us)

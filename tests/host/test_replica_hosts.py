@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.host.events import PeerFrameReceived
-from shardraft.host.voter import STRANGERS_MAX, ReplicaHosts
+from shardraft.host.voter import UNCONFIRMED_MAX, ReplicaHosts
 from shardraft.raft.membership import MembershipChange
 from shardraft.raft.messages import AppendEntries, AppendEntriesReply, RequestVote, RequestVoteReply
 from shardraft.raft.ready import Refused
@@ -28,13 +28,13 @@ class FakeGroup:
     def __init__(self, members: dict[int, int]) -> None:
         self.members = members
         self.uncommitted: set[int] = set()
-        self.asked = 0
+        self.lookups = 0
 
     def committed_host_of(self, replica: int) -> int:
         return NO_HOST if replica in self.uncommitted else self.members.get(replica, NO_HOST)
 
     def host_of(self, replica: int) -> int:
-        self.asked += 1
+        self.lookups += 1
         return self.members.get(replica, NO_HOST)
 
 
@@ -50,7 +50,7 @@ def roster(group: FakeGroup) -> ReplicaHosts:
 
 def test_the_host_of_a_member_is_looked_up_in_raft_once_and_then_cached(roster: ReplicaHosts, group: FakeGroup) -> None:
     assert [roster[1], roster[2], roster[1], roster[2]] == [10, 20, 10, 20]
-    assert group.asked == 2
+    assert group.lookups == 2
 
 
 def test_an_unknown_replica_has_no_host(roster: ReplicaHosts) -> None:
@@ -59,51 +59,51 @@ def test_an_unknown_replica_has_no_host(roster: ReplicaHosts) -> None:
 
 
 def test_a_message_in_the_name_of_a_member_from_another_host_is_rejected(roster: ReplicaHosts) -> None:
-    assert roster.meet(1, 10, is_answer=False)
-    assert not roster.meet(1, 20, is_answer=False)
+    assert roster.accept_sender(1, 10, is_answer=False)
+    assert not roster.accept_sender(1, 20, is_answer=False)
     assert roster[1] == 10
 
 
 def test_an_unconfirmed_sender_maps_to_the_host_of_its_last_message(roster: ReplicaHosts) -> None:
-    assert roster.meet(3, 30, is_answer=False)
+    assert roster.accept_sender(3, 30, is_answer=False)
     assert roster[3] == 30
-    assert roster.meet(3, 40, is_answer=False)
+    assert roster.accept_sender(3, 40, is_answer=False)
     assert roster[3] == 40
 
 
 def test_the_configuration_overrides_the_host_of_an_unconfirmed_sender(roster: ReplicaHosts, group: FakeGroup) -> None:
-    roster.meet(3, 30, is_answer=False)
+    roster.accept_sender(3, 30, is_answer=False)
     group.members[3] = 33
     roster.reconfigured()
     assert roster[3] == 33
-    assert not roster.meet(3, 30, is_answer=False)
+    assert not roster.accept_sender(3, 30, is_answer=False)
 
 
 def test_an_uncommitted_configuration_rejects_replies_but_not_leaders_or_candidates(
     roster: ReplicaHosts, group: FakeGroup
 ) -> None:
     group.uncommitted = {2}
-    assert not roster.meet(2, 30, is_answer=True)
+    assert not roster.accept_sender(2, 30, is_answer=True)
     assert roster[2] == 20
-    assert roster.meet(2, 30, is_answer=False)
+    assert roster.accept_sender(2, 30, is_answer=False)
     assert roster[2] == 30, "it is answered where it spoke from"
-    assert roster.meet(2, 20, is_answer=True)
+    assert roster.accept_sender(2, 20, is_answer=True)
     assert roster[2] == 20, "its configuration may still be committed"
 
 
 def test_unconfirmed_senders_are_kept_across_a_configuration_change(roster: ReplicaHosts) -> None:
-    roster.meet(3, 30, is_answer=False)
+    roster.accept_sender(3, 30, is_answer=False)
     roster.reconfigured()
     assert roster[3] == 30
 
 
 def test_the_oldest_unconfirmed_sender_is_evicted_at_the_limit(roster: ReplicaHosts) -> None:
-    for replica in range(100, 100 + STRANGERS_MAX):
-        roster.meet(replica, 5, is_answer=False)
-    roster.meet(1_000, 5, is_answer=False)
-    roster.meet(1_001, 5, is_answer=False)
+    for replica in range(100, 100 + UNCONFIRMED_MAX):
+        roster.accept_sender(replica, 5, is_answer=False)
+    roster.accept_sender(1_000, 5, is_answer=False)
+    roster.accept_sender(1_001, 5, is_answer=False)
     assert [roster[replica] for replica in (100, 101, 102)] == [NO_HOST, NO_HOST, 5]
-    assert len(roster) == STRANGERS_MAX
+    assert len(roster) == UNCONFIRMED_MAX
 
 
 # The same rules in a complete host.
@@ -126,7 +126,7 @@ def sent_to(cluster: Cluster, process: Process, host: int) -> list[object]:
     return [message for target, of_host in messages if target == host for message in of_host]
 
 
-def hear(cluster: Cluster, process: Process, host: int, message: object) -> None:
+def deliver(cluster: Cluster, process: Process, host: int, message: object) -> None:
     process.host.step(PeerFrameReceived(cluster.now_us, host, (message,)))  # type: ignore[arg-type]
 
 
@@ -139,7 +139,7 @@ def test_a_follower_accepts_append_entries_from_a_leader_outside_its_configurati
     append = AppendEntries(
         SHARD, raft.term + 1, 99, raft.replica, raft.log.last_index, raft.log.last_term, raft.commit_index, ()
     )
-    hear(cluster, follower, 9, append)
+    deliver(cluster, follower, 9, append)
     [reply] = sent_to(cluster, follower, 9)
     assert isinstance(reply, AppendEntriesReply)
     assert (reply.to_replica, reply.success) == (99, True)
@@ -152,7 +152,7 @@ def test_a_voter_grants_its_vote_to_a_candidate_outside_its_configuration(cluste
     request = RequestVote(
         SHARD, raft.term + 1, 99, raft.replica, raft.log.last_index, raft.log.last_term, transfer=True
     )
-    hear(cluster, follower, 9, request)
+    deliver(cluster, follower, 9, request)
     replies = sent_to(cluster, follower, 9)
     assert [reply.vote_granted for reply in replies if isinstance(reply, RequestVoteReply)] == [True]
 
@@ -164,10 +164,10 @@ def test_a_message_in_the_name_of_the_leader_from_another_host_is_refused(cluste
     append = AppendEntries(
         SHARD, raft.term + 1, leader.replica, raft.replica, raft.log.last_index, raft.log.last_term, 0, ()
     )
-    hear(cluster, follower, 9, append)
+    deliver(cluster, follower, 9, append)
     turn = follower.host.begin_turn(cluster.now_us)
     assert raft.term == leader.term
-    assert [type(note) for note in turn.log_events] == [Refused]
+    assert [type(event) for event in turn.log_events] == [Refused]
 
 
 def test_a_leader_sends_nothing_to_a_removed_replica(cluster: Cluster) -> None:

@@ -23,7 +23,7 @@ HANDED_BACK_SECONDS = RaftConfig().preferred_after_ms / 1000 + 0.5
 """The time after which a live preferred replica leads again. Until then its group does not become quiescent."""
 
 
-class Wire(Cluster):
+class CountingCluster(Cluster):
     """A cluster that counts its messages, and drops those of the ``lost`` types or from or to an ``isolated`` host."""
 
     def __init__(self, shards: int = 2, config: HostConfig | None = None) -> None:
@@ -48,12 +48,14 @@ class Wire(Cluster):
                 passed.append((host, kept))
         super()._send(process, tuple(passed))
 
-    def give(self, process: Process, sender: int, *messages: PeerMessage) -> None:
+    def deliver(self, process: Process, sender: int, *messages: PeerMessage) -> None:
         process.host.step(PeerFrameReceived(self.now_us, sender, messages))
         self.settle()
 
     def log_events_of(self, *kinds: type) -> list[object]:
-        return [note for process in self.processes.values() for note in process.log_events if isinstance(note, kinds)]
+        return [
+            event for process in self.processes.values() for event in process.log_events if isinstance(event, kinds)
+        ]
 
     def forget(self) -> None:
         self.sent.clear()
@@ -62,34 +64,34 @@ class Wire(Cluster):
 
 
 @pytest.fixture
-def cluster() -> Wire:
-    cluster = Wire()
+def cluster() -> CountingCluster:
+    cluster = CountingCluster()
     cluster.run(3)
     cluster.forget()
     return cluster
 
 
-def rests(process: Process, shard: int = SHARD) -> bool:
+def is_quiescent(process: Process, shard: int = SHARD) -> bool:
     raft = process.host.voters[shard].raft
     return raft.leading.quiescence.is_quiescent if raft.leading is not None else raft.quiescent_contact is not None
 
 
-def all_rest(processes: Iterable[Process]) -> bool:
-    return all(rests(process, shard) for process in processes for shard in process.host.voters)
+def all_quiescent(processes: Iterable[Process]) -> bool:
+    return all(is_quiescent(process, shard) for process in processes for shard in process.host.voters)
 
 
-def test_idle_groups_send_only_host_level_rounds(cluster: Wire) -> None:
+def test_idle_groups_send_only_host_level_rounds(cluster: CountingCluster) -> None:
     cluster.run(10)
     assert set(cluster.sent) == {Round, RoundReply}
     assert cluster.sent[Round] == cluster.sent[RoundReply]
     pairs = 2 * len({process.host.host for process in cluster.processes.values() if process.host.leads()})
     assert cluster.sent[Round] <= pairs * 10 * 20 + pairs
-    assert all_rest(cluster.processes.values())
+    assert all_quiescent(cluster.processes.values())
     assert cluster.log_events_of(Campaigned) == []
 
 
 def test_a_hundred_idle_groups_cost_as_many_messages_as_two() -> None:
-    cluster = Wire(shards=100)
+    cluster = CountingCluster(shards=100)
     cluster.run(3)
     cluster.forget()
     cluster.run(5)
@@ -97,17 +99,17 @@ def test_a_hundred_idle_groups_cost_as_many_messages_as_two() -> None:
     assert cluster.sent[Round] <= 6 * (5 * 10 + 1)
 
 
-def test_a_write_wakes_its_group_which_then_becomes_quiescent_again(cluster: Wire) -> None:
+def test_a_write_wakes_its_group_which_then_becomes_quiescent_again(cluster: CountingCluster) -> None:
     leader = cluster.leader_of(SHARD)
     put(cluster, leader, 1, b"k")
     cluster.settle()
     assert cluster.reply_to(leader, 1) is not None
-    assert not rests(leader)
+    assert not is_quiescent(leader)
     cluster.run(0.5)
-    assert all_rest(cluster.processes.values())
+    assert all_quiescent(cluster.processes.values())
 
 
-def test_two_hosts_that_follow_each_other_exchange_one_frame_each_way_per_round(cluster: Wire) -> None:
+def test_two_hosts_that_follow_each_other_exchange_one_frame_each_way_per_round(cluster: CountingCluster) -> None:
     cluster.run(2)
     cluster.forget()
     cluster.frames.clear()
@@ -126,15 +128,15 @@ def test_two_hosts_that_follow_each_other_exchange_one_frame_each_way_per_round(
 )
 def test_rounds_are_sent_at_the_expected_interval(heartbeat_ms: int, round_ms: int) -> None:
     config = HostConfig(raft=RaftConfig(heartbeat_ms=heartbeat_ms, election_timeout_ms=500))
-    cluster = Wire(config=config)
+    cluster = CountingCluster(config=config)
     cluster.run(HANDED_BACK_SECONDS)
     cluster.frames.clear()
     cluster.run(3)
-    assert all_rest(cluster.processes.values())
+    assert all_quiescent(cluster.processes.values())
     assert 3000 // round_ms - 3 <= max(cluster.frames.values()) <= 3000 // round_ms + 3
 
 
-def test_a_linearizable_read_needs_a_heartbeat_round_of_its_own_group(cluster: Wire) -> None:
+def test_a_linearizable_read_needs_a_heartbeat_round_of_its_own_group(cluster: CountingCluster) -> None:
     leader = cluster.leader_of(SHARD)
     cluster.lost.add(Heartbeat)
     read(leader, cluster, 1, b"k", Consistency.LINEARIZABLE)
@@ -147,14 +149,14 @@ def test_a_linearizable_read_needs_a_heartbeat_round_of_its_own_group(cluster: W
 
 
 def test_with_leases_on_no_group_becomes_quiescent() -> None:
-    cluster = Wire(config=HostConfig(raft=RaftConfig(lease_ms=300)))
+    cluster = CountingCluster(config=HostConfig(raft=RaftConfig(lease_ms=300)))
     cluster.run(3)
     assert cluster.sent[Round] == 0
     assert cluster.sent[Heartbeat] > 0
 
 
 def test_the_groups_of_a_silent_host_elect_new_leaders_and_its_return_causes_no_election() -> None:
-    cluster = Wire(shards=60)
+    cluster = CountingCluster(shards=60)
     cluster.run(3)
     dead = cluster.leader_of(SHARD)
     led = set(dead.host.leads())
@@ -162,11 +164,11 @@ def test_the_groups_of_a_silent_host_elect_new_leaders_and_its_return_causes_no_
     cluster.isolated.add(dead.host.host)
     cluster.run(3)
     assert not dead.host.leads(), "check-quorum ends the office of those that rested, too"
-    won = [note.shard for note in cluster.log_events_of(BecameLeader) if isinstance(note, BecameLeader)]
+    won = [event.shard for event in cluster.log_events_of(BecameLeader) if isinstance(event, BecameLeader)]
     assert set(won) == led
     assert len(won) <= 2 * len(led)
     alive = [process for process in cluster.processes.values() if process is not dead]
-    assert all_rest(alive), "they rest without the dead host"
+    assert all_quiescent(alive), "they rest without the dead host"
     cluster.forget()
     cluster.isolated.clear()
     for process in alive:
@@ -176,10 +178,10 @@ def test_the_groups_of_a_silent_host_elect_new_leaders_and_its_return_causes_no_
     assert cluster.log_events_of(BecameLeader) == []
     cluster.run(HANDED_BACK_SECONDS)
     assert set(dead.host.leads()) == led, "what it should lead is handed back to it, without a vote against anybody"
-    assert all_rest(cluster.processes.values())
+    assert all_quiescent(cluster.processes.values())
 
 
-def test_a_closed_connection_makes_quiescent_followers_start_an_early_pre_vote(cluster: Wire) -> None:
+def test_a_closed_connection_makes_quiescent_followers_start_an_early_pre_vote(cluster: CountingCluster) -> None:
     leader = cluster.leader_of(SHARD)
     host = leader.host.host
     cluster.isolated.add(host)
@@ -190,7 +192,7 @@ def test_a_closed_connection_makes_quiescent_followers_start_an_early_pre_vote(c
     assert cluster.leader_of(SHARD) is not leader
 
 
-def test_a_follower_that_returns_without_reconnecting_rejoins_without_a_leader_change(cluster: Wire) -> None:
+def test_a_follower_that_returns_without_reconnecting_rejoins_without_a_leader_change(cluster: CountingCluster) -> None:
     leader = cluster.leader_of(SHARD)
     lost = follower_of(cluster)
     cluster.isolated.add(lost.host.host)
@@ -201,15 +203,15 @@ def test_a_follower_that_returns_without_reconnecting_rejoins_without_a_leader_c
     assert cluster.leader_of(SHARD) is leader
     assert cluster.log_events_of(BecameLeader) == []
     cluster.run(HANDED_BACK_SECONDS)
-    assert all_rest(cluster.processes.values())
+    assert all_quiescent(cluster.processes.values())
 
 
-def test_a_quiescent_group_probes_a_silent_follower_unless_its_connection_is_closed(cluster: Wire) -> None:
+def test_a_quiescent_group_probes_a_silent_follower_unless_its_connection_is_closed(cluster: CountingCluster) -> None:
     lost = follower_of(cluster)
     cluster.isolated.add(lost.host.host)
     cluster.run(3)
     others = [process for process in cluster.processes.values() if process is not lost]
-    assert all_rest(others)
+    assert all_quiescent(others)
     cluster.forget()
     cluster.run(5)
     led = sum(len(process.host.leads()) for process in others)
@@ -220,48 +222,50 @@ def test_a_quiescent_group_probes_a_silent_follower_unless_its_connection_is_clo
     cluster.forget()
     cluster.run(5)
     assert cluster.sent[Heartbeat] == 0
-    assert all_rest(others)
+    assert all_quiescent(others)
 
 
-def test_rounds_do_not_count_for_a_restarted_follower_until_its_leader_has_contacted_it(cluster: Wire) -> None:
+def test_rounds_do_not_count_for_a_restarted_follower_until_its_leader_has_contacted_it(
+    cluster: CountingCluster,
+) -> None:
     leader, follower = cluster.leader_of(SHARD), follower_of(cluster)
     follower.start(cluster.now_us)
     cluster.run(1)
     assert cluster.sent[Heartbeat] > 0, "the exception woke the leader"
     assert cluster.leader_of(SHARD) is leader
     assert [
-        note for note in cluster.log_events_of(Campaigned) if isinstance(note, Campaigned) and note.shard == SHARD
+        event for event in cluster.log_events_of(Campaigned) if isinstance(event, Campaigned) and event.shard == SHARD
     ] == []
     cluster.run(HANDED_BACK_SECONDS)
-    assert all_rest(cluster.processes.values())
+    assert all_quiescent(cluster.processes.values())
 
 
-def test_a_restarted_leader_numbers_its_rounds_above_its_earlier_ones(cluster: Wire) -> None:
+def test_a_restarted_leader_numbers_its_rounds_above_its_earlier_ones(cluster: CountingCluster) -> None:
     leader = cluster.leader_of(SHARD)
     host = leader.host.host
     listeners = [process for process in cluster.processes.values() if process is not leader]
-    before = [process.host.rounds._peer(host).heard for process in listeners]
+    before = [process.host.rounds._peer(host).last_received for process in listeners]
     leader.start(cluster.now_us)
     cluster.run(4)
-    assert all_rest(cluster.processes.values())
+    assert all_quiescent(cluster.processes.values())
     target = listeners[0].host.host
     first = Round(leader.host.rounds._peer(target).sent + 1, 1, 0)
     assert all(first.number > number for number in before)
 
 
-def test_a_lost_change_to_the_list_of_quiescent_groups_is_sent_again(cluster: Wire) -> None:
+def test_a_lost_change_to_the_list_of_quiescent_groups_is_sent_again(cluster: CountingCluster) -> None:
     leader = cluster.leader_of(SHARD)
     put(cluster, leader, 1, b"k")
     cluster.lost.add(Round)
     cluster.run(0.3)
-    assert rests(leader)
+    assert is_quiescent(leader)
     cluster.lost.clear()
     cluster.run(0.1)
-    assert all_rest(cluster.processes.values())
+    assert all_quiescent(cluster.processes.values())
     assert cluster.log_events_of(Campaigned) == []
 
 
-def test_lost_round_replies_wake_the_groups_but_cause_no_election(cluster: Wire) -> None:
+def test_lost_round_replies_wake_the_groups_but_cause_no_election(cluster: CountingCluster) -> None:
     leader = cluster.leader_of(SHARD)
     cluster.lost.add(RoundReply)
     cluster.run(0.8)
@@ -270,23 +274,23 @@ def test_lost_round_replies_wake_the_groups_but_cause_no_election(cluster: Wire)
     assert cluster.log_events_of(Campaigned) == []
 
 
-def test_rounds_of_a_stale_leader_do_not_count_for_a_follower_with_a_higher_term(cluster: Wire) -> None:
+def test_rounds_of_a_stale_leader_do_not_count_for_a_follower_with_a_higher_term(cluster: CountingCluster) -> None:
     stale = cluster.leader_of(SHARD)
     _, _, message = cluster.last[Round]
     assert isinstance(message, Round)
     follower = follower_of(cluster)
     raft = follower.host.voters[SHARD].raft
-    place = QuiescentGroup(SHARD, raft.term, raft.leader, raft.replica)
+    group = QuiescentGroup(SHARD, raft.term, raft.leader, raft.replica)
     raft.become_follower(raft.term + 1, 0, "a later term was seen")
     peer = follower.host.rounds._peer(stale.host.host)
-    number = peer.heard + 1
+    number = peer.last_received + 1
     cluster.lost.add(Heartbeat)
-    cluster.give(follower, stale.host.host, Round(number, peer.version, 0, (place,)))
-    assert peer.contact.left == {SHARD}
-    assert not rests(follower)
+    cluster.deliver(follower, stale.host.host, Round(number, peer.version, 0, (group,)))
+    assert peer.contact.excepted == {SHARD}
+    assert not is_quiescent(follower)
 
 
-def test_a_quiescent_leader_steps_down_if_its_follower_has_a_higher_term(cluster: Wire) -> None:
+def test_a_quiescent_leader_steps_down_if_its_follower_has_a_higher_term(cluster: CountingCluster) -> None:
     stale, follower = cluster.leader_of(SHARD), follower_of(cluster)
     raft = follower.host.voters[SHARD].raft
     term = raft.term
@@ -296,17 +300,17 @@ def test_a_quiescent_leader_steps_down_if_its_follower_has_a_higher_term(cluster
     assert stale.host.voters[SHARD].raft.term > term, "the exception made it ask, and the answer deposed it"
 
 
-def test_a_duplicate_or_reordered_round_is_ignored(cluster: Wire) -> None:
+def test_a_duplicate_or_reordered_round_is_ignored(cluster: CountingCluster) -> None:
     _, receiver, message = cluster.last[Round]
     assert isinstance(message, Round)
     process = cluster.processes[receiver]
-    sender = next(host for host, peer in process.host.rounds._peers.items() if peer.heard == message.number)
+    sender = next(host for host, peer in process.host.rounds._peers.items() if peer.last_received == message.number)
     peer = process.host.rounds._peer(sender)
-    heard_us, version = peer.contact.heard_us, peer.version
+    heard_us, version = peer.contact.active_us, peer.version
     cluster.now_us += 7
     cluster.forget()
-    cluster.give(process, sender, message, attrs.evolve(message, number=message.number - 1, since=0, groups=()))
-    assert (peer.contact.heard_us, peer.version) == (heard_us, version)
+    cluster.deliver(process, sender, message, attrs.evolve(message, number=message.number - 1, since=0, groups=()))
+    assert (peer.contact.active_us, peer.version) == (heard_us, version)
     assert cluster.sent[RoundReply] == 0
 
 
@@ -321,27 +325,27 @@ def test_a_duplicate_or_reordered_round_is_ignored(cluster: Wire) -> None:
         RoundReply(1, 1, (1,) * (ROUND_CHANGES_MAX + 1)),
     ],
 )
-def test_an_impossible_round_is_refused_and_changes_nothing(cluster: Wire, message: PeerMessage) -> None:
+def test_an_impossible_round_is_refused_and_changes_nothing(cluster: CountingCluster, message: PeerMessage) -> None:
     leader, follower = cluster.leader_of(SHARD), follower_of(cluster)
     terms = [voter.raft.term for voter in follower.host.voters.values()]
-    cluster.give(follower, leader.host.host, message)
+    cluster.deliver(follower, leader.host.host, message)
     assert len(cluster.log_events_of(Refused)) == 1
     assert [voter.raft.term for voter in follower.host.voters.values()] == terms
     cluster.run(0.5)
-    assert all_rest(cluster.processes.values())
+    assert all_quiescent(cluster.processes.values())
 
 
 @pytest.mark.parametrize(
     "place", [QuiescentGroup(99, 1, 1, 2), QuiescentGroup(SHARD, 2**63, 1, 2), QuiescentGroup(SHARD, 1, 9, 9)]
 )
 def test_an_invalid_group_in_a_round_is_reported_in_the_reply_and_changes_nothing(
-    cluster: Wire, place: QuiescentGroup
+    cluster: CountingCluster, place: QuiescentGroup
 ) -> None:
     follower = follower_of(cluster)
     term = follower.host.voters[SHARD].raft.term
     sender = cluster.leader_of(SHARD).host.host
-    number = follower.host.rounds._peer(sender).heard + 1
-    cluster.give(follower, sender, Round(number, 1, 0, (place,)))
+    number = follower.host.rounds._peer(sender).last_received + 1
+    cluster.deliver(follower, sender, Round(number, 1, 0, (place,)))
     assert (follower.host.host, sender, RoundReply(number, 1, (place.shard,))) in cluster.answers
     assert follower.host.voters[SHARD].raft.term == term
     assert follower.host.voters[SHARD].raft.role is Role.FOLLOWER
@@ -350,15 +354,15 @@ def test_an_invalid_group_in_a_round_is_reported_in_the_reply_and_changes_nothin
 def test_a_long_list_of_quiescent_groups_is_sent_in_parts() -> None:
     contact = Contact(10)
     for shard in range(1, 6):
-        contact.lead(QuiescentGroup(shard, 1, 1, 2), 0)
+        contact.add_group(QuiescentGroup(shard, 1, 1, 2), 0)
     assert contact.changes_since(0, 3) == (13, [1, 2, 3])
     assert contact.changes_since(13, 3) == (15, [4, 5])
-    contact.wake(2)
+    contact.remove_group(2)
     assert contact.changes_since(13, 3) == (16, [4, 5, 2])
     contact.forget_until(16)
     assert contact.changes_since(0, 9) == (16, [1, 3, 4, 5])
     assert contact.changes_since(16, 9) == (16, [])
-    contact.wake(3)
+    contact.remove_group(3)
     contact.forget_until(16)
     assert contact.changes_since(16, 9) == (17, [3]), "that it woke is not told yet"
     contact.forget_until(17)
@@ -366,7 +370,7 @@ def test_a_long_list_of_quiescent_groups_is_sent_in_parts() -> None:
 
 
 def test_hosts_synchronize_their_rounds_to_save_wake_ups() -> None:
-    cluster = Wire(shards=30)
+    cluster = CountingCluster(shards=30)
     cluster.run(3)
     assert all(process.host.leads() for process in cluster.processes.values())
     cluster.now_us += 13_000

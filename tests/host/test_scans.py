@@ -41,15 +41,15 @@ slots = st.sampled_from([b"\0\0", b"\0\1", b"\0\xff", b"\1\0", b"\xff\xff"])
     keys=st.sets(st.tuples(slots, st.sampled_from(WORDS)).map(b"".join), min_size=1),
     within=st.builds(KeyRange, words, words),
     limit=st.integers(1, 5),
-    room=st.sampled_from([1, 1000]),
+    bytes_max=st.sampled_from([1, 1000]),
 )
 def test_pages_contain_the_requested_range_of_user_keys_from_every_slot(
-    keys: set[bytes], within: KeyRange, limit: int, room: int
+    keys: set[bytes], within: KeyRange, limit: int, bytes_max: int
 ) -> None:
     machine, found = machine_with(keys), []
     start: bytes | None = b""
     while start is not None:
-        page = scan_page(machine, request(start, within, limit), 100, room)
+        page = scan_page(machine, request(start, within, limit), 100, bytes_max)
         assert page is not None
         assert len(page.rows) <= limit
         assert page.next_start is None or page.next_start > start
@@ -59,10 +59,10 @@ def test_pages_contain_the_requested_range_of_user_keys_from_every_slot(
 
 
 def test_a_page_that_reaches_its_slot_limit_has_a_continuation_only_if_more_keys_exist() -> None:
-    for last, rest in ((b"\3\xffa", None), (b"\4\0a", b"\4\0a")):
+    for last, next_start in ((b"\3\xffa", None), (b"\4\0a", b"\4\0a")):
         page = scan_page(machine_with([b"\0\0a", last]), request(b"", KeyRange(b"a", b"b")), 100, 1 << 20)
         assert page is not None
-        assert page.next_start == rest
+        assert page.next_start == next_start
 
 
 def test_a_scan_beyond_the_end_of_the_shard_reports_that_there_is_more() -> None:

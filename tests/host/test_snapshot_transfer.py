@@ -27,9 +27,9 @@ def spooled(snapshot_id: int = 11, index: int = 100, chunks: int = 6) -> Snapsho
     return SnapshotSpooled(0, SHARD, snapshot_id, index, 4, chunks)
 
 
-def sender_of(copy: SnapshotSpooled) -> SnapshotSender:
+def sender_of(snapshot: SnapshotSpooled) -> SnapshotSender:
     sender = SnapshotSender(TARGET, LIMITS, data_of)
-    sender.begin(copy)
+    sender.begin(snapshot)
     return sender
 
 
@@ -41,10 +41,10 @@ def take_chunks(sender: SnapshotSender, now_us: int) -> list[SnapshotChunk]:
     return taken
 
 
-def chunks_of(copy: SnapshotSpooled) -> list[SnapshotChunk]:
+def chunks_of(snapshot: SnapshotSpooled) -> list[SnapshotChunk]:
     """Return all chunks of a snapshot in order, from a sender whose window is large enough for all of them."""
     sender = SnapshotSender(TARGET, Limits(snapshot_chunks_in_flight_max=1000), data_of)
-    sender.begin(copy)
+    sender.begin(snapshot)
     return take_chunks(sender, 0)
 
 
@@ -52,8 +52,8 @@ def damaged(chunk: SnapshotChunk) -> SnapshotChunk:
     return attrs.evolve(chunk, data=bytes([chunk.data[0] ^ 1]) + chunk.data[1:])
 
 
-def reply_to(copy: SnapshotSpooled, next_number: int, *, refused: bool = False) -> SnapshotChunkReply:
-    return SnapshotChunkReply(SHARD, 5, 3, 1, copy.snapshot_id, next_number, refused)
+def reply_to(snapshot: SnapshotSpooled, next_number: int, *, refused: bool = False) -> SnapshotChunkReply:
+    return SnapshotChunkReply(SHARD, 5, 3, 1, snapshot.snapshot_id, next_number, refused)
 
 
 def numbers(chunks: list[SnapshotChunk]) -> list[int]:
@@ -168,7 +168,7 @@ def test_a_transfer_to_a_silent_receiver_fails() -> None:
     assert sender.next_deadline_us is None
 
 
-def in_flight(sender: SnapshotSender, seconds: range) -> None:
+def run_with_busy_link(sender: SnapshotSender, seconds: range) -> None:
     """Run the sender through ``seconds``, while the receiver reports a partly received frame every 100 ms."""
     for tenth in range(10 * seconds.start, 10 * seconds.stop):
         sender.is_receiving(tenth * SECOND_US // 10)
@@ -178,7 +178,7 @@ def in_flight(sender: SnapshotSender, seconds: range) -> None:
 def test_chunks_in_flight_on_a_slow_link_are_not_sent_again() -> None:
     sender = sender_of(spooled(chunks=20))
     assert numbers(take_chunks(sender, 0)) == [0, 1, 2, 3]
-    in_flight(sender, range(25))
+    run_with_busy_link(sender, range(25))
     assert take_chunks(sender, 25 * SECOND_US) == []
     sender.received(reply_to(spooled(), 1), 25 * SECOND_US)
     assert numbers(take_chunks(sender, 25 * SECOND_US)) == [4]
@@ -187,26 +187,26 @@ def test_chunks_in_flight_on_a_slow_link_are_not_sent_again() -> None:
 def test_chunks_are_eventually_sent_again_even_if_the_link_stays_busy() -> None:
     sender = sender_of(spooled(chunks=20))
     take_chunks(sender, 0)
-    in_flight(sender, range(31))
+    run_with_busy_link(sender, range(31))
     assert numbers(take_chunks(sender, 31 * SECOND_US)) == [0, 1, 2, 3]
 
 
 def test_the_retry_timeout_on_a_slow_link_follows_the_latency_of_the_last_reply() -> None:
     sender = sender_of(spooled(chunks=20))
     take_chunks(sender, 0)
-    in_flight(sender, range(29))
+    run_with_busy_link(sender, range(29))
     sender.received(reply_to(spooled(), 4), 29 * SECOND_US)
     take_chunks(sender, 29 * SECOND_US)
-    in_flight(sender, range(29, 29 + 57))
+    run_with_busy_link(sender, range(29, 29 + 57))
     assert take_chunks(sender, 86 * SECOND_US) == []
-    in_flight(sender, range(86, 88))
+    run_with_busy_link(sender, range(86, 88))
     assert numbers(take_chunks(sender, 88 * SECOND_US)) == [4, 5, 6, 7]
 
 
 def test_replies_to_duplicate_chunks_on_a_slow_link_cause_no_retransmission() -> None:
     sender = sender_of(spooled(chunks=20))
     take_chunks(sender, 0)
-    in_flight(sender, range(31))
+    run_with_busy_link(sender, range(31))
     assert numbers(take_chunks(sender, 31 * SECOND_US)) == [0, 1, 2, 3]
     sender.received(reply_to(spooled(), 4), 32 * SECOND_US)
     assert numbers(take_chunks(sender, 32 * SECOND_US)) == [4, 5, 6, 7]
@@ -218,7 +218,7 @@ def test_replies_to_duplicate_chunks_on_a_slow_link_cause_no_retransmission() ->
 def test_a_transfer_on_a_slow_link_also_fails_if_the_receiver_goes_silent() -> None:
     sender = sender_of(spooled())
     take_chunks(sender, 0)
-    in_flight(sender, range(5))
+    run_with_busy_link(sender, range(5))
     sender.tick(15 * SECOND_US)
     assert sender.state is SenderState.FAILED
 
@@ -372,7 +372,7 @@ class Transfer:
         self.random = random.Random(seed)
         self.snapshot_id = 11
         self.now_us = 0
-        self.wild = True
+        self.injects_faults = True
         self.own_index = 50
         self.store: dict[int, bytes] = {}
         self.installed: list[bytes] = []
@@ -391,7 +391,7 @@ class Transfer:
             self.receiver = SnapshotReceiver(SHARD, LIMITS)
 
     def send(self, message: SnapshotChunk | SnapshotChunkReply) -> None:
-        if not self.wild:
+        if not self.injects_faults:
             self.network.append(message)
             return
         if isinstance(message, SnapshotChunk) and self.random.random() < 0.05:
@@ -404,9 +404,9 @@ class Transfer:
         self.sender.tick(self.now_us)
         if self.sender.state is SenderState.FAILED:
             self.restart_sender()
-        if self.wild and self.random.random() < 0.01:
+        if self.injects_faults and self.random.random() < 0.01:
             self.restart_sender()
-        if self.wild and self.random.random() < 0.01:
+        if self.injects_faults and self.random.random() < 0.01:
             self.restart_receiver()
         for chunk in take_chunks(self.sender, self.now_us):
             self.send(chunk)
@@ -439,10 +439,10 @@ class Transfer:
             self.send(received.reply)
 
     def install(self, command: InstallSnapshot) -> None:
-        copies = {data.split()[-1] for data in self.store.values()}
-        assert len(copies) == 1, "chunks of two copies mixed"
+        snapshot_ids = {data.split()[-1] for data in self.store.values()}
+        assert len(snapshot_ids) == 1, "chunks of two copies mixed"
         assert [data.split()[1] for data in self.store.values()] == [str(n).encode() for n in range(9)]
-        self.installed.append(copies.pop())
+        self.installed.append(snapshot_ids.pop())
         assert command.index > self.own_index
         self.own_index = command.index
         self.installing = None
@@ -458,7 +458,7 @@ def test_under_network_faults_and_restarts_a_snapshot_is_installed_intact_or_not
         transfer.step()
         if transfer.sender.state is SenderState.FINISHED:
             break
-    transfer.wild = False
+    transfer.injects_faults = False
     for _ in range(600):
         transfer.step()
         if transfer.own_index >= transfer.sender.index:

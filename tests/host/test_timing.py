@@ -17,7 +17,7 @@ class Parts:
     """Fakes for the parts of a host that have timers. ``polls`` records the times at which ``Timing`` ticked them."""
 
     def __init__(self) -> None:
-        self.looks: list[int] = []
+        self.polls: list[int] = []
         self.touched: list[Any] = []
         self.due: list[Any] = []
         self.others = [SimpleNamespace(deadline_us=None) for _ in range(8)]
@@ -25,7 +25,7 @@ class Parts:
         deadlines.take_due = lambda now_us: self.due
         piggybacking.take_due = lambda now_us: []
         disk_watch.tick = lambda now_us: None
-        rounds.tick = self.looks.append
+        rounds.tick = self.polls.append
         pending.expire = lambda now_us: None
         flusher, snapshots, tree = self.others[5:]
         context = SimpleNamespace(
@@ -35,22 +35,22 @@ class Parts:
 
 
 def test_a_turn_checks_the_timers_once_the_reported_deadline_has_passed() -> None:
-    for place in range(8):
+    for position in range(8):
         parts = Parts()
         parts.timing.turn(0)
         assert parts.timing.next_deadline_us() == NEVER_US
-        parts.others[place].deadline_us = 500
+        parts.others[position].deadline_us = 500
         assert parts.timing.next_deadline_us() == 500
         for now_us in (100, 499, 500):
             parts.timing.turn(now_us)
-        assert parts.looks == [0, 500]
+        assert parts.polls == [0, 500]
 
 
 def test_a_busy_host_checks_its_timers_once_per_poll_interval() -> None:
     parts = Parts()
     for now_us in range(0, 3 * POLL_US, POLL_US // 4):
         parts.timing.turn(now_us)
-    assert parts.looks == [0, POLL_US, 2 * POLL_US]
+    assert parts.polls == [0, POLL_US, 2 * POLL_US]
 
 
 def test_a_due_voter_is_ticked_and_takes_part_in_the_turn() -> None:

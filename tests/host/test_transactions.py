@@ -180,14 +180,14 @@ def test_linearizable_reads_wait_for_a_held_key_that_does_not_exist_yet(cluster,
         request = ScanRequest(next(cluster.ids), 2, 1, 5000, consistency, start, end, limit, within=within)
         return cluster.submit(request, at)
 
-    get, whole = cluster.read(cluster.b, consistency=consistency, at=at), scan()
+    get, full_scan = cluster.read(cluster.b, consistency=consistency, at=at), scan()
     unaffected = [scan(limit=1), scan(within=KeyRange(b"a", b"b"))]
     cluster.run(0.2)
-    assert (get(), whole()) == (None, None)
+    assert (get(), full_scan()) == (None, None)
     assert [len(page().keys) for page in unaffected] == [1, 1]
     assert cluster.read(cluster.b, consistency=Consistency.STALE, at=at)().values == [None]
     cluster.finish()
-    assert (get().values, whole().keys[-1]) == ([b"new"], cluster.b)
+    assert (get().values, full_scan().keys[-1]) == ([b"new"], cluster.b)
 
 
 def test_requests_behind_a_stuck_transaction_are_refused_and_it_is_listed(cluster):
@@ -307,15 +307,15 @@ def test_invalid_requests_and_messages_are_refused(cluster):
     leader = cluster.leader_of(1)
     leader.host.step(PeerFrameReceived(cluster.now_us, 2, (TransactionMessage(1, 2, 2, 0, b"truncated"),)))
     assert cluster.send(batch)().result.revisions == (1, 1)
-    assert any(isinstance(note, Refused) for note in leader.log_events)
+    assert any(isinstance(event, Refused) for event in leader.log_events)
 
 
 def test_below_the_feature_level_transactions_are_refused_with_that_reason():
     cluster = Cluster(raised=1)  # The hosts never exchange their levels.
     cluster.run(2)
     leader, keys = cluster.leader_of(1), [b"\0\0a", b"\3\0b"]
-    cluster.ask(leader, write_request(1, 1, batch_of(1, [put(key) for key in keys])))
-    cluster.ask(leader, ReadRequest(2, 1, 1, 5000, Consistency.SNAPSHOT, keys))
+    cluster.send_request(leader, write_request(1, 1, batch_of(1, [put(key) for key in keys])))
+    cluster.send_request(leader, ReadRequest(2, 1, 1, 5000, Consistency.SNAPSHOT, keys))
     cluster.run(0)
     assert [str(reply.error) for reply in leader.replies] == [TRANSACTIONS_NOT_IN_USE] * 2
 

@@ -38,19 +38,19 @@ def write_many(cluster: Cluster, first: int, count: int, value_bytes: int = 200)
     for request_id in range(first, first + count):
         batch = put_batch(request_id, {key_of(cluster, b"k%d" % (request_id % 50)): b"v" * value_bytes})
         batch = attrs.evolve(batch, answered_below=request_id)
-        cluster.ask(leader, write_request(request_id, SHARD, batch))
+        cluster.send_request(leader, write_request(request_id, SHARD, batch))
         cluster.run(0.01)
 
 
 def stale(cluster: Cluster, process: Process, request_id: int, name: bytes) -> ReadReply:
-    cluster.ask(process, ReadRequest(request_id, SHARD, 1, 1_000, Consistency.STALE, (key_of(cluster, name),)))
+    cluster.send_request(process, ReadRequest(request_id, SHARD, 1, 1_000, Consistency.STALE, (key_of(cluster, name),)))
     cluster.settle()
     reply = cluster.reply_to(process, request_id)
     assert isinstance(reply, ReadReply), reply
     return reply
 
 
-def in_step(cluster: Cluster, process: Process) -> bool:
+def matches_leader(cluster: Cluster, process: Process) -> bool:
     """Returns whether ``process`` has the same applied index and rolling hash as the leader."""
     machine, leader = process.host.replicas[SHARD].machine, cluster.leader_of(SHARD).host.replicas[SHARD].machine
     return (machine.last_applied, machine.applied_hash) == (leader.last_applied, leader.applied_hash)
@@ -74,11 +74,11 @@ def test_a_learner_of_a_learner_is_of_tier_two(cluster: Cluster) -> None:
     put(cluster, cluster.leader_of(SHARD), 1, b"k", b"v1")
     cluster.settle()
     assert stale(cluster, second, 2, b"k").tier == 2
-    cluster.ask(cluster.processes[2], MapRequest(3))
+    cluster.send_request(cluster.processes[2], MapRequest(3))
     cluster.settle()
     reply = cluster.reply_to(cluster.processes[2], 3)
     assert isinstance(reply, MapReply)
-    assert [(place.host, place.tier, place.parent) for place in reply.learners] == [(101, 1, 2), (201, 2, 101)]
+    assert [(address.host, address.tier, address.parent) for address in reply.learners] == [(101, 1, 2), (201, 2, 101)]
 
 
 def test_a_learner_resumes_from_its_own_disk(cluster: Cluster) -> None:
@@ -93,8 +93,8 @@ def test_a_learner_resumes_from_its_own_disk(cluster: Cluster) -> None:
     write_many(cluster, 21, 20)
     cluster.attach(101, 1)
     cluster.run(1)
-    assert in_step(cluster, learner)
-    assert not [note for note in learner.log_events if "copy" in getattr(note, "what", "")]
+    assert matches_leader(cluster, learner)
+    assert not [event for event in learner.log_events if "copy" in getattr(event, "what", "")]
 
 
 def test_a_learner_that_fell_behind_the_log_gets_a_snapshot(cluster: Cluster) -> None:
@@ -105,10 +105,10 @@ def test_a_learner_that_fell_behind_the_log_gets_a_snapshot(cluster: Cluster) ->
     assert cluster.processes[1].host.replicas[SHARD].log.first_index > learner.host.replicas[SHARD].log.last_index + 1
     cluster.attach(101, 1)
     cluster.run(2)
-    assert in_step(cluster, learner)
+    assert matches_leader(cluster, learner)
     write_many(cluster, 401, 5)
-    assert in_step(cluster, learner)
-    assert [note for note in learner.log_events if getattr(note, "what", "").startswith("installed a copy")]
+    assert matches_leader(cluster, learner)
+    assert [event for event in learner.log_events if getattr(event, "what", "").startswith("installed a copy")]
 
 
 def test_a_follower_that_fell_behind_the_log_gets_a_snapshot(cluster: Cluster) -> None:
@@ -120,20 +120,20 @@ def test_a_follower_that_fell_behind_the_log_gets_a_snapshot(cluster: Cluster) -
     follower.store.crash()
     follower.start(cluster.now_us)
     cluster.run(4)
-    assert in_step(cluster, follower)
+    assert matches_leader(cluster, follower)
     write_many(cluster, 401, 5)
-    assert in_step(cluster, follower)
+    assert matches_leader(cluster, follower)
     follower.store.crash()
     follower.start(cluster.now_us)
     cluster.run(3)
-    assert in_step(cluster, follower)
+    assert matches_leader(cluster, follower)
 
 
 def test_a_learner_refuses_writes_and_linearizable_reads(cluster: Cluster) -> None:
     learner = cluster.add_learner(101, parent=1)
     cluster.run(1)
     put(cluster, learner, 1, b"k")
-    cluster.ask(learner, ReadRequest(2, SHARD, 1, 1_000, Consistency.LINEARIZABLE, (key_of(cluster, b"k"),)))
+    cluster.send_request(learner, ReadRequest(2, SHARD, 1, 1_000, Consistency.LINEARIZABLE, (key_of(cluster, b"k"),)))
     cluster.settle()
     for request_id in (1, 2):
         reply = cluster.reply_to(learner, request_id)
@@ -157,7 +157,7 @@ def test_the_status_of_a_parent_reports_the_lag_of_its_children(cluster: Cluster
     cluster.run(1)
     learner.is_syncing = False
     write_many(cluster, 1, 3)
-    cluster.ask(cluster.processes[1], StatusRequest(9))
+    cluster.send_request(cluster.processes[1], StatusRequest(9))
     cluster.settle()
     status = cluster.reply_to(cluster.processes[1], 9)
     assert isinstance(status, StatusReply)
@@ -185,8 +185,8 @@ def test_a_snapshot_that_the_store_rejects_changes_nothing_and_the_transfer_is_r
         cluster.run(2)
         if not learner.links:
             cluster.attach(101, 1)
-    assert in_step(cluster, learner)
-    assert learner.host.flushing.buffer_bytes >= 0
+    assert matches_leader(cluster, learner)
+    assert learner.host.flusher.buffer_bytes >= 0
 
 
 def test_a_learner_that_receives_part_of_a_frame_sends_a_keepalive(cluster: Cluster) -> None:
@@ -216,4 +216,6 @@ def test_the_reason_for_refusing_a_child_is_logged(cluster: Cluster) -> None:
     host.step(LinkFrameReceived(cluster.now_us, 77, (ChildHello(1, "one:1", ()),)))
     turn = host.begin_turn(cluster.now_us)
     assert turn.closes == (77,)
-    assert [note.reason for note in turn.log_events if isinstance(note, Refused)] == ["host 1 is above host 1: a loop"]
+    assert [event.reason for event in turn.log_events if isinstance(event, Refused)] == [
+        "host 1 is above host 1: a loop"
+    ]

@@ -52,7 +52,7 @@ class TransactingCluster(Cluster):
 
     def submit(self, request, at=None, *, settle=True):
         process = at or self.leader_of(request.shard)
-        self.ask(process, request)
+        self.send_request(process, request)
         if settle:
             self.run(0)
         return lambda: self.reply_to(process, request.request_id)

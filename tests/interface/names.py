@@ -138,7 +138,7 @@ def metric_names(cluster):
 
 
 def json_names(cluster):
-    yield from _fields("ready file ", cluster.places)
+    yield from _fields("ready file ", cluster.ready_info)
     for route in JSON_ROUTES:
         yield from _fields(f"{route} ", json.loads(_fetch(cluster, route)))
     for command in JSON_COMMANDS:
@@ -160,7 +160,7 @@ def _fields(path, value):
 
 def _fetch(cluster, route):
     method, path = route.split()
-    request = urllib.request.Request(f"http://{cluster.places['http']}{path}", method=method)
+    request = urllib.request.Request(f"http://{cluster.ready_info['http']}{path}", method=method)
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as response:
         return response.read().decode()
 

@@ -21,7 +21,7 @@ from shardraft.kv.commands import (
     Outcome,
     Stored,
 )
-from shardraft.kv.expiries import EXPIRY_BUDGET, Ended
+from shardraft.kv.expiries import EXPIRY_BUDGET, ExpiredKeys
 from shardraft.kv.machine import MachineImage, MachineState, ShardStateMachine
 from shardraft.kv.records import decode_record, encode_record
 from shardraft.kv.renewals import renewed
@@ -171,7 +171,7 @@ class _KeyExpiryEntry:
     time_us: int
     budget: bytes
 
-    def apply(self, machine: ShardStateMachine, index: int) -> Ended:
+    def apply(self, machine: ShardStateMachine, index: int) -> ExpiredKeys:
         return machine.apply_key_expiry(index, 1, self.time_us, 7, self.budget)
 
 
@@ -206,9 +206,9 @@ class Replica:
         ended: int = self._append(_ExpiryEntry(self.time_us, before_us))
         return ended
 
-    def expire_keys(self, at_ms: int, rows_max: int = 1024, bytes_max: int = 1 << 20) -> Ended:
+    def expire_keys(self, at_ms: int, rows_max: int = 1024, bytes_max: int = 1 << 20) -> ExpiredKeys:
         self.time_us = 1000 * at_ms
-        ended: Ended = self._append(_KeyExpiryEntry(self.time_us, EXPIRY_BUDGET.pack(rows_max, bytes_max)))
+        ended: ExpiredKeys = self._append(_KeyExpiryEntry(self.time_us, EXPIRY_BUDGET.pack(rows_max, bytes_max)))
         return ended
 
     def _append(self, entry: LogEntry) -> Any:

@@ -104,9 +104,9 @@ def keys_between(layer: Layer, start: bytes = b"", end: bytes = b"") -> list[byt
 def test_a_layer_scans_its_keys_in_order_including_those_added_after_a_sort(more: int) -> None:
     layer = Layer()
     layer.install({b"%04d" % (7 * number % 1000): ONE for number in range(100)})
-    assert layer.order(1_000) == 0
+    assert layer.sort_keys(1_000) == 0
     layer.install({b"%04d" % (7 * number % 1000): TWO for number in range(90, 100 + more)})
-    assert layer.order(1_000) == 0
+    assert layer.sort_keys(1_000) == 0
     expected = sorted(layer.changes)
     assert keys_between(layer) == expected
     assert keys_between(layer, expected[3], expected[9]) == expected[3:9]
@@ -134,7 +134,7 @@ def test_a_full_layer_is_sorted_in_bounded_steps() -> None:
     layer.install(dict.fromkeys(shuffled(100_000), ONE))
     left = 100_000
     while left:
-        before, left = left, layer.order(1)
+        before, left = left, layer.sort_keys(1)
         assert 0 < before - left <= RUN_KEYS_MAX
     assert keys_between(layer) == sorted(layer.changes)
 
@@ -144,10 +144,10 @@ def test_the_cost_of_sorting_a_few_new_keys_does_not_grow_with_the_layer(fresh: 
     layer = Layer()
     keys = [CountedKey(key) for key in shuffled(22_000)]
     layer.install(dict.fromkeys(keys[:20_000], ONE))
-    layer.order(20_000)
+    layer.sort_keys(20_000)
     CountedKey.compared = 0
     for start in range(20_000, 22_000, fresh):
         layer.install(dict.fromkeys(keys[start : start + fresh], ONE))
-        assert layer.order(20_000) == 0
+        assert layer.sort_keys(20_000) == 0
     assert CountedKey.compared < 40 * 2_000
     assert len(layer.scans(b"", b"")) < 10

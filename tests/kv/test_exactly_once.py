@@ -16,7 +16,7 @@ from shardraft.kv.batches import select
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, Batch, BatchResult, Outcome, Refusal, check_batch
 from shardraft.kv.sessions import split_result
 from shardraft.shards.keyspace import KeyRange
-from tests.kv.reference import Reference, Told
+from tests.kv.reference import Reference, Result
 from tests.kv.replica import SHARD, Op, Replica, batch_of
 
 WINDOW = 6
@@ -78,8 +78,8 @@ class ExactlyOnce(RuleBasedStateMachine):
     @rule(target=sent, batch=consumes(sent), mask=st.lists(st.booleans(), min_size=5, max_size=5))
     def regroup(self, batch: Batch, mask: list[bool]) -> object:
         """Divide a batch in two, as a client does after a map change. The original batch may still be delivered."""
-        places = range(len(batch.keys))
-        groups = [[place for place in places if mask[place] == side] for side in (True, False)]
+        indexes = range(len(batch.keys))
+        groups = [[index for index in indexes if mask[index] == side] for side in (True, False)]
         if batch.atomic or not all(groups):
             return batch
         return multiple(batch, *(select(batch, group) for group in groups))
@@ -97,23 +97,23 @@ class ExactlyOnce(RuleBasedStateMachine):
             self.check_refusal(batch, result)
             return
         client.is_open = True
-        told = [(Outcome(each.outcome), each.revision, each.found_revision) for each in split_result(result)]
+        recorded = [(Outcome(each.outcome), each.revision, each.found_revision) for each in split_result(result)]
         expected = self.reference.apply(batch)
-        assert told == expected
-        self.check_revisions(batch, told)
+        assert recorded == expected
+        self.check_revisions(batch, recorded)
 
     def check_refusal(self, batch: Batch, refusal: Refusal) -> None:
         [record] = [each for each in self.replica.machine.state().sessions if each.session == batch.session]
         if refusal is Refusal.WINDOW_FULL:
             assert batch.sequence >= record.answered_below + WINDOW
-            assert not any(told[:2] == (batch.session, batch.sequence) for told in self.reference.told)
+            assert not any(recorded[:2] == (batch.session, batch.sequence) for recorded in self.reference.recorded)
         else:
             assert refusal is Refusal.SESSION_EXPIRED
             assert batch.sequence < record.answered_below
 
-    def check_revisions(self, batch: Batch, told: list[Told]) -> None:
+    def check_revisions(self, batch: Batch, recorded: list[Result]) -> None:
         """Assert that no two operations share a revision, whatever their outcomes."""
-        for position, (_, revision, _) in zip(batch.positions or range(len(told)), told, strict=True):
+        for position, (_, revision, _) in zip(batch.positions or range(len(recorded)), recorded, strict=True):
             identity = (batch.session, batch.sequence, position)
             assert self.revision_owner.setdefault(revision, identity) == identity
 

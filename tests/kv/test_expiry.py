@@ -20,7 +20,7 @@ from shardraft.kv.commands import (
     Stored,
     with_ttl,
 )
-from shardraft.kv.expiries import Ended
+from shardraft.kv.expiries import ExpiredKeys
 from shardraft.shards.keyspace import KeyRange
 from shardraft.wire.batch import CapnpBatchCodec
 from tests.kv.replica import LIMITS, OTHER_SESSION, Op, Replica, batch_of, delete, outcomes_of, put
@@ -39,7 +39,7 @@ def test_a_key_expires_when_it_is_due_and_takes_a_revision() -> None:
     replica.time_us = 1
     replica.write(expiring(b"a", 10), expiring(b"b", 20))
     assert replica.expire_keys(10).keys == ()
-    assert replica.expire_keys(11) == Ended(3, (b"a",))
+    assert replica.expire_keys(11) == ExpiredKeys(3, (b"a",))
     assert replica.everything() == {b"b": Expiring(2, b"v", 21)}
 
 

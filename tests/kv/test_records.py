@@ -52,7 +52,7 @@ def test_random_bytes_are_rejected_as_a_record(garbage: bytes) -> None:
 
 @given(rows=st.lists(st.tuples(st.binary(min_size=1, max_size=20), st.binary(max_size=30)), max_size=10))
 def test_put_records_encodes_the_same_records_as_encode_record(rows: list[tuple[bytes, bytes]]) -> None:
-    alone = {key: encode_record(key, Stored(2**40 + place, value)) for place, (key, value) in enumerate(rows)}
+    alone = {key: encode_record(key, Stored(2**40 + index, value)) for index, (key, value) in enumerate(rows)}
     together: dict[bytes, bytes | None] = {}
     put_records(together, [key for key, _ in rows], [value for _, value in rows], 2**40)
     assert together == alone

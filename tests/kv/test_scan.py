@@ -172,17 +172,17 @@ def test_paged_scans_match_a_full_merge_of_all_layers(
         if merged_value is not None and start <= key and (not end or key < end)
     ]
     for layer in layers:
-        layer.order(100)
+        layer.sort_keys(100)
     found = []
-    place: bytes | None = start
-    while place is not None:
-        changed = [scan for layer in reversed(layers) for scan in layer.scans(place, end)]
-        page = read_page(changed, stored_rows(place), entries_max, bytes_max)
+    cursor: bytes | None = start
+    while cursor is not None:
+        changed = [scan for layer in reversed(layers) for scan in layer.scans(cursor, end)]
+        page = read_page(changed, stored_rows(cursor), entries_max, bytes_max)
         sizes = [len(key) + len(value.value) for key, value in page.rows]
         assert len(sizes) <= entries_max
         assert len(sizes) == 1 or sum(sizes) <= bytes_max
-        assert page.next_start is None or page.next_start > place or not place
+        assert page.next_start is None or page.next_start > cursor or not cursor
         assert page.next_start is None or not page.rows or page.next_start > page.rows[-1][0]
         found += page.rows
-        place = page.next_start
+        cursor = page.next_start
     assert found == live

@@ -296,9 +296,9 @@ def test_a_batch_applied_before_the_range_shrank_retains_its_result() -> None:
 def test_an_out_of_range_atomic_batch_is_applied_once_the_range_covers_it() -> None:
     replica = Replica(key_range=KeyRange(b"", b"m"))
     batch = batch_of(put(b"a"), put(b"z"), atomic=True)
-    turned_away = replica.apply(batch)
-    assert outcomes_of(turned_away) == [ABORTED, WRONG_SHARD]
-    assert replica.apply(batch) == turned_away
+    rejected = replica.apply(batch)
+    assert outcomes_of(rejected) == [ABORTED, WRONG_SHARD]
+    assert replica.apply(batch) == rejected
     replica.change_range(KeyRange())
     replica.crash()
     applied = replica.apply(batch)

@@ -36,7 +36,7 @@ class Parent:
         self.last = FeedReady()
 
     def child(self, connection: int, *, host: int | None = None) -> None:
-        self.feed.greet(connection, ChildHello(host or 100 + connection, f"child{connection}:1", ()))
+        self.feed.handle_hello(connection, ChildHello(host or 100 + connection, f"child{connection}:1", ()))
 
     def attach(self, connection: int, index: Index, term: Term = 1, applied_hash: int = 0) -> AttachOutcome:
         if connection not in {child.connection for child in self.feed.children()}:
@@ -65,5 +65,5 @@ class Parent:
         sent = [m for m in self.sent.get(connection, []) if isinstance(m, FeedEntries)]
         return [item.index for message in sent for item in message.entries]
 
-    def told(self, connection: int) -> list[AttachOutcome]:
+    def outcomes(self, connection: int) -> list[AttachOutcome]:
         return [m.outcome for m in self.sent.get(connection, []) if isinstance(m, AttachReply)]

@@ -167,7 +167,7 @@ class Process:
         self.links: dict[int, Link] = {}
         self.feed = Feed(self.host, LIMITS, heartbeat_ms=50)
         self.learner = Learner(self.host, f"host{self.host}:1", LIMITS, self.shard_map)
-        self.copies = OutboundSnapshots(
+        self.outbound = OutboundSnapshots(
             LIMITS,
             self.incarnation << 32,
             lambda snapshot_id, number: self.snapshots[snapshot_id][number],
@@ -212,11 +212,11 @@ class Process:
         if isinstance(message, SnapshotChunk):
             self.chunk(connection, message)
         elif isinstance(message, SnapshotChunkReply):
-            self.copies.reply_of_child(connection, message, now_us)
+            self.outbound.reply_of_child(connection, message, now_us)
         elif not from_child:
             self.learner.received(connection, message, now_us)
         elif isinstance(message, ChildHello):
-            self.feed.greet(connection, message)
+            self.feed.handle_hello(connection, message)
         elif isinstance(message, Attach):
             self.feed.attach(connection, message)
         else:
@@ -245,7 +245,7 @@ class Process:
         if self.links.pop(connection, None) is not None:
             self.learner.disconnected(connection, self.tree.now_us)
             self.feed.detach(connection)
-            self.copies.forget_connection(connection, self.tree.now_us)
+            self.outbound.forget_connection(connection, self.tree.now_us)
 
     # Turns.
 
@@ -254,19 +254,19 @@ class Process:
         if not self.is_voter:
             self.learner_turn(now_us)
         self.feed.tick(now_us)
-        self.copies.tick(now_us)
+        self.outbound.tick(now_us)
         ready = self.feed.take_ready()
         for connection, messages in ready.messages:
             self.send(connection, messages)
         for connection, shard in ready.snapshots_wanted:
-            self.copies.want(SnapshotTarget(shard, connection=connection), now_us)
-        copies = self.copies.take_ready(now_us)
-        self.spools += [command for command in copies.commands if isinstance(command, SpoolSnapshot)]
-        for target, chunk in copies.chunks:
+            self.outbound.want(SnapshotTarget(shard, connection=connection), now_us)
+        outbound = self.outbound.take_ready(now_us)
+        self.spools += [command for command in outbound.commands if isinstance(command, SpoolSnapshot)]
+        for target, chunk in outbound.chunks:
             self.send(target.connection, (chunk,))
-        for target, index in copies.finished:
+        for target, index in outbound.finished:
             self.feed.snapshot_finished(target.connection, target.shard, index)
-        for connection in (*ready.closes, *(target.connection for target in copies.failed)):
+        for connection in (*ready.closes, *(target.connection for target in outbound.failed)):
             self.hang_up(connection)
 
     def learner_turn(self, now_us: int) -> None:
@@ -340,7 +340,7 @@ class Process:
         spooled = SnapshotSpooled(
             self.tree.now_us, command.shard, command.snapshot_id, index, stored.applied_term, len(chunks)
         )
-        self.copies.spooled(spooled)
+        self.outbound.spooled(spooled)
 
     def install_one(self, shard: ShardId) -> None:
         """Replace the state and log with the staged snapshot, after completing all earlier log writes."""

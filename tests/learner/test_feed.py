@@ -77,7 +77,7 @@ def test_removing_a_shard_sends_unknown_shard_to_its_children() -> None:
     parent.attach(9, 3)
     parent.feed.remove_shard(SHARD)
     parent.turn()
-    assert parent.told(9) == [AttachOutcome.STREAMING, AttachOutcome.UNKNOWN_SHARD]
+    assert parent.outcomes(9) == [AttachOutcome.STREAMING, AttachOutcome.UNKNOWN_SHARD]
     assert parent.attach(9, 3) is AttachOutcome.UNKNOWN_SHARD
 
 
@@ -91,7 +91,7 @@ def test_a_child_ahead_of_its_parent_is_parked_until_the_parent_catches_up() -> 
     assert parent.given(9) == []
     parent.commit(10)
     assert parent.given(9) == [9, 10]
-    assert parent.told(9) == [AttachOutcome.PARKED, AttachOutcome.STREAMING]
+    assert parent.outcomes(9) == [AttachOutcome.PARKED, AttachOutcome.STREAMING]
 
 
 def test_a_child_is_not_compared_with_uncommitted_entries_of_the_parent() -> None:
@@ -104,7 +104,7 @@ def test_a_parked_child_whose_entry_has_another_term_diverged() -> None:
     parent = Parent(log=ListLog(entries(1, 5)))
     parent.attach(9, 7, term=2)
     parent.commit(9, term=3)
-    assert parent.told(9) == [AttachOutcome.PARKED, AttachOutcome.DIVERGED]
+    assert parent.outcomes(9) == [AttachOutcome.PARKED, AttachOutcome.DIVERGED]
     assert parent.given(9) == []
 
 
@@ -114,7 +114,7 @@ def test_a_parked_child_needs_a_snapshot_if_the_parent_installs_a_later_one() ->
     parent.log.reset(20, 2)
     parent.feed.committed(SHARD, 20)
     parent.turn()
-    assert parent.told(9) == [AttachOutcome.PARKED, AttachOutcome.COPYING]
+    assert parent.outcomes(9) == [AttachOutcome.PARKED, AttachOutcome.COPYING]
     assert parent.last.snapshots_wanted == ((9, SHARD),)
 
 
@@ -125,7 +125,7 @@ def test_a_parked_child_at_the_parents_snapshot_index_resumes_streaming() -> Non
     parent.feed.committed(SHARD, 20)
     parent.turn()
     parent.commit(21, term=2)
-    assert parent.told(9) == [AttachOutcome.PARKED, AttachOutcome.STREAMING]
+    assert parent.outcomes(9) == [AttachOutcome.PARKED, AttachOutcome.STREAMING]
     assert parent.given(9) == [21]
 
 
@@ -164,7 +164,7 @@ def test_a_child_whose_next_entry_is_compacted_gets_a_snapshot_and_then_entries(
     assert parent.given(9) == []
     parent.feed.snapshot_finished(9, SHARD, 8)
     parent.turn()
-    assert parent.told(9) == [AttachOutcome.COPYING, AttachOutcome.STREAMING]
+    assert parent.outcomes(9) == [AttachOutcome.COPYING, AttachOutcome.STREAMING]
     assert parent.given(9) == [9, 10]
 
 
@@ -182,7 +182,7 @@ def test_children_that_need_an_unavailable_snapshot_get_unknown_shard() -> None:
     assert parent.attach(9, 3) is AttachOutcome.COPYING
     parent.feed.snapshot_unavailable(9, SHARD)
     parent.turn()
-    assert parent.told(9) == [AttachOutcome.COPYING, AttachOutcome.UNKNOWN_SHARD]
+    assert parent.outcomes(9) == [AttachOutcome.COPYING, AttachOutcome.UNKNOWN_SHARD]
     assert parent.attach(9, 3) is AttachOutcome.UNKNOWN_SHARD
     assert parent.last.snapshots_wanted == ()
     parent.commit(10)
@@ -199,7 +199,7 @@ def test_compaction_past_a_finished_snapshot_causes_another_snapshot() -> None:
     parent.log.compact_to(8)
     parent.feed.snapshot_finished(9, SHARD, 7)
     parent.turn()
-    assert parent.told(9) == [AttachOutcome.COPYING, AttachOutcome.COPYING]
+    assert parent.outcomes(9) == [AttachOutcome.COPYING, AttachOutcome.COPYING]
     assert parent.last.snapshots_wanted == ((9, SHARD),)
 
 
@@ -210,9 +210,9 @@ def test_a_child_whose_snapshot_is_ahead_is_parked_until_the_parent_catches_up()
     parent.attach(9, 3)
     parent.feed.snapshot_finished(9, SHARD, 12)
     parent.turn()
-    assert parent.told(9) == [AttachOutcome.COPYING, AttachOutcome.PARKED]
+    assert parent.outcomes(9) == [AttachOutcome.COPYING, AttachOutcome.PARKED]
     parent.commit(14, term=2)
-    assert parent.told(9) == [AttachOutcome.COPYING, AttachOutcome.PARKED, AttachOutcome.STREAMING]
+    assert parent.outcomes(9) == [AttachOutcome.COPYING, AttachOutcome.PARKED, AttachOutcome.STREAMING]
     assert parent.given(9) == [13, 14]
 
 
@@ -232,7 +232,7 @@ def test_a_slow_child_does_not_prevent_compaction_and_falls_back_to_a_snapshot()
     assert parent.given(9) == [1, 2, 3]
     parent.log.compact_to(8)
     parent.acknowledge(9, 3)
-    assert parent.told(9) == [AttachOutcome.STREAMING, AttachOutcome.COPYING]
+    assert parent.outcomes(9) == [AttachOutcome.STREAMING, AttachOutcome.COPYING]
     assert parent.last.snapshots_wanted == ((9, SHARD),)
 
 
@@ -242,4 +242,4 @@ def test_a_parent_that_installs_a_snapshot_sends_one_to_its_children() -> None:
     parent.log.reset(30, 2)
     parent.feed.committed(SHARD, 30)
     parent.turn()
-    assert parent.told(9) == [AttachOutcome.STREAMING, AttachOutcome.COPYING]
+    assert parent.outcomes(9) == [AttachOutcome.STREAMING, AttachOutcome.COPYING]

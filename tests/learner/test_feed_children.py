@@ -38,9 +38,9 @@ def test_one_child_more_than_the_limit_is_refused_as_overloaded() -> None:
 def test_a_full_feed_has_capacity_only_for_its_existing_children() -> None:
     parent = Parent(Limits(children_max=1))
     parent.child(1, host=50)
-    parent.feed.check_room(50)
+    parent.feed.check_capacity(50)
     with pytest.raises(ProtocolError, match="host 1 has no capacity for learner 51: it already feeds 1"):
-        parent.feed.check_room(51)
+        parent.feed.check_capacity(51)
 
 
 def test_a_childs_new_connection_replaces_its_old_one() -> None:
@@ -57,9 +57,9 @@ def test_a_childs_new_connection_replaces_its_old_one() -> None:
 def test_an_ancestor_is_refused_as_a_child() -> None:
     feed = Feed(5, Limits(), heartbeat_ms=50)
     with pytest.raises(ProtocolError):
-        feed.greet(1, ChildHello(5, "us:1", ()))
+        feed.handle_hello(1, ChildHello(5, "us:1", ()))
     with pytest.raises(ProtocolError):
-        feed.greet(1, ChildHello(6, "six:1", (DescendantAddress(5, "us:1", 3, 6),)))
+        feed.handle_hello(1, ChildHello(6, "six:1", (DescendantAddress(5, "us:1", 3, 6),)))
     assert feed.children() == ()
 
 
@@ -77,9 +77,9 @@ def test_descendants_are_the_children_and_the_descendants_that_they_report() -> 
     feed = Feed(1, Limits(), heartbeat_ms=50)
     feed.set_hello(HELLO)
     grandchild = DescendantAddress(30, "grandchild:1", 2, 20)
-    feed.greet(1, ChildHello(20, "child:1", ()))
-    feed.greet(1, ChildHello(20, "child:1", (grandchild,)))
-    feed.greet(2, ChildHello(10, "other:1", ()))
+    feed.handle_hello(1, ChildHello(20, "child:1", ()))
+    feed.handle_hello(1, ChildHello(20, "child:1", (grandchild,)))
+    feed.handle_hello(2, ChildHello(10, "other:1", ()))
     assert feed.descendants == (
         DescendantAddress(10, "other:1", 1, 1),
         DescendantAddress(20, "child:1", 1, 1),
@@ -92,23 +92,23 @@ def test_descendants_are_the_children_and_the_descendants_that_they_report() -> 
 def test_descendants_beyond_the_limit_are_not_listed() -> None:
     feed = Feed(1, Limits(descendants_max=3), heartbeat_ms=50)
     below = tuple(DescendantAddress(host, "far:1", 2, 20) for host in range(30, 40))
-    feed.greet(1, ChildHello(20, "child:1", below))
-    assert [place.host for place in feed.descendants] == [20, 30, 31]
+    feed.handle_hello(1, ChildHello(20, "child:1", below))
+    assert [descendant.host for descendant in feed.descendants] == [20, 30, 31]
 
 
 def test_the_latest_former_descendants_are_remembered_until_they_return() -> None:
     feed = Feed(1, Limits(descendants_max=3), heartbeat_ms=50)
     for child in range(20, 25):
-        feed.greet(child, ChildHello(child, "child:1", ()))
+        feed.handle_hello(child, ChildHello(child, "child:1", ()))
         feed.detach(child)
     assert feed.former_descendants == (22, 23, 24)
-    feed.greet(30, ChildHello(23, "child:1", ()))
+    feed.handle_hello(30, ChildHello(23, "child:1", ()))
     assert feed.former_descendants == (22, 24)
 
 
 def test_a_parent_sends_its_hello_once_it_is_set_and_whenever_it_changes() -> None:
     feed = Feed(5, Limits(), heartbeat_ms=50)
-    feed.greet(1, ChildHello(6, "six:1", ()))
+    feed.handle_hello(1, ChildHello(6, "six:1", ()))
     feed.tick(0)
     assert feed.take_ready().messages == ((1, (FeedHeartbeat(()),)),)
     hello = ParentHello(5, 1, (1, 5))

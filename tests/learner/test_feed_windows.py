@@ -66,7 +66,7 @@ def test_the_window_of_a_whole_link_bounds_all_its_shards_together() -> None:
     feed = Feed(VOTER, limits, heartbeat_ms=50)
     for shard in (1, 2, 3):
         feed.add_shard(shard, ListLog(entries(1, 9, shard=shard)), 9, lambda index: None)
-    feed.greet(9, ChildHello(109, "child:1", ()))
+    feed.handle_hello(9, ChildHello(109, "child:1", ()))
     held: dict[ShardId, int] = {1: 0, 2: 0, 3: 0}
     for shard in held:
         feed.attach(9, Attach(shard, 0, 0, 0, 1))
@@ -95,7 +95,7 @@ class TwoShards:
         self.feed = Feed(VOTER, limits, heartbeat_ms=50)
         for shard, log in self.logs.items():
             self.feed.add_shard(shard, log, 6, lambda index: None)
-        self.feed.greet(9, ChildHello(109, "child:1", ()))
+        self.feed.handle_hello(9, ChildHello(109, "child:1", ()))
         self.given: dict[ShardId, list[Index]] = {1: [], 2: []}
         for shard in self.logs:
             self.feed.attach(9, Attach(shard, 0, 0, 0, 1))
@@ -213,4 +213,4 @@ def test_parked_children_are_skipped_until_the_commit_index_reaches_the_lowest()
     parent.feed.committed(SHARD, 49)
     assert parent.feed.next_deadline_us == 50_000, "nobody is to be given anything"
     parent.commit(50)
-    assert parent.told(7) == [AttachOutcome.PARKED, AttachOutcome.STREAMING]
+    assert parent.outcomes(7) == [AttachOutcome.PARKED, AttachOutcome.STREAMING]

@@ -21,7 +21,7 @@ def run_links(tree: Tree, *, doubling: float) -> None:
     for link in list(tree.links):
         if not link.is_open:
             if tree.random.random() < 0.3:
-                tree.tell_closed(link)
+                tree.notify_closed(link)
             continue
         for _ in range(tree.random.randint(0, 3)):
             tree.deliver(link, link.up, link.parent, doubling)
@@ -45,7 +45,7 @@ def run_processes(tree: Tree) -> None:
                 process.flush(shard)
 
 
-def go_wrong(tree: Tree) -> None:
+def inject_fault(tree: Tree) -> None:
     """Inject at most one random fault."""
     random = tree.random
     process = random.choice(list(tree.processes.values()))
@@ -75,7 +75,7 @@ def go_wrong(tree: Tree) -> None:
 def step(tree: Tree, *, wild: bool) -> None:
     tree.now_us += tree.random.randint(1_000, 100_000)
     if wild:
-        go_wrong(tree)
+        inject_fault(tree)
         if tree.random.random() < 0.4:
             tree.commit(tree.random.choice(SHARDS), tree.random.randint(1, 5))
     for host in tree.parent_of:
@@ -135,7 +135,7 @@ def calm(steps: int = 60) -> Tree:
 
 def test_the_voter_lists_the_whole_tree_below_it() -> None:
     tree = calm()
-    below = [(place.host, place.tier, place.parent) for place in tree.voter.feed.descendants]
+    below = [(descendant.host, descendant.tier, descendant.parent) for descendant in tree.voter.feed.descendants]
     assert below == [(2, 1, 1), (3, 1, 1), (4, 2, 2), (5, 2, 2), (6, 2, 3)]
 
 
@@ -180,7 +180,7 @@ def test_grandchildren_stay_attached_while_their_parent_is_disconnected() -> Non
     tree = calm()
     (up,) = [link for link in tree.links if link.child is tree.processes[2]]
     up.close()
-    tree.tell_closed(up)
+    tree.notify_closed(up)
     attached = [tree.processes[host].learner.parent for host in (4, 5)]
     for _ in range(30):
         tree.now_us += 50_000

@@ -82,7 +82,7 @@ class Tree:
                 queue.popleft()
             to.received(link, frame)
 
-    def tell_closed(self, link: Link) -> None:
+    def notify_closed(self, link: Link) -> None:
         for process in (link.child, link.parent):
             process.closed(link.connection)
         self.links.remove(link)

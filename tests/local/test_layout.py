@@ -10,14 +10,14 @@ from pathlib import Path
 import click
 import pytest
 
-from shardraft.local.layout import LOOPBACK, LayoutOptions, port_is_free, settle, write_atomically
+from shardraft.local.layout import LOOPBACK, LayoutOptions, ensure_layout, port_is_free, write_atomically
 
 
 def test_the_default_layout_has_three_hosts_eight_shards_and_two_tiers_of_two_learners(tmp_path: Path) -> None:
-    layout = settle(tmp_path, LayoutOptions())
-    assert [place.host for place in layout.hosts] == [1, 2, 3]
+    layout = ensure_layout(tmp_path, LayoutOptions())
+    assert [node.host for node in layout.hosts] == [1, 2, 3]
     assert layout.shards == 8
-    assert [(place.host, place.tier, place.parent) for place in layout.learners] == [
+    assert [(node.host, node.tier, node.parent) for node in layout.learners] == [
         (101, 1, 1),
         (102, 1, 2),
         (201, 2, 101),
@@ -26,8 +26,10 @@ def test_the_default_layout_has_three_hosts_eight_shards_and_two_tiers_of_two_le
 
 
 def test_the_next_start_finds_the_same_ports(tmp_path: Path) -> None:
-    assert settle(tmp_path, LayoutOptions()) == settle(tmp_path, LayoutOptions())
-    assert settle(tmp_path, LayoutOptions()) == settle(tmp_path, LayoutOptions(hosts=3, shards=8, learners=(2, 2)))
+    assert ensure_layout(tmp_path, LayoutOptions()) == ensure_layout(tmp_path, LayoutOptions())
+    assert ensure_layout(tmp_path, LayoutOptions()) == ensure_layout(
+        tmp_path, LayoutOptions(hosts=3, shards=8, learners=(2, 2))
+    )
 
 
 def test_a_layout_that_cannot_be_synced_is_an_error_and_leaves_no_file(
@@ -41,30 +43,30 @@ def test_a_layout_that_cannot_be_synced_is_an_error_and_leaves_no_file(
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", fail)
         with pytest.raises(OSError, match="Input/output error"):
-            settle(tmp_path, LayoutOptions())
+            ensure_layout(tmp_path, LayoutOptions())
     assert not (tmp_path / "cluster.json").exists()
 
 
 def test_a_layout_with_a_port_in_use_is_not_persisted(tmp_path: Path) -> None:
     listener = socket.create_server((LOOPBACK, 0))
     with listener, pytest.raises(click.UsageError, match="another program listens there"):
-        settle(tmp_path, LayoutOptions(port=listener.getsockname()[1]))
-    assert settle(tmp_path, LayoutOptions(port=21000)).hosts[0].endpoint.port == 21000
+        ensure_layout(tmp_path, LayoutOptions(port=listener.getsockname()[1]))
+    assert ensure_layout(tmp_path, LayoutOptions(port=21000)).hosts[0].endpoint.port == 21000
 
 
 def test_no_two_processes_share_a_port(tmp_path: Path) -> None:
-    layout = settle(tmp_path, LayoutOptions(hosts=5, learners=(9, 20)))
-    ports = [place.endpoint.port for place in layout.nodes]
+    layout = ensure_layout(tmp_path, LayoutOptions(hosts=5, learners=(9, 20)))
+    ports = [node.endpoint.port for node in layout.nodes]
     assert len(set(ports)) == len(ports) == 34
 
 
 def test_ports_are_consecutive_from_the_given_port(tmp_path: Path) -> None:
-    layout = settle(tmp_path, LayoutOptions(port=21000, learners=(1,)))
-    assert [place.endpoint.port for place in layout.nodes] == [21000, 21001, 21002, 21003]
+    layout = ensure_layout(tmp_path, LayoutOptions(port=21000, learners=(1,)))
+    assert [node.endpoint.port for node in layout.nodes] == [21000, 21001, 21002, 21003]
 
 
 def test_a_learner_may_fall_back_on_the_others_of_its_parents_tier(tmp_path: Path) -> None:
-    layout = settle(tmp_path, LayoutOptions(port=21000))
+    layout = ensure_layout(tmp_path, LayoutOptions(port=21000))
     second_of_tier_2 = layout.learners[3]
     assert [parent.port for parent in layout.parents_of(second_of_tier_2)] == [21004, 21003]
     assert [parent.port for parent in layout.parents_of(layout.learners[1])] == [21001, 21000, 21002]
@@ -72,38 +74,39 @@ def test_a_learner_may_fall_back_on_the_others_of_its_parents_tier(tmp_path: Pat
 
 def test_each_cluster_has_its_own_token(tmp_path: Path) -> None:
     assert (
-        settle(tmp_path / "a", LayoutOptions()).cluster_token != settle(tmp_path / "b", LayoutOptions()).cluster_token
+        ensure_layout(tmp_path / "a", LayoutOptions()).cluster_token
+        != ensure_layout(tmp_path / "b", LayoutOptions()).cluster_token
     )
 
 
 @pytest.mark.parametrize("wish", [LayoutOptions(hosts=5), LayoutOptions(shards=9), LayoutOptions(port=1)])
 def test_hosts_shards_and_ports_are_fixed_when_a_cluster_is_made(tmp_path: Path, wish: LayoutOptions) -> None:
-    settle(tmp_path, LayoutOptions(port=21000))
+    ensure_layout(tmp_path, LayoutOptions(port=21000))
     with pytest.raises(click.UsageError, match="give another --data-dir"):
-        settle(tmp_path, wish)
+        ensure_layout(tmp_path, wish)
 
 
 def test_learners_can_be_added_and_removed_and_keep_their_ports(tmp_path: Path) -> None:
-    made = settle(tmp_path, LayoutOptions(learners=(1, 1)))
-    more = settle(tmp_path, LayoutOptions(learners=(2, 2)))
-    assert [place.host for place in more.learners] == [101, 102, 201, 202]
-    assert {place.endpoint for place in made.learners} <= {place.endpoint for place in more.learners}
-    assert settle(tmp_path, LayoutOptions(learners=())).learners == ()
+    made = ensure_layout(tmp_path, LayoutOptions(learners=(1, 1)))
+    more = ensure_layout(tmp_path, LayoutOptions(learners=(2, 2)))
+    assert [node.host for node in more.learners] == [101, 102, 201, 202]
+    assert {node.endpoint for node in made.learners} <= {node.endpoint for node in more.learners}
+    assert ensure_layout(tmp_path, LayoutOptions(learners=())).learners == ()
 
 
 def test_a_layout_of_a_newer_format_is_refused(tmp_path: Path) -> None:
-    settle(tmp_path, LayoutOptions())
+    ensure_layout(tmp_path, LayoutOptions())
     path = tmp_path / "cluster.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | {"format": 2}))
     with pytest.raises(click.UsageError, match="newer shardraft"):
-        settle(tmp_path, LayoutOptions())
+        ensure_layout(tmp_path, LayoutOptions())
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"format": 1}', '{"format": 1, "shards": "x"}'])
 def test_a_damaged_layout_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / "cluster.json").write_text(text)
     with pytest.raises(click.UsageError, match="is damaged"):
-        settle(tmp_path, LayoutOptions())
+        ensure_layout(tmp_path, LayoutOptions())
 
 
 def test_a_port_that_is_listened_on_is_not_free() -> None:

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from shardraft.local import supervisor as room
-from shardraft.local.supervisor import ChildCommand, Supervisor, ending_of, level_of, open_log, take_lock
+from shardraft.local import supervisor as supervisor_module
+from shardraft.local.supervisor import ChildCommand, Supervisor, describe_exit, level_of, open_log, take_lock
 from shardraft.types import Endpoint
-from tests.dev_cluster import runs
+from tests.dev_cluster import is_running
 from tests.eventually import eventually, eventually_async
 
 pytestmark = pytest.mark.trio
@@ -31,13 +31,15 @@ class Stage:
     """A supervisor whose children run Python snippets, with a record of the messages that it printed."""
 
     def __init__(self, directory: Path, lock: int, *codes: str, restart: bool = True) -> None:
-        self.said: list[str] = []
+        self.printed: list[str] = []
         self.changes = 0
         commands = [
             ChildCommand(f"child-{number}", (sys.executable, "-c", code), directory / f"{number}.log")
             for number, code in enumerate(codes)
         ]
-        self.supervisor = Supervisor(commands, lock=lock, restart=restart, say=self.said.append, changed=self._changed)
+        self.supervisor = Supervisor(
+            commands, lock=lock, restart=restart, print_line=self.printed.append, changed=self._changed
+        )
         self.children = list(self.supervisor.children.values())
 
     def _changed(self) -> None:
@@ -71,19 +73,19 @@ async def test_stop_terminates_children_gracefully(tmp_path: Path, lock: int) ->
         assert await stage.supervisor.stop()
         nursery.cancel_scope.cancel()
     assert [child.process.returncode for child in stage.children if child.process] == [0, 0]
-    assert stage.said == []
+    assert stage.printed == []
 
 
 async def test_a_child_that_does_not_stop_is_killed(tmp_path: Path, lock: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(room, "STOP_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(supervisor_module, "STOP_SECONDS_MAX", 0.2)
     stage = Stage(tmp_path, lock, STUBBORN)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stage.supervisor.run)
         await stage.all_up()
         assert not await stage.supervisor.stop()
         nursery.cancel_scope.cancel()
-    assert not runs(stage.children[0].pid)
-    assert "did not stop within" in stage.said[0]
+    assert not is_running(stage.children[0].pid)
+    assert "did not stop within" in stage.printed[0]
 
 
 async def test_a_dead_child_is_started_again(tmp_path: Path, lock: int) -> None:
@@ -99,7 +101,7 @@ async def test_a_dead_child_is_started_again(tmp_path: Path, lock: int) -> None:
 
         await eventually_async(is_another)
         nursery.cancel_scope.cancel()
-    assert stage.said == [f"child-0 (pid {first}) was killed by SIGKILL; starting it again in 0.2 s"]
+    assert stage.printed == [f"child-0 (pid {first}) was killed by SIGKILL; starting it again in 0.2 s"]
     assert stage.changes == 2
 
 
@@ -111,12 +113,12 @@ async def test_a_dead_child_stays_dead_when_nothing_is_restarted(tmp_path: Path,
         stage.children[0].send_signal(signal.SIGKILL)
 
         async def is_dead() -> bool:
-            return stage.said != []
+            return stage.printed != []
 
         await eventually_async(is_dead)
         assert await stage.supervisor.stop()
         nursery.cancel_scope.cancel()
-    assert stage.said[0].endswith("not restarting it")
+    assert stage.printed[0].endswith("not restarting it")
     assert stage.changes == 1
 
 
@@ -126,14 +128,14 @@ async def test_a_child_that_cannot_start_is_reported_with_its_last_log_line(tmp_
         nursery.start_soon(stage.supervisor.run)
 
         async def has_died() -> bool:
-            return stage.supervisor.deaths_before_use() is not None
+            return stage.supervisor.find_failed_child() is not None
 
         await eventually_async(has_died)
-        dead = stage.supervisor.deaths_before_use()
+        dead = stage.supervisor.find_failed_child()
         nursery.cancel_scope.cancel()
     assert dead is stage.children[1]
     assert dead.last_line == "error: the disk belongs to another"
-    assert "child-1: error: the disk belongs to another" in stage.said
+    assert "child-1: error: the disk belongs to another" in stage.printed
 
 
 async def test_cancelling_kills_every_child(tmp_path: Path, lock: int) -> None:
@@ -142,24 +144,24 @@ async def test_cancelling_kills_every_child(tmp_path: Path, lock: int) -> None:
         nursery.start_soon(stage.supervisor.run)
         await stage.all_up()
         nursery.cancel_scope.cancel()
-    assert not any(runs(child.pid) for child in stage.children)
+    assert not any(is_running(child.pid) for child in stage.children)
 
 
 async def test_child_output_is_logged_and_warnings_are_echoed(tmp_path: Path, lock: int) -> None:
     code = "print('2026-01-01 10:00:00,123 info    began'); print('2026-01-01 10:00:00,124 warning disk-slow ms=900')"
     stage = Stage(tmp_path, lock, code, restart=False)
-    stage.supervisor.alarming = ("warning",)
+    stage.supervisor.echoed_levels = ("warning",)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stage.supervisor.run)
 
         async def has_ended() -> bool:
-            return len(stage.said) == 2
+            return len(stage.printed) == 2
 
         await eventually_async(has_ended)
         nursery.cancel_scope.cancel()
     assert (tmp_path / "0.log").read_text().count("\n") == 2
-    assert stage.said[0] == "child-0: 2026-01-01 10:00:00,124 warning disk-slow ms=900"
-    assert stage.said[1].endswith("ended with exit code 0; not restarting it")
+    assert stage.printed[0] == "child-0: 2026-01-01 10:00:00,124 warning disk-slow ms=900"
+    assert stage.printed[1].endswith("ended with exit code 0; not restarting it")
 
 
 async def test_a_child_starts_after_its_dependency_is_listening(tmp_path: Path, lock: int) -> None:
@@ -174,7 +176,7 @@ async def test_a_child_starts_after_its_dependency_is_listening(tmp_path: Path, 
     def changed() -> None:
         order.extend(child.name for child in supervisor.children.values() if child.pid and child.name not in order)
 
-    supervisor = Supervisor(commands, lock=lock, restart=False, say=print, changed=changed)
+    supervisor = Supervisor(commands, lock=lock, restart=False, print_line=print, changed=changed)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(supervisor.run)
 
@@ -212,7 +214,7 @@ async def test_children_end_when_their_supervisor_is_killed(tmp_path: Path) -> N
     finally:
         process.kill()
         process.communicate()
-    eventually(lambda: not runs(pid))
+    eventually(lambda: not is_running(pid))
     # The lock is released only once the child has exited too.
     os.close(await take_lock(tmp_path / "lock"))
 
@@ -244,13 +246,13 @@ async def test_the_level_is_parsed_from_text_and_json_log_lines(line: str, level
 
 
 async def test_exit_codes_and_signals_are_described_in_words() -> None:
-    assert ending_of(0) == "ended with exit code 0"
-    assert ending_of(-9) == "was killed by SIGKILL"
-    assert ending_of(-250) == "was killed by signal 250"
+    assert describe_exit(0) == "ended with exit code 0"
+    assert describe_exit(-9) == "was killed by SIGKILL"
+    assert describe_exit(-250) == "was killed by signal 250"
 
 
 async def test_a_large_log_is_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(room, "LOG_BYTES_MAX", 10)
+    monkeypatch.setattr(supervisor_module, "LOG_BYTES_MAX", 10)
     path = tmp_path / "host.log"
     path.write_bytes(b"x" * 11)
     open_log(path).close()

@@ -85,7 +85,7 @@ def test_misuse_raises_clear_errors_and_leaves_the_machine_usable(router):
     with pytest.raises(RuntimeError, match="not open"):
         table.do(Table.pop, 1)
     with table:
-        for mistake, message in [
+        for misuse, message in [
             (lambda: table.do(Table.set, 1, object()), "argument of Awkward.set cannot be encoded"),
             (lambda: table.do(Awkward.return_object), "was applied, but its result"),
             (lambda: table.do("set", 1, 1), "not a command"),
@@ -95,7 +95,7 @@ def test_misuse_raises_clear_errors_and_leaves_the_machine_usable(router):
             (lambda: command(anyio.connect_tcp), "plain method"),
         ]:
             with pytest.raises(TypeError, match=message):
-                mistake()
+                misuse()
         with pytest.raises(RuntimeError, match="StopIteration"):
             table.do(Awkward.take_next)
         assert table.do(Table.set, 1, 1) == 1

@@ -43,7 +43,7 @@ def test_a_host_names_the_file_whose_sectors_cannot_be_read(tmp_path: Path) -> N
         below.fill()
         host.start()
         assert host.exit_code() == 1
-        host.heard("failed", reason=f"{state} cannot be read (Input/output error): replace this host")
+        host.wait_for_event("failed", reason=f"{state} cannot be read (Input/output error): replace this host")
 
 
 async def write(router: Router, first: int, last: int) -> int:
@@ -82,11 +82,11 @@ def test_nothing_acknowledged_is_lost_after_a_sync_that_failed_once(tmp_path: Pa
             cluster.wait_until_ready()
             call(cluster, lambda router: write(router, 0, 20))
             os.sync()
-            disk.give_back(blocks_to_lose(disk, host.data_dir, part))
+            disk.punch_holes(blocks_to_lose(disk, host.data_dir, part))
             below.fill()
             acknowledged = 20 + call(cluster, lambda router: write(router, 20, 30), seconds=3)
             assert host.exit_code() == 1
-            below.make_room()
+            below.free_space()
             cluster.start()
             cluster.wait_until_ready()
             acknowledged += call(cluster, lambda router: write(router, acknowledged, 50))
@@ -97,4 +97,4 @@ def test_nothing_acknowledged_is_lost_after_a_sync_that_failed_once(tmp_path: Pa
             keys = [b"key-%d" % number for number in range(acknowledged)]
             assert len(call(cluster, lambda router: router.get_many(keys))) == acknowledged
         finally:
-            cluster.abolish()
+            cluster.destroy()

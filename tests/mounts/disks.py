@@ -43,7 +43,7 @@ class Disk:
         with self._ballast.open("wb") as file:
             os.posix_fallocate(file.fileno(), 0, status.f_bavail * status.f_frsize - (leave_megabytes << 20))
 
-    def make_room(self) -> None:
+    def free_space(self) -> None:
         self._ballast.unlink()
 
 
@@ -74,12 +74,12 @@ class BlockDisk(Disk):
         extents = re.findall(r"(\d+)(?:-(\d+))?", " ".join(groups))
         return [block for first, last in extents for block in range(int(first), int(last or first) + 1)]
 
-    def give_back(self, blocks: list[int]) -> None:
+    def punch_holes(self, blocks: list[int]) -> None:
         """Punch holes in the image at these blocks, so that writing them needs free space on the backing disk."""
         with self.image.open("r+b") as image:
             for block in blocks:
-                place = ctypes.c_long(block * BLOCK_BYTES), ctypes.c_long(BLOCK_BYTES)
-                assert ctypes.CDLL(None).fallocate(image.fileno(), KEEP_SIZE_AND_PUNCH_HOLE, *place) == 0
+                extent = ctypes.c_long(block * BLOCK_BYTES), ctypes.c_long(BLOCK_BYTES)
+                assert ctypes.CDLL(None).fallocate(image.fileno(), KEEP_SIZE_AND_PUNCH_HOLE, *extent) == 0
 
 
 @contextmanager
@@ -103,9 +103,9 @@ def block_disk(below: Disk, megabytes: int, *options: str) -> Iterator[BlockDisk
     made_at_once = "lazy_itable_init=0,lazy_journal_init=0,nodiscard"
     system("mkfs.ext4", "-q", "-b", BLOCK_BYTES, "-E", made_at_once, *options, image)
     with image.open("r+b") as file:
-        for place in range(0, megabytes << 20, 1 << 20):  # Allocate every block on the backing disk.
+        for offset in range(0, megabytes << 20, 1 << 20):  # Allocate every block on the backing disk.
             content = file.read(1 << 20)
-            file.seek(place)
+            file.seek(offset)
             file.write(content)
     disk = BlockDisk(path, image, system("losetup", "--find", "--show", image))
     try:

@@ -52,8 +52,8 @@ def test_writes_continue_while_one_host_is_low_on_disk_space(tmp_path: Path) -> 
         status = cluster.status(3)
         assert status is not None
         assert status.room.refused is Refused.PUTS
-        cluster.processes[3].heard("disk-space", is_low=True)
-        disk.make_room()
+        cluster.processes[3].wait_for_event("disk-space", is_low=True)
+        disk.free_space()
         eventually(lambda: {shard.leader for shard in cluster.view().shards} == {1, 2, 3})
 
 
@@ -105,8 +105,8 @@ def test_a_voter_without_disk_space_for_a_learners_snapshot_keeps_running(tmp_pa
             eventually(lambda: cluster.view().all_led and cluster.view().shards)
             call(cluster, write)
             cluster.start(101)
-            cluster.processes[1].heard("copy-impossible", reason="free some disk space")
+            cluster.processes[1].wait_for_event("copy-impossible", reason="free some disk space")
             call(cluster, lambda router: router.get(b"key-1"))
             assert cluster.processes[1].stop() == 0
         finally:
-            cluster.abolish()
+            cluster.destroy()

@@ -37,13 +37,13 @@ def octets(request: pytest.FixtureRequest) -> Any:
 def message_of(fields: dict[int, bytes | list[bytes]], pointers: int = len(KINDS), data_words: int = 0) -> bytearray:
     """Build a framed single-segment message whose fields are laid out consecutively."""
     table, content = [0] * pointers, b""
-    for place, field in fields.items():
-        between = pointers - place - 1 + len(content) // 8
+    for index, field in fields.items():
+        between = pointers - index - 1 + len(content) // 8
         if isinstance(field, list):
-            table[place] = len(field) << 35 | OF_POINTERS << 32 | between << 2 | 1
+            table[index] = len(field) << 35 | OF_POINTERS << 32 | between << 2 | 1
             content += plain.pack_items(field)
         else:
-            table[place] = len(field) << 35 | IN_BYTES << 32 | between << 2 | 1
+            table[index] = len(field) << 35 | IN_BYTES << 32 | between << 2 | 1
             content += field + bytes(-len(field) % 8)
     body = bytes(8 * data_words) + struct.pack(f"<{pointers}Q", *table) + content
     return bytearray(struct.pack("<2I 2I", 0, 1 + len(body) // 8, 0, pointers << 16 | data_words) + body)
@@ -134,7 +134,7 @@ def test_fields_are_decoded_in_any_layout_order(
     data: bytes, items: list[bytes], others: list[bytes], data_words: int, order: list[int]
 ) -> None:
     fields: dict[int, bytes | list[bytes]] = {0: data, 1: items, 3: others, 4: b"last"}
-    message = bytes(message_of({place: fields[place] for place in order}, 7, data_words))
+    message = bytes(message_of({index: fields[index] for index in order}, 7, data_words))
     for octets in BOTH:
         assert octets.take_columns(message, KINDS) == (data, items, None, others, b"last")
 
@@ -178,8 +178,8 @@ def test_python_and_c_decode_damaged_messages_identically(
     items: list[bytes], data: bytes, damage: list[tuple[int, int]]
 ) -> None:
     message = message_of({0: data, 1: items, 3: items[:2]})
-    for place, byte in damage:
-        message[place % len(message)] = byte
+    for index, byte in damage:
+        message[index % len(message)] = byte
     found = [octets.take_columns(bytes(message), KINDS) for octets in BOTH]
     assert found == found[:1] * len(found)
     if found[0] is not None:
@@ -203,24 +203,24 @@ def test_put_records_equals_putting_each_record_separately(
         body = struct.pack("<Q", number) + value
         expected[key] = struct.pack("<I", zlib.crc32(key + body)) + body
     for octets in BOTH:
-        held: dict[bytes, bytes | None] = {key: value or None for key, value in before}
-        more_keys, more_bytes = octets.put_records(held, keys, values, first)
-        assert held == expected
-        assert list(held) == list(expected)
-        assert count + more_keys == len(held)
-        assert size + more_bytes == sum(len(key) + len(value or b"") for key, value in held.items())
+        buffer: dict[bytes, bytes | None] = {key: value or None for key, value in before}
+        more_keys, more_bytes = octets.put_records(buffer, keys, values, first)
+        assert buffer == expected
+        assert list(buffer) == list(expected)
+        assert count + more_keys == len(buffer)
+        assert size + more_bytes == sum(len(key) + len(value or b"") for key, value in buffer.items())
 
 
 @given(st.binary(max_size=20), st.binary(max_size=80), st.integers(0, NUMBER_MAX), st.data())
 def test_a_record_round_trips_and_a_corrupt_one_opens_as_none(
     key: bytes, value: bytes, number: int, data: st.DataObject
 ) -> None:
-    held: dict[bytes, bytes | None] = {}
-    plain.put_records(held, [key], [value], number)
-    record = held[key]
+    buffer: dict[bytes, bytes | None] = {}
+    plain.put_records(buffer, [key], [value], number)
+    record = buffer[key]
     assert record is not None
-    place, mask = data.draw(st.integers(0, len(record) - 1)), data.draw(st.integers(1, 255))
-    changed = record[:place] + bytes([record[place] ^ mask]) + record[place + 1 :]
+    index, mask = data.draw(st.integers(0, len(record) - 1)), data.draw(st.integers(1, 255))
+    changed = record[:index] + bytes([record[index] ^ mask]) + record[index + 1 :]
     for octets in BOTH:
         assert octets.open_record(key, record) == (number, value)
         assert octets.open_record(key, changed) is None
@@ -231,19 +231,19 @@ def test_a_record_round_trips_and_a_corrupt_one_opens_as_none(
 def test_a_large_record_round_trips_and_a_corrupt_one_opens_as_none(octets: Any) -> None:
     """The C code releases the GIL for a checksum of this size."""
     value = bytes(range(256)) * 1024
-    held: dict[bytes, bytes | None] = {}
-    octets.put_records(held, [b"key"], [value], 7)
-    record = held[b"key"]
+    buffer: dict[bytes, bytes | None] = {}
+    octets.put_records(buffer, [b"key"], [value], 7)
+    record = buffer[b"key"]
     assert record is not None
     assert octets.open_record(b"key", record) == (7, value)
     assert octets.open_record(b"key", record[:-1] + b"?") is None
 
 
 def test_columns_of_different_lengths_are_refused(octets: Any) -> None:
-    held: dict[bytes, bytes | None] = {}
+    buffer: dict[bytes, bytes | None] = {}
     with pytest.raises(ValueError, match="2 keys have 1 values"):
-        octets.put_records(held, [b"a", b"b"], [b"value"], 1)
-    assert held == {}
+        octets.put_records(buffer, [b"a", b"b"], [b"value"], 1)
+    assert buffer == {}
 
 
 @given(st.lists(st.binary(max_size=3), min_size=1), st.binary(max_size=3), st.binary(max_size=3))
@@ -305,20 +305,20 @@ def test_arguments_of_the_wrong_type_are_rejected(octets: Any, call: Callable[[A
 
 @pytest.mark.parametrize("first", [-1, NUMBER_MAX, NUMBER_MAX + 1])
 def test_a_record_number_outside_64_bits_is_rejected(octets: Any, first: int) -> None:
-    held: dict[bytes, bytes | None] = {}
+    buffer: dict[bytes, bytes | None] = {}
     with pytest.raises(OverflowError):
-        octets.put_records(held, [b"a", b"b"], [b"value", b"value"], first)
-    assert held == {}
-    assert octets.put_records(held, [b"a", b"b"], [b"", b""], NUMBER_MAX - 1) == (2, 26)
+        octets.put_records(buffer, [b"a", b"b"], [b"value", b"value"], first)
+    assert buffer == {}
+    assert octets.put_records(buffer, [b"a", b"b"], [b"", b""], NUMBER_MAX - 1) == (2, 26)
 
 
 @pytest.mark.parametrize("column", [[b"a", "b"], [b"a", None]])
 def test_columns_that_are_not_all_bytes_change_nothing(octets: Any, column: list[Any]) -> None:
-    held: dict[bytes, bytes | None] = {b"a": b"record"}
+    buffer: dict[bytes, bytes | None] = {b"a": b"record"}
     for keys, values in ((column, [b"", b""]), ([b"a", b"b"], column)):
         with pytest.raises(TypeError):
-            octets.put_records(held, keys, values, 1)
-    assert held == {b"a": b"record"}
+            octets.put_records(buffer, keys, values, 1)
+    assert buffer == {b"a": b"record"}
 
 
 def test_the_start_of_crc32_is_in_bytes_for_any_memoryview_format(octets: Any) -> None:
@@ -366,7 +366,7 @@ def test_measure_and_is_all_match_their_definitions(items: list[bytes], data: by
 @given(st.binary(max_size=30), ITEMS, ITEMS, st.permutations([0, 1, 3, 4]), st.binary(max_size=9))
 def test_packed_columns_round_trip(data: Any, items: Any, others: Any, order: Any, before: bytes) -> None:
     fields: dict[int, Any] = {0: data, 1: items, 3: tuple(others), 4: b"last"}
-    columns = {place: fields[place] for place in order}
+    columns = {index: fields[index] for index in order}
     for octets in BOTH:
         message = octets.pack_columns(len(KINDS), columns)
         assert message == plain.pack_columns(len(KINDS), columns)
@@ -381,8 +381,8 @@ def test_take_columns_rejects_a_start_outside_the_data(octets: Any, start: int) 
 
 
 def test_pack_columns_rejects_unknown_fields_and_oversized_columns(octets: Any) -> None:
-    for place in (-1, 2):
+    for index in (-1, 2):
         with pytest.raises(ValueError, match="no field"):
-            octets.pack_columns(2, {place: b""})
+            octets.pack_columns(2, {index: b""})
     with pytest.raises(OverflowError, match="too large for a message"):
         octets.pack_columns(1, {0: bytes(1 << 29)})

@@ -20,14 +20,14 @@ PREFIX = b"\0\0\0\1"
 
 def leaves_of(octets: Any, records: Records, leaf_bytes_max: int, bytes_max: int = 1 << 20) -> list[Any]:
     keys, values = tuple(records), tuple(records.values())
-    places = octets.sort_places(keys)
+    indexes = octets.sort_places(keys)
     start, leaves = 0, []
     while start < len(keys):
-        start, some = octets.pack_leaves(PREFIX, keys, values, places, start, leaf_bytes_max, bytes_max)
+        start, some = octets.pack_leaves(PREFIX, keys, values, indexes, start, leaf_bytes_max, bytes_max)
         assert some, "each call packs one leaf at least"
         assert sum(len(leaf) for _, leaf in some[:-1]) < bytes_max
         leaves += some
-    assert octets.pack_leaves(PREFIX, keys, values, places, start, leaf_bytes_max, bytes_max) == (start, [])
+    assert octets.pack_leaves(PREFIX, keys, values, indexes, start, leaf_bytes_max, bytes_max) == (start, [])
     return leaves
 
 
@@ -40,8 +40,8 @@ def rows_of(records: Records) -> list[tuple[bytes, bytes]]:
 @example([b"same begin" + bytes(number) for number in range(20, 0, -1)])
 def test_sort_places_returns_the_indexes_in_key_order(keys: list[bytes]) -> None:
     for octets in BOTH:
-        places = memoryview(octets.sort_places(tuple(keys))).cast("I")
-        assert [keys[place] for place in places] == sorted(keys)
+        indexes = memoryview(octets.sort_places(tuple(keys))).cast("I")
+        assert [keys[index] for index in indexes] == sorted(keys)
 
 
 @given(RUN, st.integers(0, 120), st.integers(1, 300))
@@ -109,9 +109,9 @@ def test_a_malformed_leaf_is_rejected(leaf: bytes) -> None:
 
 def test_columns_of_different_lengths_are_refused() -> None:
     for octets in BOTH:
-        for keys, records, places, start in (((b"a",), (), bytes(4), 0), ((b"a",), (b"",), b"", 0), ((), (), b"", -1)):
+        for keys, records, indexes, start in (((b"a",), (), bytes(4), 0), ((b"a",), (b"",), b"", 0), ((), (), b"", -1)):
             with pytest.raises(ValueError, match="each key has a record and a place in the order"):
-                octets.pack_leaves(b"", keys, records, places, start, 1, 1)
+                octets.pack_leaves(b"", keys, records, indexes, start, 1, 1)
 
 
 def test_columns_of_the_wrong_type_are_rejected() -> None:

@@ -36,7 +36,7 @@ def cluster(count: int, shards: str, hosts: dict[int, Any] | None = None, **firs
     )
 
 
-def deeds(state: ClusterState) -> list[str]:
+def actions(state: ClusterState) -> list[str]:
     return [describe(step).partition(" (")[0] for step in plan(state) if step.action is not Action.WAIT]
 
 
@@ -77,7 +77,7 @@ CASES = {
 @pytest.mark.parametrize("name", CASES)
 def test_rule(name: str) -> None:
     state, expected = CASES[name]
-    assert deeds(state) == expected
+    assert actions(state) == expected
 
 
 def test_a_rejoining_host_is_not_asked_to_lead_shards_that_it_has_lost() -> None:
@@ -90,25 +90,25 @@ def test_a_rejoining_host_is_not_asked_to_lead_shards_that_it_has_lost() -> None
     emptied.start(hosts.now_us)
     hosts.run(15)
     for process in hosts.processes.values():
-        hosts.ask(process, REJOIN_REPORT_REQUEST)
+        hosts.send_request(process, REJOIN_REPORT_REQUEST)
     hosts.run(0)
     steps = plan(state_of([process.replies[-1] for process in hosts.processes.values()]))
     assert [step for step in steps if step.action is Action.LEAD and step.add == (3,)] == []
 
 
 def test_a_plan_limits_replica_moves_and_leadership_transfers() -> None:
-    assert len(deeds(cluster(4, "123 " * 30))) == PlannerConfig().moves_max
-    assert len(deeds(cluster(3, "123 " * 30))) == TRANSFERS_MAX
+    assert len(actions(cluster(4, "123 " * 30))) == PlannerConfig().moves_max
+    assert len(actions(cluster(3, "123 " * 30))) == TRANSFERS_MAX
 
 
 def test_after_an_operators_change_only_repairs_are_planned() -> None:
-    assert deeds(attrs.evolve(cluster(4, "123 " * 4, stopped=(3,)), manual_ms=1)) == MOVE
+    assert actions(attrs.evolve(cluster(4, "123 " * 4, stopped=(3,)), manual_ms=1)) == MOVE
 
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 4, 8, 32])
 def test_a_new_cluster_of_five_hosts_is_balanced(shards: int) -> None:
-    places = tuple(HostAddress(host, f"h{host}:1") for host in range(1, 6))
-    first = ShardMap.bootstrap(bytes(16), places, shards, voters_max=3).shards
+    addresses = tuple(HostAddress(host, f"h{host}:1") for host in range(1, 6))
+    first = ShardMap.bootstrap(bytes(16), addresses, shards, voters_max=3).shards
     assert plan(cluster(5, " ".join("".join(str(one.host) for one in of.membership.members) for of in first))) == []
 
 

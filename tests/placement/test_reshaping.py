@@ -15,7 +15,7 @@ from shardraft.placement.reshaping import (
     reshape_advice,
 )
 from shardraft.shards.splits import SHARDS_MAX, SPLITS_LEVEL
-from tests.placement.test_planner import DEAD, MOVE, cluster, deeds
+from tests.placement.test_planner import DEAD, MOVE, actions, cluster
 
 LIMIT = PlannerConfig().split_bytes
 BUSY = PlannerConfig().busy_operations_per_second
@@ -53,7 +53,7 @@ def test_nothing_is_split_while_reshaping_is_off():
 
 def test_the_largest_shard_is_split_first_and_alone():
     state = with_each(with_each(cluster(3, "123 213"), "middle", b"a", b"b"), "measured_bytes", LIMIT, 2 * LIMIT)
-    assert deeds(reshaping(state)) == ["shard 2: split"]
+    assert actions(reshaping(state)) == ["shard 2: split"]
     assert "another split comes first" in waits(reshaping(state))
 
 
@@ -74,67 +74,70 @@ OBSTACLES = {
 
 @pytest.mark.parametrize("reason", OBSTACLES)
 def test_a_blocked_split_waits_with_a_reason(reason):
-    assert deeds(OBSTACLES[reason]) == []
+    assert actions(OBSTACLES[reason]) == []
     assert reason in waits(OBSTACLES[reason])
 
 
 def test_a_split_may_reach_the_maximum_number_of_shards():
-    assert deeds(reshaping(cluster(1, "1 " * (SHARDS_MAX - 1), **LARGE))) == SPLIT
+    assert actions(reshaping(cluster(1, "1 " * (SHARDS_MAX - 1), **LARGE))) == SPLIT
 
 
 def test_a_repair_comes_before_a_split():
-    assert deeds(reshaping(cluster(4, "123", {3: {"drain": 1}}, **LARGE))) == MOVE
+    assert actions(reshaping(cluster(4, "123", {3: {"drain": 1}}, **LARGE))) == MOVE
 
 
 def test_a_shard_that_is_being_split_is_not_moved():
-    assert deeds(reshaping(cluster(4, "123", {1: {"drain": 1}}), unfinished_split=1)) == []
+    assert actions(reshaping(cluster(4, "123", {1: {"drain": 1}}), unfinished_split=1)) == []
 
 
 def test_a_shard_is_split_for_load_only_on_a_busy_host_with_others_to_share_it():
-    assert deeds(reshaping(loaded(cluster(3, "123", load_boundary=b"m"), BUSY))) == SPLIT
-    assert deeds(reshaping(loaded(cluster(3, "123", load_boundary=b"m"), BUSY - 1))) == []
-    assert deeds(reshaping(loaded(cluster(1, "1", load_boundary=b"m"), 10 * BUSY))) == []
+    assert actions(reshaping(loaded(cluster(3, "123", load_boundary=b"m"), BUSY))) == SPLIT
+    assert actions(reshaping(loaded(cluster(3, "123", load_boundary=b"m"), BUSY - 1))) == []
+    assert actions(reshaping(loaded(cluster(1, "1", load_boundary=b"m"), 10 * BUSY))) == []
 
 
 def test_a_shard_is_split_for_load_only_well_above_a_fair_share():
     state, most = reshaping(cluster(3, "123 213 312", load_boundary=b"m")), BUSY * FAIR_SHARE_PERCENT_MAX // 100
-    assert deeds(loaded(state, most, BUSY, 2 * BUSY - most)) == []
-    assert deeds(loaded(state, most + 1, BUSY, 2 * BUSY - most - 1)) == SPLIT
+    assert actions(loaded(state, most, BUSY, 2 * BUSY - most)) == []
+    assert actions(loaded(state, most + 1, BUSY, 2 * BUSY - most - 1)) == SPLIT
 
 
 def test_unknown_load_is_not_treated_as_zero():
-    assert deeds(reshaping(loaded(cluster(3, "123 213 312", load_boundary=b"m"), BUSY, None, 0))) == []
-    assert deeds(loaded(cluster(3, "123 123 213 213 312 312"), BUSY, BUSY, 0, 0, 0, None)) == []
+    assert actions(reshaping(loaded(cluster(3, "123 213 312", load_boundary=b"m"), BUSY, None, 0))) == []
+    assert actions(loaded(cluster(3, "123 123 213 213 312 312"), BUSY, BUSY, 0, 0, 0, None)) == []
 
 
 def test_the_halves_of_a_split_are_not_moved_for_balance():
     uneven = cluster(4, "123 213")
-    assert deeds(uneven)
+    assert actions(uneven)
     together = with_each(uneven, "together_ms", 600_000, 600_000)
-    assert deeds(together) == []
+    assert actions(together) == []
     assert "both halves stay on the same hosts for 10 min" in waits(together)
 
 
 @pytest.mark.parametrize("host", [DEAD, {"drain": 1}])
 def test_the_halves_of_a_split_are_still_repaired_and_drained(host):
-    assert deeds(cluster(4, "123", {3: host}, together_ms=1)) == MOVE
+    assert actions(cluster(4, "123", {3: host}, together_ms=1)) == MOVE
 
 
 def test_a_busy_leader_is_swapped_for_an_idle_one_and_that_is_stable():
     state = cluster(3, "123 123 213 213 312 312")
-    assert deeds(loaded(state, BUSY, BUSY, 100, 0, BUSY, 0)) == ["shard 1: let host 2 lead", "shard 4: let host 1 lead"]
-    assert deeds(loaded(cluster(3, "213 123 213 123 312 312"), BUSY, BUSY, 100, 0, BUSY, 0)) == []
+    assert actions(loaded(state, BUSY, BUSY, 100, 0, BUSY, 0)) == [
+        "shard 1: let host 2 lead",
+        "shard 4: let host 1 lead",
+    ]
+    assert actions(loaded(cluster(3, "213 123 213 123 312 312"), BUSY, BUSY, 100, 0, BUSY, 0)) == []
 
 
 def test_a_swap_to_a_host_with_fewer_leaders_is_one_way():
-    assert deeds(loaded(cluster(3, "123 123 213 312"), BUSY, BUSY, 1, BUSY)) == ["shard 1: let host 2 lead"]
+    assert actions(loaded(cluster(3, "123 123 213 312"), BUSY, BUSY, 1, BUSY)) == ["shard 1: let host 2 lead"]
 
 
 def test_leaders_are_swapped_only_if_that_relieves_a_busy_host_enough():
     state, least = cluster(3, "123 123 213 213 312 312"), BUSY * RELIEF_PERCENT_MIN // 100
-    assert deeds(loaded(state, BUSY - least, least, 0, 0, 0, 0))
-    assert deeds(loaded(state, BUSY - least + 1, least - 1, 0, 0, 0, 0)) == []
-    assert deeds(loaded(state, BUSY // 2, BUSY // 2 - 1, 0, 0, 0, 0)) == []
+    assert actions(loaded(state, BUSY - least, least, 0, 0, 0, 0))
+    assert actions(loaded(state, BUSY - least + 1, least - 1, 0, 0, 0, 0)) == []
+    assert actions(loaded(state, BUSY // 2, BUSY // 2 - 1, 0, 0, 0, 0)) == []
 
 
 def sized(*sizes):

@@ -21,16 +21,16 @@ from pathlib import Path
 import attrs
 
 from shardraft.sim.options import feature_flags
-from tests.planted.patches import DIRECTORY, ROOMS, TREE, PlantedBug, apply, planted_bugs
+from tests.planted.patches import DIRECTORY, PACKAGES, TREE, PlantedBug, apply, planted_bugs
 
 SEEDS_MAX = 500
-SAID_MAX = 110
+REASON_CHARS_MAX = 110
 """Number of characters of the simulator's failure message that the report shows."""
 
 WORLD = ("hosts", "spares", "shards", "learners", "seconds", "kinds", "only_faults", *feature_flags())
 """The simulation options that a patch's ``World`` line may set."""
 
-KEPT = DIRECTORY / "caught.json"
+CAUGHT_FILE = DIRECTORY / "caught.json"
 
 
 @attrs.frozen
@@ -52,8 +52,8 @@ def planted(bug: PlantedBug) -> Iterator[Path]:
     """Yield the path of a temporary copy of the source tree with ``bug`` applied. Raises ``PatchRefused``."""
     with tempfile.TemporaryDirectory(prefix="planted-") as name:
         tree = Path(name).resolve()
-        for room in ROOMS:
-            shutil.copytree(TREE / room, tree / room)
+        for package in PACKAGES:
+            shutil.copytree(TREE / package, tree / package)
         for path in apply(bug, tree):
             # Python validates cached bytecode by the source's modification time and size, which a patch may leave
             # unchanged.
@@ -65,7 +65,7 @@ def planted(bug: PlantedBug) -> Iterator[Path]:
 def search(bug: PlantedBug, tree: Path, seeds: Sequence[int], processes: int = 1) -> Found:
     """Simulate ``seeds`` in order, with the source code in ``tree``, until a seed finds ``bug``."""
     world = attrs.asdict(bug.options(0))
-    order = {
+    job = {
         "tree": str(tree),
         "world": {name: world[name] for name in WORLD},
         "scenario": bug.scenario,
@@ -74,7 +74,7 @@ def search(bug: PlantedBug, tree: Path, seeds: Sequence[int], processes: int = 1
         "processes": processes,
     }
     path = os.pathsep.join((str(tree), str(tree / "router")))
-    command = [sys.executable, str(DIRECTORY / "seeds.py"), json.dumps(order)]
+    command = [sys.executable, str(DIRECTORY / "seeds.py"), json.dumps(job)]
     environment = {**os.environ, "PYTHONPATH": path, "PYTHONSAFEPATH": "1"}
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True)
     return Found(**json.loads(done.stdout))
@@ -98,13 +98,13 @@ def find(bug: PlantedBug, kept: int | None, seeds_max: int = SEEDS_MAX, processe
 
 def load() -> dict[str, int]:
     """Return the saved seed of each bug that was found before, by bug name."""
-    kept: dict[str, int] = json.loads(KEPT.read_text()) if KEPT.exists() else {}
+    kept: dict[str, int] = json.loads(CAUGHT_FILE.read_text()) if CAUGHT_FILE.exists() else {}
     return kept
 
 
 def save(kept: dict[str, int]) -> None:
     """Write the seed of each bug to ``caught.json``."""
-    KEPT.write_text(json.dumps(dict(sorted(kept.items())), indent=2) + "\n")
+    CAUGHT_FILE.write_text(json.dumps(dict(sorted(kept.items())), indent=2) + "\n")
 
 
 class Finding:
@@ -117,7 +117,7 @@ class Finding:
         self._afresh = afresh
         self._kept = load()
 
-    def look_for(self, bug: PlantedBug) -> None:
+    def search_for(self, bug: PlantedBug) -> None:
         """Search for ``bug`` and print one line with the result, and another if an unrelated failure occurred."""
         kept = None if self._afresh else self._kept.get(bug.name)
         found = find(bug, kept, self._seeds_max, self._processes)
@@ -133,7 +133,7 @@ class Finding:
             return
         self._kept[bug.name] = found.seed
         save(self._kept)
-        print(f"{bug.name:34} seed {found.seed:3}  {found.reason.splitlines()[0][:SAID_MAX]}", flush=True)
+        print(f"{bug.name:34} seed {found.seed:3}  {found.reason.splitlines()[0][:REASON_CHARS_MAX]}", flush=True)
 
 
 def main() -> int:
@@ -146,7 +146,7 @@ def main() -> int:
     bugs = [bug for bug in planted_bugs() if not arguments.names or bug.name in arguments.names]
     finding = Finding(arguments.processes, arguments.seeds, arguments.afresh)
     for bug in bugs:
-        finding.look_for(bug)
+        finding.search_for(bug)
     print(f"{len(bugs) - len(finding.hidden)} of {len(bugs)} planted bugs are caught")
     return 1 if finding.hidden or not bugs else 0
 

@@ -35,7 +35,7 @@ from shardraft.sim.options import SimulationOptions, feature_flags
 
 DIRECTORY = Path(__file__).parent
 TREE = DIRECTORY.parents[1]
-ROOMS = ("shardraft", "router")
+PACKAGES = ("shardraft", "router")
 """The top-level directories that a patch may change, and that are copied into a patched tree."""
 
 _FIELDS = ("Mistake", "Breaks", "Caught by", "World", "Scenario")
@@ -103,19 +103,21 @@ def planted_bugs() -> list[PlantedBug]:
 def read(path: Path) -> PlantedBug:
     """Parse a patch file. Raises ``PatchRefused`` if it is malformed."""
     header, mark, diff = path.read_text().partition("\n--- ")
-    said = dict.fromkeys(_FIELDS, "")
+    fields = dict.fromkeys(_FIELDS, "")
     for line in header.splitlines():
         name, colon, value = line.partition(":")
-        if line and (not colon or name not in said):
+        if line and (not colon or name not in fields):
             raise PatchRefused(f'{path.name}: "{line}" says nothing known')
         if line:
-            said[name] = value.strip()
-    missing = [name for name in _FIELDS[:3] if not said[name]]
+            fields[name] = value.strip()
+    missing = [name for name in _FIELDS[:3] if not fields[name]]
     if missing or not mark:
         raise PatchRefused(f"{path.name} lacks {', '.join(missing) or 'a diff'}")
-    caught_by = tuple(part.strip() for part in said["Caught by"].split("|"))
+    caught_by = tuple(part.strip() for part in fields["Caught by"].split("|"))
     hunks = _hunks(mark.lstrip("\n") + diff)
-    return PlantedBug(path.stem, said["Mistake"], said["Breaks"], caught_by, said["World"], hunks, said["Scenario"])
+    return PlantedBug(
+        path.stem, fields["Mistake"], fields["Breaks"], caught_by, fields["World"], hunks, fields["Scenario"]
+    )
 
 
 def _hunks(diff: str) -> tuple[Hunk, ...]:
@@ -156,9 +158,9 @@ def apply(bug: PlantedBug, tree: Path) -> list[Path]:
 
 def _changed(name: str, hunk: Hunk, text: str) -> str:
     lines, before = text.split("\n"), list(hunk.before)
-    places = [place for place in range(len(lines)) if lines[place : place + len(before)] == before]
-    if len(places) != 1:
+    positions = [position for position in range(len(lines)) if lines[position : position + len(before)] == before]
+    if len(positions) != 1:
         expected = "\n".join(before)
-        raise PatchRefused(f"{name}: these lines stand {len(places)} times in {hunk.path}, not once:\n{expected}")
-    lines[places[0] : places[0] + len(before)] = hunk.after
+        raise PatchRefused(f"{name}: these lines stand {len(positions)} times in {hunk.path}, not once:\n{expected}")
+    lines[positions[0] : positions[0] + len(before)] = hunk.after
     return "\n".join(lines)

@@ -37,32 +37,32 @@ def run(scenario: str, world: dict[str, Any]) -> str | None:
     return None
 
 
-def results(order: dict[str, Any]) -> Iterator[str | None]:
+def results(job: dict[str, Any]) -> Iterator[str | None]:
     """Yield the failure message of each seed in order, or None for a seed that passes."""
-    worlds = [{**order["world"], "seed": seed} for seed in order["seeds"]]
-    if order["processes"] == 1:
-        yield from map(partial(run, order["scenario"]), worlds)
+    worlds = [{**job["world"], "seed": seed} for seed in job["seeds"]]
+    if job["processes"] == 1:
+        yield from map(partial(run, job["scenario"]), worlds)
         return
-    with multiprocessing.Pool(order["processes"]) as pool:
-        yield from pool.imap(partial(run, order["scenario"]), worlds)
+    with multiprocessing.Pool(job["processes"]) as pool:
+        yield from pool.imap(partial(run, job["scenario"]), worlds)
 
 
-def search(order: dict[str, Any]) -> dict[str, Any]:
+def search(job: dict[str, Any]) -> dict[str, Any]:
     """Run seeds until one finds the bug, and return the fields of ``finder.Found``."""
-    told: dict[str, Any] = {"seed": None, "reason": None, "passed": 0, "other": None}
-    for seed, reason in zip(order["seeds"], results(order), strict=True):
+    result: dict[str, Any] = {"seed": None, "reason": None, "passed": 0, "other": None}
+    for seed, reason in zip(job["seeds"], results(job), strict=True):
         if reason is None:
-            told["passed"] += 1
-        elif any(part in reason for part in order["caught_by"]):
-            return {**told, "seed": seed, "reason": reason}
-        elif told["other"] is None:
-            told["other"] = f"seed {seed}: {reason}"
-    return told
+            result["passed"] += 1
+        elif any(part in reason for part in job["caught_by"]):
+            return {**result, "seed": seed, "reason": reason}
+        elif result["other"] is None:
+            result["other"] = f"seed {seed}: {reason}"
+    return result
 
 
 if __name__ == "__main__":
     import shardraft
 
-    order = json.loads(sys.argv[1])
-    assert shardraft.__file__.startswith(order["tree"]), f"{shardraft.__file__} is another tree than {order['tree']}"
-    print(json.dumps(search(order)))
+    job = json.loads(sys.argv[1])
+    assert shardraft.__file__.startswith(job["tree"]), f"{shardraft.__file__} is another tree than {job['tree']}"
+    print(json.dumps(search(job)))

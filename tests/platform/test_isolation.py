@@ -12,11 +12,11 @@ import trio
 import shardraft
 import shardraft_router
 from shardraft.local.certificates import certify_local_cluster
-from shardraft.local.layout import LayoutOptions, settle
+from shardraft.local.layout import LayoutOptions, ensure_layout
 from shardraft.platform.processes import child_environment
 from shardraft.tls.credentials import Credentials
 from shardraft_router.runtime import waiting_trio
-from shardraft_router.runtime.event_loops import AsyncioWaiting, waiting_here
+from shardraft_router.runtime.event_loops import AsyncioWaiting, new_loop_adapter
 from tests.dev_cluster import SHARDRAFT, dev_cluster
 from tests.platform.imitation import run_at_startup
 from tests.router import test_waiting
@@ -112,14 +112,14 @@ def test_an_untested_trio_is_used_through_its_public_api(check, monkeypatch):
 
 def test_asyncio_works_beside_an_old_trio(monkeypatch):
     async def choose():
-        return waiting_here()
+        return new_loop_adapter()
 
     monkeypatch.delattr(trio.lowlevel, "in_trio_run")
     assert isinstance(asyncio.run(choose()), AsyncioWaiting)
 
 
 def test_certificates_are_read_without_the_private_ssl_function(tmp_path, monkeypatch):
-    certify_local_cluster(tmp_path / "tls", settle(tmp_path, LayoutOptions(1, 1, (), None, None)))
+    certify_local_cluster(tmp_path / "tls", ensure_layout(tmp_path, LayoutOptions(1, 1, (), None, None)))
     folders = [tmp_path / "tls" / name for name in ("admin", "gateway", "host-1")]
     expected = [Credentials(folder).certificate for folder in folders]
     monkeypatch.delattr(ssl._ssl, "_test_decode_cert")

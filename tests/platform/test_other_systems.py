@@ -43,7 +43,7 @@ def test_dev_and_the_clients_need_no_linux_calls(tmp_path, monkeypatch):
     with dev_cluster(tmp_path, "--hosts=1", "--shards=1", "--learners=1") as cluster:
         for program in (CLIENTS + "import trio; trio.run(main)", "import trio" + WINDOWS + CLIENTS + CLIENT_COMMANDS):
             subprocess.run([sys.executable, "-c", program, cluster.endpoints[0]], check=True, timeout=120)
-        with urllib.request.urlopen(f"http://{cluster.places['http']}/v1/kv/copy", timeout=60) as response:
+        with urllib.request.urlopen(f"http://{cluster.ready_info['http']}/v1/kv/copy", timeout=60) as response:
             assert len(response.read()) == 1 << 20
     (notice,) = [
         line for line in (tmp_path / "data/logs/host-1.log").read_text().splitlines() if "plain-python" in line

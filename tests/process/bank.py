@@ -24,7 +24,7 @@ ROUNDS = int(os.environ.get("BANK_ROUNDS", "10"))
 ACCOUNTS, SHARDS, WORKERS = 1000, 8, 32
 KEYS = [b"account/%d" % number for number in range(ACCOUNTS)]
 BALANCE = 1000
-PATIENCE = 60.0
+TIMEOUT_SECONDS = 60.0
 
 
 def transfer(source, target, amount, transaction):
@@ -35,7 +35,7 @@ def transfer(source, target, amount, transaction):
 
 def work(endpoint, counts, number):
     os.nice(10)  # On few cores, 32 workers would otherwise starve the three hosts.
-    with open_router(endpoint, timeout_seconds=PATIENCE) as router:
+    with open_router(endpoint, timeout_seconds=TIMEOUT_SECONDS) as router:
         while True:
             router.transact(partial(transfer, *random.sample(KEYS, 2), random.randint(1, 1000)))
             counts[number] += 1
@@ -87,7 +87,7 @@ def check_no_key_is_held(router):
 
 
 def back_up(hosts, file, *, piped):
-    target = ["--endpoint", hosts.endpoint, "--timeout", str(PATIENCE)]
+    target = ["--endpoint", hosts.endpoint, "--timeout", str(TIMEOUT_SECONDS)]
     done = subprocess.run([*SHARDRAFT, "backup", "-" if piped else file, *target], capture_output=True, check=False)
     assert done.returncode == 0, done.stderr.decode()
     print(*[line for line in done.stderr.decode().splitlines() if "MB from" not in line], sep="\n")
@@ -108,7 +108,7 @@ def run_bank(hosts, router, workers, files):
         transfers, audits = workers.transfers + 10 * WORKERS, len(audit_seconds)
         eventually(
             lambda: auditor.done() or (workers.transfers > transfers and len(audit_seconds) > audits),
-            within_seconds=PATIENCE,
+            within_seconds=TIMEOUT_SECONDS,
         )
 
     with ThreadPoolExecutor() as pool:
@@ -133,7 +133,7 @@ def run_bank(hosts, router, workers, files):
 
 def test_the_total_never_changes(tmp_path):
     files = [tmp_path / f"{number}.backup" for number in range(ROUNDS)]
-    with cluster(shards=SHARDS) as hosts, open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+    with cluster(shards=SHARDS) as hosts, open_router(hosts.endpoints, timeout_seconds=TIMEOUT_SECONDS) as router:
         router.put_many(dict.fromkeys(KEYS, b"%d" % BALANCE))
         previous = audit(router)
         with closing(Workers(hosts.endpoint)) as workers:
@@ -146,7 +146,7 @@ def test_the_total_never_changes(tmp_path):
             shutil.rmtree(directory)
             run("restore", file, "--id", 1, "--peer", f"1={restored.endpoint}", "--data-dir", directory)
             restored._launch(1)
-            with open_router(restored.endpoints, timeout_seconds=PATIENCE) as router:
+            with open_router(restored.endpoints, timeout_seconds=TIMEOUT_SECONDS) as router:
                 balances = check_no_key_is_held(router)
             assert balances != previous, "each backup has newer transfers"
             previous = balances

@@ -51,8 +51,8 @@ class ProcessCluster:
         self.endpoints = {each: free_endpoint() for each in (*self.hosts, *self.learners)}
         self._config = directory / "limits.toml"
         self._config.write_text(limits)
-        places = {each: directory / str(each) for each in self.endpoints} | dict(data_dirs or {})
-        self.processes = {each: self.process(each, places[each]) for each in self.endpoints}
+        directories = {each: directory / str(each) for each in self.endpoints} | dict(data_dirs or {})
+        self.processes = {each: self.process(each, directories[each]) for each in self.endpoints}
 
     def process(self, host: HostId, data_dir: Path) -> ServerProcess:
         """Create an unstarted process for ``host`` on ``data_dir``, without adding it to ``processes``."""
@@ -136,9 +136,9 @@ class ProcessCluster:
     def voter_endpoints(self) -> list[str]:
         return [str(self.endpoints[each]) for each in self.hosts]
 
-    def abolish(self) -> None:
+    def destroy(self) -> None:
         for process in self.processes.values():
-            process.abolish()
+            process.destroy()
 
 
 def _is_behind(lag_entries: int | None, behind_max: int) -> bool:
@@ -165,4 +165,4 @@ def process_cluster(
         cluster.wait_until_ready()
         yield cluster
     finally:
-        cluster.abolish()
+        cluster.destroy()

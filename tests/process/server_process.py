@@ -15,19 +15,19 @@ from shardraft.types import Endpoint, HostId
 
 Event: TypeAlias = dict[str, Any]
 """One line of the process's log: time, level, event and its fields."""
-HEARD_SECONDS_MAX = 20.0
+WAIT_SECONDS_MAX = 20.0
 
 
-def python_of(program: Path | None) -> list[str]:
+def python_of(source_tree: Path | None) -> list[str]:
     """Return the interpreter command for a source tree; use it with ``environment_of``. None means this checkout."""
-    return [sys.executable] if program is None else [sys.executable, "-P"]
+    return [sys.executable] if source_tree is None else [sys.executable, "-P"]
 
 
-def environment_of(program: Path | None) -> dict[str, str] | None:
+def environment_of(source_tree: Path | None) -> dict[str, str] | None:
     """Return an environment that puts a source tree first on the import path, or None for this checkout."""
-    if program is None:
+    if source_tree is None:
         return None
-    return {**os.environ, "PYTHONPATH": os.pathsep.join([str(program), str(program / "router")])}
+    return {**os.environ, "PYTHONPATH": os.pathsep.join([str(source_tree), str(source_tree / "router")])}
 
 
 class ServerProcess:
@@ -42,16 +42,16 @@ class ServerProcess:
         self.data_dir = data_dir
         self.events: list[Event] = []
         """The log events since the last ``start``."""
-        self.program: Path | None = None
+        self.source_tree: Path | None = None
         """The source tree that the next ``start`` runs; None means this checkout."""
         self.more_arguments: tuple[str, ...] = ()
         """Additional command-line arguments for the next ``start``."""
         self._command = ["-m", "shardraft", kind, "--id", str(host), "--listen", str(endpoint)]
         self._command += ["--data-dir", str(data_dir), "--log-format", "json", *arguments]
-        self._heard = threading.Condition()
+        self._log_changed = threading.Condition()
         self._process: subprocess.Popen[bytes] | None = None
-        self._listener: threading.Thread | None = None
-        self._all_heard = False
+        self._log_reader: threading.Thread | None = None
+        self._log_ended = False
 
     @property
     def runs(self) -> bool:
@@ -64,32 +64,32 @@ class ServerProcess:
 
     def start(self) -> None:
         assert not self.runs, "it runs already"
-        self.events, self._all_heard = [], False
-        command = [*python_of(self.program), *self._command, *self.more_arguments]
+        self.events, self._log_ended = [], False
+        command = [*python_of(self.source_tree), *self._command, *self.more_arguments]
         self._process = subprocess.Popen(
-            command, env=environment_of(self.program), stdin=subprocess.DEVNULL, stderr=subprocess.PIPE
+            command, env=environment_of(self.source_tree), stdin=subprocess.DEVNULL, stderr=subprocess.PIPE
         )
-        self._listener = threading.Thread(target=self._listen, args=(self._process,))
-        self._listener.start()
+        self._log_reader = threading.Thread(target=self._read_log, args=(self._process,))
+        self._log_reader.start()
 
-    def _listen(self, process: subprocess.Popen[bytes]) -> None:
+    def _read_log(self, process: subprocess.Popen[bytes]) -> None:
         assert process.stderr is not None
         with process.stderr:
             for line in process.stderr:
-                with self._heard:
+                with self._log_changed:
                     self.events.append(_parsed(line))
-                    self._heard.notify_all()
-        with self._heard:
-            self._all_heard = True
-            self._heard.notify_all()
+                    self._log_changed.notify_all()
+        with self._log_changed:
+            self._log_ended = True
+            self._log_changed.notify_all()
 
-    def heard(self, name: str, **fields: object) -> Event:
+    def wait_for_event(self, name: str, **fields: object) -> Event:
         """Wait for a log event with this name and these fields since the last ``start``, and return it.
 
         String fields match by substring. Fails if the process exits first, or after ``WAIT_SECONDS_MAX``.
         """
-        with self._heard:
-            self._heard.wait_for(lambda: self._all_heard or self._find(name, fields), HEARD_SECONDS_MAX)
+        with self._log_changed:
+            self._log_changed.wait_for(lambda: self._log_ended or self._find(name, fields), WAIT_SECONDS_MAX)
             event = self._find(name, fields)
         assert event is not None, f"never heard {name} {fields} in {self.events}"
         return event
@@ -110,22 +110,22 @@ class ServerProcess:
         self.send_signal(signal.SIGTERM)
         return self.exit_code()
 
-    def exit_code(self, within_seconds: float = HEARD_SECONDS_MAX) -> int:
+    def exit_code(self, within_seconds: float = WAIT_SECONDS_MAX) -> int:
         """Wait until the process has exited, assert that its entire log was JSON, and return its exit code."""
         assert self._process is not None
-        assert self._listener is not None
+        assert self._log_reader is not None
         code = self._process.wait(within_seconds)
-        self._listener.join(within_seconds)
+        self._log_reader.join(within_seconds)
         assert [event for event in self.events if event["event"] == "not-json"] == []
         return code
 
-    def abolish(self) -> None:
+    def destroy(self) -> None:
         """Kill the process, whatever its state, to clean up after a test."""
-        if self._process is None or self._listener is None:
+        if self._process is None or self._log_reader is None:
             return
         self._process.kill()  # SIGKILL also ends a process that is paused by SIGSTOP.
         self._process.wait()
-        self._listener.join()
+        self._log_reader.join()
 
 
 def _matches(event: Event, fields: Event) -> bool:

@@ -80,11 +80,11 @@ async def grow(router, cluster, operator):
     """
 
     async def survey_until(condition):
-        async def look():
+        async def poll():
             state = state_of(await router.admin.survey())
             return state if condition(state) else None
 
-        return await eventually_async(look, within_seconds=SECONDS_MAX)
+        return await eventually_async(poll, within_seconds=SECONDS_MAX)
 
     def is_spread(state):
         hosts = [{host for shard in state.shards for host in shard.voters}, {shard.leader for shard in state.shards}]
@@ -104,7 +104,7 @@ async def grow(router, cluster, operator):
         await kill(victim)
         print(f"{len(state.shards)} shards: killed host {victim}", "during a split" * bool(state.unfinished_split))
         if count in (4, 7):
-            operator.joins(max(host for host in cluster.processes if host in HOSTS) + 1)
+            operator.add_host(max(host for host in cluster.processes if host in HOSTS) + 1)
         if count == 10:
             await kill(101)
     return await survey_until(is_spread)

@@ -13,7 +13,7 @@ import pytest
 from shardraft import testing
 from shardraft.gateway import Gateway
 from shardraft_router import LeaseLost, Unavailable, open_router
-from tests.process.test_locks import LONG, until_in_line
+from tests.process.test_locks import LONG, wait_for_contenders
 from tests.rules import ROOT
 
 both_loops = pytest.mark.parametrize("anyio_backend", ["asyncio", "trio"])
@@ -102,7 +102,7 @@ async def test_a_lock_block_can_exit_in_another_task_or_loop_or_by_garbage_colle
     generator = dependency()
     await asyncio.ensure_future(anext(generator))
     await anext(generator, None)
-    await until_in_line(router, b"moved", 0)
+    await wait_for_contenders(router, b"moved", 0)
 
     generator = dependency()
     await lose_quietly(router, await asyncio.ensure_future(anext(generator)))
@@ -112,10 +112,10 @@ async def test_a_lock_block_can_exit_in_another_task_or_loop_or_by_garbage_colle
 
     lease = await router.lock("moved", ttl_seconds=LONG).__aenter__()
     await asyncio.to_thread(asyncio.run, lease.__aexit__(None, None, None))
-    await until_in_line(router, b"moved", 0)
+    await wait_for_contenders(router, b"moved", 0)
 
     await anext(dependency())
-    await until_in_line(router, b"moved", 0)
+    await wait_for_contenders(router, b"moved", 0)
 
 
 @contextlib.asynccontextmanager
@@ -144,9 +144,9 @@ async def test_a_generator_that_yields_in_its_block_may_change_tasks(router, wra
     generator = rows()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(start)
-    await until_in_line(router, b"rows", 1)
+    await wait_for_contenders(router, b"rows", 1)
     await anext(generator, None)
-    await until_in_line(router, b"rows", 0)
+    await wait_for_contenders(router, b"rows", 0)
 
 
 @both_loops
@@ -199,7 +199,7 @@ async def test_a_generator_in_a_reference_cycle_releases_its_lock(router):
     await anext(owner[0])
     del owner
     gc.collect()
-    await until_in_line(router, b"cycle", 0)
+    await wait_for_contenders(router, b"cycle", 0)
 
 
 @both_loops
@@ -227,7 +227,7 @@ async def test_closing_removes_waiters_and_registrations(cluster, router):
         async with anyio.create_task_group() as tasks, open_router(cluster.endpoints) as closing:
             await closing.register("b", b"up", ttl_seconds=LONG).start()
             tasks.start_soon(wait, closing)
-            await until_in_line(router, b"standby", 2)
+            await wait_for_contenders(router, b"standby", 2)
         assert (len(await router.contenders("standby")), await router.get_many(["a", "b"])) == (1, {b"a": b"up"})
     assert await router.get("a") is None
 
@@ -291,7 +291,7 @@ async def test_two_workers_of_the_fastapi_example_share_flags_limit_and_job(clus
     first, second = (runpy.run_path(str(example))["app"] for _ in range(2))
     async with asyncio.timeout(60), first.router.lifespan_context(first):
         async with second.router.lifespan_context(second):
-            await until_in_line(router, b"report", 2)
+            await wait_for_contenders(router, b"report", 2)
             assert await http_get(first, "/greet/Ada") == (200, b'"Hello, Ada"')
             await router.put("flags/shout", b"true")
             assert await http_get(second, "/greet/Ada") == (200, b'"HELLO, ADA!"')

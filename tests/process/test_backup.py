@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 import shardraft_router
 from shardraft.admin.inventory import take_inventory
-from shardraft.admin.procedure import ask
+from shardraft.admin.procedure import request_one
 from shardraft.cli.backup import backup_command
 from shardraft.cli.recover import recover_command
 from shardraft.cli.restore import restore_command
@@ -38,7 +38,7 @@ pytestmark = pytest.mark.slow
 
 ITEMS = {b"key-%d" % number: b"%d" % number * 50 for number in range(200)}
 SMALL_CHUNKS = {"limits": {"snapshot_chunk_bytes": 1024}}
-PATIENCE = 60.0
+TIMEOUT_SECONDS = 60.0
 
 
 def run(name: str, *arguments: object) -> Any:
@@ -52,25 +52,25 @@ def run(name: str, *arguments: object) -> Any:
 
 
 def fill(hosts: BlockingCluster, items: dict[bytes, bytes]) -> None:
-    with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+    with open_router(hosts.endpoints, timeout_seconds=TIMEOUT_SECONDS) as router:
         router.put_many(items)
 
 
 def contents(hosts: BlockingCluster) -> dict[bytes, bytes]:
-    with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+    with open_router(hosts.endpoints, timeout_seconds=TIMEOUT_SECONDS) as router:
         return router.get_many([*ITEMS, b"lease", b"later"])
 
 
 def tokens_of(hosts: BlockingCluster) -> tuple[str, str]:
     """Return a causal read token and a watch token."""
-    with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router, router.watch(key=b"key-0") as changes:
+    with open_router(hosts.endpoints, timeout_seconds=TIMEOUT_SECONDS) as router, router.watch(key=b"key-0") as changes:
         causal = router.causal()
         router.put(b"key-0", ITEMS[b"key-0"])
         return causal.token, changes.next().token
 
 
 def check_refused(hosts: BlockingCluster, read_token: str, watch_token: str) -> None:
-    with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+    with open_router(hosts.endpoints, timeout_seconds=TIMEOUT_SECONDS) as router:
         with pytest.raises(ShardraftError, match=r"recover|cluster"):
             router.read(b"key-0", AtLeast(read_token))
         with (
@@ -84,33 +84,33 @@ def wait_until_equal(hosts: BlockingCluster) -> None:
     """Wait until all running replicas of each shard have the same last index, and have committed it."""
 
     def are_equal() -> bool:
-        with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+        with open_router(hosts.endpoints, timeout_seconds=TIMEOUT_SECONDS) as router:
             found = run_procedure(router, take_inventory(list(map(hosts.endpoint_of, hosts.pids))))
-        places = {(each.shard, index) for each in found.holdings for index in (each.last_index, each.commit_index)}
-        return len(places) == len(found.shard_map.shards)
+        positions = {(each.shard, index) for each in found.holdings for index in (each.last_index, each.commit_index)}
+        return len(positions) == len(found.shard_map.shards)
 
-    eventually(are_equal, within_seconds=PATIENCE)
+    eventually(are_equal, within_seconds=TIMEOUT_SECONDS)
 
 
 def without_the_learner(endpoints):
     found = yield from take_inventory(endpoints)
-    told = attrs.evolve(found.nodes[3].map_reply, learners=(LearnerAddress(101, found.nodes[101].endpoint, 1, 3),))
-    return attrs.evolve(found, nodes={3: attrs.evolve(found.nodes[3], map_reply=told)})
+    map_reply = attrs.evolve(found.nodes[3].map_reply, learners=(LearnerAddress(101, found.nodes[101].endpoint, 1, 3),))
+    return attrs.evolve(found, nodes={3: attrs.evolve(found.nodes[3], map_reply=map_reply)})
 
 
 def wait_for_line(hosts: BlockingCluster, host: int, text: str) -> None:
-    eventually(lambda: text in hosts.log_of(host), within_seconds=PATIENCE)
+    eventually(lambda: text in hosts.log_of(host), within_seconds=TIMEOUT_SECONDS)
 
 
 def test_a_backup_is_restored_host_by_host_and_old_hosts_and_clients_are_rejected(tmp_path: Path) -> None:
     file = tmp_path / "monday.backup"
     with (
         cluster(learners=1, config=SMALL_CHUNKS) as hosts,
-        open_router(hosts.endpoints, timeout_seconds=PATIENCE) as old,
+        open_router(hosts.endpoints, timeout_seconds=TIMEOUT_SECONDS) as old,
     ):
         old.put_many(ITEMS)
         revision = old.put(b"lease", b"held", ttl_seconds=3600)
-        saved = run("backup", file, "--endpoint", hosts.endpoint, "--timeout", PATIENCE)
+        saved = run("backup", file, "--endpoint", hosts.endpoint, "--timeout", TIMEOUT_SECONDS)
         assert saved["keys"] == len(ITEMS) + 1
         assert run("backup", "--check", file) == saved
         tokens = tokens_of(hosts)
@@ -130,7 +130,7 @@ def test_a_backup_is_restored_host_by_host_and_old_hosts_and_clients_are_rejecte
 
         assert contents(hosts) == {**ITEMS, b"lease": b"held"}
         check_refused(hosts, *tokens)
-        with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+        with open_router(hosts.endpoints, timeout_seconds=TIMEOUT_SECONDS) as router:
             assert router.put(b"lease", b"again", if_revision=revision) > NUMBERS_GAP
 
         def refusal() -> str:
@@ -138,12 +138,12 @@ def test_a_backup_is_restored_host_by_host_and_old_hosts_and_clients_are_rejecte
                 old.get(b"lease", timeout_seconds=0.5)
             return str(refused.value)
 
-        eventually(lambda: "open a new client" in refusal(), within_seconds=PATIENCE)
+        eventually(lambda: "open a new client" in refusal(), within_seconds=TIMEOUT_SECONDS)
 
         shutil.rmtree(hosts.data_dir / "host-3")
         hosts._launch(3)
         wait_for_line(hosts, 3, "was restored from a backup: add --rejoin-if-empty")
-        eventually(lambda: 3 not in hosts.pids, within_seconds=PATIENCE)
+        eventually(lambda: 3 not in hosts.pids, within_seconds=TIMEOUT_SECONDS)
 
 
 def test_the_last_host_recovers_from_a_learner_and_lost_hosts_are_fenced(tmp_path: Path) -> None:
@@ -183,15 +183,15 @@ def test_the_last_host_recovers_from_a_learner_and_lost_hosts_are_fenced(tmp_pat
         hosts.restart(3)
         hosts._launch(1)
         wait_for_line(hosts, 1, "was given up as lost by shardraft recover")
-        eventually(lambda: 1 not in hosts.pids, within_seconds=PATIENCE)
+        eventually(lambda: 1 not in hosts.pids, within_seconds=TIMEOUT_SECONDS)
         assert contents(hosts) == ITEMS
         check_refused(hosts, *tokens)
 
 
 def test_each_shard_is_untouched_or_recovered_from_a_survivor_or_a_backup(tmp_path: Path) -> None:
     # Shard 1 is on hosts 1, 2 and 3; shard 2 on hosts 4, 5 and 1; shard 3 on hosts 2, 3 and 4.
-    with cluster(hosts=5, shards=3) as hosts, open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
-        there = ("--endpoint", hosts.endpoint, "--timeout", PATIENCE)
+    with cluster(hosts=5, shards=3) as hosts, open_router(hosts.endpoints, timeout_seconds=TIMEOUT_SECONDS) as router:
+        there = ("--endpoint", hosts.endpoint, "--timeout", TIMEOUT_SECONDS)
         router.put_many(ITEMS)
         run("backup", tmp_path / "saved", *there)
         router.put_many(dict.fromkeys(ITEMS, b"newer"))
@@ -213,7 +213,7 @@ def test_each_shard_is_untouched_or_recovered_from_a_survivor_or_a_backup(tmp_pa
 
 def test_a_connected_host_is_not_fenced_and_a_shard_without_survivors_may_restart_empty() -> None:
     # Shard 1 is on hosts 1, 2 and 3; shard 2 on hosts 4, 5 and 1.
-    with cluster(hosts=5, shards=2) as hosts, open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
+    with cluster(hosts=5, shards=2) as hosts, open_router(hosts.endpoints, timeout_seconds=TIMEOUT_SECONDS) as router:
         router.put_many(ITEMS)
         kept = {key: value for key, value in ITEMS.items() if router.admin.shard_of(key) == 2}
         for host in (1, 2, 3):
@@ -221,9 +221,11 @@ def test_a_connected_host_is_not_fenced_and_a_shard_without_survivors_may_restar
         router.put_many(kept)  # Ensures that hosts 4 and 5 are connected to each other.
         for is_trial in (True, False):
             with pytest.raises(Conflict, match="host 4 is still connected to host 5"):
-                run_procedure(router, ask(hosts.endpoint_of(4), FenceRequest(1, (5,), is_trial), RecoveryReply))
+                run_procedure(router, request_one(hosts.endpoint_of(4), FenceRequest(1, (5,), is_trial), RecoveryReply))
 
-        done = run("recover", "--lost", "1,2,3", "--allow-empty", "--endpoint", hosts.endpoint, "--timeout", PATIENCE)
+        done = run(
+            "recover", "--lost", "1,2,3", "--allow-empty", "--endpoint", hosts.endpoint, "--timeout", TIMEOUT_SECONDS
+        )
         assert [(each["shard"], each["source"]) for each in done["done"]] == [(1, "nothing")]
         assert contents(hosts) == kept
         assert router.put(min(ITEMS.keys() - kept.keys()), b"anew") > NUMBERS_GAP
@@ -264,7 +266,7 @@ def test_a_backup_into_a_closed_pipe_fails_and_leaves_no_file(single, tmp_path):
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_the_async_client_runs_one_backup_at_a_time(single, tmp_path, backend):
     async def program():
-        async with shardraft_router.open_router(single.endpoints, timeout_seconds=PATIENCE) as router:
+        async with shardraft_router.open_router(single.endpoints, timeout_seconds=TIMEOUT_SECONDS) as router:
 
             def start_another(event):
                 anyio.from_thread.run(router.admin.backup, BackupFile(tmp_path / "second"))
@@ -288,8 +290,8 @@ def test_endpoints_of_two_clusters_are_refused(single):
 
 
 def test_backup_restore_and_recover_around_splits(tmp_path: Path) -> None:
-    with cluster(shards=1) as hosts, open_router(hosts.endpoints, timeout_seconds=PATIENCE) as router:
-        there = ("--endpoint", hosts.endpoint, "--timeout", PATIENCE)
+    with cluster(shards=1) as hosts, open_router(hosts.endpoints, timeout_seconds=TIMEOUT_SECONDS) as router:
+        there = ("--endpoint", hosts.endpoint, "--timeout", TIMEOUT_SECONDS)
         hosts.kill(3)
         router.put_many(ITEMS)
         router.put(b"lease", b"held", ttl_seconds=3600)
@@ -303,8 +305,8 @@ def test_backup_restore_and_recover_around_splits(tmp_path: Path) -> None:
         hosts.kill(1)
         hosts.kill(2)
         hosts.restart(3)
-        with open_router([hosts.endpoint_of(3)], timeout_seconds=PATIENCE) as survivor:
-            run_procedure(survivor, ask(hosts.endpoint_of(3), PushMapRequest(0, split_map), AddressReply))
+        with open_router([hosts.endpoint_of(3)], timeout_seconds=TIMEOUT_SECONDS) as survivor:
+            run_procedure(survivor, request_one(hosts.endpoint_of(3), PushMapRequest(0, split_map), AddressReply))
         done = run("recover", "--lost", "1,2", "--backup", tmp_path / "before", *there)["done"]
         assert [(each["shard"], each["source"]) for each in done] == [(shard, "the backup") for shard in (3, 2, 1)]
         assert router.admin.split(3).new_shard > SMALL_GAP
@@ -317,7 +319,7 @@ def test_backup_restore_and_recover_around_splits(tmp_path: Path) -> None:
             directory = ("--data-dir", hosts.data_dir / f"host-{host}")
             ticket = ["--ticket", run("restore", tmp_path / "after", "--id", host, *directory, *ticket)["ticket"]]
             hosts._launch(host)
-        with open_router(hosts.endpoints, timeout_seconds=PATIENCE) as restored:
+        with open_router(hosts.endpoints, timeout_seconds=TIMEOUT_SECONDS) as restored:
             assert dict(restored.scan()) == {**ITEMS, b"lease": b"held", b"later": b"after the splits"}
             wait_until_equal(hosts)
             assert restored.admin.split(2).new_shard == 4

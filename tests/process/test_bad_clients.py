@@ -58,8 +58,8 @@ def unknown_request() -> bytes:
     The tag is found as the only byte in which two requests without fields differ.
     """
     known, other = encode_request(MapRequest(7)), encode_request(StatusRequest(7))
-    (place,) = [place for place in range(len(known)) if known[place] != other[place]]
-    return known[:place] + b"\x63" + known[place + 1 :]
+    (offset,) = [offset for offset in range(len(known)) if known[offset] != other[offset]]
+    return known[:offset] + b"\x63" + known[offset + 1 :]
 
 
 def test_an_unknown_request_is_rejected_and_the_connection_stays_open(client: WireClient) -> None:

@@ -51,7 +51,7 @@ class Impostor:
 
         def attempt() -> object:
             with suppress(OSError), WireClient(cluster.endpoints[self.target]) as client:
-                assert client.say_hello(self.hello).error is None
+                assert client.send_hello(self.hello).error is None
                 client.send(frame)
             return cluster.processes[self.target]._find(event, fields)
 
@@ -64,11 +64,11 @@ def impostor(attacked: ProcessCluster) -> Iterator[Impostor]:
     leader = attacked.leader_of(SHARD)
     host, target = [each for each in attacked.hosts if each != leader]
     with WireClient(attacked.endpoints[host]) as real:
-        shown = real.say_hello(Hello(role=Role.CLIENT))
+        shown = real.send_hello(Hello(role=Role.CLIENT))
     with others_unharmed(attacked, target), WireClient(attacked.endpoints[target]) as client:
         hello = Hello(role=Role.PEER, host=host, incarnation=shown.incarnation, boot_nonce=shown.boot_nonce)
         hello, term = attrs.evolve(hello, cluster_id=shown.cluster_id), attacked.shard_status(leader, SHARD).term
-        assert client.say_hello(hello).error is None
+        assert client.send_hello(hello).error is None
         yield Impostor(client, target, host, term, hello)
 
 
@@ -107,8 +107,8 @@ def test_a_heartbeat_for_an_unknown_replica_changes_nothing(
 def test_an_entry_with_a_wrong_checksum_closes_the_connection(impostor: Impostor, attacked: ProcessCluster) -> None:
     entry = encode_entry(SHARD, 1, 1, EntryKind.NOOP, 1, b"")
     frame = encode_peer_frame((AppendEntries(SHARD, impostor.term, impostor.host, impostor.target, 0, 0, 0, (entry,)),))
-    place = frame.index(entry.encoded) + 8
-    damaged = frame[:place] + bytes([frame[place] ^ 1]) + frame[place + 1 :]
+    offset = frame.index(entry.encoded) + 8
+    damaged = frame[:offset] + bytes([frame[offset] ^ 1]) + frame[offset + 1 :]
     impostor.client.send(damaged)
     assert impostor.client.is_closed()
     impostor.send_until_logged(attacked, damaged, "connection-refused", code="invalid_argument")
@@ -128,7 +128,7 @@ def test_a_peer_that_sends_an_undecodable_frame_is_disconnected(impostor: Impost
 def child(attacked: ProcessCluster) -> Iterator[WireClient]:
     """A connection to host 2 that was admitted as a new learner."""
     with others_unharmed(attacked, 2), WireClient(attacked.endpoints[2]) as client:
-        assert client.say_hello(Hello(role=Role.LEARNER, host=999)).error is None
+        assert client.send_hello(Hello(role=Role.LEARNER, host=999)).error is None
         assert isinstance(decode_link_frame(client.frame())[0], LevelNotice), "a parent says first how far it is"
         yield client
 
@@ -145,7 +145,7 @@ def child(attacked: ProcessCluster) -> Iterator[WireClient]:
 )
 def test_a_child_that_violates_the_protocol_is_disconnected(child: WireClient, said: bytes) -> None:
     child.send(said)
-    assert child.ends()
+    assert child.wait_until_closed()
 
 
 def test_acknowledgements_of_unsent_entries_from_a_child_are_harmless(child: WireClient) -> None:

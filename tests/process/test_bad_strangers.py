@@ -123,7 +123,7 @@ def test_a_peer_or_learner_below_the_feature_level_in_use_is_rejected(
 
 def test_a_client_is_admitted_regardless_of_its_feature_level(attacked: ProcessCluster) -> None:
     with WireClient(attacked.endpoints[HOST]) as client:
-        assert client.say_hello(Hello(role=Role.CLIENT, feature_level=0)).error is None
+        assert client.send_hello(Hello(role=Role.CLIENT, feature_level=0)).error is None
 
 
 def test_connections_above_the_limit_are_rejected(attacked: ProcessCluster) -> None:

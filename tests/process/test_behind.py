@@ -35,15 +35,15 @@ def test_a_process_that_missed_compacted_entries_gets_a_snapshot(tmp_path: Path,
     with process_cluster(tmp_path, shards=1, learners=learners, limits=SHORT_LOGS) as cluster:
         leader = cluster.leader_of(1)
         follower = next(each for each in cluster.hosts if each != leader)
-        source, away = {
+        source, lagging = {
             "a follower": (leader, follower),
             "a learner": (1, 101),
             "a learner of tier 2": (101, 201),
         }[behind]
         with workload(cluster) as load:
-            wait_until_compacted(cluster, load, source, away)
-            cluster.start(away)
-            installed = eventually(lambda: [e for e in cluster.processes[away].events if is_installed(e)])
+            wait_until_compacted(cluster, load, source, lagging)
+            cluster.start(lagging)
+            installed = eventually(lambda: [e for e in cluster.processes[lagging].events if is_installed(e)])
             assert installed[0]["shard"] == 1
             load.wait_for_more()
 
@@ -56,8 +56,8 @@ def test_a_host_that_starts_late_is_dialed_without_waiting_for_the_backoff(tmp_p
     cluster = ProcessCluster(tmp_path, limits="[transport]\nreconnect_ms_min = 600000\nreconnect_ms_max = 600000\n")
     try:
         cluster.start(1)
-        cluster.processes[1].heard("connect-failed")
+        cluster.processes[1].wait_for_event("connect-failed")
         cluster.start(2)
-        cluster.processes[1].heard("peer-connected", peer=2)
+        cluster.processes[1].wait_for_event("peer-connected", peer=2)
     finally:
-        cluster.abolish()
+        cluster.destroy()

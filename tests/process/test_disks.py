@@ -39,10 +39,10 @@ def test_a_wiped_disk_under_a_known_id_is_refused(tmp_path: Path) -> None:
     with process_cluster(tmp_path) as cluster, workload(cluster) as load:
         victim = stopped(cluster, 3)
         kept = victim.data_dir.rename(tmp_path / "kept")
-        said = refusal_of(victim)
-        assert "the disk was wiped or is not mounted" in said
-        assert "Bring back its newest data directory, add --rejoin-if-empty, or start a host with an id" in said
-        assert "shardraft backup and shardraft restore" in said
+        output = refusal_of(victim)
+        assert "the disk was wiped or is not mounted" in output
+        assert "Bring back its newest data directory, add --rejoin-if-empty, or start a host with an id" in output
+        assert "shardraft backup and shardraft restore" in output
         shutil.rmtree(victim.data_dir)
         kept.rename(victim.data_dir)
         cluster.start(3)  # With its original disk, the host is accepted again.
@@ -59,11 +59,11 @@ def test_an_old_copy_of_the_disk_is_refused(tmp_path: Path) -> None:
             stopped(cluster, 3)
             newest = victim.data_dir.rename(tmp_path / "newest")
             old.rename(victim.data_dir)
-            said = refusal_of(victim)
-            assert "the disk was wiped or is an old copy" in said
+            output = refusal_of(victim)
+            assert "the disk was wiped or is an old copy" in output
             # Each start increments the incarnation, but the old copy must never catch up with the latest disk.
             for _ in range(3):
-                assert said in refusal_of(victim)
+                assert output in refusal_of(victim)
             shutil.rmtree(victim.data_dir)
             newest.rename(victim.data_dir)
             cluster.start(3)
@@ -81,7 +81,7 @@ def test_a_disk_failure_stops_only_the_affected_host(tmp_path: Path) -> None:
         victim = cluster.processes[cluster.busiest_leader()]
         resource.prlimit(victim.pid, resource.RLIMIT_FSIZE, (0, 0))  # Makes every file write fail.
         assert victim.exit_code() == 1
-        victim.heard("failed", reason="this host stops, since after a failed sync a later one may lie")
+        victim.wait_for_event("failed", reason="this host stops, since after a failed sync a later one may lie")
         load.wait_for_more()
         victim.start()
         load.wait_for_more()
@@ -125,9 +125,9 @@ def single(tmp_path: Path) -> ProcessCluster:
 def test_the_disk_of_another_cluster_is_refused(single: ProcessCluster, tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     other = ProcessCluster(tmp_path / "other", hosts=1)
-    said = refusal_of(other.process(1, single.processes[1].data_dir))
-    assert f"{single.processes[1].data_dir} belongs to another cluster than these options describe" in said
-    assert "--peer ids, --shards, --partitioning or --cluster" in said
+    output = refusal_of(other.process(1, single.processes[1].data_dir))
+    assert f"{single.processes[1].data_dir} belongs to another cluster than these options describe" in output
+    assert "--peer ids, --shards, --partitioning or --cluster" in output
 
 
 def test_the_disk_of_another_host_is_refused(tmp_path: Path) -> None:
@@ -135,10 +135,10 @@ def test_the_disk_of_another_host_is_refused(tmp_path: Path) -> None:
     three = ProcessCluster(tmp_path / "other", hosts=3)
     first = three.processes[1]
     first.start()
-    first.heard("started")
+    first.wait_for_event("started")
     assert first.stop() == 0
-    said = refusal_of(three.process(2, first.data_dir))
-    assert f"{first.data_dir} belongs to host 1, not to host 2" in said
+    output = refusal_of(three.process(2, first.data_dir))
+    assert f"{first.data_dir} belongs to host 1, not to host 2" in output
 
 
 @pytest.mark.parametrize("name", ["log/segment-00000001", "state/data.mdb"])
@@ -147,9 +147,9 @@ def test_a_truncated_data_file_is_refused(single: ProcessCluster, name: str, byt
     process = single.processes[1]
     path = process.data_dir / name
     os.truncate(path, bytes_left)
-    said = refusal_of(process)
-    assert str(path.parent) in said
-    assert re.search("under a new (host )?id|put back the one that belongs here", said)
+    output = refusal_of(process)
+    assert str(path.parent) in output
+    assert re.search("under a new (host )?id|put back the one that belongs here", output)
 
 
 def test_a_lost_identity_file_is_refused(single: ProcessCluster) -> None:
@@ -175,12 +175,12 @@ def test_a_second_process_on_a_data_directory_is_refused(tmp_path: Path) -> None
         try:
             assert "belongs to host 1, not to host 101" in refusal_of(second)
         finally:
-            second.abolish()
+            second.destroy()
         again = ProcessCluster(tmp_path, hosts=1).process(1, first.data_dir)
         try:
             assert f"{first.data_dir} is in use by process {first.pid}" in refusal_of(again)
         finally:
-            again.abolish()
+            again.destroy()
 
 
 def test_a_port_in_use_is_reported_before_the_data_directory_is_created(tmp_path: Path) -> None:
@@ -190,7 +190,7 @@ def test_a_port_in_use_is_reported_before_the_data_directory_is_created(tmp_path
             assert refusal_of(again) == f"cannot listen on {again.endpoint}: Address already in use"
             assert not (tmp_path / "fresh").exists()
         finally:
-            again.abolish()
+            again.destroy()
 
 
 def test_listening_on_a_non_loopback_address_without_tls_requires_insecure(tmp_path: Path) -> None:
@@ -200,9 +200,9 @@ def test_listening_on_a_non_loopback_address_without_tls_requires_insecure(tmp_p
         try:
             process.start()
             assert process.exit_code() == 2
-            said = process.events[-1]["reason"]
-            assert said.startswith("refusing to listen on 0.0.0.0")
-            assert "--insecure" in said
+            output = process.events[-1]["reason"]
+            assert output.startswith("refusing to listen on 0.0.0.0")
+            assert "--insecure" in output
         finally:
-            process.abolish()
+            process.destroy()
         assert not (tmp_path / "data").exists()

@@ -32,7 +32,7 @@ def readiness(cluster, host):
 
 
 def wait_for_conflict(cluster, host):
-    cluster.processes[host].heard("founding-conflict", reason="different clusters")
+    cluster.processes[host].wait_for_event("founding-conflict", reason="different clusters")
     eventually(lambda: readiness(cluster, host).code == "founding-conflict")
 
 
@@ -66,8 +66,8 @@ def test_one_emptied_host_rejoins_and_two_do_not_erase_the_third(tmp_path, capsy
             empty(cluster, 3)
             cluster.processes[3].more_arguments = ("--rejoin-if-empty", "--no-bootstrap")
             cluster.start(3)
-            cluster.processes[3].heard("rejoining", lost_replicas=2)
-            cluster.processes[3].heard("rejoined")
+            cluster.processes[3].wait_for_event("rejoining", lost_replicas=2)
+            cluster.processes[3].wait_for_event("rejoined")
             cluster.wait_until_ready()
             assert [shard.membership.replica_on(3) for shard in cluster.shard_map().shards] == [4, 4]
 

@@ -59,6 +59,6 @@ def test_a_learner_switches_to_its_next_parent_when_its_parent_is_killed(tmp_pat
     with process_cluster(tmp_path, learners=TREE) as cluster, workload(cluster) as load:
         cluster.processes[1].kill()  # The tier 1 learner switches to host 2.
         load.wait_for_more()
-        cluster.processes[101].heard("learner", about=2, what="attached at tier 1")
+        cluster.processes[101].wait_for_event("learner", about=2, what="attached at tier 1")
         cluster.start(1)
         load.wait_for_more()

@@ -57,7 +57,7 @@ def tag() -> bytes:
     return b"{%s}" % os.urandom(4).hex().encode()
 
 
-async def until_in_line(router: Router, lock: bytes, count: int) -> None:
+async def wait_for_contenders(router: Router, lock: bytes, count: int) -> None:
     with anyio.fail_after(60):
         while len(await router.contenders(lock)) != count:
             pass
@@ -118,7 +118,7 @@ async def test_waiters_acquire_a_lock_in_arrival_order(router: Router, tag: byte
     async with anyio.create_task_group() as tasks, router.lock(tag, name=b"me", ttl_seconds=LONG):
         for number in range(4):
             tasks.start_soon(work, number)
-            await until_in_line(router, tag, number + 2)
+            await wait_for_contenders(router, tag, number + 2)
         assert [each.name for each in await router.contenders(tag)] == [b"me", b"0", b"1", b"2", b"3"]
     assert (await router.get(tag), served) == (b"0123", sorted(served))
 
@@ -129,10 +129,10 @@ async def test_a_contender_leaves_the_queue_on_timeout_error_or_cancellation(rou
             for wait_seconds in (0, 0.02):
                 with pytest.raises(LockHeld, match="held by me"):
                     await router.lock(tag, ttl_seconds=LONG, wait_seconds=wait_seconds).acquire_detached()
-            await until_in_line(router, tag, 1)
+            await wait_for_contenders(router, tag, 1)
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(router.lock(tag, ttl_seconds=LONG).acquire_detached)
-                await until_in_line(router, tag, 2)
+                await wait_for_contenders(router, tag, 2)
                 tasks.cancel_scope.cancel()
             raise KeyError
     with anyio.CancelScope() as scope:
@@ -140,7 +140,7 @@ async def test_a_contender_leaves_the_queue_on_timeout_error_or_cancellation(rou
             scope.cancel()
             await anyio.sleep_forever()
     assert scope.cancelled_caught
-    await until_in_line(router, tag, 0)
+    await wait_for_contenders(router, tag, 0)
 
 
 @pytest.mark.parametrize("swallows", [False, True])
@@ -198,10 +198,10 @@ def test_another_scheduler_takes_over_after_a_kill(endpoints: Any) -> None:
     os.close(writing)
     try:
         with open(reading) as lines:
-            said = [lines.readline().split()]
-            running[said[0][0]].kill()
-            while said[-1][0] == said[0][0]:
-                said.append(lines.readline().split())
+            output = [lines.readline().split()]
+            running[output[0][0]].kill()
+            while output[-1][0] == output[0][0]:
+                output.append(lines.readline().split())
     finally:
         for process in running.values():
             process.kill()
@@ -213,8 +213,8 @@ def test_another_scheduler_takes_over_after_a_kill(endpoints: Any) -> None:
 
     scheduled = anyio.run(jobs)
     assert list(scheduled) == list(range(1, len(scheduled) + 1))
-    assert [scheduled[int(words[3])] for words in said] == [words[0] for words in said]
-    assert int(said[-1][-1]) > int(said[0][-1])
+    assert [scheduled[int(words[3])] for words in output] == [words[0] for words in output]
+    assert int(output[-1][-1]) > int(output[0][-1])
 
 
 def test_asyncio_ends_although_a_task_still_has_a_router_and_a_lock(endpoints: Any, tag: bytes) -> None:

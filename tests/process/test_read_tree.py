@@ -13,19 +13,19 @@ from tests.dev_cluster import SHARDRAFT
 
 pytestmark = pytest.mark.slow
 
-PATIENT = {"limits": {"silence_ms_max": 30_000, "parent_hedge_ms": 30_000, "parent_lacks_ms_max": 30_000}}
+LONG_TIMEOUTS = {"limits": {"silence_ms_max": 30_000, "parent_hedge_ms": 30_000, "parent_lacks_ms_max": 30_000}}
 """Long timeouts, so that no learner leaves its parent just because the machine is busy."""
-LOOKS_MAX = 200
+POLLS_MAX = 200
 
 
 def test_only_the_children_of_a_killed_parent_change_parents() -> None:
-    with cluster(shards=2, learners=(2, 4, 6), config=PATIENT) as running:
+    with cluster(shards=2, learners=(2, 4, 6), config=LONG_TIMEOUTS) as running:
         target = ["--endpoint", running.endpoint]
         command = [*SHARDRAFT, "tree", "--watch", "--json", "--interval", "0.1", *target]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watching:
 
             def parents_once_all_prove(learners: int, gone: int = 0) -> dict[int, int]:
-                for _, line in zip(range(LOOKS_MAX), watching.stdout, strict=False):
+                for _, line in zip(range(POLLS_MAX), watching.stdout, strict=False):
                     edges = [edge for edge in json.loads(line)["tree"] if edge["age_seconds"] is not None]
                     parents = {edge["child"]: edge["parent"] for edge in edges if edge["state"] == "streaming"}
                     if len(parents) == learners and gone not in (*parents, *parents.values()):

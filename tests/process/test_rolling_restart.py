@@ -27,7 +27,7 @@ def cluster(tmp_path):
         cluster.wait_until_ready()
         yield cluster
     finally:
-        cluster.abolish()
+        cluster.destroy()
 
 
 def start_and_await_readyz(cluster, host):

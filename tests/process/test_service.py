@@ -17,7 +17,7 @@ def host(tmp_path):
         address = Endpoint(*probe.getsockname())
     process = ServerProcess("host", 1, address, tmp_path / "data", f"--peer=1={address}", "--shards=1")
     yield process
-    process.abolish()
+    process.destroy()
 
 
 def test_a_host_notifies_its_manager_and_reloads_certificates_on_sighup(host, tmp_path, monkeypatch):
@@ -31,14 +31,14 @@ def test_a_host_notifies_its_manager_and_reloads_certificates_on_sighup(host, tm
         monkeypatch.setenv("NOTIFY_SOCKET", "@" + manager.getsockname()[1:].decode())
         host.start()
         assert manager.recv(100) == b"READY=1"
-        host.heard("certificates-loaded")
+        host.wait_for_event("certificates-loaded")
         host.events.clear()
         host.send_signal(signal.SIGHUP)
-        host.heard("certificates-loaded")
+        host.wait_for_event("certificates-loaded")
 
         (pki / "host-1" / "tls.key").write_text("half a key")
         host.send_signal(signal.SIGHUP)
-        host.heard("certificate-warning", reason="cannot be used")
+        host.wait_for_event("certificate-warning", reason="cannot be used")
         with open_router(str(host.endpoint), certificates=pki / "ops") as router:
             assert router.put(b"key", b"value")
         assert host.stop() == 0
@@ -49,9 +49,9 @@ def test_a_missing_manager_a_misspelt_variable_and_sighup_without_tls_are_only_l
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "missing"))
     monkeypatch.setenv("SHARDRAFT_HOST_DOMIAN", "rack-1")
     host.start()
-    host.heard("unknown-variable-ignored", advice="SHARDRAFT_HOST_DOMAIN")
-    host.heard("notify-failed")
+    host.wait_for_event("unknown-variable-ignored", advice="SHARDRAFT_HOST_DOMAIN")
+    host.wait_for_event("notify-failed")
     host.send_signal(signal.SIGHUP)
-    host.heard("nothing-to-reload")
+    host.wait_for_event("nothing-to-reload")
     assert host.stop() == 0
     assert [event["event"] for event in host.events].count("started") == 1

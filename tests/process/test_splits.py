@@ -39,7 +39,7 @@ def test_a_new_hash_cluster_splits_and_restarts_with_its_original_command_line(t
         assert router.admin.split(2).new_shard == 3
         assert {router.admin.shard_of(b"key-%d" % number) for number in range(100)} == {1, 2, 3}
         assert router.admin.health().findings == ()
-        with urllib.request.urlopen(f"http://{cluster.places['http']}/v1/kv/%7Buser007%7D/name") as response:
+        with urllib.request.urlopen(f"http://{cluster.ready_info['http']}/v1/kv/%7Buser007%7D/name") as response:
             assert response.read() == b"7"
         assert "is off" in command(cluster.endpoints, "reshape --off").out
     with dev_cluster(tmp_path, *arguments) as cluster, open_router(cluster.endpoints) as router:
@@ -84,7 +84,7 @@ def test_an_emptied_host_rejoins_after_a_split_and_does_not_switch_reshaping_on(
         shutil.rmtree(emptied.data_dir)
         emptied.more_arguments = ("--rejoin-if-empty",)
         emptied.start()
-        emptied.heard("rejoined")
+        emptied.wait_for_event("rejoined")
         eventually(lambda: [shard.in_sync for shard in router.admin.view().shards] == [(1, 2, 3)] * 2)
         assert [reply.shard_map.is_reshaping for reply in router.admin.survey()] == [False] * 3
         assert dict(router.scan()) == DATA
@@ -97,20 +97,20 @@ def test_a_late_founder_does_not_switch_reshaping_on_in_an_upgraded_cluster(tmp_
     operator = Operator(cluster, capsys)
     try:
         for host in (1, 2):
-            cluster.processes[host].program = tmp_path / "released"
+            cluster.processes[host].source_tree = tmp_path / "released"
         cluster.start(1, 2)
-        operator.types("put colour blue")
-        assert "need feature level 2" in operator.types("reshape --on", code=1)
+        operator.run_command("put colour blue")
+        assert "need feature level 2" in operator.run_command("reshape --on", code=1)
         cluster_id = cluster.shard_map().cluster_id
         for host in (1, 2):
             cluster.processes[host].kill()
-            cluster.processes[host].program = None
+            cluster.processes[host].source_tree = None
         cluster.start()
         cluster.wait_until_ready()
-        operator.awaits_level()
-        assert "reshaping is off" in operator.types("split 1 --at colour", code=1)
-        operator.types("reshape --on")
-        assert "shard 1 is split" in operator.types("split 1 --at colour")
-        assert (operator.types("get colour"), cluster.shard_map().cluster_id) == ("blue\n", cluster_id)
+        operator.wait_for_level()
+        assert "reshaping is off" in operator.run_command("split 1 --at colour", code=1)
+        operator.run_command("reshape --on")
+        assert "shard 1 is split" in operator.run_command("split 1 --at colour")
+        assert (operator.run_command("get colour"), cluster.shard_map().cluster_id) == ("blue\n", cluster_id)
     finally:
-        cluster.abolish()
+        cluster.destroy()

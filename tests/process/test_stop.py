@@ -32,8 +32,8 @@ def test_a_host_stops_under_load_without_failing_any_write(tmp_path: Path) -> No
     with process_cluster(tmp_path) as cluster, workload(cluster) as load:
         leader = cluster.busiest_leader()
         assert cluster.processes[leader].stop() == 0
-        cluster.processes[leader].heard("stopping", signal="SIGTERM")
-        cluster.processes[leader].heard("stopped")
+        cluster.processes[leader].wait_for_event("stopping", signal="SIGTERM")
+        cluster.processes[leader].wait_for_event("stopped")
         load.wait_for_more()
         cluster.start(leader)
         load.wait_for_more()
@@ -64,13 +64,13 @@ def test_the_startup_check_of_a_large_state_is_logged_and_can_be_interrupted(tmp
         kept = book.rename(tmp_path / "book")
         os.mkfifo(book)  # Reading from the FIFO blocks the startup indefinitely.
         process.start()
-        process.heard("checking-state", mib=LONG_CHECK_BYTES_MIN >> 20)
+        process.wait_for_event("checking-state", mib=LONG_CHECK_BYTES_MIN >> 20)
         assert process.stop() == 0
         kept.rename(book)
         process.start()
         cluster.wait_until_ready()
         assert process.stop() == 0
-        process.heard("stopping")
+        process.wait_for_event("stopping")
 
 
 def test_a_second_signal_aborts_the_graceful_shutdown(tmp_path: Path) -> None:
@@ -80,10 +80,10 @@ def test_a_second_signal_aborts_the_graceful_shutdown(tmp_path: Path) -> None:
         with WireClient(process.endpoint) as client:
             client.hello()  # The client keeps its side open, so the shutdown waits for ``linger_ms``.
             process.send_signal(signal.SIGTERM)
-            process.heard("stopping")
+            process.wait_for_event("stopping")
             process.send_signal(signal.SIGTERM)
             assert process.exit_code(within_seconds=5) == 128 + signal.SIGTERM
-        process.heard("stop-cut-short", reason="SIGTERM came as well")
+        process.wait_for_event("stop-cut-short", reason="SIGTERM came as well")
 
 
 def test_an_aborted_shutdown_loses_no_write(tmp_path: Path) -> None:
@@ -99,11 +99,11 @@ def test_a_learner_that_is_still_connecting_to_its_parent_stops_at_once(tmp_path
     cluster = ProcessCluster(tmp_path, hosts=1, learners={101: (1,)})
     try:
         cluster.start(101)
-        cluster.processes[101].heard("connect-failed", remote=str(cluster.endpoints[1]))
+        cluster.processes[101].wait_for_event("connect-failed", remote=str(cluster.endpoints[1]))
         assert cluster.processes[101].stop() == 0
-        cluster.processes[101].heard("stopped")
+        cluster.processes[101].wait_for_event("stopped")
     finally:
-        cluster.abolish()
+        cluster.destroy()
 
 
 def test_a_stopping_host_transfers_its_leaderships(tmp_path: Path) -> None:
@@ -112,6 +112,6 @@ def test_a_stopping_host_transfers_its_leaderships(tmp_path: Path) -> None:
         terms = {shard.shard: shard.term for shard in cluster.view().shards if shard.leader == leader}
         assert cluster.processes[leader].stop() == 0
         for shard, term in terms.items():
-            cluster.processes[leader].heard("transfer-began", shard=shard, term=term)
+            cluster.processes[leader].wait_for_event("transfer-began", shard=shard, term=term)
         load.wait_for_more()
         cluster.start(leader)

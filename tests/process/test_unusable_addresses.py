@@ -20,7 +20,7 @@ UNUSABLE = (
 )
 
 
-def keep_unusable(cluster: ProcessCluster) -> None:
+def store_unusable(cluster: ProcessCluster) -> None:
     """Store a shard map with invalid addresses, as a version without address validation could have done."""
     listen = cluster.endpoints[1]
     options = ServerOptions(data_dir=cluster.processes[1].data_dir, host=1, listen=listen, peers=((1, listen),))
@@ -34,13 +34,13 @@ def test_stored_invalid_addresses_are_harmless_and_can_be_removed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster = ProcessCluster(tmp_path, hosts=1, shards=1)
-    place = str(cluster.endpoints[1])
+    address = str(cluster.endpoints[1])
 
     def run(*words: str) -> str:
-        assert main.run([*words, "--endpoint", place]) == 0
+        assert main.run([*words, "--endpoint", address]) == 0
         return capsys.readouterr().out
 
-    keep_unusable(cluster)
+    store_unusable(cluster)
     try:
         cluster.start()
         cluster.wait_until_ready()
@@ -49,6 +49,6 @@ def test_stored_invalid_addresses_are_harmless_and_can_be_removed(
         assert UNUSABLE[1].endpoint in run("status")
         for host in UNUSABLE:
             run("member", "remove", "--host", str(host.host))
-        assert cluster.shard_map().hosts == (HostAddress(1, place),)
+        assert cluster.shard_map().hosts == (HostAddress(1, address),)
     finally:
-        cluster.abolish()
+        cluster.destroy()

@@ -75,11 +75,11 @@ async def test_each_token_resumes_right_after_its_change_in_another_router(
 ) -> None:
     async with router.watch(prefix=b"t/") as changes:
         revisions = await router.put_many({b"t/%d" % number: b"" for number in range(12)})
-        told = [await anext(changes) for _ in revisions]
-    assert {change.key: change.revision for change in told} == revisions
+        received = [await anext(changes) for _ in revisions]
+    assert {change.key: change.revision for change in received} == revisions
     async with open_router(hosts.endpoints, timeout_seconds=60) as other:
-        for number, change in enumerate(told):
-            rest = {(each.key, b"") for each in told[number + 1 :]}
+        for number, change in enumerate(received):
+            rest = {(each.key, b"") for each in received[number + 1 :]}
             async with other.watch(prefix=b"t/", token=change.token) as resumed:
                 assert set(await take(resumed, len(rest))) == rest
 
@@ -144,10 +144,10 @@ async def test_the_command_prints_changes_and_the_token_that_resumes_it(hosts: B
         assert process.stdout is not None
         line = process.stdout.readline()
         process.send_signal(signal.SIGTERM)
-        said = process.communicate(timeout=60)[1].decode()
+        output = process.communicate(timeout=60)[1].decode()
     assert (line.decode(), process.returncode) == ("put\tc/a\tgrün\\n\n", 0)
     revision = await router.delete(b"c/a")
-    token = said.partition("--token ")[2].split()[0]
+    token = output.partition("--token ")[2].split()[0]
     record = json.loads((await anyio.run_process([*command, "--token", token, "--limit", "1", "--json"])).stdout)
     assert (record["key"], record["deleted"], record["revision"]) == ("c/a", True, revision)
 

@@ -54,7 +54,7 @@ class WireClient:
         except ConnectionResetError:
             return True
 
-    def ends(self) -> bool:
+    def wait_until_closed(self) -> bool:
         """Discard incoming data until the host closes the connection, then return True."""
         try:
             while self._socket.recv(1 << 16):
@@ -63,13 +63,13 @@ class WireClient:
             pass
         return True
 
-    def say_hello(self, hello: Hello) -> HelloReply:
+    def send_hello(self, hello: Hello) -> HelloReply:
         self.send(encode_hello(hello))
         return decode_hello_reply(self.frame())
 
     def hello(self) -> Self:
         """Complete the handshake as an ordinary client."""
-        assert self.say_hello(Hello(role=Role.CLIENT)).error is None
+        assert self.send_hello(Hello(role=Role.CLIENT)).error is None
         return self
 
     def ask(self, request: ClientRequest) -> ClientReply:

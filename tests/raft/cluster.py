@@ -116,11 +116,11 @@ class Node:
         for log_event in ready.log_events:
             if isinstance(log_event, BecameLeader):
                 self.cluster.law.check_leader(log_event, self.replica, self.membership)
-            self.cluster.say(self.replica, log_event)
+            self.cluster.record(self.replica, log_event)
         for state in ready.read_states:
-            self.cluster.say(self.replica, state)
+            self.cluster.record(self.replica, state)
         for lost in ready.reads_lost:
-            self.cluster.say(self.replica, lost)
+            self.cluster.record(self.replica, lost)
         self._send(ready.messages)
         self.check_commits()
         assert self.raft.log.last_index == before, "taking a ready appends nothing"
@@ -135,13 +135,13 @@ class Node:
         self.raft.persisted(ready.write)
         self.check_commits()
 
-    def install(self, copy: Copy) -> None:
+    def install(self, snapshot: Copy) -> None:
         """Install a snapshot: complete the writes in flight, reset the disk, and then call ``Raft.restore``."""
         while self.pending:
             self.persist()
-        self.disk.reset(copy.index, copy.index_term, copy.time_us, copy.membership)
-        self.raft.restore(copy.index, copy.index_term, copy.membership, copy.time_us)
-        self.checked_index = copy.index
+        self.disk.reset(snapshot.index, snapshot.index_term, snapshot.time_us, snapshot.membership)
+        self.raft.restore(snapshot.index, snapshot.index_term, snapshot.membership, snapshot.time_us)
+        self.checked_index = snapshot.index
 
     def check_commits(self) -> None:
         raft, law = self.raft, self.cluster.law
@@ -212,7 +212,7 @@ class Cluster:
 
     # Messages
 
-    def say(self, replica: ReplicaId, what: object) -> None:
+    def record(self, replica: ReplicaId, what: object) -> None:
         self.trace.append((replica, what))
 
     def send(self, message: Message) -> None:
@@ -221,29 +221,29 @@ class Cluster:
     def deliver(self, message: Message) -> None:
         """Deliver a message, which need not come from the queue. A cut link drops it."""
         if (message.from_replica, message.to_replica) in self.cuts:
-            self.say(NOBODY, Lost(message))
+            self.record(NOBODY, Lost(message))
             return
         if message.to_replica in self.destroyed:
             return
         node = self.node(message.to_replica)
         if isinstance(message, Copy):
-            self.say(NOBODY, message)
+            self.record(NOBODY, message)
             self._deliver_snapshot(node, message)
         elif isinstance(message, SnapshotDone):
             node.raft.snapshot_finished(message.from_replica, message.index)
         else:
-            self.say(NOBODY, message)
+            self.record(NOBODY, message)
             node.raft.step(message, node.now_us)
         node.check_commits()
 
-    def _deliver_snapshot(self, node: Node, copy: Copy) -> None:
-        if not node.raft.accept_snapshot(copy.from_replica, copy.term, node.now_us):
-            self.send(SnapshotDone(node.replica, copy.from_replica, None))
+    def _deliver_snapshot(self, node: Node, snapshot: Copy) -> None:
+        if not node.raft.accept_snapshot(snapshot.from_replica, snapshot.term, node.now_us):
+            self.send(SnapshotDone(node.replica, snapshot.from_replica, None))
             return
-        if node.raft.begin_restore(copy.index, copy.index_term):
-            node.install(copy)
+        if node.raft.begin_restore(snapshot.index, snapshot.index_term):
+            node.install(snapshot)
         # The follower has the entries up to this index, whether or not it needed the snapshot.
-        self.send(SnapshotDone(node.replica, copy.from_replica, copy.index))
+        self.send(SnapshotDone(node.replica, snapshot.from_replica, snapshot.index))
 
     def deliver_all(self) -> None:
         """Deliver the messages that are currently in flight, in order."""

@@ -222,8 +222,8 @@ class Law:
             assert durable.current_term >= message.term
             if message.success:
                 assert later or disk.last_index >= message.match_index, "an acknowledgement of what is not durable"
-                place = message.term, message.from_replica
-                self.acknowledged[place] = max(message.match_index, self.acknowledged.get(place, 0))
+                key = message.term, message.from_replica
+                self.acknowledged[key] = max(message.match_index, self.acknowledged.get(key, 0))
         elif isinstance(message, Heartbeat | CommitAdvance):
             acknowledged = self.acknowledged.get((message.term, message.to_replica), 0)
             assert message.commit_index <= acknowledged, f"the receiver acknowledged no more than {acknowledged}"

@@ -192,8 +192,8 @@ def follow(dice: random.Random, given: tuple[Entry, ...]) -> dict[str, Any]:
     """Return AppendEntries fields that renumber the ``given`` entries into a valid consecutive sequence."""
     first, term = dice.randrange(1, 6), dice.randrange(1, 4)
     row = [
-        encode_entry(SHARD, first + place, term, EntryKind(entry.kind), 1, entry.payload)
-        for place, entry in enumerate(given)
+        encode_entry(SHARD, first + offset, term, EntryKind(entry.kind), 1, entry.payload)
+        for offset, entry in enumerate(given)
     ]
     previous = dice.randrange(1, term + 1) if first > 1 else 0
     return {"entries": tuple(row), "prev_log_index": first - 1, "prev_log_term": previous}

@@ -298,9 +298,9 @@ def test_a_voter_does_not_campaign_during_its_no_vote_period() -> None:
         assert voter.leader == 1
     voter.tick(voter.deadline_us)
     assert voter.role is Role.PRE_CANDIDATE
-    (question, _) = voter.take_ready().messages
-    assert isinstance(question, RequestPreVote)
-    assert question.hint
+    (request, _) = voter.take_ready().messages
+    assert isinstance(request, RequestPreVote)
+    assert request.hint
 
 
 def test_a_sole_voter_also_waits_for_its_no_vote_period() -> None:

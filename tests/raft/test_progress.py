@@ -21,6 +21,11 @@ def replicating(match_index: Index = 10) -> Progress:
     return progress
 
 
+def in_flight(progress: Progress) -> tuple[int, int]:
+    """The number of unacknowledged messages, and their entry bytes."""
+    return len(progress._in_flight), progress._in_flight_bytes
+
+
 def test_a_probe_is_sent_once_until_it_is_answered() -> None:
     progress = probing()
     assert progress.wants_append(last_index=10)
@@ -92,7 +97,7 @@ def test_a_rejection_in_replicate_returns_to_probe() -> None:
         progress.sent(last_index, 100, 0, now_us=0)
     assert progress.next_index == 15
     assert progress.refused(12, agree_index=10)
-    assert (progress.state, progress.next_index, progress.in_flight) == (ProgressState.PROBE, 11, (0, 0))
+    assert (progress.state, progress.next_index, in_flight(progress)) == (ProgressState.PROBE, 11, (0, 0))
 
 
 def test_what_is_in_flight_is_counted_and_freed_by_acknowledgements() -> None:
@@ -100,15 +105,15 @@ def test_what_is_in_flight_is_counted_and_freed_by_acknowledgements() -> None:
     for last_index in (12, 14, 16):
         assert progress.wants_append(20)
         progress.sent(last_index, 100, 0, now_us=0)
-    assert progress.in_flight == (3, 300)
+    assert in_flight(progress) == (3, 300)
     assert progress.window_full
     assert not progress.wants_append(20)
     assert progress.acknowledged(15)
-    assert progress.in_flight == (1, 100)
+    assert in_flight(progress) == (1, 100)
     assert progress.wants_append(20)
     progress.sent(18, 900, 0, now_us=0)
     assert progress.window_full
-    assert progress.in_flight == (2, 1000)
+    assert in_flight(progress) == (2, 1000)
 
 
 def test_a_commit_index_is_sent_only_if_it_is_new_to_the_follower() -> None:
@@ -148,7 +153,7 @@ def test_an_up_to_date_follower_is_not_probed() -> None:
 def test_no_entries_are_sent_during_a_snapshot_transfer() -> None:
     progress = probing(5)
     progress.become_snapshot()
-    assert progress.copying
+    assert progress.in_snapshot
     assert not progress.wants_append(20)
     assert not progress.refused(4, 0)
 
@@ -176,7 +181,7 @@ def test_a_follower_leaves_snapshot_state_if_the_log_has_its_next_entry() -> Non
     progress.become_snapshot()
     progress.acknowledged(9)
     progress.resume_from_log(first_index=11)
-    assert progress.copying
+    assert progress.in_snapshot
     progress.resume_from_log(first_index=10)
     assert (progress.state, progress.next_index) == (ProgressState.REPLICATE, 10)
 
@@ -196,14 +201,14 @@ def test_a_closed_connection_does_not_end_a_snapshot() -> None:
     progress = probing(5)
     progress.become_snapshot()
     progress.disconnected(now_us=0)
-    assert progress.copying
+    assert progress.in_snapshot
 
 
 def test_entries_replace_heartbeats_only_in_replicate_with_recent_replies() -> None:
     progress = Progress(2, 1, RaftConfig(), now_us=0)
     progress.sent(1, 10, 0, now_us=100)
-    assert progress.fed_us(answered_us=-1) == 0, "a probe may be lost, and only a heartbeat's answer would tell"
+    assert progress.append_sent_us(answered_us=-1) == 0, "a probe may be lost, and only a heartbeat's answer would tell"
     progress.acknowledged(1)
     progress.active_us = 150
-    assert progress.fed_us(answered_us=149) == 100
-    assert progress.fed_us(answered_us=150) == 0, "it was not heard lately"
+    assert progress.append_sent_us(answered_us=149) == 100
+    assert progress.append_sent_us(answered_us=150) == 0, "it was not heard lately"

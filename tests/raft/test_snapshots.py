@@ -28,7 +28,7 @@ def cluster_with_a_follower_behind(*, terms: int = 4) -> Cluster:
     return cluster
 
 
-def wish(cluster: Cluster) -> Raft:
+def request_snapshot(cluster: Cluster) -> Raft:
     """Run until the leader requests a snapshot for replica 3, without sending that snapshot. Return the leader."""
     leader = cluster.raft(1)
     cluster.now_us = leader.deadline_us
@@ -51,7 +51,7 @@ def test_only_committed_entries_are_compacted() -> None:
 
 def test_a_snapshot_is_requested_once_for_a_follower_whose_next_entry_is_compacted() -> None:
     cluster = cluster_with_a_follower_behind()
-    leader = wish(cluster)
+    leader = request_snapshot(cluster)
     assert cluster.nodes[1].snapshots_wanted == [3]
     cluster.propose(1, "x")
     cluster.nodes[1].take()
@@ -71,7 +71,7 @@ def test_after_a_snapshot_replication_goes_on_from_its_index() -> None:
 
 def test_a_failed_snapshot_is_requested_again_after_a_heartbeat_reply() -> None:
     cluster = cluster_with_a_follower_behind()
-    leader = wish(cluster)
+    leader = request_snapshot(cluster)
     cluster.nodes[1].snapshots_wanted.clear()
     leader.snapshot_finished(3, None)
     cluster.stabilize()
@@ -203,7 +203,7 @@ def test_a_replica_does_not_campaign_while_it_installs_a_snapshot() -> None:
 
 def test_restoring_resets_the_log_and_acknowledges_the_snapshot() -> None:
     cluster = cluster_with_a_follower_behind()
-    wish(cluster)
+    request_snapshot(cluster)
     node = cluster.nodes[3]
     generation = node.raft.log.generation
     assert node.raft.accept_snapshot(1, 1, cluster.now_us)

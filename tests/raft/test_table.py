@@ -151,8 +151,8 @@ def test_a_message_of_a_later_term_makes_every_role_step_down(role: Role, kind: 
     raft = cluster.raft(1)
     before = state_of(cluster)
     raft.step(example(kind, 5), cluster.now_us)
-    hears_leader = role in (Role.FOLLOWER, Role.LEADER)
-    if kind is RequestPreVote or (kind is RequestVote and hears_leader):
+    has_live_leader = role in (Role.FOLLOWER, Role.LEADER)
+    if kind is RequestPreVote or (kind is RequestVote and has_live_leader):
         assert state_of(cluster) == before
     elif kind is TimeoutNow:
         assert (raft.role, raft.term) == (Role.CANDIDATE, 6)

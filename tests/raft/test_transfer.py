@@ -19,7 +19,7 @@ from tests.raft.law import SHARD
 MILLISECOND_US = 1000
 
 
-def orders(cluster: Cluster, replica: int) -> list[int]:
+def timeout_now_targets(cluster: Cluster, replica: int) -> list[int]:
     """Take the next ``Ready`` of ``replica``, and return the receivers of its TimeoutNow messages."""
     return [message.to_replica for message in cluster.nodes[replica].take().messages if isinstance(message, TimeoutNow)]
 
@@ -43,7 +43,7 @@ def test_a_target_that_lacks_entries_gets_them_first() -> None:
     leader = cluster.elect(1)
     entry = cluster.propose(1, "x")
     leader.transfer(3, cluster.now_us)
-    assert orders(cluster, 1) == []
+    assert timeout_now_targets(cluster, 1) == []
     cluster.stabilize()
     assert cluster.leaders() == [3]
     assert cluster.raft(3).log.term_at(entry.index) == 1
@@ -114,7 +114,7 @@ def test_a_transfer_is_abandoned_if_the_target_dies_after_timeout_now() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     leader.transfer(3, cluster.now_us)
-    assert orders(cluster, 1) == [3]
+    assert timeout_now_targets(cluster, 1) == [3]
     cluster.isolate(3)
     cluster.messages.clear()
     cluster.run(1.1)
@@ -127,11 +127,11 @@ def test_timeout_now_is_sent_once_and_repeated_with_each_heartbeat() -> None:
     cluster = Cluster()
     leader = cluster.elect(1)
     leader.transfer(3, cluster.now_us)
-    assert orders(cluster, 1) == [3]
+    assert timeout_now_targets(cluster, 1) == [3]
     cluster.messages.clear()
     leader.tick(leader.deadline_us)
-    assert orders(cluster, 1) == [3]
-    assert orders(cluster, 1) == []
+    assert timeout_now_targets(cluster, 1) == [3]
+    assert timeout_now_targets(cluster, 1) == []
 
 
 def test_repeating_a_transfer_is_allowed_but_another_target_conflicts() -> None:

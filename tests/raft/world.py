@@ -80,24 +80,24 @@ class World:
         else:
             self.cluster.deliver(message)
 
-    def receive_snapshot(self, copy: Copy) -> None:
+    def receive_snapshot(self, snapshot: Copy) -> None:
         """Begin installing a snapshot. Other messages keep arriving until ``finish_install`` completes it."""
-        node = self.cluster.node(copy.to_replica)
-        if copy.to_replica in self.installing or (copy.from_replica, copy.to_replica) in self.cluster.cuts:
+        node = self.cluster.node(snapshot.to_replica)
+        if snapshot.to_replica in self.installing or (snapshot.from_replica, snapshot.to_replica) in self.cluster.cuts:
             return
-        if not node.raft.accept_snapshot(copy.from_replica, copy.term, node.now_us):
+        if not node.raft.accept_snapshot(snapshot.from_replica, snapshot.term, node.now_us):
             return
-        if node.raft.begin_restore(copy.index, copy.index_term):
-            self.installing[copy.to_replica] = copy
+        if node.raft.begin_restore(snapshot.index, snapshot.index_term):
+            self.installing[snapshot.to_replica] = snapshot
         else:
-            self.cluster.send(SnapshotDone(copy.to_replica, copy.from_replica, copy.index))
+            self.cluster.send(SnapshotDone(snapshot.to_replica, snapshot.from_replica, snapshot.index))
 
     def finish_install(self) -> None:
         for replica in sorted(self.installing):
-            copy = self.installing.pop(replica)
+            snapshot = self.installing.pop(replica)
             node = self.cluster.nodes[replica]
             node.take()
-            node.install(copy)
+            node.install(snapshot)
 
     def snapshot_times_out(self) -> None:
         """Make every leader treat its snapshot transfers as failed, even those that will succeed."""
@@ -248,7 +248,7 @@ class World:
         self.snapshot_times_out()
         cluster.run(4)
         self.check_reads()
-        entry = self.propose_at_last()
+        entry = self.propose_with_retry()
         cluster.stabilize()
         cluster.run(0.5)
         self.check_reads()
@@ -261,7 +261,7 @@ class World:
             assert (node.raft.membership, node.membership) == (membership, membership)
             assert len(node.raft.log.entries(entry.index, entry.index + 1, 0)) == 1
 
-    def propose_at_last(self) -> Entry:
+    def propose_with_retry(self) -> Entry:
         """Propose an entry, retrying while a leadership transfer is in progress."""
         for _ in range(20):
             (leader,) = self.cluster.leaders()

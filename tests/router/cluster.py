@@ -106,14 +106,18 @@ class FakeCluster:
         slots: int = 16,
         limits: Limits | None = None,
         codec: BatchCodec | None = None,
-        places: dict[HostId, str] | None = None,
+        addresses: dict[HostId, str] | None = None,
         learner_addresses: dict[HostId, str] | None = None,
     ) -> None:
         self.codec = codec or PlainCodec()
         self.limits = limits or Limits()
-        places = places or {host: at(host) for host in range(1, hosts + 1)}
+        addresses = addresses or {host: at(host) for host in range(1, hosts + 1)}
         self.shard_map = ShardMap.bootstrap(
-            CLUSTER_ID, tuple(HostAddress(host, places[host]) for host in sorted(places)), shards, partitioning, slots
+            CLUSTER_ID,
+            tuple(HostAddress(host, addresses[host]) for host in sorted(addresses)),
+            shards,
+            partitioning,
+            slots,
         )
         self.leaders = {shard.shard: shard.membership.members[0].host for shard in self.shard_map.shards}
         self.machines = {shard.shard: self._machine(shard, {}) for shard in self.shard_map.shards}
@@ -123,7 +127,7 @@ class FakeCluster:
         )
         self.reporters: dict[str, tuple[LearnerAddress, ...]] = {}
         """The learners that each endpoint reports in its map reply. Other endpoints report all learners."""
-        self.told: list[tuple[HostId, HostId, str]] = []
+        self.address_updates: list[tuple[HostId, HostId, str]] = []
         """The address requests received, as (receiving host, host whose address is set, new endpoint)."""
         self.holds: list[tuple[HostId, int]] = []
         """The requests to hold the feature level, as (receiving host, level)."""
@@ -186,9 +190,9 @@ class FakeCluster:
 
     def host_of(self, endpoint: str) -> tuple[HostId, int]:
         """Return the id and tier of the host at ``endpoint``."""
-        for place in self.shard_map.hosts:
-            if place.endpoint == endpoint:
-                return place.host, 0
+        for address in self.shard_map.hosts:
+            if address.endpoint == endpoint:
+                return address.host, 0
         for learner in self.learners:
             if learner.endpoint == endpoint:
                 return learner.host, learner.tier
@@ -278,8 +282,8 @@ class FakeCluster:
             raise SessionExpired(shard=machine.shard)
         if isinstance(result, Refusal):
             raise Overloaded(f"the shard refuses: {result.name}", shard=machine.shard)
-        for place, value in enumerate(batch.values):
-            if result.outcomes[place] == Outcome.WRITTEN and result.revision_of(place) > before:
+        for index, value in enumerate(batch.values):
+            if result.outcomes[index] == Outcome.WRITTEN and result.revision_of(index) > before:
                 self.applied[value] += 1
         return result
 

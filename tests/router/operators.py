@@ -37,7 +37,7 @@ def answer_operator(
         cluster.holds.append((host, request.level))
         return HoldLevelReply(request.request_id)
     if isinstance(request, AddressRequest):
-        cluster.told.append((host, request.host, request.endpoint))
+        cluster.address_updates.append((host, request.host, request.endpoint))
         return AddressReply(request.request_id)
     if isinstance(request, CompactRequest):
         applied = cluster.machines[request.shard].last_applied

@@ -69,7 +69,7 @@ class FakeServer:
 
     @property
     def endpoints(self) -> list[str]:
-        return [place.endpoint for place in self.cluster.shard_map.hosts]
+        return [address.endpoint for address in self.cluster.shard_map.hosts]
 
     async def connections(self, count: int) -> None:
         """Wait until exactly ``count`` connections are open."""
@@ -106,7 +106,7 @@ class FakeServer:
                 request = decode_request(frame)
                 reply = self.cluster.answer(endpoint, request)
                 lost, silent = self.lose_reply(endpoint, request), self.silent(endpoint, request)
-                self._note(endpoint, request)
+                self._record(endpoint, request)
                 if lost:
                     return
                 await self.answering.wait()
@@ -114,7 +114,7 @@ class FakeServer:
                     await stream.send(self.instead(endpoint, request) or encode_reply(reply))
             frames = decoder.feed(await stream.receive(1 << 18))
 
-    def _note(self, endpoint: str, request: ClientRequest) -> None:
+    def _record(self, endpoint: str, request: ClientRequest) -> None:
         self.requests.append((endpoint, request))
         for kind, count, reached in self._waiting:
             if self._count(kind) >= count:
@@ -128,13 +128,15 @@ async def serving(
     """Run a ``FakeServer`` with the given hosts, shards and learners on loopback ports."""
     names = [("host", number) for number in range(1, hosts + 1)] + [("learner", host) for host in learners or {}]
     listeners = {name: await anyio.create_tcp_listener(local_host="127.0.0.1", local_port=0) for name in names}
-    places = {name: f"127.0.0.1:{listener.extra(SocketAttribute.local_port)}" for name, listener in listeners.items()}
+    addresses = {
+        name: f"127.0.0.1:{listener.extra(SocketAttribute.local_port)}" for name, listener in listeners.items()
+    }
     cluster = FakeCluster(
         shards=shards,
         learners=learners,
         codec=CapnpBatchCodec(),
-        places={number: place for (kind, number), place in places.items() if kind == "host"},
-        learner_addresses={number: place for (kind, number), place in places.items() if kind == "learner"},
+        addresses={number: address for (kind, number), address in addresses.items() if kind == "host"},
+        learner_addresses={number: address for (kind, number), address in addresses.items() if kind == "learner"},
     )
     server = FakeServer(cluster)
     async with AsyncExitStack() as stack:
@@ -144,7 +146,7 @@ async def serving(
         tasks = await stack.enter_async_context(anyio.create_task_group())
         for name, listener in listeners.items():
 
-            async def serve_one(stream: SocketStream, endpoint: str = places[name]) -> None:
+            async def serve_one(stream: SocketStream, endpoint: str = addresses[name]) -> None:
                 await server.handle(endpoint, stream)
 
             tasks.start_soon(listener.serve, serve_one)

@@ -139,16 +139,16 @@ async def test_set_address_updates_every_host_and_returns_the_unreachable_ones(
     server: FakeServer, router: Router
 ) -> None:
     assert await router.admin.set_address(4, "d:1") == ()
-    assert server.cluster.told == [(1, 4, "d:1"), (2, 4, "d:1"), (3, 4, "d:1")]
+    assert server.cluster.address_updates == [(1, 4, "d:1"), (2, 4, "d:1"), (3, 4, "d:1")]
     server.silent = lambda endpoint, request: endpoint == server.endpoints[1] and isinstance(request, AddressRequest)
-    (untold,) = await router.admin.set_address(4, "e:1", timeout_seconds=3)
-    assert untold.endpoint == server.endpoints[1]
-    assert server.cluster.told[-1] == (3, 4, "e:1")
+    (missed,) = await router.admin.set_address(4, "e:1", timeout_seconds=3)
+    assert missed.endpoint == server.endpoints[1]
+    assert server.cluster.address_updates[-1] == (3, 4, "e:1")
 
 
 async def test_the_removal_of_an_address_is_not_sent_to_the_removed_host(server: FakeServer, router: Router) -> None:
     await router.admin.set_address(3, "")
-    assert server.cluster.told == [(1, 3, ""), (2, 3, "")]
+    assert server.cluster.address_updates == [(1, 3, ""), (2, 3, "")]
 
 
 async def test_hold_level_is_sent_to_every_host(server: FakeServer, router: Router) -> None:
@@ -168,8 +168,8 @@ async def test_hold_level_returns_a_host_whose_version_predates_feature_levels(
         return encode_reply(ErrorReply(request.request_id, Unimplemented("unknown"))) if is_old else None
 
     server.instead = refuse
-    (untold,) = await router.admin.hold_level(0)
-    assert untold.endpoint == server.endpoints[1]
+    (missed,) = await router.admin.hold_level(0)
+    assert missed.endpoint == server.endpoints[1]
 
 
 async def test_set_address_retries_until_the_host_listens_at_the_new_address(

@@ -13,7 +13,7 @@ import pytest
 from anyio.abc import SocketAttribute, SocketStream
 
 from shardraft_router.runtime.async_driver import Outbox
-from shardraft_router.runtime.event_loops import RECEIVE_BYTES, Channel, waiting_here
+from shardraft_router.runtime.event_loops import RECEIVE_BYTES, Channel, new_loop_adapter
 from shardraft_router.runtime.waiting import Signal
 from tests.router.server import has_arrived
 
@@ -30,7 +30,7 @@ async def connected() -> AsyncIterator[tuple[Channel, SocketStream]]:
     async with await anyio.create_tcp_listener(local_host="127.0.0.1") as listener:
         port = listener.extra(SocketAttribute.local_port)
         async with await anyio.connect_tcp("127.0.0.1", port) as stream, await listener.listeners[0].accept() as other:
-            yield waiting_here().channel(stream), other
+            yield new_loop_adapter().channel(stream), other
 
 
 class Narrow:
@@ -53,7 +53,7 @@ class Narrow:
 
 async def test_later_frames_do_not_overtake_queued_frames() -> None:
     narrow = Narrow()
-    outbox = Outbox(narrow, Signal(waiting_here()))
+    outbox = Outbox(narrow, Signal(new_loop_adapter()))
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(outbox.keep_sending)
         for frame in (b"ab", b"cdefg", b"h", b"ij"):
@@ -67,14 +67,14 @@ async def test_later_frames_do_not_overtake_queued_frames() -> None:
 
 
 async def test_frames_arrive_in_order_whether_they_are_sent_immediately_or_queued() -> None:
-    frames = [bytes([place % 251]) * FRAME_BYTES for place in range(FRAMES)]
+    frames = [bytes([index % 251]) * FRAME_BYTES for index in range(FRAMES)]
     received = bytearray()
     async with connected() as (channel, other), anyio.create_task_group() as tasks:
-        outbox = Outbox(channel, Signal(waiting_here()))
+        outbox = Outbox(channel, Signal(new_loop_adapter()))
         tasks.start_soon(outbox.keep_sending)
-        for place, frame in enumerate(frames):
+        for index, frame in enumerate(frames):
             outbox.put(frame)
-            if place % 50 == 49:
+            if index % 50 == 49:
                 assert outbox.busy
                 await anyio.wait_all_tasks_blocked()
         while len(received) < FRAMES * FRAME_BYTES:
@@ -94,7 +94,7 @@ async def test_unsent_bytes_counts_data_that_the_peer_has_not_accepted() -> None
         other, _ = listener.accept()
     with other:
         async with stream, anyio.create_task_group() as tasks:
-            outbox = Outbox(waiting_here().channel(stream), Signal(waiting_here()))
+            outbox = Outbox(new_loop_adapter().channel(stream), Signal(new_loop_adapter()))
             tasks.start_soon(outbox.keep_sending)
             outbox.put(bytes(size))
             outbox.put(b"and more")

@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from shardraft.admin.view import view_of
-from shardraft.cli.explaining import what_is_missing, why_unavailable
+from shardraft.cli.explaining import diagnose_outage, why_unavailable
 from shardraft.requests import LearnerAddress, MapRequest, StatusRequest
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft_router import HostUnreachable
@@ -25,7 +25,7 @@ class Cluster(FakeCluster):
         return (self.listening[endpoint], 0) if endpoint in self.listening else super().host_of(endpoint)
 
     def advertise(self, addresses):
-        known = {place.host: place.endpoint for place in self.shard_map.hosts} | addresses
+        known = {address.host: address.endpoint for address in self.shard_map.hosts} | addresses
         self.shard_map = attrs.evolve(self.shard_map, hosts=tuple(HostAddress(*each) for each in sorted(known.items())))
 
     def replace_voters(self, *hosts):
@@ -41,9 +41,9 @@ def finished(world, call):
     return call
 
 
-def survey(world):
+def discover(world):
     for endpoint in world.core.voters:
-        finished(world, world.core.ask_host(endpoint, MapRequest, world.deadline()))
+        finished(world, world.core.call_host(endpoint, MapRequest, world.deadline()))
 
 
 @pytest.mark.parametrize("already_open", [False, True])
@@ -61,7 +61,7 @@ def test_discovery_finds_a_new_learner_and_its_successor_at_the_same_address():
     world = World(Cluster()).ready()
     for learner in (101, 102):
         world.cluster.learners = (LearnerAddress(learner, learner_at(101), 1, 1),)
-        survey(world)
+        discover(world)
         assert world.core.learners == world.cluster.learners
         world.kill(at(3))  # Host 3's last report still names the first learner.
 
@@ -98,7 +98,7 @@ def test_the_original_endpoint_leads_to_the_successors_of_all_known_hosts(given)
     world.cluster.listening[SERVICE] = 5
     world.unreachable.remove(SERVICE)
     assert finished(world, world.put(b"key")).error is None
-    assert [place.host for place in world.core.shard_map.hosts] == [4, 5, 6]
+    assert [address.host for address in world.core.shard_map.hosts] == [4, 5, 6]
 
 
 def test_a_dead_host_is_listed_until_the_cluster_has_removed_it():
@@ -106,10 +106,10 @@ def test_a_dead_host_is_listed_until_the_cluster_has_removed_it():
     world.kill(at(3))
     world.cluster.replace_voters(1, 2, 4)
     world.cluster.advertise({3: at(3)})
-    survey(world)
+    discover(world)
     assert at(3) in world.core.voters
     world.cluster.replace_voters(1, 2, 4)
-    survey(world)
+    discover(world)
     assert world.core.voters == (at(1), at(2), at(4))
 
 
@@ -123,10 +123,10 @@ def behind_one_address(*unreachable):
 def test_the_error_says_that_only_the_given_address_answers():
     world = behind_one_address(1, 2, 3)
     error = finished(world, world.put(b"key")).error
-    calls = [finished(world, world.core.ask_host(each, StatusRequest, world.deadline())) for each in world.core.voters]
+    calls = [finished(world, world.core.call_host(each, StatusRequest, world.deadline())) for each in world.core.voters]
     status = [call.reply or HostUnreachable(call.endpoint, call.error) for call in calls]
     view = attrs.evolve(view_of(status[:1]), address_problem=address_problem(each.error for each in status[1:]))
-    for text in (str(error), what_is_missing(status), why_unavailable(view)):
+    for text in (str(error), diagnose_outage(status), why_unavailable(view)):
         assert f"{SERVICE} answers, but the addresses that the cluster advertises are unreachable" in text
         assert f"{at(2)}: connection refused" in text
         assert "majority" not in text

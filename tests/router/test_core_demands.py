@@ -165,7 +165,7 @@ def test_a_token_of_another_cluster_is_rejected_for_reads_and_for_new_tokens() -
         seen.core.token(foreign, None)
 
 
-def leap(seen: World, entries: int, is_recovery: bool) -> Demand:
+def advance_shard(seen: World, entries: int, is_recovery: bool) -> Demand:
     """Advance the shard by ``entries`` and read from it. Returns a causal demand with a token from before that."""
     before = decode_token(seen.core.token(CAUSAL, None), is_causal=True)
     (machine,) = seen.cluster.machines.values()
@@ -181,15 +181,15 @@ def leap(seen: World, entries: int, is_recovery: bool) -> Demand:
 def test_a_token_from_before_a_recovery_is_rejected_once_the_router_has_read_after_it() -> None:
     seen = world()
     for entries in (1 << 50, 1 << 20):
-        before = leap(seen, entries, is_recovery=True)
+        before = advance_shard(seen, entries, is_recovery=True)
         assert [type(read(seen, before).error) for _ in range(2)] == [InvalidArgument] * 2
         assert read(seen, CAUSAL).values == [b"value"]
 
 
 def test_a_token_that_is_merely_old_costs_one_linearizable_read_in_a_recovered_shard() -> None:
     seen = world()
-    leap(seen, 1 << 50, is_recovery=True)
-    before = leap(seen, 1 << 30, is_recovery=False)
+    advance_shard(seen, 1 << 50, is_recovery=True)
+    before = advance_shard(seen, 1 << 30, is_recovery=False)
     assert [read(seen, before).values for _ in range(2)] == [[b"value"]] * 2
     asked = [each.consistency for _, each in seen.sent if isinstance(each, ReadRequest)]
     assert asked == [Consistency.BOUNDED, Consistency.AT_LEAST]

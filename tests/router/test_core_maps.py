@@ -38,12 +38,12 @@ def count_map_requests(seen: World) -> list[str]:
     """Return a list to which the endpoint of each later map request is appended."""
     asked: list[str] = []
 
-    def note(endpoint: str, request: ClientRequest) -> bool:
+    def record(endpoint: str, request: ClientRequest) -> bool:
         if isinstance(request, MapRequest):
             asked.append(endpoint)
         return False
 
-    seen.lose = note
+    seen.lose = record
     return asked
 
 
@@ -317,7 +317,7 @@ def test_a_request_to_a_specific_host_never_fails_over_to_another() -> None:
     seen.kill(at(3))
     endpoints = [at(1), at(2), at(3), learner_at(21), "nowhere:1"]
     seen.unreachable.add("nowhere:1")
-    calls = [seen.core.ask_host(endpoint, StatusRequest, seen.deadline()) for endpoint in endpoints]
+    calls = [seen.core.call_host(endpoint, StatusRequest, seen.deadline()) for endpoint in endpoints]
     seen.settle()
     seen.refuse_connections()
     assert all(call.done for call in calls)
@@ -328,7 +328,7 @@ def test_a_request_to_a_specific_host_never_fails_over_to_another() -> None:
 
 def test_the_connection_to_a_learner_is_released_after_a_status_request() -> None:
     seen = world(FakeCluster(shards=1, learners={21: 2}))
-    call = seen.core.ask_host(learner_at(21), StatusRequest, seen.deadline())
+    call = seen.core.call_host(learner_at(21), StatusRequest, seen.deadline())
     seen.settle()
     assert call.done
     assert learner_at(21) in seen.connected
@@ -340,7 +340,7 @@ def test_the_connection_to_a_learner_is_released_after_a_status_request() -> Non
 def test_an_unanswered_status_request_times_out() -> None:
     seen = world()
     seen.lose = lambda endpoint, request: isinstance(request, StatusRequest)
-    call = seen.core.ask_host(at(1), StatusRequest, seen.deadline(1))
+    call = seen.core.call_host(at(1), StatusRequest, seen.deadline(1))
     seen.pass_time(2)
     assert call.error is not None
     assert call.error.applied == "no"

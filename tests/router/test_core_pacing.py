@@ -100,7 +100,7 @@ def test_the_pacing_delay_grows_up_to_its_limit_when_it_expires_without_replies(
         pace.sent(4, now_us)
         waits.append(wait_ms(pace))
         now_us = pace.opens_us
-        pace.look(1, now_us)
+        pace.decide(1, now_us)
         assert pace.open
     assert waits == [10, 30, 40, 40]
 
@@ -118,9 +118,9 @@ def wave(pace: Pace, at_ms: int, answered_after_ms: int) -> None:
     pace.sent(4, at_ms * 1000)
     end_us = (at_ms + answered_after_ms) * 1000
     if end_us > pace.opens_us:
-        pace.look(1, pace.opens_us)
+        pace.decide(1, pace.opens_us)
     pace.ended(4)
-    pace.look(1, end_us)
+    pace.decide(1, end_us)
     assert pace.open
 
 
@@ -145,19 +145,19 @@ def test_pacing_does_not_wait_for_requests_on_a_lost_connection() -> None:
     assert len(seen.completed) == 5
 
 
-def judged(delay: Delay, at_ms: int, *answers_ms: int) -> bool:
+def blames_load(delay: Delay, at_ms: int, *answers_ms: int) -> bool:
     """Record half a second of replies, cycling through ``answers_ms``. Returns whether ``delay`` blames load."""
     for number in range(51):
         delay.answered(answers_ms[number % len(answers_ms)] * 1000, (at_ms + 10 * number) * 1000)
-    return delay.is_work
+    return delay.is_from_load
 
 
 def test_uniform_latency_is_not_attributed_to_load() -> None:
-    assert not judged(Delay(), 0, 7, 8, 9, 10)
+    assert not blames_load(Delay(), 0, 7, 8, 9, 10)
 
 
 def test_widely_varying_latency_is_attributed_to_load() -> None:
-    assert judged(Delay(), 0, 3, 4, 6, 8)
+    assert blames_load(Delay(), 0, 3, 4, 6, 8)
 
 
 def test_too_few_samples_or_too_short_a_period_do_not_change_the_attribution() -> None:
@@ -166,23 +166,23 @@ def test_too_few_samples_or_too_short_a_period_do_not_change_the_attribution() -
         few.answered(8000, 1_000_000 * number)
     for number in range(1000):
         within_a_moment.answered(8000, 400 * number)
-    assert few.is_work
-    assert within_a_moment.is_work
+    assert few.is_from_load
+    assert within_a_moment.is_from_load
 
 
 def test_the_attribution_to_load_has_hysteresis() -> None:
     delay = Delay()
-    assert judged(Delay(), 0, 7, 11, 14)
-    assert not judged(delay, 0, 7, 8)
-    assert not judged(delay, 1000, 7, 11, 14)
-    assert judged(delay, 2000, 7, 12, 20)
+    assert blames_load(Delay(), 0, 7, 11, 14)
+    assert not blames_load(delay, 0, 7, 8)
+    assert not blames_load(delay, 1000, 7, 11, 14)
+    assert blames_load(delay, 2000, 7, 12, 20)
 
 
 def test_an_old_minimum_latency_is_forgotten() -> None:
     delay = Delay()
-    assert not judged(delay, 0, 1)
-    assert judged(delay, 1000, 8)
-    spans = next(span for span in range(2, 100) if not judged(delay, 1000 * span, 8))
+    assert not blames_load(delay, 0, 1)
+    assert blames_load(delay, 1000, 8)
+    spans = next(span for span in range(2, 100) if not blames_load(delay, 1000 * span, 8))
     assert 10 < spans < 40
 
 

@@ -76,7 +76,7 @@ def test_other_puts_and_deletes_join_the_same_batch_in_order() -> None:
     seen.settle()
     assert len(seen.cluster.batches) == 1
     assert before.revision == 1
-    assert group.revisions() == {key: place + 2 for place, key in enumerate(KEYS)}
+    assert group.revisions() == {key: index + 2 for index, key in enumerate(KEYS)}
     assert after.revision == len(KEYS) + 2
     assert seen.cluster.stored(KEYS[1]) is None
 

@@ -191,9 +191,9 @@ def test_no_learner_is_connected_to_before_the_first_stale_read() -> None:
 def test_a_stale_read_waits_to_reconnect_to_a_learner_that_was_just_released() -> None:
     """The connection was closed because it was not needed after a status request, not because it failed."""
     seen = world({11: 1})
-    question = seen.core.ask_host(learner_at(11), StatusRequest, seen.deadline())
+    status_call = seen.core.call_host(learner_at(11), StatusRequest, seen.deadline())
     seen.settle()
-    assert question.done
+    assert status_call.done
     seen.cut(at(2))
     seen.settle()
     assert learner_at(11) not in seen.wanted

@@ -10,7 +10,7 @@ from tests.router.cluster import FakeCluster, World, at, writes
 LIMITS = RouterLimits()
 SILENCE = LIMITS.silence_ms_max / 1000
 UNANSWERED = LIMITS.unanswered_ms_max / 1000
-LOOK = 0.1
+POLL_SECONDS = 0.1
 
 
 def world() -> World:
@@ -21,19 +21,19 @@ def world() -> World:
     return seen
 
 
-def leave_slowly(seen: World, seconds: float) -> None:
+def transmit_slowly(seen: World, seconds: float) -> None:
     """Advance the clock, and report periodically, as a driver would, that the requests are still being transmitted."""
     begun_us = seen.now_us
-    for _ in range(round(seconds / LOOK)):
-        seen.pass_time(LOOK)
-        seen.core.held_up(at(1), begun_us, seen.now_us)
+    for _ in range(round(seconds / POLL_SECONDS)):
+        seen.pass_time(POLL_SECONDS)
+        seen.core.sending_delayed(at(1), begun_us, seen.now_us)
 
 
 def test_a_request_that_is_transmitted_slowly_does_not_time_out() -> None:
     seen = world()
     call = seen.put(b"large", bytes(1 << 20), seconds=60)
     seen.settle()
-    leave_slowly(seen, 20)
+    transmit_slowly(seen, 20)
     seen.pass_time(SILENCE - 0.1)
     assert at(1) in seen.connected
     seen.holding = False
@@ -46,7 +46,7 @@ def test_the_normal_silence_timeout_applies_once_a_request_is_transmitted() -> N
     seen = world()
     seen.put(b"large", bytes(1 << 20), seconds=60)
     seen.settle()
-    leave_slowly(seen, 5)
+    transmit_slowly(seen, 5)
     seen.pass_time(SILENCE + 0.01)
     assert len(seen.batches_sent()) == 2
 
@@ -59,7 +59,7 @@ def test_a_delayed_request_does_not_postpone_the_timeout_of_an_earlier_one() -> 
     seen.pass_time(0.1)
     seen.put(b"large", bytes(1 << 20), seconds=60)
     seen.settle()
-    leave_slowly(seen, SILENCE - 0.1)
+    transmit_slowly(seen, SILENCE - 0.1)
     assert len(seen.batches_sent()) == 2
     seen.pass_time(0.01)
     assert len(seen.batches_sent()) > 2
@@ -71,7 +71,7 @@ def test_a_reply_that_arrives_in_parts_does_not_time_out() -> None:
     seen.settle()
     for _ in range(20):
         seen.pass_time(SILENCE / 2)
-        seen.core.heard(at(1), seen.now_us)
+        seen.core.bytes_received(at(1), seen.now_us)
     assert at(1) in seen.connected
     seen.holding = False
     seen.settle()
@@ -88,7 +88,7 @@ def test_requests_queued_behind_slow_replies_are_not_retried() -> None:
     while seen.outbox:
         for _ in range(4):
             seen.pass_time(UNANSWERED / 4)
-            seen.core.heard(at(1), seen.now_us)
+            seen.core.bytes_received(at(1), seen.now_us)
         seen.deliver(*seen.outbox.pop(0))
     seen.settle()
     assert [call.error for call in seen.completed] == [None] * 6

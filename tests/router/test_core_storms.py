@@ -86,7 +86,7 @@ class Storm:
         draw = self.random.random()
         if draw < 0.1:
             keys = [b"key %d" % number for number in self.random.sample(range(40), 12)]
-            values = [b"%s.%d" % (value, place) for place in range(12)]
+            values = [b"%s.%d" % (value, index) for index in range(12)]
             call: Call = self.seen.core.put_many(keys, values, deadline_us)
         elif draw < 0.2:
             tagged = b"{%s}" % key
@@ -116,8 +116,8 @@ class Storm:
         """Yield (value, call, outcome) for every operation. The outcome is an error, a revision or None."""
         for value, call in self.calls:
             if isinstance(call, WriteGroup):
-                for place, outcome in enumerate(call.outcomes):
-                    yield b"%s.%d" % (value, place), call, outcome or call.error
+                for index, outcome in enumerate(call.outcomes):
+                    yield b"%s.%d" % (value, index), call, outcome or call.error
             elif isinstance(call, AtomicCall):
                 yield value, call, call.error or (call.revisions[0] if call.revisions else None)
             else:

@@ -83,7 +83,7 @@ class InterruptedOnce(trio.abc.SocketFactory):
 
 
 def test_ctrl_c_while_connecting_is_raised_in_the_main_task_and_the_router_continues() -> None:
-    heard = []
+    events = []
 
     async def program() -> None:
         async with serving(shards=1) as server, open_router(server.endpoints) as router:
@@ -93,13 +93,13 @@ def test_ctrl_c_while_connecting_is_raised_in_the_main_task_and_the_router_conti
                 try:
                     await trio.sleep_forever()
                 except KeyboardInterrupt:
-                    heard.append("the program goes on")
+                    events.append("the program goes on")
                 await router.put(b"key", b"value")
                 assert await router.get(b"key") == b"value"
             assert factory.attempts == 2
 
     trio.run(program)
-    assert heard == ["the program goes on"]
+    assert events == ["the program goes on"]
 
 
 @pytest.mark.anyio

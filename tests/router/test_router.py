@@ -370,9 +370,9 @@ async def test_status_asks_every_host_and_learner(router: Router, server: FakeSe
 
 
 async def test_learners_are_those_that_any_voter_knows(router: Router, server: FakeServer) -> None:
-    places = server.cluster.learners
-    server.cluster.reporters = dict(zip(server.endpoints, [places[:1], places[1:], ()], strict=True))
-    assert await router.learners() == places
+    learners = server.cluster.learners
+    server.cluster.reporters = dict(zip(server.endpoints, [learners[:1], learners[1:], ()], strict=True))
+    assert await router.learners() == learners
 
 
 async def test_a_ttl_that_the_host_does_not_report_is_unknown_rather_than_none(router: Router) -> None:

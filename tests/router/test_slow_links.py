@@ -35,7 +35,7 @@ class Host:
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * PIECE_BYTES)
         self.endpoint = f"127.0.0.1:{self.listener.getsockname()[1]}"
-        self.cluster = FakeCluster(hosts=1, shards=1, codec=CapnpBatchCodec(), places={1: self.endpoint})
+        self.cluster = FakeCluster(hosts=1, shards=1, codec=CapnpBatchCodec(), addresses={1: self.endpoint})
         self.connection: socket.socket | None = None
         self._decoder = FrameDecoder(16 << 20)
         self._said_hello = False

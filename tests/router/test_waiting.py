@@ -9,7 +9,7 @@ import anyio
 import pytest
 import trio
 
-from shardraft_router.runtime.event_loops import waiting_here
+from shardraft_router.runtime.event_loops import new_loop_adapter
 from shardraft_router.runtime.waiting import Signal, Waiting
 
 pytestmark = pytest.mark.anyio
@@ -23,7 +23,7 @@ class Watched:
     """Records which waits returned and which were abandoned."""
 
     def __init__(self) -> None:
-        self.waiting: Waiting = waiting_here()
+        self.waiting: Waiting = new_loop_adapter()
         self.abandoned: list[Awaited] = []
         self.returned: list[Awaited] = []
 
@@ -137,7 +137,7 @@ async def test_cancelling_a_wait_in_a_reused_slot_abandons_the_right_call() -> N
 
 async def test_successive_waits_do_not_interfere() -> None:
     watched, calls = Watched(), [Awaited() for _ in range(12)]
-    for place, call in enumerate(calls):
+    for index, call in enumerate(calls):
         other = Awaited()
         async with anyio.create_task_group() as tasks:
             with anyio.CancelScope() as scope:
@@ -146,7 +146,7 @@ async def test_successive_waits_do_not_interfere() -> None:
                     await anyio.wait_all_tasks_blocked()
                     tasks.start_soon(watched.wait, other)
                     await anyio.wait_all_tasks_blocked()
-                    if place % 3:
+                    if index % 3:
                         watched.waiting.wake(call)
                     else:
                         scope.cancel()
@@ -154,7 +154,7 @@ async def test_successive_waits_do_not_interfere() -> None:
             watched.waiting.wake(other)
         assert watched.returned.pop() is other
     assert watched.abandoned == calls[::3]
-    assert watched.returned == [call for place, call in enumerate(calls) if place % 3]
+    assert watched.returned == [call for index, call in enumerate(calls) if index % 3]
     async with anyio.create_task_group() as tasks:
         for call in calls:
             tasks.start_soon(watched.wait, call)
@@ -173,7 +173,7 @@ async def test_a_timeout_ends_a_wait() -> None:
 
 
 async def test_a_signal_set_before_anyone_waits_is_not_lost() -> None:
-    signal = Signal(waiting_here())
+    signal = Signal(new_loop_adapter())
     signal.set()
     signal.set()
     await signal.wait()
@@ -183,7 +183,7 @@ async def test_a_signal_set_before_anyone_waits_is_not_lost() -> None:
 
 
 async def test_a_signal_wakes_its_waiter_each_time() -> None:
-    signal, count = Signal(waiting_here()), 0
+    signal, count = Signal(new_loop_adapter()), 0
 
     async def listen() -> None:
         nonlocal count
@@ -202,7 +202,7 @@ async def test_a_signal_wakes_its_waiter_each_time() -> None:
 
 
 async def test_a_spawned_task_is_not_cancelled_with_the_callers_scope() -> None:
-    waiting, done = waiting_here(), anyio.Event()
+    waiting, done = new_loop_adapter(), anyio.Event()
 
     async def main() -> None:
         done.set()
@@ -214,7 +214,7 @@ async def test_a_spawned_task_is_not_cancelled_with_the_callers_scope() -> None:
 
 
 async def test_a_child_of_a_spawned_task_is_guarded_against_ctrl_c(anyio_backend_name: str) -> None:
-    waiting, guards = waiting_here(), []
+    waiting, guards = new_loop_adapter(), []
 
     async def child(name: str) -> None:
         guards.append((name, anyio_backend_name != "trio" or trio.lowlevel.currently_ki_protected()))
@@ -229,32 +229,32 @@ async def test_a_child_of_a_spawned_task_is_guarded_against_ctrl_c(anyio_backend
 
 
 def test_ctrl_c_in_a_spawned_task_is_raised_in_the_main_task() -> None:
-    heard = []
+    events = []
 
     async def main() -> None:
         raise BaseExceptionGroup("what a group of tasks makes of it", [KeyboardInterrupt()])
 
     async def program() -> None:
-        waiting_here().spawn(main)
+        new_loop_adapter().spawn(main)
         try:
             await trio.sleep_forever()
         except KeyboardInterrupt:
-            heard.append("the program goes on")
+            events.append("the program goes on")
         await trio.lowlevel.checkpoint()
 
     trio.run(program)
-    assert heard == ["the program goes on"]
+    assert events == ["the program goes on"]
 
 
 async def test_check_caller_raises_in_another_thread() -> None:
-    waiting = waiting_here()
+    waiting = new_loop_adapter()
     waiting.check_caller()
     with pytest.raises(RuntimeError, match="another thread"):
         await anyio.to_thread.run_sync(waiting.check_caller)
 
 
 async def test_check_caller_raises_in_another_threads_event_loop(anyio_backend: str) -> None:
-    waiting = waiting_here()
+    waiting = new_loop_adapter()
 
     async def elsewhere() -> None:
         waiting.check_caller()

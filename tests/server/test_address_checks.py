@@ -69,12 +69,12 @@ async def test_an_address_is_accepted_only_if_the_named_host_replies_there(check
         passed = await checks.outcome(4, fourth)
         assert isinstance(passed, RequestReceived)
         assert (passed.connection, passed.request) == (7, AddressRequest(1, 4, fourth))
-        for host, place, said in (
+        for host, address, said in (
             (3, fourth, f"host 4 answers at {fourth}, not host 3: correct the address"),
             (101, learner, f"learner 101 answers at {learner}, and a learner does not vote"),
             (4, foreign, f"no host of this cluster answers at {foreign}: of cluster"),
         ):
-            refused = await checks.outcome(host, place)
+            refused = await checks.outcome(host, address)
             assert isinstance(refused, Conflict)
             assert str(refused).startswith(said)
         nursery.cancel_scope.cancel()

@@ -24,8 +24,8 @@ pytestmark = pytest.mark.trio
 
 
 async def test_a_snapshot_without_disk_space_or_a_rejected_chunk_is_not_fatal(tmp_path: Path) -> None:
-    place = Endpoint.of("127.0.0.1:1")
-    options = ServerOptions(data_dir=tmp_path / "h1", host=1, listen=place, peers=((1, place),), shards=1)
+    address = Endpoint.of("127.0.0.1:1")
+    options = ServerOptions(data_dir=tmp_path / "h1", host=1, listen=address, peers=((1, address),), shards=1)
     store, recovered = open_voter_store(options)
     limits = options.config.limits
     host = Host(
@@ -46,7 +46,7 @@ async def test_a_snapshot_without_disk_space_or_a_rejected_chunk_is_not_fatal(tm
     def job() -> Callable[[], None]:
         return lambda: done.append(True)
 
-    driver._copy(StageChunk(1, 0, b"of another program"))
+    driver._run_snapshot_command(StageChunk(1, 0, b"of another program"))
     driver._state.submit(job)
     host.snapshots._outbound.want(SnapshotTarget(1, connection=9), now_us())
     await driver.run(

@@ -113,18 +113,18 @@ async def test_a_socket_is_read_only_while_the_inbox_has_capacity(inbox: Inbox) 
 async def test_stream_readers_wait_for_capacity(inbox: Inbox) -> None:
     for number in range(EVENTS_MAX):
         inbox.put(Tick(number))
-    had_room = trio.Event()
+    had_capacity = trio.Event()
     async with trio.open_nursery() as nursery:
 
         @nursery.start_soon
         async def reader() -> None:
             await inbox.capacity()
-            had_room.set()
+            had_capacity.set()
 
         await wait_all_tasks_blocked()
-        assert not had_room.is_set()
+        assert not had_capacity.is_set()
         await take(inbox, 1, NEVER_US)
-        await had_room.wait()
+        await had_capacity.wait()
 
 
 async def make_busy(inbox: Inbox) -> None:
@@ -210,7 +210,7 @@ async def test_a_coalesced_sleep_ends_with_the_first_wake_up_after_its_earliest_
     still: Inbox, clock: Clock
 ) -> None:
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(still.doze, 100, NEVER_US)
+        nursery.start_soon(still.sleep_coalesced, 100, NEVER_US)
         for clock.now_us in (99, 100):
             await wait_all_tasks_blocked()
             assert nursery.child_tasks
@@ -220,5 +220,5 @@ async def test_a_coalesced_sleep_ends_with_the_first_wake_up_after_its_earliest_
 async def test_a_coalesced_sleep_ends_at_its_latest_time_if_the_loop_stays_asleep(
     still: Inbox, autojump_clock: MockClock
 ) -> None:
-    await still.doze(1_000_001, 2_000_001)
+    await still.sleep_coalesced(1_000_001, 2_000_001)
     assert trio.current_time() == 2

@@ -32,14 +32,14 @@ from shardraft.server.connections import Connections
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import PeerIntake
 from shardraft.server.joining import AddressChecks
-from shardraft.server.links import ParentLink, PeerLink, Surroundings
+from shardraft.server.links import LinkContext, ParentLink, PeerLink
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
 from shardraft.types import Endpoint, HostId, Identity
 from shardraft.wire.hello import Hello, HelloRefused, HelloReply, Role, encode_hello_reply
 from shardraft.wire.peer import (
-    SIGN_OF_LIFE,
+    KEEPALIVE_FRAME,
     decode_link_frame,
     decode_peer_frame,
     encode_link_frame,
@@ -52,23 +52,23 @@ pytestmark = pytest.mark.trio
 
 PEER: HostId = 2
 MESSAGES = (TimeoutNow(7, 1, 1, 2),)
-LOOKS = HostConfig().transport.unanswered_ms_max // 1000
+POLLS = HostConfig().transport.unanswered_ms_max // 1000
 NO_CHECKS = cast(AddressChecks, None)
 
 
-class NobodyIsWrong:
+class AcceptingConnections:
     """A stub for ``Connections`` that accepts every peer and parent."""
 
-    def judge(self, reply: HelloReply, expected: HostId) -> None:
+    def check_peer(self, reply: HelloReply, expected: HostId) -> None:
         assert reply.host == expected
 
-    def judge_parent(self, reply: HelloReply) -> None:
+    def check_parent(self, reply: HelloReply) -> None:
         """Accept every parent."""
 
     def introduce(self, hello: Hello, peer: HostId) -> Hello:
         return hello
 
-    def tell_level(self, *_: object) -> None:
+    def send_level(self, *_: object) -> None:
         """Send nothing, because these tests do not use feature level notices."""
 
     def next_number(self) -> int:
@@ -94,18 +94,18 @@ class Linked:
             await trio.lowlevel.checkpoint()
         return theirs
 
-    def speak_and_look(self, times: int) -> None:
+    def send_and_poll(self, times: int) -> None:
         for _ in range(times):
             self.network.send(((PEER, MESSAGES),))
-            self.link.look()
+            self.link.poll()
 
 
-def surroundings_with(inbox: Inbox, network: Network) -> Surroundings:
-    return Surroundings(
-        connections=cast(Connections, NobodyIsWrong()),
+def link_context(inbox: Inbox, network: Network) -> LinkContext:
+    return LinkContext(
+        connections=cast(Connections, AcceptingConnections()),
         inbox=inbox,
         network=network,
-        greeting=lambda: Hello(role=Role.PEER, host=1),
+        make_hello=lambda: Hello(role=Role.PEER, host=1),
         config=HostConfig(),
         random=Random(7),
         telemetry=Telemetry(1),
@@ -116,8 +116,8 @@ def surroundings_with(inbox: Inbox, network: Network) -> Surroundings:
 async def linked() -> AsyncIterator[Linked]:
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     inbox, network, port = Inbox(100), Network(), listener.socket.getsockname()[1]
-    surroundings = surroundings_with(inbox, network)
-    link = PeerLink(PEER, Endpoint("127.0.0.1", port), surroundings, lambda _: None)
+    context = link_context(inbox, network)
+    link = PeerLink(PEER, Endpoint("127.0.0.1", port), context, lambda _: None)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(link.run)
         with trio.fail_after(20):
@@ -129,16 +129,16 @@ async def linked() -> AsyncIterator[Linked]:
 
 async def test_a_link_without_keepalives_reconnects(linked: Linked) -> None:
     swallowed = await linked.accepted()
-    linked.speak_and_look(LOOKS + 1)  # The first poll sees the hello reply as a response.
+    linked.send_and_poll(POLLS + 1)  # The first poll sees the hello reply as a response.
     renewed = await linked.accepted()
-    linked.speak_and_look(1)
+    linked.send_and_poll(1)
     assert decode_peer_frame(bytes(await renewed.receive_some())) == MESSAGES
     await swallowed.aclose()
     await renewed.aclose()
 
 
 async def test_a_lasting_refusal_is_remembered_until_a_connection_succeeds(linked: Linked) -> None:
-    refusals = linked.link._surroundings.refusals
+    refusals = linked.link._link_context.refusals
     async with await linked.listener.accept() as theirs:
         await theirs.receive_some()
         await theirs.send_all(encode_hello_reply(HelloReply(error=HelloRefused(ErrorCode.PERMISSION_DENIED, "no"))))
@@ -152,8 +152,8 @@ async def test_a_link_stays_open_while_the_peer_sends_keepalives(linked: Linked)
     theirs = await linked.accepted()
     connection = linked.network.peers[PEER]
     for _ in range(3):
-        linked.speak_and_look(LOOKS - 1)
-        await theirs.send_all(SIGN_OF_LIFE)
+        linked.send_and_poll(POLLS - 1)
+        await theirs.send_all(KEEPALIVE_FRAME)
     assert linked.network.peers[PEER] is connection
     await theirs.aclose()
 
@@ -162,7 +162,7 @@ async def test_a_peer_at_feature_level_0_need_not_send_keepalives(linked: Linked
     linked.feature_level = 0
     theirs = await linked.accepted()
     connection = linked.network.peers[PEER]
-    linked.speak_and_look(10 * LOOKS)
+    linked.send_and_poll(10 * POLLS)
     await trio.testing.wait_all_tasks_blocked()
     assert linked.network.peers[PEER] is connection
     await theirs.aclose()
@@ -170,7 +170,7 @@ async def test_a_peer_at_feature_level_0_need_not_send_keepalives(linked: Linked
 
 async def test_a_keepalive_does_not_wake_the_loop_but_a_close_does(linked: Linked) -> None:
     theirs = await linked.accepted()
-    await theirs.send_all(SIGN_OF_LIFE)
+    await theirs.send_all(KEEPALIVE_FRAME)
     with trio.move_on_after(0.05) as slept:
         await trio.lowlevel.wait_readable(linked.inbox.arrivals.poller.fileno())
     assert slept.cancelled_caught
@@ -185,7 +185,7 @@ async def test_a_link_is_closed_if_the_peer_sends_anything_but_keepalives(linked
     theirs = await linked.accepted()
     await theirs.send_all(encode_peer_frame(MESSAGES))
     while PEER in linked.network.peers:
-        linked.link.look()
+        linked.link.poll()
         await trio.lowlevel.checkpoint()
     await theirs.aclose()
 
@@ -196,42 +196,42 @@ ACKNOWLEDGEMENT = encode_link_frame((FeedAck(7, 9),))
 
 @pytest.mark.parametrize(
     ("heard", "hears"),
-    [([HEARTBEAT], False), ([HEARTBEAT, SIGN_OF_LIFE], True), (None, True)],
+    [([HEARTBEAT], False), ([HEARTBEAT, KEEPALIVE_FRAME], True), (None, True)],
     ids=["heartbeats alone", "answers", "part of a long frame"],
 )
 async def test_a_parent_link_is_closed_if_the_parent_sends_only_heartbeats(
     heard: list[bytes] | None, hears: bool
 ) -> None:
     inbox = Inbox(100)
-    link = ParentLink("parent:1", surroundings_with(inbox, Network()))
+    link = ParentLink("parent:1", link_context(inbox, Network()))
     ours, theirs = trio.testing.memory_stream_pair()
     connection = connection_over(ours)
     link.connected(connection, HelloReply(host=PEER))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(connection.run_writer)
         connection.send(ACKNOWLEDGEMENT)
-        for _ in range(LOOKS):
+        for _ in range(POLLS):
             await trio.testing.wait_all_tasks_blocked()
-            assert not connection.closing
+            assert not connection._flow.is_closing
             if heard is None:
-                link.heard()
+                link.received_partial()
             else:
                 link.received(heard)
-            link.look()
-        assert connection.closing is not hears
+            link.poll()
+        assert connection._flow.is_closing is not hears
         connection.close()
-    asked = b"" if hears else SIGN_OF_LIFE * (LOOKS - 1)
+    asked = b"" if hears else KEEPALIVE_FRAME * (POLLS - 1)
     assert bytes(await theirs.receive_some()) == ACKNOWLEDGEMENT + asked, "it has nothing else to say"
     inbox.close()
 
 
-class NobodyIsKnown:
+class StubHost:
     """A stub for ``Host``, with only the attributes that serving a peer's connection needs."""
 
     config = HostConfig()
     fencing = SimpleNamespace()
 
-    class places:
+    class addresses:
         @staticmethod
         def lacks(host: HostId) -> bool:
             return False
@@ -241,7 +241,7 @@ async def test_keepalives_need_level_1_and_a_new_peer_connection_closes_the_prev
     inbox = Inbox(100)
     identity = Identity(b"c" * 16, 1, 1, 1)
     connections = Connections(
-        cast(Host, NobodyIsKnown()), identity, cast(PeerBook, None), inbox, Network(), NO_CHECKS, member(1)
+        cast(Host, StubHost()), identity, cast(PeerBook, None), inbox, Network(), NO_CHECKS, member(1)
     )
     async with trio.open_nursery() as nursery:
 
@@ -254,7 +254,7 @@ async def test_keepalives_need_level_1_and_a_new_peer_connection_closes_the_prev
             return theirs
 
         old, new = await speak_as(0), await speak_as(1)
-        assert bytes(await new.receive_some()) == SIGN_OF_LIFE
+        assert bytes(await new.receive_some()) == KEEPALIVE_FRAME
         assert await read_to_end(old) == b""
         await old.aclose()
         await new.aclose()
@@ -265,10 +265,10 @@ async def test_keepalives_need_level_1_and_a_new_peer_connection_closes_the_prev
 
 async def test_a_learner_is_rejected_in_the_handshake_if_the_parent_has_no_capacity(tmp_path: Path) -> None:
     inbox, feed = Inbox(100), Feed(1, Limits(children_max=1), heartbeat_ms=50)
-    feed.greet(1, ChildHello(50, "fifty:1", ()))
+    feed.handle_hello(1, ChildHello(50, "fifty:1", ()))
 
     class Full:
-        class places:
+        class addresses:
             @staticmethod
             def knows(host: HostId) -> bool:
                 return False
@@ -296,7 +296,7 @@ async def test_a_burst_of_frames_triggers_only_one_keepalive() -> None:
     intake = PeerIntake(events.append, PEER, 60_000, lambda: answers.append(1))
     for _ in range(5):
         intake.take([encode_peer_frame(MESSAGES)])
-        intake.hear()
+        intake.take_partial()
     assert answers == [1]
     assert [event.messages for event in events if isinstance(event, PeerFrameReceived)] == [MESSAGES] * 5
     assert len(events) == 5, "a frame that arrives quickly is told of once it is whole"
@@ -305,14 +305,14 @@ async def test_a_burst_of_frames_triggers_only_one_keepalive() -> None:
 async def test_a_partial_frame_triggers_a_keepalive_and_a_peer_is_sending_event() -> None:
     answers: list[int] = []
     events: list[Event] = []
-    PeerIntake(events.append, PEER, 1, lambda: answers.append(1)).hear()
+    PeerIntake(events.append, PEER, 1, lambda: answers.append(1)).take_partial()
     assert answers == [1]
     assert [type(event) for event in events] == [PeerIsSending]
 
 
 async def test_an_empty_frame_becomes_a_peer_is_receiving_event() -> None:
     events: list[Event] = []
-    PeerIntake(events.append, PEER, 1, lambda: None).take([SIGN_OF_LIFE])
+    PeerIntake(events.append, PEER, 1, lambda: None).take([KEEPALIVE_FRAME])
     assert [type(event) for event in events] == [PeerIsReceiving]
 
 
@@ -328,13 +328,13 @@ async def test_an_empty_message_list_is_sent_as_a_keepalive() -> None:
     network.peers[PEER] = Sink()
     network.send(((PEER, ()),))
     network.send(((PEER, MESSAGES), (PEER, ())))
-    assert sent == [SIGN_OF_LIFE, encode_peer_frame(MESSAGES)]
+    assert sent == [KEEPALIVE_FRAME, encode_peer_frame(MESSAGES)]
 
 
 async def test_a_keepalive_is_a_frame_without_messages() -> None:
-    assert decode_peer_frame(SIGN_OF_LIFE) == decode_link_frame(SIGN_OF_LIFE) == ()
+    assert decode_peer_frame(KEEPALIVE_FRAME) == decode_link_frame(KEEPALIVE_FRAME) == ()
 
 
 async def test_a_keepalive_at_every_second_poll_prevents_the_timeout() -> None:
     silence = Silence(HostConfig().transport.unanswered_ms_max)
-    assert not any(silence.is_too_long(look, look // 2) for look in range(1, 20))
+    assert not any(silence.is_too_long(poll, poll // 2) for poll in range(1, 20))

@@ -16,42 +16,42 @@ MET = Start(5, 77)
 @pytest.fixture
 def book(tmp_path: Path) -> PeerBook:
     book = PeerBook(tmp_path)
-    book.meet(2, MET)
+    book.check_start(2, MET)
     return book
 
 
 @pytest.mark.parametrize("shown", [MET, Start(6, 1), Start(600, 77)])
 def test_the_same_or_a_later_incarnation_is_accepted(book: PeerBook, shown: Start) -> None:
-    book.meet(2, shown)
-    book.meet(2, shown)
+    book.check_start(2, shown)
+    book.check_start(2, shown)
 
 
 @pytest.mark.parametrize("shown", [Start(4, 77), Start(5, 78), Start(0, 0)])
 def test_an_earlier_incarnation_or_the_same_one_with_another_nonce_is_rejected(book: PeerBook, shown: Start) -> None:
     with pytest.raises(ProtocolError) as refused:
-        book.meet(2, shown)
+        book.check_start(2, shown)
     assert refused.value.code is ErrorCode.STALE_DISK
     assert "the disk was wiped or is an old copy" in str(refused.value)
-    book.meet(2, MET)
+    book.check_start(2, MET)
 
 
 def test_incarnations_survive_a_restart(book: PeerBook, tmp_path: Path) -> None:
-    book.meet(2, Start(6, 1))
-    book.meet(3, Start(1, 1))
+    book.check_start(2, Start(6, 1))
+    book.check_start(3, Start(1, 1))
     again = PeerBook(tmp_path)
     for host, stale in ((2, MET), (3, Start(1, 2))):
         with pytest.raises(ProtocolError):
-            again.meet(host, stale)
+            again.check_start(host, stale)
 
 
 def test_the_peer_list_is_persisted_with_the_incarnations(book: PeerBook, tmp_path: Path) -> None:
-    assert PeerBook(tmp_path).given is None
-    book.give({1: "a:1", 2: "b:1"})
-    PeerBook(tmp_path).meet(3, Start(1, 1))
+    assert PeerBook(tmp_path).peer_list is None
+    book.save_peer_list({1: "a:1", 2: "b:1"})
+    PeerBook(tmp_path).check_start(3, Start(1, 1))
     again = PeerBook(tmp_path)
-    assert again.given == {1: "a:1", 2: "b:1"}
+    assert again.peer_list == {1: "a:1", 2: "b:1"}
     with pytest.raises(ProtocolError):
-        again.meet(3, Start(1, 2))
+        again.check_start(3, Start(1, 2))
 
 
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"format": 1, "starts": {"x": [1, 1]}}', '{"format": 1}', "null"])
@@ -71,4 +71,4 @@ def test_a_file_in_a_newer_format_is_rejected(book: PeerBook, tmp_path: Path) ->
 def test_a_failed_write_raises_a_storage_error(book: PeerBook, tmp_path: Path) -> None:
     (tmp_path / "peers.json.tmp").mkdir()
     with pytest.raises(StorageError, match="cannot be written"):
-        book.meet(3, Start(1, 1))
+        book.check_start(3, Start(1, 1))

@@ -13,7 +13,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from shardraft.server.poller import (
-    AT_THE_END,
+    ON_CLOSE,
     SELECTED_MAX,
     Poller,
 )
@@ -91,7 +91,7 @@ async def test_a_socket_closed_by_its_peer_is_readable(poller: Poller, pairs: Pa
 async def test_an_on_close_reader_is_not_called_before_the_peer_closes(poller: Poller, pairs: Pairs) -> None:
     heard: list[bytes] = []
     ours, theirs = pairs[0]
-    poller.add(ours.fileno(), lambda: heard.append(ours.recv(1)), AT_THE_END)
+    poller.add(ours.fileno(), lambda: heard.append(ours.recv(1)), ON_CLOSE)
     theirs.send(b"x")
     poller.read(always)
     assert heard == []
@@ -105,13 +105,13 @@ async def test_an_on_close_reader_is_not_called_before_the_peer_closes(poller: P
 async def test_a_reader_that_another_removed_in_the_same_pass_is_not_called(poller: Poller, pairs: Pairs) -> None:
     called: list[int] = []
 
-    def read(place: int) -> None:
-        called.append(place)
+    def read(index: int) -> None:
+        called.append(index)
         for ours, _ in pairs:
             poller.remove(ours.fileno())
 
-    for place, (ours, theirs) in enumerate(pairs):
-        poller.add(ours.fileno(), lambda place=place: read(place))
+    for index, (ours, theirs) in enumerate(pairs):
+        poller.add(ours.fileno(), lambda index=index: read(index))
         theirs.send(b"x")
     poller.read(always)
     poller.read(always)
@@ -175,18 +175,18 @@ async def test_sockets_skipped_for_lack_of_capacity_are_read_first_in_the_next_p
 ) -> None:
     """The kernel reports unread sockets in the same order each time, so the first could otherwise starve the rest."""
     heard: list[int] = []
-    for place, (ours, theirs) in enumerate(pairs):
-        poller.add(ours.fileno(), lambda place=place, ours=ours: heard.append(place) if ours.recv(1) else None)
+    for index, (ours, theirs) in enumerate(pairs):
+        poller.add(ours.fileno(), lambda index=index, ours=ours: heard.append(index) if ours.recv(1) else None)
         theirs.send(bytes(30))
     for passes in range(1, 31):
         poller.read(lambda passes=passes: len(heard) < passes)
-    assert [heard.count(place) for place in range(3)] == [10, 10, 10]
+    assert [heard.count(index) for index in range(3)] == [10, 10, 10]
 
 
 async def test_a_skipped_socket_is_not_read_after_it_is_removed(poller: Poller, pairs: Pairs) -> None:
     heard: list[int] = []
-    for place, (ours, theirs) in enumerate(pairs):
-        poller.add(ours.fileno(), lambda place=place: heard.append(place))
+    for index, (ours, theirs) in enumerate(pairs):
+        poller.add(ours.fileno(), lambda index=index: heard.append(index))
         theirs.send(b"x")
     poller.read(lambda: not heard)
     for ours, _ in pairs:

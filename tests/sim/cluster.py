@@ -180,7 +180,7 @@ class Cluster:
 
     # Operator requests.
 
-    def ask_members(self, *, add: HostId = 0, remove: HostId = 0, shard: ShardId = 1) -> int:
+    def request_members(self, *, add: HostId = 0, remove: HostId = 0, shard: ShardId = 1) -> int:
         """Send a membership change request to the leader, and return the request id."""
         self.run_until(lambda: self._has_ready_leader(shard))
         request = self.world.operator.change_members(shard, add=add, remove=remove)
@@ -208,7 +208,7 @@ class Cluster:
 
     def change_members(self, *, add: HostId = 0, remove: HostId = 0, shard: ShardId = 1) -> None:
         """Request a membership change, and run until the change is complete."""
-        answer = self.answer(self.ask_members(add=add, remove=remove, shard=shard))
+        answer = self.answer(self.request_members(add=add, remove=remove, shard=shard))
         # A leader that removes itself steps down when the first step commits, and reports an unknown outcome.
         assert not isinstance(answer, ErrorReply) or answer.error.applied == "unknown", answer
         self.run_until(lambda: self._has_changed(shard, add, remove), seconds_max=30)

@@ -29,7 +29,7 @@ from shardraft.sim.options import SimulationOptions, feature_flags
 from shardraft.sim.run import Simulation, shrink, simulate
 from tests.sim.kept import DIRECTORY, save
 
-SAY_SECONDS = 10.0
+REPORT_SECONDS = 10.0
 POLL_SECONDS = 0.1
 MOVES = ("give number twice", "remove beside stopped", "replace all others", "return unheard")
 LINKS = ("forget connections", "narrow link")
@@ -60,9 +60,9 @@ def _draw(seed: int, random: Random) -> SimulationOptions:
         **{name: True if is_switch else 2 for name, is_switch in feature_flags().items() if random.random() < share},
     )
     available = [name_of(kind) for kind in Simulation(options).faults.available()]
-    stories = (*MOVES, *MEANWHILE, "transfer leadership") if options.spares else (*LINKS, *MEANWHILE)
+    scenario_kinds = (*MOVES, *MEANWHILE, "transfer leadership") if options.spares else (*LINKS, *MEANWHILE)
     any_kinds = tuple(random.sample(available, random.randint(1, 8)))
-    options = attrs.evolve(options, kinds=random.choice((None, None, None, stories, any_kinds, any_kinds, TREE)))
+    options = attrs.evolve(options, kinds=random.choice((None, None, None, scenario_kinds, any_kinds, any_kinds, TREE)))
     return Simulation(options).options
 
 
@@ -87,22 +87,22 @@ def run(options: SimulationOptions) -> tuple[SimulationOptions, Failed | None]:
 class Soak:
     """Counts the finished simulations, and saves the failures as regression files."""
 
-    def __init__(self, directory: Path, say: Callable[[str], None]) -> None:
+    def __init__(self, directory: Path, report: Callable[[str], None]) -> None:
         self.done = 0
         self.failed = 0
         self.simulated_seconds = 0.0
         self._directory = directory
-        self._say = say
+        self._report = report
         self._begun = time.monotonic()
 
-    def heard(self, options: SimulationOptions, failed: Failed | None) -> None:
+    def record(self, options: SimulationOptions, failed: Failed | None) -> None:
         """Record the result of one simulation."""
         self.done += 1
         self.simulated_seconds += options.seconds
         if failed is not None:
             self.failed += 1
             path = save(*failed, self._directory)
-            self._say(f"FAILED: {failed[1]}\n  {failed[0].replay}\n  kept as {path}")
+            self._report(f"FAILED: {failed[1]}\n  {failed[0].replay}\n  kept as {path}")
 
     def summary(self) -> str:
         """Seeds, failures and rate so far."""
@@ -128,8 +128,8 @@ def worlds(first: int, end: float) -> Iterator[SimulationOptions]:
 def soak(minutes: float, first: int, processes: int) -> Soak:
     """Run consecutive seeds starting at ``first``, for ``minutes``."""
     running = Soak(DIRECTORY, lambda line: print(line, flush=True))
-    said = time.monotonic()
-    source = worlds(first, said + 60 * minutes)
+    reported_at = time.monotonic()
+    source = worlds(first, reported_at + 60 * minutes)
     with multiprocessing.Pool(processes, ignore_interrupts) as pool:
         # Submit only one simulation per process at a time, because a pool would consume the entire generator at once.
         waiting = deque(pool.apply_async(run, (world,)) for world in islice(source, processes))
@@ -139,10 +139,10 @@ def soak(minutes: float, first: int, processes: int) -> Soak:
                 if not waiting[0].ready():
                     waiting.rotate()  # A long simulation must not leave the other processes idle.
                     continue
-                running.heard(*waiting.popleft().get())
+                running.record(*waiting.popleft().get())
                 waiting.extend(pool.apply_async(run, (world,)) for world in islice(source, 1))
-                if time.monotonic() - said > SAY_SECONDS:
-                    said = time.monotonic()
+                if time.monotonic() - reported_at > REPORT_SECONDS:
+                    reported_at = time.monotonic()
                     print(running.summary(), flush=True)
         except KeyboardInterrupt:
             pool.terminate()

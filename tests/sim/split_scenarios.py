@@ -10,7 +10,7 @@ from itertools import count
 import attrs
 
 from shardraft.admin.backup import back_up
-from shardraft.admin.operations import ask_leader
+from shardraft.admin.operations import request_leader
 from shardraft.admin.procedure import Send
 from shardraft.admin.recover import recover
 from shardraft.config import HostConfig, Limits, PlannerConfig
@@ -90,11 +90,11 @@ class Scene:
     def replica(self, host, shard):
         return self.cluster.host(host).replicas.get(shard)
 
-    def ask_for_high(self, host, shard, consistency):
+    def read_high(self, host, shard, consistency):
         """Read the key ``high`` at one replica, without a router's retries. Returns the request id."""
         keys = [self.world.shard_map.routing_key(self.high)]
         process = self.cluster.process(host)
-        return self.world.operator.tell(process, lambda number: ReadRequest(number, shard, 1, 5000, consistency, keys))
+        return self.world.operator.send(process, lambda number: ReadRequest(number, shard, 1, 5000, consistency, keys))
 
     def expect(self, condition, failure):
         if not condition:
@@ -158,11 +158,11 @@ def both_followers_are_replaced_before_they_split(scene):
     scene.split()
     cluster.run(seconds=0.2)
     for old, new in ((scene.b, 4), (scene.c, 5)):
-        answer = cluster.answer(cluster.ask_members(add=new, remove=old))
+        answer = cluster.answer(cluster.request_members(add=new, remove=old))
         cluster.run(seconds=0.1 if isinstance(answer, ErrorReply) else 3)
 
 
-def hear_only_the_child(scene):
+def receive_only_the_child(scene):
     """Make host c receive a snapshot of the child before its replica of the parent has applied the split."""
     scene.cluster.isolate(scene.c)
     scene.split()
@@ -170,19 +170,19 @@ def hear_only_the_child(scene):
     scene.world.silenced.add(PARENT)
     scene.reconnect()
     scene.cluster.run_until(lambda: scene.replica(scene.c, CHILD) is not None)
-    answer = scene.cluster.answer(scene.ask_for_high(scene.c, CHILD, Consistency.STALE))
+    answer = scene.cluster.answer(scene.read_high(scene.c, CHILD, Consistency.STALE))
     scene.expect(isinstance(answer, ErrorReply), "an empty child answered a read")
     scene.cluster.run_until(lambda: not scene.replica(scene.c, CHILD).awaits_split_state)
 
 
 @scenario()
 def the_child_arrives_before_the_entry(scene):
-    hear_only_the_child(scene)
+    receive_only_the_child(scene)
 
 
 @scenario()
 def the_child_has_left_before_the_entry_arrives(scene):
-    hear_only_the_child(scene)
+    receive_only_the_child(scene)
     scene.cluster.change_members(add=4, remove=scene.c, shard=CHILD)
     scene.cluster.run_until(lambda: scene.replica(scene.c, CHILD) is None)
 
@@ -209,7 +209,7 @@ def a_new_member_replays_the_log(scene):
 def a_read_waits_through_the_split(scene):
     disk = scene.cluster.process(scene.a).disk
     scene.split(lambda: disk.hang(log=False, state=True))
-    read = scene.ask_for_high(scene.a, PARENT, Consistency.LINEARIZABLE)
+    read = scene.read_high(scene.a, PARENT, Consistency.LINEARIZABLE)
     scene.cluster.run(seconds=0.1)
     disk.release()
     scene.expect(isinstance(scene.cluster.answer(read), ErrorReply), "the parent answered a read of the child's key")
@@ -267,7 +267,7 @@ class MemoryBackup:
         return iter(self._chunks[shard])
 
 
-class Rescue(Scene):
+class RecoveryScene(Scene):
     """A scene for backups and forced recoveries, in which host c is the only surviving voter host."""
 
     def __init__(self, seed=1, log_bytes_max=1 << 20):
@@ -318,8 +318,8 @@ class Rescue(Scene):
     def finish(self):
         """Do nothing: healing would restart the lost hosts, so these scenarios make their own checks."""
 
-    def tell_c_the_map(self):
-        self.world.operator.tell(
+    def push_map_to_c(self):
+        self.world.operator.send(
             self.cluster.process(self.c), lambda number: PushMapRequest(number, self.world.shard_map)
         )
         self.cluster.run(seconds=0.1)
@@ -374,7 +374,7 @@ def lose_with_an_unconfirmed_end(scene, *, has_the_split):
     assert scene.replica(scene.c, PARENT).machine.get(scene.world.shard_map.routing_key(scene.high)).value == b"high"
 
 
-@scenario(scene_class=Rescue)
+@scenario(scene_class=RecoveryScene)
 def a_backup_holds_splits_off_until_it_ends(scene):
     def try_to_split():
         scene.world.splitter.split(PARENT, BOUNDARY)
@@ -385,7 +385,7 @@ def a_backup_holds_splits_off_until_it_ends(scene):
     assert scene.cluster.split(PARENT, BOUNDARY) == CHILD
 
 
-@scenario(scene_class=Rescue)
+@scenario(scene_class=RecoveryScene)
 def a_backup_starts_again_after_a_split_that_it_could_not_hold_off(scene):
     def split_once():
         if not scene.world.shard_map.splits:
@@ -398,14 +398,14 @@ def a_backup_starts_again_after_a_split_that_it_could_not_hold_off(scene):
     assert (backup.attempts, len(backup.holdings), len(backup.items)) == (2, 2, 2)
 
 
-@scenario(scene_class=Rescue)
+@scenario(scene_class=RecoveryScene)
 def the_new_epoch_is_above_those_that_cancelled_splits_have_used(scene):
     admin, _ = scene.admin()
     scene.cluster.host(scene.a).split_leader.are_splits_held = lambda now_us: bool(
         scene.world.invariants.splits.recorded
     )
     late = Split(5 * SMALL_GAP, PARENT, CHILD, BOUNDARY)
-    admin.run(ask_leader(PARENT, RecordSplitRequest(0, PARENT, 1_000, 0, encode_splits((late,)))))
+    admin.run(request_leader(PARENT, RecordSplitRequest(0, PARENT, 1_000, 0, encode_splits((late,)))))
     scene.cluster.run_until(lambda: scene.replica(scene.c, PARENT).machine.epoch == late.epoch)
     scene.cluster.host(scene.a).split_leader.are_splits_held = lambda now_us: False
     lose_with_an_unconfirmed_end(scene, has_the_split=True)

@@ -18,7 +18,7 @@ def test_without_faults_calls_are_admitted_in_order_and_no_host_is_disconnected(
 
 def test_only_some_seeds_have_slow_links_and_low_limits() -> None:
     worlds = [Simulation(SimulationOptions(seed=seed, crowded=True)).world for seed in range(20)]
-    assert {bool(world.network.lines) for world in worlds} == {False, True}
+    assert {bool(world.network.bandwidths) for world in worlds} == {False, True}
     assert len({world.config.limits.value_bytes_max for world in worlds}) == 2
     assert len({world.config.limits.batch_operations_max for world in worlds}) == 3
 

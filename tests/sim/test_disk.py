@@ -121,7 +121,7 @@ def test_a_disk_that_hangs_finishes_nothing_until_it_is_released() -> None:
     bench.agenda.run_until(60_000_000)
     assert (bench.committed, bench.last_index) == ([], 0)
     assert bench.events == [(StateFlushed, 0)], "the state's disk does not hang"
-    assert bench.disk.log_at_work_since_us == 0
+    assert bench.disk.log_commit_started_us == 0
     bench.disk.release()
     bench.agenda.run_until(60_010_000)
     assert (bench.committed, bench.last_index) == ([(1,), (2,)], 2)

@@ -32,7 +32,7 @@ def fill(cluster: Cluster, count: int) -> None:
 
 
 def crashes(cluster: Cluster, point: Point) -> int:
-    return cluster.world.happened.get(point.crash, 0)
+    return cluster.world.effect_counts.get(point.crash, 0)
 
 
 # Crashes.
@@ -43,8 +43,8 @@ def crashes(cluster: Cluster, point: Point) -> int:
 def test_a_process_recovers_from_a_crash_at_any_crash_point(point: Point, times: int) -> None:
     cluster = Cluster(config=SMALL_LOG)
     leader = cluster.elect()
-    # ``PROMISED`` needs a message that waits for a log write, such as the acknowledgement of a follower.
-    host = cluster.followers()[0] if point is Point.PROMISED else leader
+    # ``RELEASED`` needs a message that waits for a log write, such as the acknowledgement of a follower.
+    host = cluster.followers()[0] if point is Point.RELEASED else leader
     cluster.process(host).crash_point = CrashPoint(point, times, 700_000)
     fill(cluster, 30)
     cluster.run(seconds=1)
@@ -181,7 +181,7 @@ def test_a_host_with_a_corrupt_entry_stays_down_until_its_disk_is_repaired() -> 
     cluster.crash(follower)
     cluster.restart(follower)
     assert not cluster.process(follower).is_up
-    assert cluster.world.happened == {STOPPED: 1}
+    assert cluster.world.effect_counts == {STOPPED: 1}
     fill(cluster, 5)
     cluster.heal()
     cluster.settle()
@@ -195,7 +195,7 @@ def test_a_host_stops_when_it_reads_a_corrupt_value() -> None:
     cluster.run_until(lambda: bool(store.states[1].items))
     (store.flipped,) = store.states[1].items.values()
     assert cluster.read(b"k") == b"v", "from another leader, and never the damaged value"
-    assert cluster.world.happened == {STOPPED: 1}
+    assert cluster.world.effect_counts == {STOPPED: 1}
     assert not cluster.process(leader).is_up
 
 
@@ -250,7 +250,7 @@ def test_a_host_on_an_outdated_or_empty_disk_is_refused_permanently(make: Make) 
     store = make(cluster, follower)
     cluster.world.impersonate(follower, store)
     cluster.run(seconds=1)
-    assert cluster.world.happened == {REFUSED: 1}
+    assert cluster.world.effect_counts == {REFUSED: 1}
     assert not cluster.process(follower).is_up
     assert "the disk was wiped or is an old copy" in store.superseded
     with pytest.raises(StorageError, match="refused by another host"):
@@ -280,7 +280,7 @@ def test_a_host_that_is_refused_on_its_newest_disk_is_detected() -> None:
     follower = next(host for host in cluster.followers() if host != cluster.elect())
     cluster.crash(follower)
     others = [process for process in cluster.world.voters() if process.node != follower]
-    others[0].disk.store.met.meet(follower, Start(99, 1))
+    others[0].disk.store.known_starts.check_start(follower, Start(99, 1))
     cluster.restart(follower)
     with pytest.raises(SimulationFailure, match="runs from its newest disk and is refused"):
         cluster.run(seconds=1)
@@ -295,4 +295,4 @@ def test_hosts_remember_the_incarnations_of_peers_across_restarts() -> None:
     cluster.restart(2, 3)
     cluster.world.impersonate(1, store)
     cluster.run(seconds=1)
-    assert cluster.world.happened[REFUSED] == 1
+    assert cluster.world.effect_counts[REFUSED] == 1

@@ -23,13 +23,13 @@ SMALL = HostConfig(raft=RaftConfig(preferred_after_ms=300), limits=LIMITS)
 SHARDS = (1, 2, 3)
 
 
-def leave(cluster: Cluster, host: HostId, room_bytes: int) -> None:
+def limit_free_space(cluster: Cluster, host: HostId, free_bytes: int) -> None:
     """Set the size of a host's disk so that its logs and states can grow by only ``free_bytes`` more."""
     process = cluster.process(host)
     store = process.disk.store
     store.size_bytes = 0
-    room = store.disk_usage()
-    store.size_bytes = room.log_bytes + room.state_bytes + room_bytes
+    usage = store.disk_usage()
+    store.size_bytes = usage.log_bytes + usage.state_bytes + free_bytes
     process.take(DiskSpace, store.disk_usage())
 
 
@@ -40,17 +40,17 @@ def leaders(cluster: Cluster) -> set[HostId | None]:
 def test_a_host_with_low_disk_space_leads_no_shard_until_space_is_freed() -> None:
     cluster = Cluster(shards=3, config=SMALL)
     cluster.run_until(lambda: leaders(cluster) == {1, 2, 3})
-    leave(cluster, 3, 15_000)
+    limit_free_space(cluster, 3, 15_000)
     cluster.run_until(lambda: leaders(cluster) == {1, 2}, seconds_max=0.5)
     for number in range(40):
         began_ms = cluster.now_ms
         cluster.write(b"key-%d" % number, b"value")
         assert cluster.now_ms - began_ms < 100
         assert leaders(cluster) == {1, 2}
-    leave(cluster, 3, 22_000)  # Above the low-space threshold, but not by ``disk_regained_bytes``.
+    limit_free_space(cluster, 3, 22_000)  # Above the low-space threshold, but not by ``disk_regained_bytes``.
     cluster.run(seconds=2)
     assert leaders(cluster) == {1, 2}
-    cluster.world.make_room(cluster.process(3))
+    cluster.world.free_disk_space(cluster.process(3))
     cluster.run_until(lambda: leaders(cluster) == {1, 2, 3})
 
 
@@ -58,7 +58,7 @@ def test_idle_groups_become_quiescent_while_their_preferred_leader_lacks_disk_sp
     cluster = Cluster(shards=3, config=SMALL)
     cluster.run_until(lambda: leaders(cluster) == {1, 2, 3})
     for host in (1, 2, 3):
-        leave(cluster, host, 15_000)
+        limit_free_space(cluster, host, 15_000)
         cluster.run(seconds=2)
         is_quiescent = [
             voter.raft.leading.quiescence.is_quiescent
@@ -73,7 +73,7 @@ def test_the_log_alone_never_fills_a_disk() -> None:
     cluster = Cluster(config=SMALL)
     cluster.elect()
     for host in (1, 2, 3):
-        leave(cluster, host, 60_000)
+        limit_free_space(cluster, host, 60_000)
     for number in range(500):
         cluster.write(b"key-%d" % (number % 5), b"." * 500)
 
@@ -86,7 +86,7 @@ def test_deletes_free_disk_space_when_all_hosts_are_low_on_it() -> None:
         cluster.write(key, b"." * 1_000)
     cluster.run(seconds=1)
     for host in (1, 2, 3):
-        leave(cluster, host, 12_000)
+        limit_free_space(cluster, host, 12_000)
     cluster.run(seconds=0.5)
     refused = cluster.put(b"more", b"." * 1_000, timeout_seconds=3)
     cluster.wait(refused)

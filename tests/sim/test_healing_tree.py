@@ -20,7 +20,7 @@ BRANCHES = {101: (1, 2), 102: (2, 1), 103: (101, 102), 104: (102, 101), 105: (10
 SHORT_LOGS = {"log_bytes_max": 4_000, "flush_age_ms_max": 50}
 
 
-class Story(Cluster):
+class Scenario(Cluster):
     """A cluster with some data, led by host 3. Its learners have the ``given`` parents, and are down until
     ``begin``.
     """
@@ -36,7 +36,7 @@ class Story(Cluster):
         self.answer(self.transfer(3))
         self.run(seconds=0.5)
 
-    def begin(self) -> Story:
+    def begin(self) -> Scenario:
         self.restart(*[node for node in self.learners() if not self.process(node).is_up])
         self.settle()
         self.run_until(lambda: all(map(is_following, self.world.learners())))
@@ -54,7 +54,7 @@ class Story(Cluster):
     def has_all(self, learner: HostId) -> bool:
         return self.world.is_caught_up(self.process(learner))
 
-    def copies_of(self, host: HostId) -> list[int]:
+    def snapshots_sent_by(self, host: HostId) -> list[int]:
         """Return a list that collects the connections on which ``host`` completes a snapshot transfer from now on."""
         sent: list[int] = []
         feed = self.host(host).tree.feed
@@ -65,185 +65,185 @@ class Story(Cluster):
 
 @pytest.mark.parametrize(("fault", "seconds"), [("dead", 0.2), ("silent", 1.2), ("cut off", 1.5)])
 def test_a_learner_leaves_a_failed_parent_and_keeps_its_own_children(fault: str, seconds: float) -> None:
-    story = Story(BRANCHES).begin()
-    links = list(story.world.parents[105].edges)
+    scenario = Scenario(BRANCHES).begin()
+    links = list(scenario.world.parents[105].edges)
     if fault == "dead":
-        story.crash(101)
+        scenario.crash(101)
     elif fault == "silent":
-        story.process(101).pause(60_000_000)
+        scenario.process(101).pause(60_000_000)
     else:
-        story.world.cut(both_ways([101], [1, 2, 3]))
-    story.write(b"k", b"new")
-    story.read_for(seconds)
-    assert story.parents()[103] == 102
-    assert story.has_all(105)
-    story.run(seconds=4)
-    assert list(story.world.parents[105].edges) == links
+        scenario.world.cut(both_ways([101], [1, 2, 3]))
+    scenario.write(b"k", b"new")
+    scenario.read_for(seconds)
+    assert scenario.parents()[103] == 102
+    assert scenario.has_all(105)
+    scenario.run(seconds=4)
+    assert list(scenario.world.parents[105].edges) == links
 
 
 def test_a_learner_leaves_an_unresponsive_parent_even_without_reads() -> None:
-    story = Story(BRANCHES).begin()
-    story.isolate(101)
-    story.run(seconds=1.2)
-    assert story.parents()[103] == 102
+    scenario = Scenario(BRANCHES).begin()
+    scenario.isolate(101)
+    scenario.run(seconds=1.2)
+    assert scenario.parents()[103] == 102
 
 
 def test_only_the_first_tier_leaves_a_voter_that_is_cut_off() -> None:
-    story = Story(BRANCHES).begin()
-    before = story.parents()
-    story.world.cut(both_ways([1], [2, 3]))
-    story.write(b"k", b"new")
-    story.read_for(4)
-    assert story.parents() == before | {101: 2}
-    assert story.has_all(105)
+    scenario = Scenario(BRANCHES).begin()
+    before = scenario.parents()
+    scenario.world.cut(both_ways([1], [2, 3]))
+    scenario.write(b"k", b"new")
+    scenario.read_for(4)
+    assert scenario.parents() == before | {101: 2}
+    assert scenario.has_all(105)
 
 
 def test_an_election_causes_no_change_of_parent() -> None:
-    story = Story(BRANCHES).begin()
-    before = story.parents()
-    story.isolate(3)
-    story.read_for(5)
-    assert story.leader() != 3
-    assert story.parents() == before
+    scenario = Scenario(BRANCHES).begin()
+    before = scenario.parents()
+    scenario.isolate(3)
+    scenario.read_for(5)
+    assert scenario.leader() != 3
+    assert scenario.parents() == before
 
 
 def test_a_learner_does_not_switch_to_a_standby_parent_only_for_a_newer_proof() -> None:
-    story = Story({101: (1, 2)}).begin()
-    read_at(story.process(2), 0)
-    story.run(seconds=0.1)
-    story.world.cut(both_ways([1, 2, 3], [1, 2, 3]))
-    read_at(story.process(101), 60_000_000)
-    story.run(seconds=3)
-    assert read_at(story.process(101), 60_000_000), "the backup's proof serves readers"
-    assert story.parents() == {101: 1}
+    scenario = Scenario({101: (1, 2)}).begin()
+    read_at(scenario.process(2), 0)
+    scenario.run(seconds=0.1)
+    scenario.world.cut(both_ways([1, 2, 3], [1, 2, 3]))
+    read_at(scenario.process(101), 60_000_000)
+    scenario.run(seconds=3)
+    assert read_at(scenario.process(101), 60_000_000), "the backup's proof serves readers"
+    assert scenario.parents() == {101: 1}
 
 
 def test_a_learner_leaves_a_parent_whose_disk_hangs() -> None:
-    story = Story(BRANCHES, RaftConfig(in_flight_messages_max=4)).begin()
-    before = story.parents()
-    story.process(1).disk.hang(log=True, state=True)
+    scenario = Scenario(BRANCHES, RaftConfig(in_flight_messages_max=4)).begin()
+    before = scenario.parents()
+    scenario.process(1).disk.hang(log=True, state=True)
     for _ in range(10):  # Exceed the leader's window: the parent forwards entries within it from memory.
-        story.write(b"k", b"new")
-    story.read_for(3)
-    assert story.parents() == before | {101: 2}
-    assert story.has_all(105)
+        scenario.write(b"k", b"new")
+    scenario.read_for(3)
+    assert scenario.parents() == before | {101: 2}
+    assert scenario.has_all(105)
 
 
 def test_an_unresponsive_standby_parent_does_not_delay_failover() -> None:
-    story = Story({101: (1,), 102: (1,), 103: (1,), 104: (101, 102, 103)}).begin()
-    story.isolate(102)
-    story.crash(101)
-    story.run(seconds=0.4)
-    assert story.parents()[104] == 103
+    scenario = Scenario({101: (1,), 102: (1,), 103: (1,), 104: (101, 102, 103)}).begin()
+    scenario.isolate(102)
+    scenario.crash(101)
+    scenario.run(seconds=0.4)
+    assert scenario.parents()[104] == 103
 
 
 def test_a_learner_follows_an_ancestor_until_its_only_parent_is_back() -> None:
-    story = Story({101: (1,), 102: (101,), 103: (102,), 104: (103,)}).begin()
-    story.crash(102)
-    story.run(seconds=0.2)
-    assert story.parents() == {101: 1, 103: 101, 104: 103}
-    assert story.host(104).tier == 3
-    story.restart(102)
-    story.run(seconds=3)
-    assert story.parents() == {101: 1, 102: 101, 103: 102, 104: 103}
-    assert len(story.world.parents[103].edges) == 1
+    scenario = Scenario({101: (1,), 102: (101,), 103: (102,), 104: (103,)}).begin()
+    scenario.crash(102)
+    scenario.run(seconds=0.2)
+    assert scenario.parents() == {101: 1, 103: 101, 104: 103}
+    assert scenario.host(104).tier == 3
+    scenario.restart(102)
+    scenario.run(seconds=3)
+    assert scenario.parents() == {101: 1, 102: 101, 103: 102, 104: 103}
+    assert len(scenario.world.parents[103].edges) == 1
 
 
 def test_a_learner_does_not_return_to_a_parent_that_is_still_partitioned() -> None:
-    story = Story({101: (1,)}).begin()
-    story.world.cut(both_ways([1], [2, 3]))
-    story.read_for(1.5)
+    scenario = Scenario({101: (1,)}).begin()
+    scenario.world.cut(both_ways([1], [2, 3]))
+    scenario.read_for(1.5)
     for _ in range(100):
-        story.read_for(0.1)
-        assert story.parents()[101] != 1
+        scenario.read_for(0.1)
+        assert scenario.parents()[101] != 1
 
 
 def test_a_restarted_learner_waits_before_it_falls_back_to_the_voters() -> None:
-    story = Story({101: (1,), 102: (101,)}, parent_search_ms_max=3_000).begin()
-    story.crash(101, 102)
-    story.restart(102)
-    story.run(seconds=2.9)
-    assert story.parents() == {102: 0}
-    story.run(seconds=0.5)
-    assert story.parents()[102] in story.members()
+    scenario = Scenario({101: (1,), 102: (101,)}, parent_search_ms_max=3_000).begin()
+    scenario.crash(101, 102)
+    scenario.restart(102)
+    scenario.run(seconds=2.9)
+    assert scenario.parents() == {102: 0}
+    scenario.run(seconds=0.5)
+    assert scenario.parents()[102] in scenario.members()
 
 
 def test_learners_that_name_themselves_and_each_other_form_no_loop() -> None:
-    story = Story(dict.fromkeys((101, 102, 103), (101, 102, 103, 1))).begin()
-    story.crash(1)
-    story.write(b"k", b"new")
-    story.run_until(lambda: all(map(story.has_all, story.learners())), seconds_max=15)
+    scenario = Scenario(dict.fromkeys((101, 102, 103), (101, 102, 103, 1))).begin()
+    scenario.crash(1)
+    scenario.write(b"k", b"new")
+    scenario.run_until(lambda: all(map(scenario.has_all, scenario.learners())), seconds_max=15)
 
 
 def test_a_host_with_two_names_gets_one_link() -> None:
-    story = Story({101: (1,)})
-    story.process(101).parents = ("node1:7001", "node1:7002")
-    story.begin()
-    links = list(story.world.parents[101].edges)
-    story.crash(2, 3)
-    story.read_for(3)
-    assert list(story.world.parents[101].edges) == links
+    scenario = Scenario({101: (1,)})
+    scenario.process(101).parents = ("node1:7001", "node1:7002")
+    scenario.begin()
+    links = list(scenario.world.parents[101].edges)
+    scenario.crash(2, 3)
+    scenario.read_for(3)
+    assert list(scenario.world.parents[101].edges) == links
 
 
 def test_a_leader_sheds_its_children_except_those_without_another_parent() -> None:
-    story = Story(dict.fromkeys(range(101, 107), (3, 1)) | {107: (3,)}, leader_children_max=0).begin()
-    assert set(story.parents().values()) == {3}
+    scenario = Scenario(dict.fromkeys(range(101, 107), (3, 1)) | {107: (3,)}, leader_children_max=0).begin()
+    assert set(scenario.parents().values()) == {3}
     for number in range(110):
-        story.put(b"k", b"%d" % number)
-        story.run(seconds=0.1)
-        assert all(map(story.has_all, story.learners())), "they move without a pause"
-    assert Counter(story.parents().values()) == {1: 6, 3: 1}
+        scenario.put(b"k", b"%d" % number)
+        scenario.run(seconds=0.1)
+        assert all(map(scenario.has_all, scenario.learners())), "they move without a pause"
+    assert Counter(scenario.parents().values()) == {1: 6, 3: 1}
 
 
 def test_learners_of_a_follower_do_not_wait_for_a_piggyback() -> None:
-    story = Story({101: (1,)}, RaftConfig(commit_push_ms=40)).begin()
-    story.write(b"k", b"first")
+    scenario = Scenario({101: (1,)}, RaftConfig(commit_push_ms=40)).begin()
+    scenario.write(b"k", b"first")
     for _ in range(10):
-        story.write(b"k", b"v")
-        story.run_until(lambda: story.has_all(101), seconds_max=0.01)
+        scenario.write(b"k", b"v")
+        scenario.run_until(lambda: scenario.has_all(101), seconds_max=0.01)
 
 
 def test_a_full_parent_refers_learners_to_its_children() -> None:
-    story = Story(dict.fromkeys(range(101, 111), (1,)), children_max=2, guests_max=2).begin()
-    assert max(Counter(story.parents().values()).values()) == 2
-    assert len(story.host(1).tree.learner_addresses()) == 10
+    scenario = Scenario(dict.fromkeys(range(101, 111), (1,)), children_max=2, guests_max=2).begin()
+    assert max(Counter(scenario.parents().values()).values()) == 2
+    assert len(scenario.host(1).tree.learner_addresses()) == 10
 
 
 @pytest.mark.replaces_code
 @pytest.mark.parametrize(("learners", "referrals", "copies"), [(100, 2, 1), (5, 0, 5)])
 def test_new_learners_get_snapshots_from_each_other(learners: int, referrals: int, copies: int) -> None:
-    story = Story(dict.fromkeys(range(101, 101 + learners), (1,)), snapshot_referrals_max=referrals, **SHORT_LOGS)
-    sent = story.copies_of(1)
-    story.begin()
+    scenario = Scenario(dict.fromkeys(range(101, 101 + learners), (1,)), snapshot_referrals_max=referrals, **SHORT_LOGS)
+    sent = scenario.snapshots_sent_by(1)
+    scenario.begin()
     assert len(sent) == copies
-    assert story.world.snapshots_installed == learners
-    assert story.get_everywhere(b"k0") == b"v" * 500
+    assert scenario.world.snapshots_installed == learners
+    assert scenario.get_everywhere(b"k0") == b"v" * 500
 
 
 def test_siblings_that_cannot_reach_each_other_are_served_by_their_parent() -> None:
-    story = Story(dict.fromkeys(range(101, 105), (1,)), **SHORT_LOGS)
-    story.world.cut(both_ways(story.learners(), story.learners()))
-    assert story.begin().get_everywhere(b"k0") == b"v" * 500
+    scenario = Scenario(dict.fromkeys(range(101, 105), (1,)), **SHORT_LOGS)
+    scenario.world.cut(both_ways(scenario.learners(), scenario.learners()))
+    assert scenario.begin().get_everywhere(b"k0") == b"v" * 500
 
 
 def test_a_slow_snapshot_transfer_delays_a_sibling_only_for_a_limited_time() -> None:
-    story = Story({101: (1,), 102: (1,)}, snapshot_queue_ms_max=1_000, **SHORT_LOGS)
-    story.world.network.special[1, 101] = LinkQuality(bytes_per_second=1_000)
-    story.restart(101)
-    story.run(seconds=2)
-    story.restart(102)
-    story.run(seconds=0.9)
-    assert not story.has_all(102)
-    story.run(seconds=1)
-    assert (story.has_all(101), story.has_all(102)) == (False, True)
+    scenario = Scenario({101: (1,), 102: (1,)}, snapshot_queue_ms_max=1_000, **SHORT_LOGS)
+    scenario.world.network.special[1, 101] = LinkQuality(bytes_per_second=1_000)
+    scenario.restart(101)
+    scenario.run(seconds=2)
+    scenario.restart(102)
+    scenario.run(seconds=0.9)
+    assert not scenario.has_all(102)
+    scenario.run(seconds=1)
+    assert (scenario.has_all(101), scenario.has_all(102)) == (False, True)
 
 
 def test_an_idle_leaf_wakes_three_times_a_second() -> None:
-    story = Story({101: (1,)}).begin()
-    story.run(seconds=6)
-    turns = story.process(101).turns
-    story.run(seconds=10)
-    assert 29 <= story.process(101).turns - turns <= 31
+    scenario = Scenario({101: (1,)}).begin()
+    scenario.run(seconds=6)
+    turns = scenario.process(101).turns
+    scenario.run(seconds=10)
+    assert 29 <= scenario.process(101).turns - turns <= 31
 
 
 @pytest.mark.seeds

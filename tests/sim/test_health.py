@@ -22,7 +22,7 @@ SLOW_SNAPSHOTS = HostConfig(limits=Limits(snapshot_bytes_per_second_max=10_000, 
 
 def ask(cluster, node, request):
     replies = []
-    cluster.world.operator.pass_on(cluster.process(node), request, replies.append)
+    cluster.world.operator.forward(cluster.process(node), request, replies.append)
     cluster.run_until(lambda: bool(replies))
     return replies[0]
 
@@ -96,7 +96,7 @@ def test_hosts_can_be_started_one_by_one():
 def test_a_host_stays_ready_while_it_gains_and_loses_a_replica():
     cluster = Cluster(spares=1, config=SLOW_SNAPSHOTS)
     leave_host_3_behind(cluster)
-    cluster.ask_members(add=4, remove=3)
+    cluster.request_members(add=4, remove=3)
 
     def is_replaced():
         assert all(readiness(cluster, node).ready for node in (3, 4))

@@ -166,7 +166,7 @@ def test_a_vote_or_acknowledgement_that_is_not_durable_is_noticed(cluster: Clust
     assert term.current_term == 1
     assert term.voted_for == 1
     with pytest.raises(SimulationFailure, match="promised"):
-        cluster.world.invariants.check_promises(2, [message])
+        cluster.world.invariants.check_persisted(2, [message])
 
 
 @pytest.mark.replaces_code
@@ -189,12 +189,12 @@ def test_a_pre_vote_granted_by_a_voter_with_a_live_leader_is_noticed(cluster: Cl
     term, now_us = cluster.term(leader) + 1, cluster.process(voter).clock.now_us()
     granted = RequestPreVoteReply(1, term, voter, asker, True)
     question = PeerFrameReceived(now_us, asker, (RequestPreVote(1, term, asker, voter, 99, 99, True),))
-    pre_votes.taken(host, question)
+    pre_votes.record_frame(host, question)
     pre_votes.check(voter, [attrs.evolve(granted, vote_granted=False), attrs.evolve(granted, to_replica=leader)])
     with pytest.raises(SimulationFailure, match="a pre-vote while it hears"):
         pre_votes.check(voter, [granted])
     pre_votes.turn_ended()
-    pre_votes.taken(host, attrs.evolve(question, now_us=now_us + 5_000_000))
+    pre_votes.record_frame(host, attrs.evolve(question, now_us=now_us + 5_000_000))
     pre_votes.check(voter, [granted])
 
 
@@ -202,8 +202,10 @@ def test_a_voter_may_grant_a_pre_vote_after_a_higher_term_in_the_same_frame(clus
     voter, asker = cluster.followers()
     term, pre_votes = cluster.term(voter) + 1, cluster.world.invariants.pre_votes
     messages = (AppendEntriesReply(1, term, asker, voter, False, 0), RequestPreVote(1, term + 1, asker, voter, 99, 99))
-    pre_votes.taken(cluster.host(voter), PeerFrameReceived(cluster.process(voter).clock.now_us(), asker, messages))
-    assert pre_votes.asked == {(1, asker): False}
+    pre_votes.record_frame(
+        cluster.host(voter), PeerFrameReceived(cluster.process(voter).clock.now_us(), asker, messages)
+    )
+    assert pre_votes.requests == {(1, asker): False}
 
 
 # Leadership.
@@ -217,7 +219,7 @@ def test_a_late_leader_may_lack_the_entries_of_later_terms(cluster: Cluster, mon
     cluster.isolate(late)
     cluster.answer(cluster.transfer(successor))
     cluster.write(b"k", b"v")
-    monkeypatch.setattr(invariants, "_note_leader", lambda *arguments: None)
+    monkeypatch.setattr(invariants, "_record_leader", lambda *arguments: None)
     invariants.check_turn(cluster.process(late), Turn(1, log_events=(BecameLeader(1, term),)))
     with pytest.raises(SimulationFailure, match="leader completeness"):
         invariants.check_turn(cluster.process(late), Turn(1, log_events=(BecameLeader(1, term + 2),)))
@@ -319,18 +321,18 @@ def test_an_operation_that_applies_twice_is_noticed(monkeypatch: pytest.MonkeyPa
 
 
 def test_an_acknowledgement_of_an_uncommitted_write_is_noticed(cluster: Cluster) -> None:
-    cluster.world.judge.write_was_told(b"k1", 2, b"v1")
+    cluster.world.result_checks.check_write_result(b"k1", 2, b"v1")
     for revision, value in ((2, b"other"), (3, b"v1"), (9, b"v1"), (2, None)):
         with pytest.raises(SimulationFailure, match="not committed"):
-            cluster.world.judge.write_was_told(b"k1", revision, value)
+            cluster.world.result_checks.check_write_result(b"k1", revision, value)
 
 
 def test_a_read_of_anything_but_the_state_at_its_index_is_noticed(cluster: Cluster) -> None:
     index = cluster.world.invariants.commit_index(1)
-    cluster.world.judge.read_was_told(b"k1", 2, b"v1", index)
+    cluster.world.result_checks.check_read_result(b"k1", 2, b"v1", index)
     for revision, value, at in ((2, b"other", index), (3, b"v1", index), (0, None, index), (2, b"v1", index + 1)):
         with pytest.raises(SimulationFailure, match="a read of"):
-            cluster.world.judge.read_was_told(b"k1", revision, value, at)
+            cluster.world.result_checks.check_read_result(b"k1", revision, value, at)
 
 
 def test_contents_that_differ_at_the_end_are_noticed(cluster: Cluster) -> None:

@@ -22,58 +22,60 @@ def log_events_of(kind: str, *, hosts: int = 3, spares: int = 0, seed: int = 1) 
     return [line.split(maxsplit=1)[1] for line in lines]
 
 
-def place_of(start: str, log_events: list[str], first: int = 0) -> int:
-    return next(place for place, note in enumerate(log_events) if place >= first and note.startswith(start))
+def position_of(start: str, log_events: list[str], first: int = 0) -> int:
+    return next(position for position, event in enumerate(log_events) if position >= first and event.startswith(start))
 
 
 def test_a_silenced_leader_is_replaced_before_it_is_reconnected() -> None:
     log_events = log_events_of("silence leader")
-    silenced = place_of("silence 1", log_events)
-    elected = min(place_of(f"{host} leads", log_events, silenced) for host in (2, 3))
-    assert elected < place_of("uncut 1>", log_events, silenced)
+    silenced = position_of("silence 1", log_events)
+    elected = min(position_of(f"{host} leads", log_events, silenced) for host in (2, 3))
+    assert elected < position_of("uncut 1>", log_events, silenced)
 
 
 def test_restart_followers_restarts_the_preferred_leader_while_another_host_leads() -> None:
     log_events = log_events_of("restart followers")
     moved = next(
-        place for place, note in enumerate(log_events) if "is to lead, and the others are to start over" in note
+        position for position, event in enumerate(log_events) if "is to lead, and the others are to start over" in event
     )
     leader = log_events[moved].split("host ")[1][0]
     assert leader != "1", "the preferred one leads, and another is to"
-    assert place_of("crash 1", log_events, moved) < place_of("start 1", log_events, moved)
-    assert place_of(f"cut {leader} off", log_events, moved) < place_of("start 1", log_events, moved)
+    assert position_of("crash 1", log_events, moved) < position_of("start 1", log_events, moved)
+    assert position_of(f"cut {leader} off", log_events, moved) < position_of("start 1", log_events, moved)
 
 
 def test_keep_one_follower_cuts_the_next_leader_off_from_that_follower() -> None:
     log_events = log_events_of("keep one follower", hosts=5)
-    kept = {note.split()[-1] for note in log_events if " keeps " in note}
-    interrupted = [note.split() for note in log_events if note.startswith("interrupt ")]
+    kept = {event.split()[-1] for event in log_events if " keeps " in event}
+    interrupted = [event.split() for event in log_events if event.startswith("interrupt ")]
     assert interrupted
     assert {follower for _, _, _, follower in interrupted} <= kept
 
 
 def test_a_leader_is_brought_back_while_its_successor_is_cut_off() -> None:
     log_events = log_events_of("bring back leader")
-    gone = place_of("cut 1 off, until another leads", log_events)
-    leads = next(place for place, note in enumerate(log_events) if place > gone and " leads shard 1" in note)
+    gone = position_of("cut 1 off, until another leads", log_events)
+    leads = next(position for position, event in enumerate(log_events) if position > gone and " leads shard 1" in event)
     successor = log_events[leads].split()[0]
-    cut = place_of(f"cut {successor} off", log_events, leads)
-    assert place_of("uncut ", log_events, cut) == cut + 1, "the first is connected again at once"
+    cut = position_of(f"cut {successor} off", log_events, leads)
+    assert position_of("uncut ", log_events, cut) == cut + 1, "the first is connected again at once"
 
 
 def test_a_leader_and_its_successor_are_asked_to_remove_different_voters() -> None:
     log_events = log_events_of("remove twice", spares=1, seed=4)
-    stranded = place_of("strand ", log_events)
-    unheard = next(place for place, note in enumerate(log_events) if place > stranded and " does not hear " in note)
+    stranded = position_of("strand ", log_events)
+    unheard = next(
+        position for position, event in enumerate(log_events) if position > stranded and " does not hear " in event
+    )
     successor = log_events[unheard].split()[-1]
-    assert place_of(f"{successor} leads", log_events, stranded) < unheard
+    assert position_of(f"{successor} leads", log_events, stranded) < unheard
     assert "host none is to join" in log_events[unheard - 1]
 
 
 def test_two_voters_change_at_once() -> None:
     log_events = log_events_of("change several members", spares=2)
-    assert any("are to join" in note for note in log_events)
-    assert any("voters_outgoing=[1 2 3]" in note for note in log_events), "that takes a joint configuration"
+    assert any("are to join" in event for event in log_events)
+    assert any("voters_outgoing=[1 2 3]" in event for event in log_events), "that takes a joint configuration"
 
 
 def test_change_several_returns_false_when_the_leader_rejects_the_change() -> None:

@@ -67,7 +67,7 @@ def test_a_replica_whose_addition_was_cancelled_feeds_no_learner() -> None:
     cluster = Cluster(spares=1, learners=(1,), config=config)
     cluster.elect()
     cluster.write(b"k", b"1")
-    cluster.ask_members(add=4)
+    cluster.request_members(add=4)
     cluster.run_until(lambda: 4 in cluster.holders())
     cluster.isolate(4)
     cluster.change_members(remove=4)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from shardraft.config import HostConfig, RaftConfig
-from shardraft.host.events import StopAsked
+from shardraft.host.events import StopRequested
 from tests.sim.cluster import Cluster
 
 LEASES = HostConfig(raft=RaftConfig(lease_ms=400))
@@ -16,7 +16,7 @@ def test_a_write_after_a_leader_was_asked_to_stop_waits_for_no_election_timeout(
     leader = cluster.elect()
     cluster.write(b"k", b"before")
     began_ms = cluster.now_ms
-    cluster.process(leader).take(StopAsked)
+    cluster.process(leader).take(StopRequested)
     cluster.run_until(lambda: cluster.host(leader).departure.is_done)
     cluster.crash(leader)
     assert cluster.elect_other_than(leader)
@@ -31,7 +31,7 @@ def test_a_stopping_leader_transfers_leadership_to_a_live_follower() -> None:
     dead = cluster.followers()[:2]
     cluster.crash(*dead)
     cluster.run(seconds=1.5)
-    cluster.process(leader).take(StopAsked)
+    cluster.process(leader).take(StopRequested)
     cluster.run_until(lambda: cluster.host(leader).departure.is_done, seconds_max=2)
     assert not cluster.leads(leader)
     assert cluster.elect_other_than(leader) not in dead
@@ -42,7 +42,7 @@ def test_a_partitioned_leader_abandons_the_leadership_transfer() -> None:
     leader = cluster.elect()
     cluster.write(b"k", b"v")
     cluster.isolate(leader)
-    cluster.process(leader).take(StopAsked)
+    cluster.process(leader).take(StopRequested)
     cluster.run_until(lambda: not cluster.leads(leader), seconds_max=3)
     cluster.heal()
     cluster.settle()

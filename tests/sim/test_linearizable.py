@@ -254,8 +254,8 @@ def random_history(random: Random) -> list[Operation]:
 
 
 def _change_something(history: list[Operation], random: Random) -> None:
-    place = random.randrange(len(history))
-    operation = history[place]
+    position = random.randrange(len(history))
+    operation = history[position]
     change = random.randrange(4)
     if change == 0 and operation.returned is not None:
         moved = random.randint(-4, 4)
@@ -270,9 +270,9 @@ def _change_something(history: list[Operation], random: Random) -> None:
     elif change == 2 and operation.outcome in (Outcome.WRITTEN, Outcome.CONFLICT, Outcome.DELETED):
         operation = attrs.evolve(operation, revision=random.randint(1, 5))
     elif change == 3 and len(history) > 1:
-        del history[place]
+        del history[position]
         return
-    history[place] = operation
+    history[position] = operation
 
 
 @pytest.mark.parametrize("seed", range(8))

@@ -29,7 +29,7 @@ def test_a_voter_is_added_while_the_shard_keeps_serving() -> None:
     """A change allows "the cluster to continue operating normally during the configuration change" (section 6)."""
     cluster = Cluster(spares=1)
     assert cluster.write(b"before", b"1") == 1
-    request = cluster.ask_members(add=4)
+    request = cluster.request_members(add=4)
     writes = [cluster.put(b"during-%d" % number, b"v") for number in range(20)]
     cluster.wait(*writes)
     assert all(write.error is None for write in writes)
@@ -49,7 +49,7 @@ def test_a_new_server_catches_up_before_it_becomes_a_voter() -> None:
     cluster = Cluster(spares=1, config=SMALL_LOG)
     fill(cluster, 60)
     cluster.isolate(4)
-    request = cluster.ask_members(add=4)
+    request = cluster.request_members(add=4)
     cluster.answer(request)
     cluster.run(seconds=5)
     assert cluster.write(b"k", b"v"), "the new one is silent, and nobody waits for it"
@@ -67,7 +67,7 @@ def test_a_removed_leader_steps_down_after_the_commit_and_deletes_its_replica() 
     cluster = Cluster()
     cluster.write(b"k", b"v")
     leader = cluster.elect()
-    cluster.ask_members(remove=leader)
+    cluster.request_members(remove=leader)
     successor = cluster.elect_other_than(leader)
     assert cluster.write(b"k", b"w") == 2
     cluster.settle()
@@ -158,8 +158,8 @@ def test_another_change_is_refused_while_one_is_in_flight() -> None:
     cluster = Cluster(spares=2)
     cluster.elect()
     cluster.isolate(4)
-    assert not isinstance(cluster.answer(cluster.ask_members(add=4)), ErrorReply)
-    assert isinstance(error_of(cluster, cluster.ask_members(add=5)), Conflict)
+    assert not isinstance(cluster.answer(cluster.request_members(add=4)), ErrorReply)
+    assert isinstance(error_of(cluster, cluster.request_members(add=5)), Conflict)
     assert cluster.members() == [1, 2, 3, 4]
     cluster.heal()
     cluster.run_until(lambda: not cluster.world.invariants.members.committed(1).staging)
@@ -171,7 +171,7 @@ def test_a_change_that_cannot_finish_can_be_cancelled() -> None:
     cluster = Cluster(spares=2)
     cluster.elect()
     cluster.crash(4)
-    cluster.answer(cluster.ask_members(add=4))
+    cluster.answer(cluster.request_members(add=4))
     cluster.change_members(remove=4)
     assert cluster.members() == [1, 2, 3]
     cluster.change_members(add=5)
@@ -185,7 +185,7 @@ def test_a_change_continues_under_the_next_leader() -> None:
     cluster = Cluster(spares=1)
     leader = cluster.elect()
     cluster.isolate(4)
-    cluster.answer(cluster.ask_members(add=4))
+    cluster.answer(cluster.request_members(add=4))
     cluster.crash(leader)
     cluster.elect_other_than(leader)
     cluster.heal()
@@ -203,7 +203,7 @@ def test_an_uncommitted_configuration_is_reverted() -> None:
     cluster.write(b"j", b"v")
     leader = cluster.elect()
     cluster.isolate(leader)
-    cluster.ask_members(add=4)
+    cluster.request_members(add=4)
     cluster.run(seconds=0.1)
     assert cluster.host(leader).voters[1].raft.membership.replica_on(4), "it is in effect where it was appended"
     cluster.elect_other_than(leader)
@@ -217,7 +217,7 @@ def test_an_uncommitted_configuration_is_reverted() -> None:
 def test_removing_the_only_voter_is_refused() -> None:
     cluster = Cluster(hosts=1)
     cluster.elect()
-    assert isinstance(error_of(cluster, cluster.ask_members(remove=1)), InvalidArgument)
+    assert isinstance(error_of(cluster, cluster.request_members(remove=1)), InvalidArgument)
     assert cluster.write(b"k", b"v") == 1
 
 
@@ -227,7 +227,7 @@ def test_a_change_that_would_leave_no_majority_alive_is_refused() -> None:
     living = next(host for host in cluster.followers() if host != dead)
     cluster.crash(dead)
     cluster.run(seconds=3 * ELECTION_TIMEOUT_SECONDS)
-    assert isinstance(error_of(cluster, cluster.ask_members(remove=living)), Conflict)
+    assert isinstance(error_of(cluster, cluster.request_members(remove=living)), Conflict)
     assert cluster.write(b"k", b"v") == 1
 
 

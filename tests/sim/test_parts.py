@@ -18,7 +18,7 @@ from shardraft.raft.messages import AppendEntries, Heartbeat
 from shardraft.raft.ready import HardState
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.checks.oracle import ShardOracle
-from shardraft.sim.clock import Agenda, DriftingClock, drawing
+from shardraft.sim.clock import Agenda, DriftingClock, make_sampler
 from shardraft.sim.codec import PlainCodec
 from shardraft.sim.network import LinkQuality, Network, StreamEnd
 from shardraft.sim.trace import _FLATTENERS, Trace
@@ -50,7 +50,7 @@ def test_an_event_that_another_event_schedules_also_runs() -> None:
 @pytest.mark.parametrize("between", [(20, 400), (0, 1), (5, 69), (500, 8_000)])
 def test_a_draw_takes_the_same_numbers_in_the_same_order_as_randrange(between: tuple[int, int]) -> None:
     one, other = Random(7), Random(7)
-    draw = drawing(one, between)
+    draw = make_sampler(one, between)
     assert [draw() for _ in range(500)] == [other.randrange(*between) for _ in range(500)]
     assert one.getstate() == other.getstate()
 
@@ -114,12 +114,12 @@ class StreamBench:
 
     def __init__(self, seed: int = 1) -> None:
         self.agenda, self.network = network(seed)
-        self.heard: tuple[list[object], list[object]] = ([], [])
+        self.received: tuple[list[object], list[object]] = ([], [])
         self.stream = self.network.open_stream(self._end(0), self._end(1))
 
     def _end(self, end: int) -> StreamEnd:
-        heard: Callable[[object], None] = self.heard[end].append
-        return StreamEnd(end + 1, heard, lambda: heard("closed"))
+        received: Callable[[object], None] = self.received[end].append
+        return StreamEnd(end + 1, received, lambda: received("closed"))
 
 
 def test_a_stream_keeps_its_order() -> None:
@@ -127,7 +127,7 @@ def test_a_stream_keeps_its_order() -> None:
     for number in range(100):
         bench.stream.send(0, number)
     bench.agenda.run_until(100_000)
-    assert bench.heard == ([], list(range(100)))
+    assert bench.received == ([], list(range(100)))
 
 
 def test_what_was_sent_before_a_close_arrives_before_it() -> None:
@@ -136,7 +136,7 @@ def test_what_was_sent_before_a_close_arrives_before_it() -> None:
     bench.stream.close(0)
     bench.stream.send(1, "too late")
     bench.agenda.run_until(100_000)
-    assert bench.heard == ([], ["last", "closed"])
+    assert bench.received == ([], ["last", "closed"])
 
 
 def test_a_stream_that_lost_something_never_delivers_anything_after_it() -> None:
@@ -148,18 +148,18 @@ def test_a_stream_that_lost_something_never_delivers_anything_after_it() -> None
         bench.agenda.at(2_000, bench.network.links_changed)
         bench.agenda.at(2_500, bench.network.cut.clear)
         bench.agenda.run_until(3_000_000)
-        heard = bench.heard[1]
-        assert heard[-1] == "closed"
-        assert heard[:-1] == list(range(len(heard) - 1))
-        assert len(heard) < 25
-        assert bench.heard[0] == ["closed"]
+        received = bench.received[1]
+        assert received[-1] == "closed"
+        assert received[:-1] == list(range(len(received) - 1))
+        assert len(received) < 25
+        assert bench.received[0] == ["closed"]
 
 
 def test_when_a_node_dies_its_streams_close() -> None:
     bench = StreamBench()
     bench.network.node_died(2)
     bench.agenda.run_until(100_000)
-    assert bench.heard == (["closed"], [])
+    assert bench.received == (["closed"], [])
 
 
 # The codec.

@@ -7,7 +7,7 @@ import pytest
 
 from shardraft.config import HostConfig, PlannerConfig
 from shardraft.requests import ClientReply, ErrorReply
-from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_to_tell
+from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_to_push
 from shardraft.shards.marks import MarkKind
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
@@ -30,7 +30,7 @@ def grown(spares: int, shards: int, dead_ms: int = 4_000) -> World:
     world.start()
     for _ in range(spares):
         world.placement.join(world.processes[1])
-    world.placement.await_silence()
+    world.placement.await_convergence()
     return world
 
 
@@ -41,12 +41,12 @@ def holders(world: World) -> list[set[int]]:
 
 def ask(world: World, host: int, request: object) -> ClientReply:
     replies: list[ClientReply] = []
-    world.operator.pass_on(world.processes[host], request, replies.append)
+    world.operator.forward(world.processes[host], request, replies.append)
     world.run(0.2)
     return replies[0]
 
 
-def survey(world: World, host: int) -> HostReport:
+def host_report(world: World, host: int) -> HostReport:
     reply = ask(world, host, HostReportRequest(0))
     assert isinstance(reply, HostReport)
     return reply
@@ -77,16 +77,20 @@ def test_other_shards_heal_when_the_first_has_lost_its_majority() -> None:
 def test_a_maintenance_mark_sent_to_one_host_survives_restarts_and_then_expires() -> None:
     world = grown(spares=1, shards=1)
     before = holders(world)
-    away, told = sorted(before[0])[:2]
-    ask(world, told, PushMapRequest(0, map_to_tell([survey(world, told)], (MarkKind.AWAY, away, 12_000))))
+    absent_host, informed = sorted(before[0])[:2]
+    ask(
+        world,
+        informed,
+        PushMapRequest(0, map_to_push([host_report(world, informed)], (MarkKind.AWAY, absent_host, 12_000))),
+    )
     for host in range(1, 5):
         world.crash(host)
-        if host != away:
+        if host != absent_host:
             world.start_process(host)
     world.run(11)
     assert holders(world) == before
     world.run(10)
-    assert holders(world) == [{1, 2, 3, 4} - {away}]
+    assert holders(world) == [{1, 2, 3, 4} - {absent_host}]
 
 
 def test_a_pushed_map_creates_no_voter_and_a_foreign_map_is_refused() -> None:
@@ -114,6 +118,6 @@ def test_a_host_whose_disk_hangs_is_seldom_asked_to_lead() -> None:
     for shard, hosts in enumerate(holders(world), 1):
         world.operator.transfer(shard, min(hosts))
     world.run(25)
-    before = world.happened["planned: lead"]
+    before = world.effect_counts["planned: lead"]
     world.run(25)
-    assert world.happened["planned: lead"] - before <= 6
+    assert world.effect_counts["planned: lead"] - before <= 6

@@ -12,7 +12,7 @@ def terms(cluster: Cluster, node: HostId) -> dict[ShardId, Term]:
     return {shard: voter.raft.term for shard, voter in cluster.host(node).voters.items()}
 
 
-def everybody_rests(cluster: Cluster) -> bool:
+def all_are_quiescent(cluster: Cluster) -> bool:
     rafts = [
         voter.raft
         for process in cluster.world.processes.values()
@@ -27,7 +27,7 @@ def everybody_rests(cluster: Cluster) -> bool:
 def settled_cluster() -> Cluster:
     cluster = Cluster(shards=SHARDS)
     cluster.settle()
-    cluster.run_until(lambda: everybody_rests(cluster))
+    cluster.run_until(lambda: all_are_quiescent(cluster))
     return cluster
 
 
@@ -43,11 +43,11 @@ def test_a_host_that_dies_and_returns_costs_one_election_per_shard_that_it_led()
     assert all(after[shard] > before[shard] for shard in led)
     assert all(after[shard] == before[shard] for shard in set(before) - led), "nobody else had a reason to ask"
     assert sum(after[shard] - before[shard] for shard in led) <= 2 * len(led)
-    cluster.run_until(lambda: everybody_rests(cluster))
+    cluster.run_until(lambda: all_are_quiescent(cluster))
     cluster.restart(dead)
     cluster.run(seconds=3)
     assert terms(cluster, survivor) == after, "its return costs no election at all"
-    cluster.run_until(lambda: set(cluster.host(dead).leads()) == led and everybody_rests(cluster))
+    cluster.run_until(lambda: set(cluster.host(dead).leads()) == led and all_are_quiescent(cluster))
 
 
 def test_a_partitioned_leader_of_quiescent_groups_is_replaced_and_becomes_a_follower() -> None:
@@ -57,10 +57,10 @@ def test_a_partitioned_leader_of_quiescent_groups_is_replaced_and_becomes_a_foll
     cluster.isolate(cut)
     cluster.run(seconds=3)
     assert cluster.host(cut).leads() == ()
-    heirs = [node for node in (1, 2, 3) if node != cut]
-    assert led <= {shard for node in heirs for shard in cluster.host(node).leads()}
+    successors = [node for node in (1, 2, 3) if node != cut]
+    assert led <= {shard for node in successors for shard in cluster.host(node).leads()}
     cluster.heal()
     cluster.settle()
     cluster.write(b"k", b"v")
     assert cluster.read(b"k") == b"v"
-    cluster.run_until(lambda: everybody_rests(cluster))
+    cluster.run_until(lambda: all_are_quiescent(cluster))

@@ -60,8 +60,8 @@ def test_the_replay_command_and_the_file_of_any_world_give_the_same_options(tmp_
 
 def test_a_soak_counts_and_saves_failures(tmp_path: Path) -> None:
     soak = Soak(tmp_path, print)
-    soak.heard(world_of(1), None)
-    soak.heard(world_of(2), (world_of(2), "two leaders in term 3"))
+    soak.record(world_of(1), None)
+    soak.record(world_of(2), (world_of(2), "two leaders in term 3"))
     assert (soak.done, soak.failed) == (2, 1)
     (path,) = tmp_path.glob("*.json")
     assert load(path) == world_of(2)

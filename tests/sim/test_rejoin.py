@@ -11,8 +11,8 @@ from shardraft.sim.scenarios.enrollment import EnrollingHosts
 
 
 def hosts_of(count, shards):
-    places = tuple(HostAddress(host, f"node{host}:7000") for host in range(1, count + 1))
-    return EnrollingHosts(ShardMap.bootstrap(bytes(16), places, shards, voters_max=3), Random(0), print)
+    addresses = tuple(HostAddress(host, f"node{host}:7000") for host in range(1, count + 1))
+    return EnrollingHosts(ShardMap.bootstrap(bytes(16), addresses, shards, voters_max=3), Random(0), print)
 
 
 def run(hosts, *started, seconds=5):
@@ -27,7 +27,7 @@ def replicas(hosts, host):
 
 def change_shard_2(hosts, **change):
     (leader,) = [each.host for each in hosts.processes.values() if each.is_up and 2 in each.host.leads()]
-    hosts.ask(leader.host, MoveRequest(1, 2, 3_000, leader.voters[2].raft.membership_index, **change), print)
+    hosts.send_request(leader.host, MoveRequest(1, 2, 3_000, leader.voters[2].raft.membership_index, **change), print)
     run(hosts)
 
 

@@ -21,15 +21,15 @@ def plant(monkeypatch: pytest.MonkeyPatch) -> Plant:
     """Return a function that plants a bug: a simulation fails whenever all the given faults were injected."""
 
     def planted(*needed: int) -> None:
-        judge = Simulation._judge
+        judge = Simulation._check_final_state
 
         def broken(simulation: Simulation) -> int:
             only = simulation.options.only_faults
-            if all(number <= simulation.faults.struck and (only is None or number in only) for number in needed):
+            if all(number <= simulation.faults.faults_drawn and (only is None or number in only) for number in needed):
                 raise simulation.world.failure("a planted promise")
             return judge(simulation)
 
-        monkeypatch.setattr(Simulation, "_judge", broken)
+        monkeypatch.setattr(Simulation, "_check_final_state", broken)
 
     return planted
 
@@ -43,7 +43,7 @@ def test_shrinking_leaves_only_the_faults_that_the_failure_needs(plant: Plant) -
     assert shrunk.options.only_faults == (2, 4)
     assert shrunk.failure.reason == "a planted promise"
     assert "--only-faults 2,4" in shrunk.failure.replay
-    assert shrunk.struck >= 4
+    assert shrunk.faults_drawn >= 4
     assert heard[-1] == (shrunk.runs, 2)
 
 

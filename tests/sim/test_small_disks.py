@@ -8,7 +8,7 @@ from shardraft.config import HostConfig, Limits
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 
-MANY_COPIES = HostConfig(
+MANY_SNAPSHOTS = HostConfig(
     limits=Limits(
         log_bytes_max=3_000,
         log_held_bytes_max=3_000,
@@ -34,6 +34,6 @@ def test_invariants_hold_when_snapshots_run_out_of_disk_space() -> None:
         )
 
     for seed in (3, 14):
-        world = SimulationOptions(seed=seed, shards=1, learners=(2,), seconds=8.0, kinds=KINDS, config=MANY_COPIES)
+        world = SimulationOptions(seed=seed, shards=1, learners=(2,), seconds=8.0, kinds=KINDS, config=MANY_SNAPSHOTS)
         assert simulate(world, listener=hear).faults_by_kind["small disk"] > 0
     assert all(heard[name] for name in ("SnapshotNotSpooled", "SnapshotNotStaged", "SnapshotInstalled")), heard

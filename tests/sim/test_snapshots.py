@@ -11,7 +11,7 @@ from shardraft.sim.report import SENT_BY_FOLLOWER
 from shardraft.types import HostId
 from tests.sim.cluster import Cluster
 
-WRITES_WHILE_AWAY = 500
+WRITES_WHILE_DOWN = 500
 """About 100 KB of log, three times as much as these scenarios retain for a follower that is down."""
 
 
@@ -23,7 +23,7 @@ def config_of(**limits: int) -> HostConfig:
     return HostConfig(limits=Limits(flush_age_ms_max=100, **chosen))
 
 
-class Story:
+class Scenario:
     """A cluster with a writer that does not wait for lagging replicas."""
 
     def __init__(self, seed: int = 1, *, hosts: int = 3, learners: tuple[int, ...] = (), **limits: int) -> None:
@@ -50,7 +50,7 @@ class Story:
         """Crash ``behind``, write until the entries that it lacks are compacted, and restart it."""
         self.cluster.settle()
         self.cluster.crash(behind)
-        self.write(WRITES_WHILE_AWAY)
+        self.write(WRITES_WHILE_DOWN)
         self.cluster.restart(behind)
 
     def has_caught_up(self, node: HostId) -> bool:
@@ -60,7 +60,7 @@ class Story:
 
     @property
     def sent_by_followers(self) -> int:
-        return self.cluster.world.happened.get(SENT_BY_FOLLOWER, 0)
+        return self.cluster.world.effect_counts.get(SENT_BY_FOLLOWER, 0)
 
     @property
     def snapshots_installed(self) -> int:
@@ -70,56 +70,58 @@ class Story:
 @pytest.mark.parametrize("seed", range(3))
 def test_a_follower_under_a_fast_writer_needs_one_snapshot_and_then_only_the_log(seed: int) -> None:
     """Many times the log's limit is written during the snapshot transfer, yet no second snapshot is needed."""
-    story = Story(seed)
-    behind = story.cluster.followers()[0]
-    story.fall_behind(behind)
-    story.write_until(lambda: story.has_caught_up(behind))
-    story.write(1000)
-    assert story.has_caught_up(behind)
-    assert (story.snapshots_installed, story.sent_by_followers) == (1, 1)
+    scenario = Scenario(seed)
+    behind = scenario.cluster.followers()[0]
+    scenario.fall_behind(behind)
+    scenario.write_until(lambda: scenario.has_caught_up(behind))
+    scenario.write(1000)
+    assert scenario.has_caught_up(behind)
+    assert (scenario.snapshots_installed, scenario.sent_by_followers) == (1, 1)
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_learner_under_a_fast_writer_needs_one_snapshot_and_then_only_the_log(seed: int) -> None:
-    story = Story(seed, learners=(1,))
-    (learner,) = story.cluster.learners()
-    story.fall_behind(learner)
-    story.write_until(lambda: story.has_caught_up(learner))
-    story.write(1000)
-    assert story.has_caught_up(learner)
-    assert story.snapshots_installed == 1
+    scenario = Scenario(seed, learners=(1,))
+    (learner,) = scenario.cluster.learners()
+    scenario.fall_behind(learner)
+    scenario.write_until(lambda: scenario.has_caught_up(learner))
+    scenario.write(1000)
+    assert scenario.has_caught_up(learner)
+    assert scenario.snapshots_installed == 1
 
 
 def test_a_follower_that_is_down_briefly_needs_no_snapshot() -> None:
     """About ten times the log's limit is written while the follower is down."""
-    story = Story()
-    behind = story.cluster.followers()[0]
-    story.cluster.crash(behind)
-    story.write(130)
-    story.cluster.restart(behind)
-    story.cluster.settle()
-    assert story.snapshots_installed == 0
+    scenario = Scenario()
+    behind = scenario.cluster.followers()[0]
+    scenario.cluster.crash(behind)
+    scenario.write(130)
+    scenario.cluster.restart(behind)
+    scenario.cluster.settle()
+    assert scenario.snapshots_installed == 0
 
 
 def test_a_dead_follower_does_not_pin_the_log() -> None:
-    story = Story(log_held_bytes_max=1 << 20, log_hold_ms_max=2_000)
-    story.cluster.crash(story.cluster.followers()[0])
-    story.write(130)
-    log = story.cluster.host(story.leader).voters[1].log
+    scenario = Scenario(log_held_bytes_max=1 << 20, log_hold_ms_max=2_000)
+    scenario.cluster.crash(scenario.cluster.followers()[0])
+    scenario.write(130)
+    log = scenario.cluster.host(scenario.leader).voters[1].log
     assert log.log_bytes > 20_000
-    story.cluster.run(seconds=2)
-    story.write(1)
+    scenario.cluster.run(seconds=2)
+    scenario.write(1)
     assert log.log_bytes <= 3_000
 
 
 def test_the_leader_takes_over_when_the_follower_that_sends_a_snapshot_dies() -> None:
-    story = Story(snapshot_bytes_per_second_max=5_000, snapshot_order_ms_max=1_000)
-    behind, source = story.cluster.followers()
-    story.fall_behind(behind)
-    outbound = story.cluster.host(source).snapshots
-    story.write_until(lambda: outbound.index_on_its_way_to(1, behind) > 0)
-    story.cluster.crash(source)
-    story.cluster.run_until(lambda: story.snapshots_installed > 0, seconds_max=60)
-    assert story.sent_by_followers == 0
-    story.cluster.restart(source)
-    story.cluster.run_until(lambda: story.has_caught_up(behind) and story.has_caught_up(source), seconds_max=60)
+    scenario = Scenario(snapshot_bytes_per_second_max=5_000, snapshot_order_ms_max=1_000)
+    behind, source = scenario.cluster.followers()
+    scenario.fall_behind(behind)
+    outbound = scenario.cluster.host(source).snapshots
+    scenario.write_until(lambda: outbound.index_in_flight_to(1, behind) > 0)
+    scenario.cluster.crash(source)
+    scenario.cluster.run_until(lambda: scenario.snapshots_installed > 0, seconds_max=60)
+    assert scenario.sent_by_followers == 0
+    scenario.cluster.restart(source)
+    scenario.cluster.run_until(
+        lambda: scenario.has_caught_up(behind) and scenario.has_caught_up(source), seconds_max=60
+    )

@@ -72,7 +72,7 @@ class Scene(Cluster):
         return self.world.invariants.oracle(shard.shard).puts_of(routing)
 
     def ask(self, host, request_of):
-        return self.answer(self.world.operator.tell(self.process(host), request_of))
+        return self.answer(self.world.operator.send(self.process(host), request_of))
 
 
 @pytest.fixture
@@ -170,7 +170,7 @@ def test_a_token_for_a_child_covers_what_was_written_to_its_parent(scene):
     scene.isolate(scene.far)
     scene.put_with(writer, scene.high, b"new")
     scene.split(1, MIDDLE)
-    scene.finish(writer, writer.core.ask_host(scene.process(scene.leader()).endpoint, MapRequest, NEVER_US))
+    scene.finish(writer, writer.core.call_host(scene.process(scene.leader()).endpoint, MapRequest, NEVER_US))
     assert writer.core.shard_map.epoch == 2
     assert scene.read_with(reader, scene.high, decode_token(writer.core.token(CAUSAL, [scene.high]))).values == [b"new"]
 
@@ -298,7 +298,7 @@ def test_a_write_retried_at_the_parent_after_the_split_cannot_apply_after_the_re
     scene.world.network.special.clear()
     scene.split(1, MIDDLE)
     scene.settle()
-    scene.finish(client, client.core.ask_host(scene.process(scene.followers()[0]).endpoint, MapRequest, NEVER_US))
+    scene.finish(client, client.core.call_host(scene.process(scene.followers()[0]).endpoint, MapRequest, NEVER_US))
     assert (client.core.shard_map.epoch, write.done) == (2, False)
     release_while_the_write_hangs(scene, client, holder, write)
     assert scene.versions(key) == []

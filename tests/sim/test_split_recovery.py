@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from shardraft.admin.operations import ask_leader, host_reports, set_mark
+from shardraft.admin.operations import host_reports, request_leader, set_mark
 from shardraft.admin.recover import recover
 from shardraft.errors import Conflict
 from shardraft.host.control.backups import FETCH_IDLE_US_MAX
@@ -27,14 +27,21 @@ from shardraft.sim.run import simulate
 from shardraft.sim.scenarios.disaster import Aftermath
 from tests.kv.replica import batch_of, put
 from tests.sim.cluster import Cluster
-from tests.sim.split_scenarios import CHILD, PARENT, WALL_US, Rescue, before_each_request, lose_with_an_unconfirmed_end
+from tests.sim.split_scenarios import (
+    CHILD,
+    PARENT,
+    WALL_US,
+    RecoveryScene,
+    before_each_request,
+    lose_with_an_unconfirmed_end,
+)
 
 # Backups.
 
 
 def test_a_hold_on_splits_expires():
-    scene = Rescue()
-    scene.world.operator.tell(scene.cluster.process(scene.a), lambda number: HoldSplitsRequest(number, is_held=True))
+    scene = RecoveryScene()
+    scene.world.operator.send(scene.cluster.process(scene.a), lambda number: HoldSplitsRequest(number, is_held=True))
     scene.cluster.run(seconds=0.1)
     backups, now_us = scene.cluster.host(scene.a).backups, scene.cluster.process(scene.a).clock.now_us()
     assert backups.are_splits_held(now_us)
@@ -42,11 +49,11 @@ def test_a_hold_on_splits_expires():
 
 
 def test_a_stale_backup_uses_the_ranges_that_the_survivor_has():
-    scene = Rescue()
+    scene = RecoveryScene()
     scene.cluster.isolate(scene.c)
     scene.split()
     scene.lose(*scene.learners)
-    scene.tell_c_the_map()
+    scene.push_map_to_c()
     backup = scene.back_up(stale=True)
     assert (len(backup.holdings), len(backup.items)) == (1, 2)
 
@@ -55,7 +62,7 @@ def test_a_stale_backup_uses_the_ranges_that_the_survivor_has():
 
 
 def test_a_split_that_no_survivor_knows_to_be_committed_is_undone():
-    scene = Rescue()
+    scene = RecoveryScene()
     lose_with_an_unconfirmed_end(scene, has_the_split=True)
     assert scene.recover() == {PARENT: (f"host {scene.c}", 0)}
     assert scene.values() == (b"later", b"later")
@@ -82,7 +89,7 @@ def test_a_healthy_shard_does_not_split_during_a_recovery_when_its_hosts_lose_th
     def interfere(request):
         if isinstance(request, HoldSplitsRequest) and not phases:
             phases.append("recorded")
-            other.run(ask_leader(1, starting_request(other.run(host_reports()), 1, b"\x00\x10", 1_000)))
+            other.run(request_leader(1, starting_request(other.run(host_reports()), 1, b"\x00\x10", 1_000)))
         elif isinstance(request, PushMapRequest) and phases == ["recorded"]:
             phases.append("forgotten")  # As after a restart, or while the operator's machine is suspended.
             for host in (1, 2, 3):
@@ -99,15 +106,15 @@ def test_a_healthy_shard_does_not_split_during_a_recovery_when_its_hosts_lose_th
 
 @pytest.mark.parametrize("has_the_split", [False, True])
 def test_a_child_without_data_is_recovered_from_the_log_of_its_parent(has_the_split):
-    scene = Rescue()
+    scene = RecoveryScene()
     lose_with_an_unconfirmed_end(scene, has_the_split=has_the_split)
-    scene.tell_c_the_map()
+    scene.push_map_to_c()
     assert scene.recover() == {CHILD: (f"host {scene.c}", PARENT), PARENT: (f"host {scene.c}", 0)}
     assert scene.values() == (b"later" if has_the_split else b"low", b"later")
 
 
 def test_recovery_uses_a_learner_that_has_the_split_when_the_host_does_not():
-    scene = Rescue()
+    scene = RecoveryScene()
     scene.cluster.isolate(scene.c)
     scene.split()
     scene.cluster.write(scene.high, b"later")
@@ -118,7 +125,7 @@ def test_recovery_uses_a_learner_that_has_the_split_when_the_host_does_not():
 
 
 def test_a_learner_that_was_down_deletes_a_shard_whose_split_is_undone():
-    scene = Rescue()
+    scene = RecoveryScene()
     scene.cluster.isolate(scene.c)
     scene.split()
     scene.cluster.write(scene.high, b"lost")
@@ -136,7 +143,7 @@ def test_a_learner_that_was_down_deletes_a_shard_whose_split_is_undone():
 
 @pytest.mark.parametrize("is_coordinator", [False, True])
 def test_a_transaction_with_a_shard_whose_split_is_undone_releases_its_keys(is_coordinator):
-    scene = Rescue()
+    scene = RecoveryScene()
     lose_with_an_unconfirmed_end(scene, has_the_split=True)
     scene.recover()
     host, keys = (
@@ -157,7 +164,7 @@ def test_a_transaction_with_a_shard_whose_split_is_undone_releases_its_keys(is_c
 
 
 def test_recovery_uses_a_backup_that_has_the_split_when_the_host_does_not():
-    scene = Rescue()
+    scene = RecoveryScene()
     scene.cluster.crash(scene.c)
     scene.split()
     scene.cluster.write(scene.high, b"later")
@@ -169,20 +176,20 @@ def test_recovery_uses_a_backup_that_has_the_split_when_the_host_does_not():
 
 
 def test_a_backup_from_before_the_split_serves_both_halves():
-    scene = Rescue()
+    scene = RecoveryScene()
     scene.cluster.crash(scene.c)
     scene.cluster.write(scene.high, b"later")
     backup = scene.back_up()
     scene.split()
     scene.lose(*scene.learners)
     scene.cluster.restart(scene.c)
-    scene.tell_c_the_map()
+    scene.push_map_to_c()
     assert scene.recover(backup=backup) == {PARENT: ("the backup", 0), CHILD: ("the backup", PARENT)}
     assert scene.values() == (b"low", b"later")
 
 
 def test_keys_moved_by_a_split_that_no_map_records_get_a_new_shard():
-    scene = Rescue()
+    scene = RecoveryScene()
     backup, store = scene.back_up(), scene.cluster.process(scene.c).disk.store
     unsplit = store.shard_map
     scene.split()

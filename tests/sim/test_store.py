@@ -29,7 +29,7 @@ class SimulatedStores:
 
     def fill_disk(self, store: Store, *, is_full: bool) -> None:
         assert isinstance(store, SimStore)
-        store.room_bytes = 0 if is_full else None
+        store.snapshot_space_bytes = 0 if is_full else None
 
 
 class TestSimStore(StoreContract):

@@ -68,15 +68,15 @@ def test_an_isolated_leader_cannot_commit_and_its_tail_is_overwritten() -> None:
     assert write.error.applied == "unknown"
     successor = cluster.elect_other_than(leader)
     tail = cluster.host(leader).voters[1].log
-    held_in_vain = tail.last_index
-    assert tail.term_at(held_in_vain) == 1
+    lost_index = tail.last_index
+    assert tail.term_at(lost_index) == 1
     cluster.write(b"after", b"y")
     cluster.heal()
     cluster.settle()
     assert cluster.get_everywhere(b"k") is None
     assert cluster.get_everywhere(b"after") == b"y"
     log = cluster.host(leader).voters[1].log
-    assert log.term_at(held_in_vain) == cluster.term(successor) > 1
+    assert log.term_at(lost_index) == cluster.term(successor) > 1
 
 
 def test_an_isolated_leader_answers_no_linearizable_read() -> None:

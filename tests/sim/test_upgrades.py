@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardraft.sim.faults.upgrades import FENCED, TAKEN_BACK, UPGRADED
+from shardraft.sim.faults.upgrades import DOWNGRADED, UPGRADED, VERSION_REFUSED
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 
@@ -23,9 +23,9 @@ def test_the_feature_level_rises_safely_under_faults() -> None:
         report = simulate(SimulationOptions(seed=seed, spares=2 * (seed % 2), seconds=8.0, upgrades=True))
         assert report.acknowledged > 0
         seen |= set(report.faults_by_kind)
-    assert {UPGRADED, TAKEN_BACK, FENCED} <= seen
+    assert {UPGRADED, DOWNGRADED, VERSION_REFUSED} <= seen
 
 
 def test_no_upgrade_faults_are_injected_without_the_upgrades_option() -> None:
     report = simulate(SimulationOptions(seed=1, seconds=2.0))
-    assert not {UPGRADED, TAKEN_BACK, FENCED} & set(report.faults_by_kind)
+    assert not {UPGRADED, DOWNGRADED, VERSION_REFUSED} & set(report.faults_by_kind)

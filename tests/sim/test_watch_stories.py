@@ -122,7 +122,7 @@ def test_a_watch_leaves_a_replica_that_is_cut_off_and_comes_back_later() -> None
     cluster.run_until(lambda: bool(watcher.backlog), seconds_max=5)
     cluster.heal()
     cluster.run_until(lambda: cluster.host(LEARNER).polls.count == 1, seconds_max=40)
-    assert cluster.client().given_up == 0
+    assert cluster.client().hosts_dropped == 0
 
 
 def test_a_watch_fails_after_its_outage_limit_and_a_watch_without_a_limit_continues() -> None:
@@ -145,7 +145,7 @@ def test_a_token_outlives_a_restart_of_all_hosts_after_a_flush() -> None:
     cluster.wait(cluster.put(b"w/a", b"refused", if_revision=77))
     cluster.wait(cluster.delete(b"w/a"))
     cluster.run(seconds=1)
-    assert all(cluster.host(node).flushing.idle for node in (1, 2, 3))
+    assert all(cluster.host(node).flusher.idle for node in (1, 2, 3))
     cluster.crash(1, 2, 3)
     cluster.restart(1, 2, 3)
     assert take(cluster, watch(cluster, token=token), 2) == [(b"w/a", b"1"), (b"w/a", None)]

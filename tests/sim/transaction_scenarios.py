@@ -88,7 +88,7 @@ class Scene:
         """Flush shard 2 and truncate its log."""
         self.world.run(0.1)
         self.cluster.answer(
-            self.world.operator.tell(self.cluster.process(host), lambda number: CompactRequest(number, 2, 5_000))
+            self.world.operator.send(self.cluster.process(host), lambda number: CompactRequest(number, 2, 5_000))
         )
 
     def isolate_at_first_apply(self):

@@ -35,7 +35,7 @@ def value_at(index: Index, number: int) -> Stored:
     return Stored(index, b"%d/%d " % (index, number) * 40)
 
 
-def say(what: str, index: Index) -> None:
+def report(what: str, index: Index) -> None:
     os.write(1, f"{what} {index}\n".encode())
 
 
@@ -53,12 +53,12 @@ def run(directory: Path) -> None:
         compactions: tuple[tuple[int, int, int], ...] = ()
         if index % 3 == 0:
             flush(store, state_at(1, index - 1), {b"%02d" % n: value_at(index - 1, n) for n in range(KEYS)})
-            say("state", index - 1)
+            report("state", index - 1)
             if index - 1 - KEPT_ENTRIES > base:
                 base = index - 1 - KEPT_ENTRIES
                 compactions = ((1, base, 1),)
         store.commit_log([LogBatch(writes, compactions)])
-        say("log", index)
+        report("log", index)
 
 
 def flush_as_runs() -> None:
@@ -67,12 +67,12 @@ def flush_as_runs() -> None:
     state_module.TRANSACTION_BYTES_MAX = 5_000  # type: ignore[misc]
     leaves_of = state_module.leaves_of
 
-    def leaves_said(prefix: bytes, changes: Mapping[bytes, Record | None], bytes_max: int) -> Iterator[list[Leaf]]:
+    def reporting_leaves(prefix: bytes, changes: Mapping[bytes, Record | None], bytes_max: int) -> Iterator[list[Leaf]]:
         for leaves in leaves_of(prefix, changes, bytes_max // 40):
-            say("run", revision_in(next(filter(None, changes.values()))))
+            report("run", revision_in(next(filter(None, changes.values()))))
             yield leaves
 
-    state_module.leaves_of = leaves_said  # type: ignore[attr-defined]
+    state_module.leaves_of = reporting_leaves  # type: ignore[attr-defined]
 
 
 if __name__ == "__main__":

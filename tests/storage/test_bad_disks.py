@@ -204,12 +204,12 @@ def test_a_log_with_a_damaged_identity_is_refused(used: Path, damage: Damage) ->
 
 def test_a_refused_directory_is_not_locked_and_not_changed(used: Path) -> None:
     segment = used / "log" / "segment-00000001"
-    whole = segment.read_bytes()
+    intact = segment.read_bytes()
     os.truncate(segment, 0)
     identity = (used / "identity").read_bytes()
     refusal(used)
     assert (used / "identity").read_bytes() == identity
-    segment.write_bytes(whole)
+    segment.write_bytes(intact)
     open_store(used, cluster_id=CLUSTER, host=HOST).close()
 
 

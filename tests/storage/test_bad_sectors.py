@@ -15,7 +15,7 @@ READS_WHAT_IS_GONE = """
 import os, sys, threading
 from pathlib import Path
 from shardraft.kv.commands import Stored
-from shardraft.server.app import end_with_a_word
+from shardraft.server.app import install_sigbus_handler
 from shardraft.server.telemetry import Telemetry, log_to_stderr
 from shardraft.storage.store import open_store
 from tests.contracts.store_world import flush, state_at
@@ -25,7 +25,7 @@ log_to_stderr("info", sys.argv[2])
 store = open_store(directory, cluster_id=None, host=None)
 store.recover()
 flush(store, state_at(1, 50, 2), {b"%04d" % number: Stored(1, b"x" * 1000) for number in range(2000)})
-end_with_a_word(directory / "state", Telemetry(7).last_line, 1)
+install_sigbus_handler(directory / "state", Telemetry(7).last_line, 1)
 os.truncate(directory / "state" / "data.mdb", 8192)
 
 def read():

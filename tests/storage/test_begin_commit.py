@@ -60,7 +60,7 @@ def remembered(logs: ShardLogs) -> dict[int, Any]:
         shard: (log.last, list(log.positions), list(log.sizes), list(log.terms), log.live_bytes, log.hard_state)
         for shard, log in logs.logs.items()
     }
-    return shards | {0: (logs.live_bytes, logs._runs)}
+    return shards | {0: (logs.live_bytes, logs._ranges)}
 
 
 def test_the_index_after_commits_equals_the_index_built_from_their_blocks(log: SegmentedLog) -> None:
@@ -81,7 +81,7 @@ def test_the_index_after_commits_equals_the_index_built_from_their_blocks(log: S
             batches.append(LogBatch(tuple(writes)))
         placed = log.begin_commit(batches)
         assert placed is not None
-        found.take(placed.segment.number, placed.begin, placed.body)
+        found.apply_block(placed.segment.number, placed.begin, placed.body)
         placed.segment.write(placed)
         log.end_commit(placed)
     assert log._open is not None

@@ -15,12 +15,12 @@ from shardraft.storage.layout import RUNS_KEY, shard_key
 from shardraft.storage.state.pages import check_pages
 from shardraft.wire.stored import encode_machine_state
 from tests.contracts.store_world import SHARD_MAP, flush, image_of, scanned, state_at
-from tests.storage.test_hidden_keys import PAGE_BYTES, rest
+from tests.storage.test_hidden_keys import PAGE_BYTES, run_idle_work
 
 KEYS = [b"%03d" % number for number in range(40)]
 
 
-def begun(disk_world, level=1):
+def started_store(disk_world, level=1):
     disk_world.level = level
     store = disk_world.make_store()
     store.save_shard_map(SHARD_MAP)
@@ -32,7 +32,7 @@ def write_all(store, index):
     flush(store, state_at(1, index), dict.fromkeys(KEYS, Stored(index, b"%3d" % index * 80)), index)
 
 
-def put_behind_its_back(store, key, stored):
+def put_without_digests(store, key, stored):
     state = store._state
     with state.writing() as transaction:
         transaction.put(state.namespaces[1].prefix + key, encode_record(key, stored), db=state._keys)
@@ -42,7 +42,7 @@ def put_behind_its_back(store, key, stored):
 def test_a_dropped_page_write_never_exposes_older_values(disk_world, monkeypatch, in_runs):
     """LMDB reuses a few pages in rotation, so a dropped write often leaves an older version of the same page."""
     monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 10 if in_runs else 100)
-    store = begun(disk_world)
+    store = started_store(disk_world)
     path = store.directory / "state" / "data.mdb"
     noticed = 0
     for index in range(1, 10):
@@ -68,19 +68,19 @@ def test_a_dropped_page_write_never_exposes_older_values(disk_world, monkeypatch
 @pytest.mark.parametrize("is_overwritten", [False, True])
 def test_a_stale_record_fails_snapshots_scrubbing_and_startup(disk_world, level, is_overwritten):
     """The record must be detected even after it is overwritten, because a conditional write may have read it."""
-    store = begun(disk_world, level)
+    store = started_store(disk_world, level)
     write_all(store, 2)
-    put_behind_its_back(store, KEYS[3], Stored(1, b"older"))
+    put_without_digests(store, KEYS[3], Stored(1, b"older"))
     if is_overwritten:
         write_all(store, 3)
     store.spool_snapshot(2, 1)
-    for check in (lambda: store.spool_snapshot(1, 2), lambda: rest(store), lambda: disk_world.crash(store)):
+    for check in (lambda: store.spool_snapshot(1, 2), lambda: run_idle_work(store), lambda: disk_world.crash(store)):
         with pytest.raises(StorageError, match="has 40 keys and not those that were written: the disk changed it"):
             check()
 
 
 def test_a_machine_state_at_another_index_than_its_digests_is_refused(disk_world):
-    store = begun(disk_world, 0)
+    store = started_store(disk_world, 0)
     write_all(store, 7)
     with store._state.writing() as transaction:
         transaction.put(shard_key(1), encode_machine_state(state_at(1, 5)), db=store._state._machines)
@@ -90,7 +90,7 @@ def test_a_machine_state_at_another_index_than_its_digests_is_refused(disk_world
 
 def test_a_lost_list_of_runs_is_noticed(disk_world, monkeypatch):
     monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 10)
-    store = begun(disk_world)
+    store = started_store(disk_world)
     write_all(store, 1)
     with store._state.writing() as transaction:
         assert transaction.delete(RUNS_KEY, db=store._state.database(b"meta"))
@@ -101,7 +101,7 @@ def test_a_lost_list_of_runs_is_noticed(disk_world, monkeypatch):
 def test_a_host_that_is_never_idle_verifies_old_runs_before_merging_them(disk_world, monkeypatch):
     for name, value in (("SMALL_FLUSH_RECORDS_MAX", 10), ("MERGED_RUNS", 2), ("CACHED_SECONDS", -1)):
         monkeypatch.setattr(f"shardraft.storage.state.writing.{name}", value)
-    store = begun(disk_world)
+    store = started_store(disk_world)
     write_all(store, 1)
     with store._state.writing() as transaction:
         transaction.drop(store._state._run_databases[0], delete=False)
@@ -111,7 +111,7 @@ def test_a_host_that_is_never_idle_verifies_old_runs_before_merging_them(disk_wo
 
 @pytest.mark.parametrize("was_copied", [False, True])
 def test_a_run_that_lost_its_rows_fails_the_snapshot(disk_world, monkeypatch, was_copied):
-    store = begun(disk_world)
+    store = started_store(disk_world)
     write_all(store, 1)
     monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 10)
     write_all(store, 2)
@@ -125,43 +125,43 @@ def test_a_run_that_lost_its_rows_fails_the_snapshot(disk_world, monkeypatch, wa
 
 
 def test_a_lost_expiry_row_is_detected(disk_world):
-    store = begun(disk_world)
+    store = started_store(disk_world)
     store.commit_state(StateBatch(1, (attrs.evolve(image_of(state_at(1, 1), {}), expiries={(5, b"a"): True}),)))
     with store._state.writing() as transaction:
         transaction.drop(store._state._expiries, delete=False)
-    for check in (lambda: store.spool_snapshot(1, 2), lambda: rest(store), lambda: disk_world.crash(store)):
+    for check in (lambda: store.spool_snapshot(1, 2), lambda: run_idle_work(store), lambda: disk_world.crash(store)):
         with pytest.raises(StorageError, match="has 0 expiries and should have 1"):
             check()
 
 
 def test_digests_are_rebuilt_after_a_version_without_digests_has_run(disk_world, monkeypatch):
-    store = begun(disk_world)
+    store = started_store(disk_world)
     write_all(store, 1)
     with monkeypatch.context() as older:
         older.delattr("shardraft.storage.state.writing.StateEnvironment.write_identity")
         store = disk_world.reopen(store)
-    put_behind_its_back(store, b"a", Stored(2, b"by the older program"))
+    put_without_digests(store, b"a", Stored(2, b"by the older program"))
     store = disk_world.reopen(store)
     assert store.get(1, b"a") == Stored(2, b"by the older program")
-    put_behind_its_back(store, b"b", Stored(3, b"by the disk"))
+    put_without_digests(store, b"b", Stored(3, b"by the disk"))
     with pytest.raises(StorageError, match="has 42 keys and should have 41"):
         disk_world.reopen(store)
 
 
 def test_removing_a_replica_from_a_run_keeps_the_digest_of_the_run_valid(disk_world, monkeypatch):
     monkeypatch.setattr("shardraft.storage.state.writing.SMALL_FLUSH_RECORDS_MAX", 10)
-    store = begun(disk_world, 0)
+    store = started_store(disk_world, 0)
     write_all(store, 1)
     flush(store, state_at(2, 1), {b"z": Stored(1, b"stays")})
     store.remove_replica(1, 1)
     assert disk_world.crash(store).get(2, b"z") == Stored(1, b"stays")
-    rest(store)
+    run_idle_work(store)
 
 
 def test_a_sweep_of_large_values_is_limited_by_bytes(disk_world, monkeypatch):
     monkeypatch.setattr("shardraft.storage.state.digests.STEP_BYTES_MAX", 1000)
     monkeypatch.setattr("shardraft.storage.state.digests.DELETED_BYTES_MAX", 2000)
-    store = begun(disk_world)
+    store = started_store(disk_world)
     write_all(store, 1)
     store.remove_replica(1, 1)
     assert len(list(iter(store.sweep, False))) == 5
@@ -174,7 +174,7 @@ def test_digests_stay_correct_under_random_writes_even_during_an_audit(disk_worl
     monkeypatch.setattr("shardraft.storage.state.scrubbing.SECONDS_BETWEEN", 0)
     monkeypatch.setattr("shardraft.storage.state.pages._SORTED_PAGES_MAX", 3)
     draw, level = random.Random(seed), seed % 2
-    store, audits = begun(disk_world, level), 0
+    store, audits = started_store(disk_world, level), 0
     for index in range(1, 60):
         shard, letter = draw.choice(((1, b"a"), (2, b"z")))
         keys = [letter + key for key in draw.sample(KEYS, draw.choice((1, 9, 30)))]
@@ -192,6 +192,6 @@ def test_digests_stay_correct_under_random_writes_even_during_an_audit(disk_worl
             store.install_snapshot(shard, at, term)
         if draw.random() < 0.05:
             store = disk_world.crash(store)
-        kept = {b"keys": store._state._digests.keys, b"expiries": store._state._digests.expiries}
-        assert check_pages(store.directory / "state", kept) == kept
+        expected = {b"keys": store._state._digests.keys, b"expiries": store._state._digests.expiries}
+        assert check_pages(store.directory / "state", expected) == expected
     assert audits

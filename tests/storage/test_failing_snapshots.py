@@ -23,7 +23,7 @@ def test_the_error_for_a_snapshot_that_does_not_fit_states_its_size_and_the_free
 ) -> None:
     store = disk_world.open(used)
     flush(store, state_at(1, 50, 2), {b"%03d" % number: Stored(1, b"x" * (MIB // 10)) for number in range(100)})
-    monkeypatch.setattr(store._outgoing, "_room_bytes", lambda: 3 * MIB)
+    monkeypatch.setattr(store._outgoing, "_space_bytes", lambda: 3 * MIB)
     with pytest.raises(
         SnapshotFailed, match=r"a snapshot of shard 1 takes 10\.\d MiB, and the disk has 3\.0 MiB above"
     ):
@@ -35,8 +35,8 @@ def test_spooling_fails_if_the_disk_fills_up_meanwhile(
     used: Path, disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = disk_world.open(used)
-    room = iter([MIB * 100, 10_000, 5_000, 0])
-    monkeypatch.setattr(store._outgoing, "_room_bytes", lambda: next(room))
+    free_space = iter([MIB * 100, 10_000, 5_000, 0])
+    monkeypatch.setattr(store._outgoing, "_space_bytes", lambda: next(free_space))
     with pytest.raises(SnapshotFailed, match="takes more than"):
         store.spool_snapshot(1, 1)
     assert list((used / "copies").iterdir()) == []
@@ -104,7 +104,7 @@ def test_leftover_snapshot_files_are_deleted_before_startup_writes_anything(
     def full(*_: object) -> None:
         raise StorageError("the disk is full")
 
-    monkeypatch.setattr(store_module, "take_over", full)
+    monkeypatch.setattr(store_module, "migrate_log", full)
     with pytest.raises(StorageError, match="the disk is full"):
         disk_world.open(used)
     assert list((used / "copies").iterdir()) == []
@@ -121,8 +121,8 @@ def test_installing_a_refused_snapshot_reports_its_first_bad_chunk(used: Path, d
         store.install_snapshot(1, index, term)
 
 
-@pytest.mark.parametrize(("disk_mib", "room_mib"), [(128, 96), (1020, 765), (2048, 1792)])
-def test_the_reserve_on_a_small_disk_leaves_space_for_snapshots(disk_world, monkeypatch, disk_mib, room_mib):
+@pytest.mark.parametrize(("disk_mib", "space_mib"), [(128, 96), (1020, 765), (2048, 1792)])
+def test_the_reserve_on_a_small_disk_leaves_space_for_snapshots(disk_world, monkeypatch, disk_mib, space_mib):
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=disk_mib << 20))
     monkeypatch.setattr("shardraft.storage.directory.DataDirectory.free_bytes", lambda _: disk_mib << 20)
-    assert disk_world.make_store().space_for_snapshots() == room_mib << 20
+    assert disk_world.make_store().space_for_snapshots() == space_mib << 20

@@ -36,7 +36,7 @@ def test_a_full_lmdb_map_leaves_the_previous_flush_intact(used: Path, disk_world
     assert again.get(1, b"000") == Stored(0, b"value-needle" * 20)
 
 
-WRITES_UNTIL_THE_DISK_SAYS_NO = """
+WRITE_UNTIL_FAILURE = """
 import resource, sys
 from pathlib import Path
 from shardraft.errors import StorageError
@@ -68,7 +68,7 @@ print(last)
 def test_no_log_write_is_accepted_after_a_failed_one(used: Path, disk_world: DiskWorld, file_bytes_max: int) -> None:
     """This holds even once space is available again: a sync after a failed sync falsely reports success (fsyncgate)."""
     ran = subprocess.run(
-        [sys.executable, "-c", WRITES_UNTIL_THE_DISK_SAYS_NO, str(used), str(file_bytes_max)],
+        [sys.executable, "-c", WRITE_UNTIL_FAILURE, str(used), str(file_bytes_max)],
         capture_output=True,
         text=True,
         check=True,
@@ -98,9 +98,9 @@ def test_nothing_is_written_before_the_log_was_recovered(used: Path, disk_world:
 
 
 def test_free_space_is_limited_by_the_disk_and_by_the_lmdb_map(used: Path) -> None:
-    with_room = open_store(used, cluster_id=CLUSTER, host=HOST)
-    assert 0 < with_room.free_bytes() <= 2 * Limits().state_bytes_max
-    with_room.close()
+    default_map = open_store(used, cluster_id=CLUSTER, host=HOST)
+    assert 0 < default_map.free_bytes() <= 2 * Limits().state_bytes_max
+    default_map.close()
 
     small_map = open_store(used, cluster_id=CLUSTER, host=HOST, map_bytes=8 * MIB)
     assert 6 * MIB < small_map.free_bytes() < 8 * MIB

@@ -26,7 +26,7 @@ IS_BRANCH, IS_LEAF = 1, 2
 KEYS = {b"j/%05d" % number: Stored(number, b"value %d" % number) for number in range(1, 3000)}
 
 
-def rest(store: DiskStore) -> None:
+def run_idle_work(store: DiskStore) -> None:
     while store.merge_when_idle():
         pass
 
@@ -39,7 +39,7 @@ def directory(disk_world: DiskWorld, request: pytest.FixtureRequest) -> Path:
     store.save_shard_map(SHARD_MAP)
     store.recover()
     flush(store, state_at(1, 0, 0), dict(KEYS))
-    rest(store)
+    run_idle_work(store)
     return disk_world.close(store)
 
 
@@ -77,7 +77,7 @@ def test_a_flipped_bit_hides_no_key(directory: Path, disk_world: DiskWorld, flip
             errors += 1
     assert errors >= 1
     with pytest.raises(StorageError, match=r"the disk changed (it|them); replace this host under a new id"):
-        rest(store)
+        run_idle_work(store)
 
 
 def test_a_scan_misdirected_past_its_start_key_raises_an_error(directory: Path, disk_world: DiskWorld) -> None:
@@ -104,7 +104,7 @@ def test_rows_lost_from_a_page_are_detected_by_scrubbing_and_at_startup(director
     store = disk_world.open(directory)
     change(directory, shorten_a_page)
     with pytest.raises(StorageError, match=f"has {len(KEYS) - 1} keys and should have {len(KEYS)}"):
-        rest(store)
+        run_idle_work(store)
     with pytest.raises(StorageError, match="do not fit it"):
         disk_world.reopen(store)
 
@@ -123,7 +123,7 @@ def test_keys_are_scrubbed_once_a_day(directory: Path, disk_world: DiskWorld) ->
     now[0] += 10_000
     assert store.merge_when_idle()
     flush(store, state_at(1, 0, 0), {b"j": Stored(1, b"comes while others are counted")})
-    rest(store)
+    run_idle_work(store)
 
 
 @pytest.mark.parametrize("level", [0, 1])
@@ -143,7 +143,7 @@ def test_a_run_that_lost_a_leaf_is_detected_at_startup_and_while_idle(disk_world
     with pytest.raises(StorageError, match="a run of flushed keys is damaged"):
         disk_world.crash(store).recover()
     with pytest.raises(StorageError, match="a run of flushed keys is damaged"):
-        rest(store)
+        run_idle_work(store)
 
 
 def rewritten(disk_world: DiskWorld) -> tuple[DiskStore, bytearray, int]:
@@ -170,11 +170,11 @@ def test_each_flipped_bit_of_headers_offsets_and_page_numbers_is_noticed(disk_wo
     store, data, root = rewritten(disk_world)
     state = disk_world.close(store) / "state"
     leaves = [struct.unpack_from("<I", data, row)[0] * PAGE_BYTES for row in rows_of(data, root)]
-    places = [row + byte for row in rows_of(data, root) for byte in range(6)]
+    offsets = [row + byte for row in rows_of(data, root) for byte in range(6)]
     for page in (root, leaves[0], leaves[-1]):
-        places += [page + byte for byte in range(16 + 2 * len(rows_of(data, page))) if byte not in (8, 9)]  # Padding.
+        offsets += [page + byte for byte in range(16 + 2 * len(rows_of(data, page))) if byte not in (8, 9)]  # Padding.
     with (state / "data.mdb").open("r+b") as file:
-        for at in places:
+        for at in offsets:
             for bit in range(8):
                 os.pwrite(file.fileno(), bytes([data[at] ^ 1 << bit]), at)
                 with pytest.raises(StorageError, match="the disk changed it"):
@@ -193,7 +193,7 @@ def test_an_earlier_version_of_a_page_is_noticed(disk_world: DiskWorld) -> None:
     with (store.directory / "state" / "data.mdb").open("r+b") as file:
         os.pwrite(file.fileno(), struct.pack("<I", earlier), rows_of(data, root)[0])
     with pytest.raises(StorageError, match="not those that were written"):
-        rest(store)
+        run_idle_work(store)
     directory = disk_world.close(store)
     with pytest.raises(StorageError, match="both free and in use"):
         disk_world.open(directory)

@@ -95,11 +95,11 @@ def test_a_given_nonce_is_used(tmp_path: Path) -> None:
 
 def test_the_identity_file_the_log_and_the_state_have_the_current_identity(disk_world: DiskWorld) -> None:
     store = disk_world.make_store()
-    places = DataDirectory(store.directory)
-    assert read_identity_file(places.identity) == store.identity
+    paths = DataDirectory(store.directory)
+    assert read_identity_file(paths.identity) == store.identity
     assert store._log.read_identity() == store.identity
     assert store._state.read_identity() == store.identity
-    assert not places.starting.exists()
+    assert not paths.starting.exists()
 
 
 @pytest.mark.parametrize("moved", [(), ("log",), ("log", "state")])
@@ -159,7 +159,7 @@ def test_opening_a_locked_directory_reports_the_pid_of_the_holder(disk_world: Di
 
 def test_a_superseded_directory_is_never_opened_again(used: Path) -> None:
     store = open_store(used, cluster_id=CLUSTER, host=HOST)
-    store.condemn("host 1 was met in start 7")
+    store.mark_superseded("host 1 was met in start 7")
     store.close()
     for _ in range(2):
         with pytest.raises(StorageError, match="refused by another host of its cluster: host 1 was met in start 7"):
@@ -170,5 +170,5 @@ def test_a_failure_to_mark_a_directory_as_superseded_raises_an_error(used: Path)
     store = open_store(used, cluster_id=CLUSTER, host=HOST)
     (used / "superseded.tmp").mkdir()
     with pytest.raises(StorageError, match="superseded cannot be written"):
-        store.condemn("host 1 was met in start 7")
+        store.mark_superseded("host 1 was met in start 7")
     store.close()

@@ -138,7 +138,7 @@ def test_a_snapshot_needs_only_its_own_size_in_free_space(disk_world: DiskWorld,
         flush(source, state_at(1, index), {b"000": Stored(index, b"")}, number=index)
         assert target.install_snapshot(1, *send_snapshot(source, 1, target, index, level=1)).last_applied == index
         assert target.get(1, b"000") == Stored(index, b"")
-        assert target._places.free_bytes() >= target._disk_free_bytes_min // 2
+        assert target._paths.free_bytes() >= target._disk_free_bytes_min // 2
 
 
 def test_a_snapshot_that_does_not_fit_is_refused_at_its_first_chunks(
@@ -153,7 +153,7 @@ def test_a_snapshot_that_does_not_fit_is_refused_at_its_first_chunks(
         for staged in range(100):
             target.stage_chunk(1, staged, source.read_chunk(1, staged))
     assert staged <= (0 if level else 12), "a manifest of level 0 does not say how large the copy is"
-    assert target._places.free_bytes() > target._disk_free_bytes_min
+    assert target._paths.free_bytes() > target._disk_free_bytes_min
     flush(target, state_at(1, 4), {b"000": Stored(3, b"goes on")}, number=3)
     assert dict(scanned(target, 1)) == OLD | {b"000": Stored(3, b"goes on")}
 

@@ -165,11 +165,11 @@ def test_recovery_rewrites_a_block_whose_sync_failed(log: SegmentedLog, monkeypa
             commit(log, LogWrite(1, 0, None, (), HardState(5, 2, 1)))
     written: list[tuple[int, int]] = []
 
-    def heard(fd: int, parts: tuple[bytes, ...], at: int) -> int:
+    def recording(fd: int, parts: tuple[bytes, ...], at: int) -> int:
         written.append((at, at + sum(map(len, parts))))
         return write(fd, parts, at)
 
-    monkeypatch.setattr(os, "pwritev", heard)
+    monkeypatch.setattr(os, "pwritev", recording)
     after = end_of(log)
     again = SegmentedLog(log.path)
     assert again.recover()[1].hard_state == HardState(5, 2, 1)
@@ -242,11 +242,11 @@ def moved_by_each_block(patch: pytest.MonkeyPatch) -> list[list[int]]:
     moved: list[list[int]] = []
     write = Segment.write
 
-    def heard(self: Segment, placed: PlacedBlock) -> None:
+    def recording(self: Segment, placed: PlacedBlock) -> None:
         write(self, placed)
         moved.append([end - start for kind, start, end in items(placed.body) if kind == ItemKind.MOVED_ENTRY])
 
-    patch.setattr(Segment, "write", heard)
+    patch.setattr(Segment, "write", recording)
     return moved
 
 

@@ -20,24 +20,24 @@ def acknowledged_before_the_kill(directory: Path, lines: int, *options: str) -> 
 
     Returns the last index that it printed for each kind of line.
     """
-    said = {"log": 0, "state": 0}
+    acknowledged = {"log": 0, "state": 0}
     command = [sys.executable, "-m", "tests.storage.committing", str(directory), *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT) as process:
         assert process.stdout is not None
-        heard = [process.stdout.readline() for _ in range(lines)]
+        output = [process.stdout.readline() for _ in range(lines)]
         process.kill()
-        heard += process.stdout.read().splitlines()
-    for line in heard:
+        output += process.stdout.read().splitlines()
+    for line in output:
         what, _, index = line.decode().partition(" ")
-        said[what] = int(index)
-    return said
+        acknowledged[what] = int(index)
+    return acknowledged
 
 
-def check(store: DiskStore, said: dict[str, int]) -> int:
+def check(store: DiskStore, acknowledged: dict[str, int]) -> int:
     """Assert that all acknowledged entries and state are present and intact. Returns the last index of the log."""
     one, two = store.recover().shards
     last = one.log.first_index - 1 + len(one.log.terms)
-    assert last >= said["log"]
+    assert last >= acknowledged["log"]
     assert two.log.first_index - 1 + len(two.log.terms) == last, "one block holds the entries of all shards"
     low = one.log.first_index
     assert store.read_entries(1, low, last + 1, 1 << 30) == [
@@ -45,7 +45,7 @@ def check(store: DiskStore, said: dict[str, int]) -> int:
     ]
     assert one.hard_state.commit_index >= last - 1
     applied = one.state.last_applied
-    assert said["state"] <= applied <= last
+    assert acknowledged["state"] <= applied <= last
     assert low - 1 <= applied
     expected = [(b"%02d" % number, value_at(applied, number)) for number in range(KEYS)]
     assert scanned(store, 1) == (expected if applied else [])
@@ -61,8 +61,8 @@ def test_a_killed_process_loses_nothing_that_it_acknowledged(tmp_path: Path, opt
     store.close()
     last = 0
     for lines in (1, 7, 13, 40, 41, 43, 101, 102, 104, 150):
-        said = acknowledged_before_the_kill(tmp_path / "host", lines, *options)
+        acknowledged = acknowledged_before_the_kill(tmp_path / "host", lines, *options)
         store = open_store(tmp_path / "host", cluster_id=CLUSTER, host=HOST)
-        before, last = last, check(store, said)
+        before, last = last, check(store, acknowledged)
         store.close()
         assert last > before

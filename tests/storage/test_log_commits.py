@@ -17,7 +17,7 @@ from shardraft.storage.log.segment import PlacedBlock, Segment
 from shardraft.storage.log.writers import WRITES_MAX
 from shardraft.types import NEVER_US
 
-MUCH = LogBatch(compactions=((9, 9, 9),))
+LARGE = LogBatch(compactions=((9, 9, 9),))
 """A batch that the fake store refuses on the main loop, so that it must be committed on the log thread."""
 
 
@@ -52,7 +52,7 @@ class Disk:
     def begin_commit(self, batches: list[LogBatch]) -> PlacedBlock | None:
         if self.refusal is not None:
             raise self.refusal
-        if MUCH in batches:
+        if LARGE in batches:
             return None
         self.did.append(f"begin {len(batches)}")
         return self.segment.place(Block())
@@ -60,7 +60,7 @@ class Disk:
     def end_commit(self, placed: PlacedBlock) -> Callable[[], None] | None:
         if self.end_refusal is not None:
             raise self.end_refusal
-        self.segment.landed(placed)
+        self.segment.mark_durable(placed)
         return self.removal
 
     def fail_commit(self, error: OSError) -> StorageError:
@@ -94,7 +94,7 @@ class Disk:
         """Finish the oldest writes with these results (0 or an errno), and notify ``LogCommits``."""
         self.in_flight -= len(errors)
         self.finished += errors
-        self.commits.hear()
+        self.commits.poll_writer()
 
     def run_job(self) -> None:
         self.jobs.pop(0)()()
@@ -133,7 +133,7 @@ def test_a_second_block_starts_after_the_spacing_while_the_first_is_in_flight(di
     assert disk.did == ["begin 1"]
     assert disk.commits.due_us == begun_us + SPACING_US
     disk.now_us += 1
-    disk.commits.go_on()
+    disk.commits.advance()
     assert disk.did == ["begin 1", "begin 1"]
     assert disk.commits.due_us == NEVER_US
     disk.finish(0, 0)
@@ -156,7 +156,7 @@ def test_a_job_runs_exclusively_after_all_earlier_batches(disk: Disk) -> None:
     disk.commits.submit(lambda: lambda: disk.did.append("job"))
     disk.commits.commit(2, a_batch(2))
     disk.now_us += 10 * SPACING_US
-    disk.commits.go_on()
+    disk.commits.advance()
     assert disk.jobs == []
     disk.finish(0)
     assert disk.did == ["begin 1"], "nothing is begun while the thread may be at work"
@@ -168,10 +168,10 @@ def test_a_job_runs_exclusively_after_all_earlier_batches(disk: Disk) -> None:
 
 def test_a_batch_refused_on_the_loop_runs_on_the_thread_once_no_block_is_in_flight(disk: Disk) -> None:
     disk.commits.commit(1, a_batch(1))
-    disk.commits.commit(2, MUCH)
+    disk.commits.commit(2, LARGE)
     disk.now_us += SPACING_US
     disk.commits.commit(3, a_batch(3))
-    disk.commits.go_on()
+    disk.commits.advance()
     assert disk.jobs == []
     disk.finish(0)
     assert disk.committed == [1]
@@ -242,7 +242,7 @@ def test_released_segments_are_deleted_on_the_thread_without_delaying_commits(di
 
 def test_background_steps_run_one_at_a_time_alongside_commits(disk: Disk) -> None:
     disk.preparations = ["first", "second"]
-    disk.commits.commit(1, MUCH)
+    disk.commits.commit(1, LARGE)
     disk.run_job()
     disk.commits.commit(2, a_batch(2))
     disk.run_job()
@@ -274,7 +274,7 @@ def test_a_learners_batch_is_delayed_and_later_batches_do_not_extend_the_delay(d
         commits.commit(number, a_batch(number))
         assert (disk.did, commits.due_us) == ([], due_us)
         disk.now_us += 1_500
-    commits.go_on()
+    commits.advance()
     assert (disk.did, disk.committed, commits.due_us) == (["begin 2"], [], NEVER_US)
     disk.finish(0)
     assert disk.committed == [1, 2]

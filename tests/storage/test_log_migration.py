@@ -17,7 +17,7 @@ from shardraft.storage.directory import DataDirectory
 from shardraft.storage.identity import read_identity_file
 from shardraft.storage.log import migration as former_log
 from shardraft.storage.log.log import SegmentedLog
-from shardraft.storage.log.migration import take_over
+from shardraft.storage.log.migration import migrate_log
 from shardraft.storage.store import open_store
 
 V1 = Path(__file__).parent.parent / "formats" / "v1"
@@ -44,11 +44,11 @@ def test_nothing_of_the_old_log_is_left(directory: Path) -> None:
     assert terms(directory) == TERMS, "the second start finds nothing to take over"
 
 
-def take_over_here(directory: Path) -> None:
-    places = DataDirectory(directory)
-    identity = read_identity_file(places.identity)
+def migrate(directory: Path) -> None:
+    paths = DataDirectory(directory)
+    identity = read_identity_file(paths.identity)
     assert identity is not None
-    take_over(places, identity)
+    migrate_log(paths, identity)
 
 
 def end_at(call: int, patch: pytest.MonkeyPatch) -> None:
@@ -75,7 +75,7 @@ def test_a_crash_between_any_two_steps_loses_nothing(
     with monkeypatch.context() as patch:
         end_at(call, patch)
         with pytest.raises(KeyboardInterrupt):
-            take_over_here(directory)
+            migrate(directory)
     assert terms(directory) == TERMS
     assert not (directory / "log.new").exists()
     assert not (directory / "log.former").exists()
@@ -90,7 +90,7 @@ def test_a_partly_converted_log_is_converted_again(directory: Path) -> None:
 def test_a_truncated_old_log_is_refused_before_lmdb_opens_it(directory: Path) -> None:
     os.truncate(directory / "log" / "data.mdb", 8192)
     with pytest.raises(StorageError, match=r"log/data.mdb was truncated"):
-        take_over_here(directory)
+        migrate(directory)
     assert not (directory / "log.former").exists()
 
 
@@ -101,17 +101,17 @@ def test_a_damaged_old_log_is_refused_and_not_deleted(directory: Path) -> None:
     assert needle in content
     path.write_bytes(content.replace(needle, b"\x00\x01key ?"))
     with pytest.raises(StorageError, match=r"log cannot be taken over \(the checksum of an entry does not match\)"):
-        take_over_here(directory)
+        migrate(directory)
     assert path.exists()
     assert not (directory / "log.new").exists()
 
 
 def test_a_log_of_an_earlier_incarnation_is_refused_and_not_deleted(directory: Path) -> None:
-    places = DataDirectory(directory)
-    identity = read_identity_file(places.identity)
+    paths = DataDirectory(directory)
+    identity = read_identity_file(paths.identity)
     assert identity is not None
     with pytest.raises(StorageError, match=r"log was last used by start 1 of this host, .* an older copy"):
-        take_over(places, attrs.evolve(identity, incarnation=7))
+        migrate_log(paths, attrs.evolve(identity, incarnation=7))
     assert (directory / "log" / "data.mdb").exists()
 
 

@@ -208,11 +208,11 @@ def test_recovery_rewrites_the_blocks_that_are_not_known_to_be_durable(
     written: list[tuple[int, int]] = []
     write = os.pwritev
 
-    def heard(fd: int, parts: tuple[bytes, ...], at: int) -> int:
+    def recording(fd: int, parts: tuple[bytes, ...], at: int) -> int:
         written.append((at, at + sum(map(len, parts))))
         return write(fd, parts, at)
 
-    monkeypatch.setattr(os, "pwritev", heard)
+    monkeypatch.setattr(os, "pwritev", recording)
     store.recover()
     assert (placed[0].at, placed[-1].at + sum(map(len, placed[-1].parts))) in written
 
@@ -257,9 +257,9 @@ def test_a_last_segment_without_a_head_is_deleted_unless_a_seal_names_it(
         assert len(recovered(again, 1).log.terms) == 51
         assert [path.name for path in segments_of(again)] == ["segment-00000001"]
     second.unlink()
-    there = store._log._open
-    assert there is not None
-    there.segments._newest.seal(2)
+    opened = store._log._open
+    assert opened is not None
+    opened.segments._newest.seal(2)
     with pytest.raises(StorageError, match="segment-00000002 is missing, the log of this host needs it"):
         store.recover()
     second.write_bytes(bytes(1 << 20))

@@ -11,7 +11,7 @@ from shardraft.kv.machine import MachineState
 from shardraft.shards.keyspace import KeyRange
 from shardraft.storage.layout import SHARD_KEY, shard_key
 from shardraft.storage.state import writing as state_module
-from shardraft.storage.state.namespaces import BEHIND_ALL, FIRST_NAMESPACE, KeyNamespace, gaps
+from shardraft.storage.state.namespaces import AFTER_ALL_KEYS, FIRST_NAMESPACE, KeyNamespace, gaps
 from shardraft.storage.store import DiskStore
 from shardraft.wire.stored import encode_machine_state
 from tests.contracts.store_world import LOWER, SHARD_MAP, UPPER, flush, image_of, scanned, send_snapshot, state_at
@@ -38,7 +38,7 @@ def namespaces_with_rows(store: DiskStore) -> set[int]:
         return {SHARD_KEY.unpack_from(key)[0] for key, _ in transaction.cursor()}
 
 
-def rest(store: DiskStore) -> int:
+def run_idle_work(store: DiskStore) -> int:
     """Run the store's idle work to completion, and return the number of steps."""
     pieces = 0
     while store.merge_when_idle():
@@ -48,7 +48,7 @@ def rest(store: DiskStore) -> int:
 
 def test_keys_stay_where_they_were_when_the_directory_is_raised(store: DiskStore, disk_world: DiskWorld) -> None:
     flush(store, state_at(1, 0, 0), {b"new": None, b"001": Stored(2, b"later")}, number=3)
-    rest(store)
+    run_idle_work(store)
     again = disk_world.crash(store)
     again.recover()
     assert dict(scanned(again, 1)) == KEYS | {b"001": Stored(2, b"later")}
@@ -68,7 +68,7 @@ def test_the_rows_of_a_removed_replica_are_swept_while_idle(
     assert namespaces_with_rows(store) == {1, 2}
     flush(store, state_at(1, 0, 0), {b"001": Stored(1, b"of the new one")}, number=3)
     assert scanned(store, 1) == [(b"001", Stored(1, b"of the new one"))]
-    assert rest(store) >= len(KEYS) // 7
+    assert run_idle_work(store) >= len(KEYS) // 7
     assert namespaces_with_rows(store) == {2, FIRST_NAMESPACE}
     assert scanned(store, 1) == [(b"001", Stored(1, b"of the new one"))]
     assert store.get(2, b"z") == Stored(1, b"of another shard")
@@ -97,7 +97,7 @@ def test_an_installed_snapshot_gets_a_new_namespace(store: DiskStore) -> None:
     index, term = send_snapshot(store, 1, store)
     store.install_snapshot(1, index, term)
     assert dict(scanned(store, 1)) == KEYS
-    rest(store)
+    run_idle_work(store)
     assert namespaces_with_rows(store) == {2, FIRST_NAMESPACE}
     assert dict(scanned(store, 1)) == KEYS
 
@@ -108,7 +108,7 @@ def test_expiry_rows_are_swept_with_their_namespace(store: DiskStore) -> None:
         rows = {(number, key): True for number in range(20)}
         store.commit_state(StateBatch(2 + shard, (attrs.evolve(image, expiries=rows),)))
     store.remove_replica(1, 1)
-    rest(store)
+    run_idle_work(store)
     with store._state.reading(b"expiries") as transaction:
         assert len(list(transaction.cursor())) == 20
     assert store.due(2, 5, 3) == [(0, b"z"), (1, b"z"), (2, b"z")]
@@ -137,7 +137,7 @@ def test_each_shard_in_a_shared_namespace_sees_only_its_range(store: DiskStore, 
 def test_removing_a_shard_from_a_shared_namespace_preserves_the_keys_of_the_other(store: DiskStore) -> None:
     share_namespace(store)
     store.remove_replica(1, 1)
-    rest(store)
+    run_idle_work(store)
     with store._state.reading(b"keys") as transaction:
         rows = [key for key, _ in transaction.cursor()]
     assert rows == [*(shard_key(1) + key for key in sorted(KEYS)[30:]), shard_key(2) + b"z"]
@@ -145,11 +145,11 @@ def test_removing_a_shard_from_a_shared_namespace_preserves_the_keys_of_the_othe
 
 def test_gaps_are_the_key_ranges_that_no_namespace_covers() -> None:
     one, two, all_of_three = KeyNamespace.of(1, LOWER), KeyNamespace.of(1, UPPER), KeyNamespace.of(3, KeyRange())
-    assert list(gaps([])) == [(b"", BEHIND_ALL)]
+    assert list(gaps([])) == [(b"", AFTER_ALL_KEYS)]
     assert list(gaps([all_of_three, two, one])) == [
         (b"", shard_key(1)),
         (shard_key(2), shard_key(3)),
-        (shard_key(4), BEHIND_ALL),
+        (shard_key(4), AFTER_ALL_KEYS),
     ]
-    assert list(gaps([two])) == [(b"", shard_key(1) + b"m"), (shard_key(2), BEHIND_ALL)]
+    assert list(gaps([two])) == [(b"", shard_key(1) + b"m"), (shard_key(2), AFTER_ALL_KEYS)]
     assert list(gaps([KeyNamespace.of(0xFFFF_FFFF, KeyRange())])) == [(b"", b"\xff" * 4)]

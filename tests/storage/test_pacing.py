@@ -66,12 +66,12 @@ def test_flushes_that_follow_each_other_closely_do_not_pause(pace: Pace, time: T
 
 
 def test_the_pace_is_saturated_while_work_exceeds_idle_time(pace: Pace, time: Time) -> None:
-    assert not pace.is_pressed
-    for rest, is_pressed in ((0.01, True), (1.0, False), (0.0, True)):
+    assert not pace.is_saturated
+    for idle_seconds, is_saturated in ((0.01, True), (1.0, False), (0.0, True)):
         flush(pace, time, *[0.1] * 5)
-        time.now += rest
+        time.now += idle_seconds
         pace.begin_flush()
-        assert pace.is_pressed is is_pressed
+        assert pace.is_saturated is is_saturated
 
 
 @pytest.mark.parametrize(
@@ -82,5 +82,5 @@ def test_snapshot_work_pauses_in_proportion_to_the_load_of_the_main_loop(
     work: float, loop: float, pauses: list[float]
 ) -> None:
     slept: list[float] = []
-    LoopPace(lambda: work, lambda: loop, slept.append).give_way()
+    LoopPace(lambda: work, lambda: loop, slept.append).yield_to_loop()
     assert slept == pytest.approx(pauses)

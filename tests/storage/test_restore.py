@@ -31,7 +31,7 @@ ITEMS = {b"\0\0key": Stored(1, b"value"), b"\0\0lease": Expiring(2, b"held", 900
 NOW_US = 1_800_000_000_000_000
 
 
-def unseen(count: int) -> None:
+def ignore_progress(count: int) -> None:
     """Ignore a progress report."""
 
 
@@ -66,9 +66,9 @@ def backup(tmp_path: Path) -> Backup:
 
 
 def test_any_changed_byte_or_changed_length_of_a_backup_is_detected(backup: Backup) -> None:
-    whole = backup.path.read_bytes()
-    changed = [whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :] for at in range(len(whole))]
-    for number, content in enumerate([*changed, *(whole[:at] for at in range(len(whole))), whole + b"\0"]):
+    intact = backup.path.read_bytes()
+    changed = [intact[:at] + bytes([intact[at] ^ 1]) + intact[at + 1 :] for at in range(len(intact))]
+    for number, content in enumerate([*changed, *(intact[:at] for at in range(len(intact))), intact + b"\0"]):
         path = backup.path.with_name(f"bad-{number}")
         path.write_bytes(content)
         with pytest.raises(StorageError, match=path.name):
@@ -87,15 +87,19 @@ def test_an_incomplete_backup_does_not_replace_the_existing_file(backup: Backup,
 def test_an_interrupted_restore_blocks_startup_and_a_repeated_one_restores_all_data(
     backup: Backup, tmp_path: Path
 ) -> None:
-    first, second, new = Restore.draw(backup, HOSTS, NOW_US), Restore.draw(backup, HOSTS, NOW_US + 1), tmp_path / "new"
+    first, second, new = (
+        Restore.generate(backup, HOSTS, NOW_US),
+        Restore.generate(backup, HOSTS, NOW_US + 1),
+        tmp_path / "new",
+    )
     assert second.start > first.start
-    first.fill(new, 1, Limits(), unseen)
+    first.fill(new, 1, Limits(), ignore_progress)
     with pytest.raises(StorageError, match="run shardraft restore again"):
         is_first_start(new)
-    second.fill(new, 1, Limits(), unseen)
+    second.fill(new, 1, Limits(), ignore_progress)
     finish(new)
     with pytest.raises(StorageError, match="overwrites nothing"):
-        first.fill(new, 1, Limits(), unseen)
+        first.fill(new, 1, Limits(), ignore_progress)
     with opened(new) as store:
         state = store.recover().shards[0].state
         assert store.identity.cluster_id == second.cluster_id != first.cluster_id
@@ -108,13 +112,13 @@ def test_an_interrupted_restore_blocks_startup_and_a_repeated_one_restores_all_d
 @pytest.mark.parametrize("marks", [(), (Mark(MarkKind.RESHAPE, 0, 3, 1),), (Mark(MarkKind.RESHAPE, 0, 4, 0),)])
 def test_a_restore_keeps_the_splits_and_whether_more_are_allowed(backup, marks):
     old = attrs.evolve(MAP.with_splits((Split(3, 1, 2, b"\1\0"),)), marks=(Mark(MarkKind.DRAIN, 1, 1, 1), *marks))
-    restored = Restore.draw(attrs.evolve(backup, shard_map=old), HOSTS, NOW_US).shard_map
+    restored = Restore.generate(attrs.evolve(backup, shard_map=old), HOSTS, NOW_US).shard_map
     assert (restored.epoch, restored.splits, restored.marks, restored.next_shard) == (3, old.splits, marks, 3)
 
 
 def test_a_ticket_is_valid_only_for_its_backup_and_hosts_and_for_one_day(backup: Backup) -> None:
-    drawn, last_us = Restore.draw(backup, HOSTS, NOW_US), NOW_US + TICKET_SECONDS_MAX * 1_000_000
-    assert Restore.of_ticket(backup, HOSTS, f" {drawn.ticket.upper()}\r\n", last_us) == drawn
+    drawn, last_us = Restore.generate(backup, HOSTS, NOW_US), NOW_US + TICKET_SECONDS_MAX * 1_000_000
+    assert Restore.from_ticket(backup, HOSTS, f" {drawn.ticket.upper()}\r\n", last_us) == drawn
     for arguments in [
         (backup, HOSTS, drawn.ticket, last_us + 1),
         (backup, HOSTS, drawn.ticket[1:], NOW_US),
@@ -122,7 +126,7 @@ def test_a_ticket_is_valid_only_for_its_backup_and_hosts_and_for_one_day(backup:
         (attrs.evolve(backup, digest=b"another"), HOSTS, drawn.ticket, NOW_US),
     ]:
         with pytest.raises(InvalidArgument, match="ticket"):
-            Restore.of_ticket(*arguments)
+            Restore.from_ticket(*arguments)
 
 
 @pytest.mark.usefixtures("backup")
@@ -161,7 +165,7 @@ def test_hosts_that_held_nothing_or_were_lost_get_no_replicas(backup):
     old = attrs.evolve(old, hosts=hosts[:6], marks=(Mark(MarkKind.DRAIN, 5, 1, DRAIN_LOST),))
 
     def holders(new_hosts):
-        restored = Restore.draw(attrs.evolve(backup, shard_map=old), new_hosts, NOW_US).shard_map
+        restored = Restore.generate(attrs.evolve(backup, shard_map=old), new_hosts, NOW_US).shard_map
         assert restored.hosts == new_hosts
         return [each.host for each in new_hosts if restored.shards_on(each.host)]
 

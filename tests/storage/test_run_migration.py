@@ -22,7 +22,7 @@ from tests.contracts.store_world import scanned
 Table = dict[bytes, Stored]
 
 
-def former_list(runs: tuple[int, ...]) -> bytes:
+def legacy_list(runs: tuple[int, ...]) -> bytes:
     """Encode a list of runs in format 2: checksum, format, kind, count, and one byte per run."""
     body = struct.pack("<BBH", 2, 18, len(runs)) + bytes(runs).ljust(8, b"\0")
     return struct.pack("<I", zlib.crc32(body)) + body
@@ -42,7 +42,7 @@ def make_runs(path: Path, seed: int) -> Table:
                 table.pop(key, None)
                 if not is_deleted:
                     table[key] = stored
-        transaction.put(RUNS_KEY, former_list((4, 0, 9)), db=environment.database(b"meta"))
+        transaction.put(RUNS_KEY, legacy_list((4, 0, 9)), db=environment.database(b"meta"))
     environment.close()
     return table
 

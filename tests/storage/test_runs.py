@@ -11,7 +11,7 @@ import pytest
 from shardraft.errors import StorageError
 from shardraft.kv.commands import Stored
 from shardraft.kv.records import decode_record
-from shardraft.storage.layout import are_former_runs, decode_runs, encode_runs, shard_key
+from shardraft.storage.layout import are_legacy_runs, decode_runs, encode_runs, shard_key
 from shardraft.storage.pacing import Pace
 from shardraft.storage.state import digests, reading
 from shardraft.storage.state import runs as runs_module
@@ -259,10 +259,10 @@ def test_merged_rows_do_not_depend_on_the_batch_size(
     for index in range(1, 6):
         flush_at_random(store, table, random, index, 40)
     state = store._state
-    with state.lmdb.begin(buffers=True) as lending:
+    with state.lmdb.begin(buffers=True) as reader:
         runs = [state._run_databases[number] for number in state._runs]
         found: list[tuple[bytes, bytes]] = []
-        while rows := next_rows(lending, runs, found[-1][0] if found else b"", rows_max, bytes_max):
+        while rows := next_rows(reader, runs, found[-1][0] if found else b"", rows_max, bytes_max):
             assert len(rows) <= rows_max
             assert sum(len(key) + len(record) for key, record in rows[:-1]) < bytes_max
             found += rows
@@ -316,7 +316,7 @@ def test_the_list_of_runs_round_trips_and_its_corruption_is_detected() -> None:
     assert decode_runs(None) == ()
     for runs in ((), (7, 0, 3), tuple(range(RUNS_MAX))):
         assert decode_runs(encode_runs(runs)) == runs
-        assert not are_former_runs(encode_runs(runs))
+        assert not are_legacy_runs(encode_runs(runs))
     with pytest.raises(StorageError, match="the stored list of runs is damaged"):
         decode_runs(encode_runs(tuple(range(12)))[:-1])
     record = bytearray(encode_runs((7, 0, 3)))
@@ -361,10 +361,10 @@ def test_merge_transactions_are_larger_while_flushes_saturate_the_thread(
     store: DiskStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transactions = []
-    for is_pressed in (False, True):
+    for is_saturated in (False, True):
         random, table = Random(13), {}
         monkeypatch.setattr(store._state._pace, "begin_flush", lambda: None)
-        monkeypatch.setattr(store._state._pace, "is_pressed", is_pressed)
+        monkeypatch.setattr(store._state._pace, "is_saturated", is_saturated)
         before = store._state.lmdb.info()["last_txnid"]
         for index in range(1, 30):
             flush_at_random(store, table, random, index, 50)

@@ -230,11 +230,11 @@ def test_a_segment_is_released_only_once_with_several_blocks_in_flight(log: Segm
     in_flight = [begin(10), begin(11)]
     assert log.end_commit(in_flight.pop(0)) is None
     in_flight.append(begin(12))
-    assert first in in_flight[-1].gone
+    assert first in in_flight[-1].released
     in_flight.append(begin(13))
     assert log.end_commit(in_flight.pop(0)) is None
     in_flight.append(begin(14))
-    assert first not in in_flight[-1].gone
+    assert first not in in_flight[-1].released
     assert first in numbers(log)
     removals = [log.end_commit(block) for block in in_flight]
     for remove in removals:
@@ -300,7 +300,7 @@ class Crashes:
         return followed
 
     @contextmanager
-    def met(self) -> Iterator[list[Path]]:
+    def captured(self) -> Iterator[list[Path]]:
         """Yield the list of the copies made during the ``with`` block. The caller deletes them."""
         self._kept = []
         self._is_watching = True
@@ -314,10 +314,13 @@ def change(random: Random, model: Model, log: SegmentedLog) -> list[Model]:
     kind = random.random()
     if kind < 0.03 and shard in model:
         log.remove(shard)
-        return [{other: its for other, its in model.items() if other != shard}]
+        return [{other: shard_model for other, shard_model in model.items() if other != shard}]
     if kind < 0.07:
-        its = model.get(shard, ModelLog())
-        index, term = random.randint(max(0, its.last - 8), its.last + 8), its.term + random.randint(0, 1)
+        shard_model = model.get(shard, ModelLog())
+        index, term = (
+            random.randint(max(0, shard_model.last - 8), shard_model.last + 8),
+            shard_model.term + random.randint(0, 1),
+        )
         hard_state = log.reset(shard, index, term)
         return [model | {shard: ModelLog(index, term, (), hard_state)}]
     if kind < 0.5:
@@ -361,8 +364,8 @@ def several_blocks(random: Random, model: Model, log: SegmentedLog) -> list[Mode
         prepare_something(random, log)
         block.segment.write(block)
     for block in placed:
-        if (rest := log.end_commit(block)) is not None:
-            rest()
+        if (removal := log.end_commit(block)) is not None:
+            removal()
     return models
 
 
@@ -372,37 +375,42 @@ def one_batch(random: Random, model: Model) -> tuple[LogBatch, Model]:
     for shard in random.sample(SHARDS, random.randint(1, len(SHARDS))):
         if shard == SHARDS[-1] and random.random() < 0.9:
             continue  # The last shard rarely writes.
-        its = model.get(shard, ModelLog())
-        truncate_from, term = None, max(its.term, 1)
-        if its.entries and random.random() < 0.1:
-            truncate_from, term = random.randint(its.base + 1, its.last), term + 1
-            its = attrs.evolve(its, entries=its.entries[: truncate_from - its.base - 1])
+        shard_model = model.get(shard, ModelLog())
+        truncate_from, term = None, max(shard_model.term, 1)
+        if shard_model.entries and random.random() < 0.1:
+            truncate_from, term = random.randint(shard_model.base + 1, shard_model.last), term + 1
+            shard_model = attrs.evolve(shard_model, entries=shard_model.entries[: truncate_from - shard_model.base - 1])
         count = random.choice((0, 1, 1, 1, 5))
         added = tuple(
-            entry(shard, its.last + n, term, random.randbytes(random.choice((5, 60, 400)))) for n in range(1, count + 1)
+            entry(shard, shard_model.last + n, term, random.randbytes(random.choice((5, 60, 400))))
+            for n in range(1, count + 1)
         )
-        hard_state = HardState(term, random.randint(1, 3), its.base) if random.random() < 0.5 else None
+        hard_state = HardState(term, random.randint(1, 3), shard_model.base) if random.random() < 0.5 else None
         writes.append(LogWrite(shard, 0, truncate_from, added, hard_state))
-        its = attrs.evolve(its, entries=its.entries + added, hard_state=hard_state or its.hard_state)
-        if its.entries and random.random() < 0.25 and shard != SHARDS[-1]:
-            index = random.randint(its.base + 1, its.last)
-            base_term = its.entries[index - its.base - 1].term
+        shard_model = attrs.evolve(
+            shard_model, entries=shard_model.entries + added, hard_state=hard_state or shard_model.hard_state
+        )
+        if shard_model.entries and random.random() < 0.25 and shard != SHARDS[-1]:
+            index = random.randint(shard_model.base + 1, shard_model.last)
+            base_term = shard_model.entries[index - shard_model.base - 1].term
             compactions.append((shard, index, base_term))
-            its = attrs.evolve(its, base=index, base_term=base_term, entries=its.entries[index - its.base :])
-        if its != ModelLog() or shard in model:
-            model = model | {shard: its}
+            shard_model = attrs.evolve(
+                shard_model, base=index, base_term=base_term, entries=shard_model.entries[index - shard_model.base :]
+            )
+        if shard_model != ModelLog() or shard in model:
+            model = model | {shard: shard_model}
     return LogBatch(tuple(writes), tuple(compactions)), model
 
 
 def stored(model: Model) -> dict[ShardId, StoredLog]:
-    return {shard: its.stored() for shard, its in model.items()}
+    return {shard: shard_model.stored() for shard, shard_model in model.items()}
 
 
 def check_reads(log: SegmentedLog, model: Model) -> None:
-    for shard, its in model.items():
-        if its.entries:
-            found = log.read_entries(shard, its.base + 1, its.last + 1, 1 << 30)
-            assert found == [one.encoded for one in its.entries]
+    for shard, shard_model in model.items():
+        if shard_model.entries:
+            found = log.read_entries(shard, shard_model.base + 1, shard_model.last + 1, 1 << 30)
+            assert found == [one.encoded for one in shard_model.entries]
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -413,11 +421,11 @@ def test_the_log_matches_its_model_after_any_crash(
     crashes = Crashes(log.path, tmp_path, random, monkeypatch)
     model: Model = {}
     for step in range(80):
-        with crashes.met() as met:
+        with crashes.captured() as captured:
             passed = [model, *change(random, model, log)]
         model = passed[-1]
         check_reads(log, model)
-        for directory in met:
+        for directory in captured:
             crashed = SegmentedLog(directory)
             found = crashed.recover()
             possible = [one for one in passed if found == stored(one)]

@@ -40,16 +40,16 @@ def begin(spare: Spare, clock: Clock, segment_bytes: int, seconds: float | None 
     By default the log grows just slowly enough for zeros to be written.
     """
     clock.seconds += segment_bytes / BYTES_PER_SECOND_MAX if seconds is None else seconds
-    becomes = spare._path.with_name("segment")
-    spare.begin(segment_bytes, becomes)
-    return becomes
+    final_path = spare._path.with_name("segment")
+    spare.begin(segment_bytes, final_path)
+    return final_path
 
 
 def make(spare: Spare) -> int:
     """Complete the requested spare, and return how many pieces that took."""
     pieces = 0
     while spare.is_being_made:
-        spare.go_on()
+        spare.write_piece()
         pieces += 1
     return pieces
 
@@ -68,10 +68,10 @@ def has_data(path: Path) -> bool:
 def test_a_spare_is_written_in_pieces_and_renamed_when_complete(spare: Spare, clock: Clock, tmp_path: Path) -> None:
     segment = begin(spare, clock, 3 * PIECE_BYTES + 5)
     for _ in range(3):
-        spare.go_on()
+        spare.write_piece()
         assert not spare.take(1)
         assert not segment.exists()
-    spare.go_on()
+    spare.write_piece()
     assert not spare.is_being_made
     assert not spare.take(3 * PIECE_BYTES + 6), "too small"
     assert spare.take(3 * PIECE_BYTES + 5)
@@ -119,11 +119,11 @@ def test_an_io_error_discards_the_spare(
     begin(spare, clock, PIECE_BYTES)
     with monkeypatch.context() as patch:
         patch.setattr(os, step, full)
-        spare.go_on()
+        spare.write_piece()
     assert not spare.is_being_made
     assert not spare.take(1)
     assert [*tmp_path.iterdir()] == []
-    spare.go_on()
+    spare.write_piece()
     assert [*tmp_path.iterdir()] == []
 
 

@@ -19,7 +19,7 @@ MANY = 3 * SKIPPED_ROWS_MAX
 
 
 @pytest.fixture
-def whole(disk_world):
+def unsplit(disk_world):
     store = disk_world.make_store()
     store.save_shard_map(SHARD_MAP)
     return prepare_split(started(store))
@@ -38,13 +38,13 @@ def keys_left(store):
     found = []
     for name, prefix in ((reading.KEYS, SHARD_KEY), (reading.EXPIRIES, EXPIRY_KEY)):
         with store._state.reading(name) as transaction:
-            found.append(sorted(place[prefix.size :] for place, _ in transaction.cursor()))
+            found.append(sorted(db_key[prefix.size :] for db_key, _ in transaction.cursor()))
     return found
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-def test_all_rows_of_a_departed_sibling_are_swept(whole, disk_world, crashes):
-    store = split(whole)
+def test_all_rows_of_a_departed_sibling_are_swept(unsplit, disk_world, crashes):
+    store = split(unsplit)
     add_expiring(store, PARENT, {b"b": LARGE}, {b"b": Renewal(5, 60)})
     add_expiring(store, CHILD, {b"g%d" % number: HIGH[b"f"] for number in range(MANY)})
     add_expiring(store, CHILD, {b"h": LARGE}, {b"h": Renewal(5, 60)})
@@ -57,21 +57,21 @@ def test_all_rows_of_a_departed_sibling_are_swept(whole, disk_world, crashes):
     assert started(disk_world.crash(store)).get(1, b"b").expires_ms == 60
 
 
-def test_installing_a_snapshot_of_one_half_frees_its_old_rows(whole):
-    store = split(whole)
+def test_installing_a_snapshot_of_one_half_frees_its_old_rows(unsplit):
+    store = split(unsplit)
     store.install_snapshot(1, *send_snapshot(store, 1, store, level=2))
     assert keys_left(store) == [sorted(LOW | HIGH)] * 2
     assert_holds(store, PARENT, LOW)
     assert_holds(store, CHILD, HIGH)
 
 
-def test_a_flush_that_narrows_a_range_frees_the_other_rows(whole):
-    flush(whole, PARENT, {}, number=2)
-    assert keys_left(whole) == [sorted(LOW)] * 2
+def test_a_flush_that_narrows_a_range_frees_the_other_rows(unsplit):
+    flush(unsplit, PARENT, {}, number=2)
+    assert keys_left(unsplit) == [sorted(LOW)] * 2
 
 
-def test_the_halves_share_one_check_of_their_digests(whole, monkeypatch):
-    store, checked = split(whole), []
+def test_the_halves_share_one_check_of_their_digests(unsplit, monkeypatch):
+    store, checked = split(unsplit), []
     monkeypatch.setattr(reading, "check_namespace", lambda cursor, name, *others: checked.append(name))
     counts = []
     for snapshot_id, shard in enumerate((1, 3, 3)):
@@ -91,13 +91,15 @@ class CountingReader:
 
 
 @pytest.fixture
-def crowded(whole):
+def crowded(unsplit):
     """The child's state machine and its reader.
 
     Many expiry rows of the parent are between the child's at 20 and 40 ms.
     """
-    add_expiring(split(whole), PARENT, {b"b%05d" % number: Expiring(1, b"", 21 + number % 9) for number in range(MANY)})
-    reader = CountingReader(whole)
+    add_expiring(
+        split(unsplit), PARENT, {b"b%05d" % number: Expiring(1, b"", 21 + number % 9) for number in range(MANY)}
+    )
+    reader = CountingReader(unsplit)
     return ShardStateMachine(CHILD, reader, Limits()), reader
 
 

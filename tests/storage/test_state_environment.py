@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from shardraft.errors import StorageError
-from shardraft.host.ports import shards_kept_on
+from shardraft.host.ports import shards_created_on
 from shardraft.kv.commands import Stored
 from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.storage.store import DiskStore
@@ -47,9 +47,9 @@ def test_a_large_flush_is_written_completely(store: DiskStore, disk_world: DiskW
 
 
 def test_a_voter_host_holds_the_shards_it_is_a_member_of_and_a_learner_all() -> None:
-    assert [shard.shard for shard in shards_kept_on(MAP_OF_FOUR, 1)] == [1]
-    assert [shard.shard for shard in shards_kept_on(MAP_OF_FOUR, 3)] == [1, 2]
-    assert [shard.shard for shard in shards_kept_on(MAP_OF_FOUR, 100)] == [1, 2]
+    assert [shard.shard for shard in shards_created_on(MAP_OF_FOUR, 1)] == [1]
+    assert [shard.shard for shard in shards_created_on(MAP_OF_FOUR, 3)] == [1, 2]
+    assert [shard.shard for shard in shards_created_on(MAP_OF_FOUR, 100)] == [1, 2]
 
 
 def test_a_map_creates_the_shards_of_this_host_only(disk_world: DiskWorld) -> None:

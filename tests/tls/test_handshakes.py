@@ -36,7 +36,7 @@ def host(ca: Authority) -> Credentials:
     return Credentials(ca.issue("host-1", "host", host=1))
 
 
-def meet(host: Credentials | None, guest: Path | None, says: Hello | bytes = CLIENT) -> tuple[str, str]:
+def connect(host: Credentials | None, guest: Path | None, says: Hello | bytes = CLIENT) -> tuple[str, str]:
     """Connect ``guest`` to ``host``, and return the error that the host logs and the one that the guest receives.
 
     Both are "" if the guest is admitted. If ``says`` is bytes, the guest sends only those instead of a hello.
@@ -90,22 +90,22 @@ def test_an_expired_or_not_yet_valid_certificate_is_rejected(
     ca: Authority, host: Credentials, days: int, words: str
 ) -> None:
     untimely = ca.issue("untimely", "host", host=1, begins=datetime.now(UTC) + timedelta(days))
-    both_say(words, meet(host, untimely))
-    both_say(words, meet(Credentials(untimely), host.folder))
+    both_say(words, connect(host, untimely))
+    both_say(words, connect(Credentials(untimely), host.folder))
     assert words in Credentials(untimely).certificate.warning()
 
 
 def test_a_wrong_host_role_cluster_or_protocol_is_rejected(ca: Authority, host: Credentials) -> None:
     second, admin = ca.issue("host-2", "host", host=2), ca.issue("ops", "admin")
-    assert meet(host, second, Hello(role=Role.PEER, host=2)) == ("", "")
-    both_say("host/2 is not that of host 3", meet(host, second, Hello(role=Role.PEER, host=3)))
-    both_say("may not speak as a voter host", meet(host, admin, Hello(role=Role.PEER, host=2)))
-    both_say("requires TLS and got plain text", meet(host, None))
-    both_say("speaks no TLS", meet(None, admin))
-    assert "host/2 is not that of host 1" in meet(Credentials(second), admin)[1]
-    assert "a client's certificate" in meet(Credentials(ca.issue("web", "read", serves=["localhost"])), admin)[1]
+    assert connect(host, second, Hello(role=Role.PEER, host=2)) == ("", "")
+    both_say("host/2 is not that of host 3", connect(host, second, Hello(role=Role.PEER, host=3)))
+    both_say("may not speak as a voter host", connect(host, admin, Hello(role=Role.PEER, host=2)))
+    both_say("requires TLS and got plain text", connect(host, None))
+    both_say("speaks no TLS", connect(None, admin))
+    assert "host/2 is not that of host 1" in connect(Credentials(second), admin)[1]
+    assert "a client's certificate" in connect(Credentials(ca.issue("web", "read", serves=["localhost"])), admin)[1]
     ca.cluster = "staging"
-    both_say("belongs to another cluster", meet(host, ca.issue("other", "admin")))
+    both_say("belongs to another cluster", connect(host, ca.issue("other", "admin")))
 
 
 def pair(host: Credentials, guest: Path) -> tuple[TlsSession, TlsSession]:
@@ -120,19 +120,19 @@ def test_a_change_of_ca_needs_no_restart(ca: Authority, host: Credentials, tmp_p
     second = Authority.create(tmp_path / "second", "prod")
     old, new, renewed = ca.issue("app", "read"), second.issue("app", "read"), second.issue("host-1", "host", host=1)
     standing, _ = pair(host, old)
-    both_say("signed by a CA that is not in", meet(host, new))
+    both_say("signed by a CA that is not in", connect(host, new))
     both = (old / "ca.crt").read_bytes() + (new / "ca.crt").read_bytes()
     for folder in (old, new, host.folder):
         (folder / "ca.crt").write_bytes(both)
     for name, fault in (("tls.key", "tls.key is not the key of tls.crt"), ("tls.crt", "")):
-        assert meet(host, old) == meet(host, new) == ("", "")
+        assert connect(host, old) == connect(host, new) == ("", "")
         shutil.copy(renewed / name, host.folder)
         host.refresh()
         assert host.fault.rpartition(": ")[2] == fault
     assert not standing.why_outdated()
     shutil.copy(renewed / "ca.crt", host.folder)
-    assert meet(host, new) == ("", "")
-    both_say("signed by a CA that is not in", meet(host, old))
+    assert connect(host, new) == ("", "")
+    both_say("signed by a CA that is not in", connect(host, old))
     assert "taken out" in standing.why_outdated()
 
 
@@ -140,7 +140,7 @@ def test_an_expiring_certificate_causes_a_warning_and_expiry_outdates_its_connec
     ca: Authority, host: Credentials, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     guest = ca.issue("app", "read", begins=datetime.now(UTC) - timedelta(340))
-    assert "renew it" in meet(host, guest)[0]
+    assert "renew it" in connect(host, guest)[0]
     server, _ = pair(host, guest)
     assert not server.why_outdated()
     later = time.time() + 26 * 86_400
@@ -169,10 +169,10 @@ def test_a_shared_ca_grants_only_what_a_uri_names(tmp_path: Path) -> None:
     make("middle", "root", "keyUsage=keyCertSign")
     host = Credentials(make("one", "middle", "subjectAltName=URI:shardraft://prod/host/1", "rsa:2048"))
     guest = make("app", "middle", "subjectAltName=DNS:app,URI:shardraft://prod/read")
-    assert meet(host, guest) == ("", "")
+    assert connect(host, guest) == ("", "")
     other = make("admin", "middle", "subjectAltName=DNS:admin", "rsa:2048")
     host.accepting.load_cert_chain(other / "tls.crt", other / "tls.key")
-    assert "names no role" in meet(host, guest)[1]
+    assert "names no role" in connect(host, guest)[1]
 
 
 def test_records_decrypt_however_they_are_split_and_corruption_is_detected(host: Credentials) -> None:
@@ -187,9 +187,9 @@ def test_records_decrypt_however_they_are_split_and_corruption_is_detected(host:
 
 
 def test_a_handshake_that_never_ends_is_bounded(host: Credentials) -> None:
-    assert "within 5 s" in meet(host, None, TlsSession(host).output())[0]
+    assert "within 5 s" in connect(host, None, TlsSession(host).output())[0]
     endless = b"\x16\x03\x01\x00\x04\x01\x01\xff\xff" + (b"\x16\x03\x01\x40\x00" + bytes(1 << 14)) * 5
-    assert f"not over after {HANDSHAKE_BYTES_MAX} bytes" in meet(host, None, endless)[0]
+    assert f"not over after {HANDSHAKE_BYTES_MAX} bytes" in connect(host, None, endless)[0]
 
 
 def test_handshakes_are_paced_and_hosts_go_before_clients(host: Credentials) -> None:
@@ -198,7 +198,7 @@ def test_handshakes_are_paced_and_hosts_go_before_clients(host: Credentials) -> 
     assert HOST_PROTOCOL.encode() in of_a_host
 
     async def come(first: bytes) -> None:
-        await acceptor.turn(first, first == b"half done")
+        await acceptor.wait_for_slot(first, first == b"half done")
         turns.setdefault(trio.current_time(), []).append(first)
 
     async def main() -> None:

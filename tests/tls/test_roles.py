@@ -9,7 +9,7 @@ import pytest
 
 from shardraft import requests as r
 from shardraft import testing
-from shardraft.admin.procedure import ask
+from shardraft.admin.procedure import request_one
 from shardraft.errors import InvalidArgument, PermissionDenied, ProtocolError, ShardraftError
 from shardraft.host.messages import MESSAGES_TO_PARENT, LinkMessage
 from shardraft.learner.messages import ChildHello
@@ -82,13 +82,13 @@ def test_a_host_answers_each_request_of_each_role_as_the_table_says(monkeypatch:
             monkeypatch.setenv("SHARDRAFT_CERTIFICATES", str(authority.issue("guest", role, host=host)))
             with open_router(cluster.endpoint, timeout_seconds=30) as router:
                 own_map = own_map or placement.PushMapRequest(
-                    1, run_procedure(router, ask(cluster.endpoint, r.MapRequest(1), r.MapReply)).shard_map
+                    1, run_procedure(router, request_one(cluster.endpoint, r.MapRequest(1), r.MapReply)).shard_map
                 )
                 for request, allowed in TABLE:
                     try:
                         answer = run_procedure(
                             router,
-                            ask(
+                            request_one(
                                 cluster.endpoint,
                                 own_map if isinstance(request, placement.PushMapRequest) else request,
                                 object,
@@ -97,7 +97,7 @@ def test_a_host_answers_each_request_of_each_role_as_the_table_says(monkeypatch:
                     except ShardraftError as error:
                         answer = error
                     assert isinstance(answer, PermissionDenied) == (role not in allowed.split()), (role, request)
-                run_procedure(router, ask(cluster.endpoint, r.MapRequest(1), r.MapReply))
+                run_procedure(router, request_one(cluster.endpoint, r.MapRequest(1), r.MapReply))
         assert "shardraft://dev/host/7 may not read" in cluster.log_of(1)
 
 

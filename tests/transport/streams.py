@@ -29,11 +29,11 @@ def connection_over(
     return Connection(stream, frame_bytes_max=frame_bytes_max, outbox_bytes_max=outbox_bytes_max, timing=TIMING)
 
 
-class SpaceForAll:
+class UnlimitedReaders:
     """A ``Readers`` for in-memory streams that always has capacity. ``capacity_calls`` counts the requests for it."""
 
     def __init__(self) -> None:
-        self.rooms = 0
+        self.capacity_calls = 0
 
     def add(self, fd: int, read: Callable[[], None]) -> None:
         raise AssertionError(f"a stream in memory has no file descriptor, and not {fd}")
@@ -42,7 +42,7 @@ class SpaceForAll:
         raise AssertionError(f"a stream in memory has no file descriptor, and not {fd}")
 
     async def capacity(self) -> None:
-        self.rooms += 1
+        self.capacity_calls += 1
         await trio.lowlevel.checkpoint()
 
 
@@ -63,7 +63,7 @@ async def echo(connection: Connection, _: Hello) -> None:
             connection.send(frame)
 
 
-class NobodyCalls(trio.abc.Listener[trio.abc.Stream]):
+class IdleListener(trio.abc.Listener[trio.abc.Stream]):
     """A listener that never accepts a connection. Tests pass streams to the server directly."""
 
     async def accept(self) -> trio.abc.Stream:

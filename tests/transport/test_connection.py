@@ -47,8 +47,8 @@ async def test_a_fragmented_frame_is_reassembled() -> None:
 
         @nursery.start_soon
         async def trickle() -> None:
-            for place in range(len(FRAMES[0])):
-                await theirs.send_all(FRAMES[0][place : place + 1])
+            for index in range(len(FRAMES[0])):
+                await theirs.send_all(FRAMES[0][index : index + 1])
                 await wait_all_tasks_blocked()
 
         assert await connection.receive_frames() == [FRAMES[0]]
@@ -208,7 +208,7 @@ async def test_a_broken_connection_cancels_the_body_without_an_error() -> None:
         nursery.start_soon(connection.run, for_ever)
         await trio.aclose_forcefully(theirs)
         connection.send(FRAMES[0])
-    assert connection.closing
+    assert connection._flow.is_closing
 
 
 async def test_an_error_in_the_body_is_raised_without_an_exception_group() -> None:

@@ -18,7 +18,7 @@ from shardraft.transport.handshake import shake_hands_as_server
 from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed, TransportLogEvent
 from shardraft.types import Endpoint
 from shardraft.wire.hello import Hello, HelloReply, Role
-from tests.transport.streams import CLUSTER, FRAMES, TIMING, SpaceForAll, admit_everybody, connection_over
+from tests.transport.streams import CLUSTER, FRAMES, TIMING, UnlimitedReaders, admit_everybody, connection_over
 
 pytestmark = pytest.mark.trio
 
@@ -28,7 +28,7 @@ FAULTY_FRAME = FRAMES[3]
 
 
 @attrs.define
-class Told:
+class RecordingCaller:
     """A ``Caller`` that records its callbacks."""
 
     events: list[object] = attrs.field(factory=list)
@@ -45,7 +45,7 @@ class Told:
             raise ZeroDivisionError("a fault")
         self.events.append(frames)
 
-    def heard(self) -> None:
+    def received_partial(self) -> None:
         self.events.append("heard")
 
     def send(self, data: bytes) -> bool:
@@ -91,24 +91,24 @@ class Line:
 
     dialer: Dialer
     network: Network
-    told: Told
+    caller: RecordingCaller
     log_events: list[TransportLogEvent]
 
 
 def line(network: Network | None = None, limits: Limits | None = None) -> Line:
-    network, told, log_events = network or Network(), Told(), []
+    network, caller, log_events = network or Network(), RecordingCaller(), []
     dialer = Dialer(
         ENDPOINT,
         lambda: Hello(role=Role.PEER, cluster_id=CLUSTER, host=2),
-        told,
+        caller,
         random=Random(7),
         limits=limits or Limits(),
         timing=TIMING,
         record=log_events.append,
-        readers=SpaceForAll(),
+        readers=UnlimitedReaders(),
         connect=network.connect,
     )
-    return Line(dialer, network, told, log_events)
+    return Line(dialer, network, caller, log_events)
 
 
 async def test_a_dialer_sends_its_hello_and_passes_frames_both_ways(autojump_clock: MockClock) -> None:
@@ -119,11 +119,11 @@ async def test_a_dialer_sends_its_hello_and_passes_frames_both_ways(autojump_clo
         server.send(FRAMES[0] + FRAMES[1])
         await wait_all_tasks_blocked()
         assert it.dialer.connected
-        assert it.told.events == [("connected", "b.example:4002", 1), FRAMES[:2]]
-        assert it.told.send(FRAMES[2])
+        assert it.caller.events == [("connected", "b.example:4002", 1), FRAMES[:2]]
+        assert it.caller.send(FRAMES[2])
         assert await server.receive_frames() == [FRAMES[2]]
         nursery.cancel_scope.cancel()
-    assert it.told.events[-1] == "disconnected"
+    assert it.caller.events[-1] == "disconnected"
 
 
 async def test_a_full_outbox_drops_frames(autojump_clock: MockClock) -> None:
@@ -132,7 +132,7 @@ async def test_a_full_outbox_drops_frames(autojump_clock: MockClock) -> None:
         nursery.start_soon(it.dialer.run)
         await it.network.accept(nursery, 0)
         await wait_all_tasks_blocked()
-        sent = [it.told.send(FRAMES[0]) for _ in range(100)]
+        sent = [it.caller.send(FRAMES[0]) for _ in range(100)]
         assert sent == [True] * (1000 // len(FRAMES[0])) + [False] * (100 - 1000 // len(FRAMES[0]))
         nursery.cancel_scope.cancel()
 
@@ -147,7 +147,7 @@ async def test_a_lost_connection_is_reopened(autojump_clock: MockClock) -> None:
             await server.aclose()
             await wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
-    assert it.told.events == [("connected", "b.example:4002", 1), "disconnected"] * 3
+    assert it.caller.events == [("connected", "b.example:4002", 1), "disconnected"] * 3
     assert it.log_events == []
 
 
@@ -210,7 +210,7 @@ async def test_an_unanswered_hello_times_out(autojump_clock: MockClock) -> None:
     assert it.log_events == [
         ConnectionRefused("b.example:4002", ErrorCode.DEADLINE_EXCEEDED, "did not answer the hello within 5 s")
     ]
-    assert it.told.events == []
+    assert it.caller.events == []
 
 
 async def test_an_error_in_a_received_frame_closes_and_reopens_the_connection(
@@ -231,7 +231,7 @@ async def test_an_error_in_a_received_frame_closes_and_reopens_the_connection(
         third.send(FRAMES[0])
         await wait_all_tasks_blocked()
         nursery.cancel_scope.cancel()
-    assert it.told.events[-2] == [FRAMES[0]]
+    assert it.caller.events[-2] == [FRAMES[0]]
     assert [type(log_event) for log_event in it.log_events] == [ConnectionRefused, HandlerFailed]
 
 
@@ -253,12 +253,12 @@ async def test_an_invalid_host_name_is_a_failed_attempt(autojump_clock: MockCloc
     dialer = Dialer(
         Endpoint("a..b", 1),
         lambda: Hello(role=Role.PEER),
-        Told(),
+        RecordingCaller(),
         random=Random(7),
         limits=Limits(),
         timing=TIMING,
         record=log_events.append,
-        readers=SpaceForAll(),
+        readers=UnlimitedReaders(),
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(dialer.run)
@@ -275,11 +275,11 @@ async def test_the_backoff_can_be_skipped_only_after_an_unreachable_attempt(mock
         for attempts in (1, 2):
             await wait_all_tasks_blocked()
             assert len(it.network.attempts) == attempts
-            it.dialer.hurry()
+            it.dialer.skip_backoff()
         await wait_all_tasks_blocked()
         await it.network.accepted[0].aclose()
         await wait_all_tasks_blocked()
-        it.dialer.hurry()
+        it.dialer.skip_backoff()
         await wait_all_tasks_blocked()
         assert it.network.attempts == [0, 0, 0]
         nursery.cancel_scope.cancel()

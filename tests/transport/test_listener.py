@@ -16,7 +16,7 @@ from shardraft.types import Endpoint
 from shardraft.wire.client import decode_reply
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import Hello, HelloReply, Role, decode_hello_reply, encode_hello
-from tests.transport.streams import FRAMES, TIMING, NobodyCalls, bound_endpoint, echo, read_to_end, server_in
+from tests.transport.streams import FRAMES, TIMING, IdleListener, bound_endpoint, echo, read_to_end, server_in
 
 pytestmark = pytest.mark.trio
 
@@ -33,10 +33,10 @@ async def test_a_connection_is_served_after_its_hello() -> None:
         connection = await server.greeted()
         connection.send(FRAMES[0])
         assert await connection.receive_frames() == [FRAMES[0]]
-        assert server.listener.connections == 1
+        assert len(server.listener._connections) == 1
         await connection.aclose()
         await wait_all_tasks_blocked()
-        assert server.listener.connections == 0
+        assert len(server.listener._connections) == 0
         assert server.log_events == []
 
 
@@ -62,10 +62,10 @@ async def test_a_hello_sent_byte_by_byte_does_not_extend_the_handshake_timeout(a
 
         @nursery.start_soon
         async def trickle() -> None:
-            for place in range(len(encode_hello(Hello(role=Role.CLIENT)))):
+            for index in range(len(encode_hello(Hello(role=Role.CLIENT)))):
                 with trio.move_on_after(1):
                     await trio.sleep_forever()
-                await stream.send_all(encode_hello(Hello(role=Role.CLIENT))[place : place + 1])
+                await stream.send_all(encode_hello(Hello(role=Role.CLIENT))[index : index + 1])
 
         await read_to_end(stream)
         assert trio.current_time() - started == pytest.approx(TIMING.handshake_timeout_ms / 1000)
@@ -87,7 +87,7 @@ async def test_a_slow_frame_gets_an_error_reply_and_idle_connections_stay_open(a
     seconds = TIMING.frame_timeout_ms / 1000
     async with trio.open_nursery() as nursery:
         server = server_in(nursery)
-        nursery.start_soon(server.listener.serve, [NobodyCalls()])
+        nursery.start_soon(server.listener.serve, [IdleListener()])
         slow, idle = await server.greeted(), await server.greeted()
         slow.send(FRAMES[0][:9])
         started = trio.current_time()
@@ -149,7 +149,7 @@ async def test_an_incomplete_frame_at_eof_is_dropped_silently() -> None:
         await wait_all_tasks_blocked()
         await connection.aclose()
         await wait_all_tasks_blocked()
-        assert (server.listener.connections, server.log_events) == (0, [])
+        assert (len(server.listener._connections), server.log_events) == (0, [])
 
 
 async def test_a_peer_that_breaks_the_protocol_is_closed_without_a_reply_of_the_client_protocol() -> None:
@@ -217,7 +217,7 @@ async def test_connections_beyond_refusals_max_are_closed_without_a_reply(autoju
         streams = [server.dial() for _ in range(50)]
         answers = [await read_to_end(stream) for stream in streams]
         assert sum(1 for answer in answers if answer) == 2
-        assert server.listener.connections == 1
+        assert len(server.listener._connections) == 1
         nursery.cancel_scope.cancel()
 
 
@@ -247,7 +247,7 @@ async def test_stop_sends_queued_frames_and_closes_all_connections(autojump_cloc
 
     async with trio.open_nursery() as nursery:
         server = server_in(nursery, wait)
-        nursery.start_soon(server.listener.serve, [NobodyCalls()])
+        nursery.start_soon(server.listener.serve, [IdleListener()])
         connection = await server.greeted()
         server.listener.stop()
         assert await connection.receive_frames() == [FRAMES[0]]

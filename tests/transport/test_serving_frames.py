@@ -16,7 +16,7 @@ from trio.testing import memory_stream_pair, wait_all_tasks_blocked
 from shardraft.errors import ProtocolError
 from shardraft.server.poller import Poller
 from shardraft.transport.connection import Connection
-from tests.transport.streams import FRAMES, SpaceForAll, connection_over
+from tests.transport.streams import FRAMES, UnlimitedReaders, connection_over
 
 pytestmark = pytest.mark.trio
 
@@ -90,11 +90,11 @@ async def test_frames_are_delivered_only_when_the_poller_reads(served: Served) -
 
 
 async def test_a_fragmented_frame_is_delivered_once_it_is_complete(served: Served) -> None:
-    for place in range(len(FRAMES[0])):
+    for index in range(len(FRAMES[0])):
         assert served.taken == []
-        await served.theirs.send_all(FRAMES[0][place : place + 1])
+        await served.theirs.send_all(FRAMES[0][index : index + 1])
         await served.loop.turn()
-        assert (served.connection.incomplete_since is None) is (place == len(FRAMES[0]) - 1)
+        assert (served.connection.incomplete_since is None) is (index == len(FRAMES[0]) - 1)
     assert served.taken == [FRAMES[0]]
 
 
@@ -211,7 +211,7 @@ async def test_frames_that_came_with_the_hello_are_taken_first() -> None:
     connection.unread(FRAMES[:2])
     await theirs.send_all(FRAMES[2])
     await theirs.send_eof()
-    await connection.serve_frames(taken.extend, SpaceForAll())
+    await connection.serve_frames(taken.extend, UnlimitedReaders())
     assert taken == FRAMES[:3]
 
 
@@ -237,14 +237,14 @@ async def test_a_partial_frame_on_a_memory_stream_is_reported() -> None:
     heard: list[int] = []
     await theirs.send_all(FRAMES[0][:9])
     await theirs.send_eof()
-    await connection_over(ours).serve_frames(lambda _: None, SpaceForAll(), lambda: heard.append(1))
+    await connection_over(ours).serve_frames(lambda _: None, UnlimitedReaders(), lambda: heard.append(1))
     assert heard == [1]
 
 
 async def test_a_memory_stream_waits_for_capacity_after_each_read() -> None:
     ours, theirs = memory_stream_pair()
-    readers, taken = SpaceForAll(), list[bytes]()
+    readers, taken = UnlimitedReaders(), list[bytes]()
     await theirs.send_all(FRAMES[0])
     await theirs.send_eof()
     await connection_over(ours).serve_frames(taken.extend, readers)
-    assert (taken, readers.rooms) == ([FRAMES[0]], 1)
+    assert (taken, readers.capacity_calls) == ([FRAMES[0]], 1)

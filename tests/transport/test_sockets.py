@@ -9,14 +9,14 @@ import pytest
 import trio
 
 from shardraft.platform.tcp import unsent_bytes
-from shardraft.transport.sockets import is_cut_off, is_given_up, tune
+from shardraft.transport.sockets import is_cut_off, is_dead_connection, tune
 
 pytestmark = pytest.mark.trio
 
-PATIENCE_MS = 10_000
+TIMEOUT_MS = 10_000
 
 
-def told(retransmissions: int, probes: int, silence_ms: int) -> bytes:
+def make_tcp_info(retransmissions: int, probes: int, silence_ms: int) -> bytes:
     """Build the start of ``struct tcp_info`` from linux/tcp.h: eight bytes, followed by 32-bit integers."""
     numbers = [0] * 13
     numbers[12] = silence_ms
@@ -26,16 +26,16 @@ def told(retransmissions: int, probes: int, silence_ms: int) -> bytes:
 @pytest.mark.parametrize(
     ("state", "is_dead"),
     [
-        (told(5, 0, PATIENCE_MS), True),
-        (told(0, 5, PATIENCE_MS), True),
-        (told(5, 0, PATIENCE_MS - 1), False),
-        (told(1, 0, 3_600_000), False),
-        (told(0, 0, 3_600_000), False),
+        (make_tcp_info(5, 0, TIMEOUT_MS), True),
+        (make_tcp_info(0, 5, TIMEOUT_MS), True),
+        (make_tcp_info(5, 0, TIMEOUT_MS - 1), False),
+        (make_tcp_info(1, 0, 3_600_000), False),
+        (make_tcp_info(0, 0, 3_600_000), False),
     ],
     ids=["cut", "cut while it had no room", "not for long", "one loss after an idle hour", "no room for an hour"],
 )
 async def test_a_connection_is_dead_after_long_unacknowledged_retransmissions(state: bytes, is_dead: bool) -> None:
-    assert is_given_up(state, PATIENCE_MS) is is_dead
+    assert is_dead_connection(state, TIMEOUT_MS) is is_dead
 
 
 async def test_a_peer_that_does_not_read_is_not_considered_dead() -> None:

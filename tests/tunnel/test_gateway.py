@@ -21,7 +21,7 @@ from shardraft.types import Endpoint
 from shardraft_router import blocking, open_router
 from shardraft_router.runtime import cluster_view
 from tests.eventually import eventually
-from tests.gateway.calling import Caller, answer_on, head, served
+from tests.gateway.calling import Caller, head, read_response, served
 
 LARGE = Random(1).randbytes(1 << 20)
 
@@ -138,7 +138,7 @@ def test_connections_are_limited_and_a_refusal_leaves_the_others_open():
         gateway = Gateway(f"127.0.0.1:{member.getsockname()[1]}", tunnel=True, limits=GatewayLimits(tunnels_max=1))
         with served(gateway) as call:
             with call.connect(upgrade("/raft")) as first:
-                assert answer_on(first).status == 101
+                assert read_response(first).status == 101
                 assert "limit of 1 " in call.raw(upgrade("/raft")).problem(503)["detail"]
                 assert gateway.tunnel.connections == 1
             eventually(lambda: call.raw(upgrade("/raft")).status == 101)

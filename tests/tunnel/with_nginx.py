@@ -21,7 +21,7 @@ from shardraft.requests import StatusReply
 from shardraft.types import Endpoint
 from shardraft_router import PermissionDenied, Stale, blocking, open_router
 from tests.eventually import eventually
-from tests.gateway.calling import Answer, served
+from tests.gateway.calling import Response, served
 
 
 def wait_for(condition):
@@ -38,7 +38,9 @@ def https(port, ca, certificate=None):
             connection.request(method, path, body, headers)
             with connection.getresponse() as response:
                 is_stream = response.headers.get_content_type() == "text/event-stream"
-                return Answer(response.status, response.headers, response.readline() if is_stream else response.read())
+                return Response(
+                    response.status, response.headers, response.readline() if is_stream else response.read()
+                )
 
     return call
 

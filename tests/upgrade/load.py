@@ -38,7 +38,7 @@ class Load:
     async def run(self) -> None:
         async with open_router(self._endpoints, timeout_seconds=30.0) as router:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._hear_the_end)
+                nursery.start_soon(self._wait_for_eof)
                 for number in range(WRITERS):
                     nursery.start_soon(self._write, router, number)
             keys = sorted(self._written)
@@ -49,7 +49,7 @@ class Load:
         result = {"writes": self._writes, "longest_gap_ms": round(1000 * self._longest), "wrong": self._wrong[:9]}
         print(json.dumps(result), flush=True)
 
-    async def _hear_the_end(self) -> None:
+    async def _wait_for_eof(self) -> None:
         await trio.to_thread.run_sync(sys.stdin.read)
         self._is_over = True
 

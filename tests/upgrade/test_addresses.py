@@ -21,14 +21,14 @@ def cluster(tmp_path, released):
     """Three hosts of the earlier version that store one key."""
     cluster = ProcessCluster(tmp_path, shards=1)
     for process in cluster.processes.values():
-        process.program = released
+        process.source_tree = released
     try:
         cluster.start()
         cluster.wait_until_ready()
         assert run(cluster, "put", "before", "kept") == 0
         yield cluster
     finally:
-        cluster.abolish()
+        cluster.destroy()
 
 
 def run(cluster, *words):
@@ -38,7 +38,7 @@ def run(cluster, *words):
 def addresses(cluster):
     """Return every address in any host's shard map."""
     maps = [ask(endpoint, MapRequest(1)).shard_map for endpoint in cluster.endpoints.values()]
-    return {place.endpoint for shard_map in maps for place in shard_map.hosts}
+    return {address.endpoint for shard_map in maps for address in shard_map.hosts}
 
 
 def assert_serves(cluster, capsys):
@@ -52,7 +52,7 @@ def assert_serves(cluster, capsys):
 def test_a_cluster_changes_addresses_during_an_upgrade_and_rejects_a_wrong_port(cluster, capsys):
     for process in cluster.processes.values():
         assert process.stop() == 0
-    cluster.abolish()
+    cluster.destroy()
     cluster.endpoints = {host: free_endpoint() for host in cluster.hosts}
     cluster.processes = {host: cluster.process(host, cluster.processes[host].data_dir) for host in cluster.hosts}
     cluster.start()
@@ -84,7 +84,7 @@ def test_a_url_that_an_old_version_stored_as_an_address_can_be_removed_online(cl
             slip.kill()
     for process in cluster.processes.values():
         assert process.stop() == 0
-        process.program = None
+        process.source_tree = None
         process.start()
         eventually(lambda: all(map(cluster.status, cluster.hosts)))
     assert any("http" in address for address in addresses(cluster))

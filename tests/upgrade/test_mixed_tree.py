@@ -18,7 +18,7 @@ def test_snapshots_and_entries_pass_through_both_versions(tmp_path: Path, releas
     learners = {101: (1,), 102: (101, 1), 103: (102,)}
     cluster = ProcessCluster(tmp_path, hosts=1, shards=1, learners=learners, limits=limits)
     for host in (1, 102):
-        cluster.processes[host].program = released
+        cluster.processes[host].source_tree = released
 
     async def write() -> None:
         async with open_router(cluster.voter_endpoints, timeout_seconds=60) as router:
@@ -35,4 +35,4 @@ def test_snapshots_and_entries_pass_through_both_versions(tmp_path: Path, releas
         trio.run(write)
         assert [learner.lag_entries for learner in cluster.wait_until_ready().learners] == [0, 0]
     finally:
-        cluster.abolish()
+        cluster.destroy()

@@ -41,13 +41,13 @@ log_hold_ms_max = 2000
 
 
 class Client:
-    """A process that runs ``load.py`` with the router in the source tree ``program`` (None for the current version)."""
+    """A process that runs ``load.py`` with the router in ``source_tree`` (None for the current version)."""
 
-    def __init__(self, name: str, program: Path | None, endpoints: list[str]) -> None:
+    def __init__(self, name: str, source_tree: Path | None, endpoints: list[str]) -> None:
         script = Path(__file__).with_name("load.py")
         self._process = subprocess.Popen(
-            [*python_of(program), str(script), name, *endpoints],
-            env=environment_of(program),
+            [*python_of(source_tree), str(script), name, *endpoints],
+            env=environment_of(source_tree),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -80,7 +80,7 @@ class Client:
         found: dict[str, object] = json.loads(self._last_line)
         return found
 
-    def abolish(self) -> None:
+    def kill(self) -> None:
         self._process.kill()
         self._process.wait()
         self._reader.join()
@@ -93,17 +93,17 @@ class Upgrade:
         self.cluster = ProcessCluster(directory, shards=2, learners={LEARNER: (1, 2)}, limits=SHORT_LOGS)
         self.released = released
         for process in self.cluster.processes.values():
-            process.program = released
+            process.source_tree = released
         self.clients: list[Client] = []
 
     def begin(self) -> None:
         self.cluster.start()
         self.cluster.wait_until_ready()
-        for name, program in (("released", self.released), ("today", None)):
-            self.clients.append(Client(name, program, self.cluster.voter_endpoints))
-        self.write_on()
+        for name, source_tree in (("released", self.released), ("today", None)):
+            self.clients.append(Client(name, source_tree, self.cluster.voter_endpoints))
+        self.wait_for_progress()
 
-    def write_on(self) -> None:
+    def wait_for_progress(self) -> None:
         """Wait until all clients have made progress and no replica lags."""
         for client in self.clients:
             client.wait_for_more()
@@ -115,16 +115,16 @@ class Upgrade:
             for host in cluster.hosts:
                 eventually(lambda: cluster.shard_status(host, shard).applied_index > index)  # noqa: B023
 
-    def change_program(self, host: HostId, program: Path | None, *arguments: str, kill: bool = False) -> None:
-        """Restart a host or learner from the source tree ``program`` (None for the current version)."""
+    def restart_with(self, host: HostId, source_tree: Path | None, *arguments: str, kill: bool = False) -> None:
+        """Restart a host or learner from the source tree ``source_tree`` (None for the current version)."""
         process = self.cluster.processes[host]
         if kill:
             process.kill()
         else:
             assert process.stop() == 0
-        process.program, process.more_arguments = program, arguments
+        process.source_tree, process.more_arguments = source_tree, arguments
         process.start()
-        self.write_on()
+        self.wait_for_progress()
 
     def level(self, host: HostId) -> int:
         """Return the feature level in use on ``host``, or 0 if it does not respond."""
@@ -154,8 +154,8 @@ def running(upgrade: Upgrade) -> Iterator[Upgrade]:
         yield upgrade
     finally:
         for client in upgrade.clients:
-            client.abolish()
-        upgrade.cluster.abolish()
+            client.kill()
+        upgrade.cluster.destroy()
 
 
 def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade: Upgrade, commit: str) -> None:
@@ -165,18 +165,18 @@ def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade
     eventually(lambda: all(upgrade.level(host) == old_level for host in cluster.hosts))
     for _ in range(ROUNDS):
         for host in cluster.hosts:
-            upgrade.change_program(host, None, *held, kill=host == 2)
+            upgrade.restart_with(host, None, *held, kill=host == 2)
         assert [upgrade.level(host) for host in cluster.hosts] == [old_level] * 3
-        take_back(upgrade, 3)
-        upgrade.change_program(3, None, *held)
+        roll_back(upgrade, 3)
+        upgrade.restart_with(3, None, *held)
 
     endpoints = ",".join(cluster.voter_endpoints)
     assert command(["level", "--release", "--endpoint", endpoints]) == 0
     eventually(lambda: [upgrade.level(host) for host in cluster.hosts] == [FEATURE_LEVEL] * 3)
 
     if old_level < FEATURE_LEVEL:  # The learner was not upgraded first, so its parents refuse it.
-        cluster.processes[LEARNER].heard("connection-refused", text=f"uses feature level {FEATURE_LEVEL}")
-    upgrade.change_program(LEARNER, None)
+        cluster.processes[LEARNER].wait_for_event("connection-refused", text=f"uses feature level {FEATURE_LEVEL}")
+    upgrade.restart_with(LEARNER, None)
 
     def founding_ids():
         return {read_record(process.data_dir).founding_id for process in cluster.processes.values()}
@@ -185,20 +185,20 @@ def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade
     assert len(founding_ids()) == 1
 
     if old_level == FEATURE_LEVEL:  # No format has changed, so a host can still return to the release.
-        upgrade.change_program(3, released)
+        upgrade.restart_with(3, released)
         upgrade.finish()
         return
 
     upgrade.finish()
     host = cluster.processes[3]
     assert host.stop() == 0
-    host.program, host.more_arguments = released, ()
+    host.source_tree, host.more_arguments = released, ()
     host.start()
     assert host.exit_code() == 1
-    assert "start the newer program" in host.heard("failed")["reason"]
+    assert "start the newer program" in host.wait_for_event("failed")["reason"]
 
 
-def take_back(upgrade: Upgrade, host: HostId) -> None:
+def roll_back(upgrade: Upgrade, host: HostId) -> None:
     """Roll ``host`` back to the earlier version, and check that it installs a snapshot from an upgraded host."""
     cluster = upgrade.cluster
     process = cluster.processes[host]
@@ -206,7 +206,7 @@ def take_back(upgrade: Upgrade, host: HostId) -> None:
     process.kill()
     others = [other for other in cluster.hosts if other != host]
     eventually(lambda: all(cluster.shard_status(other, 1).first_index > last_index + 1 for other in others))
-    process.program, process.more_arguments = upgrade.released, ()
+    process.source_tree, process.more_arguments = upgrade.released, ()
     process.start()
-    process.heard("copy", what="installed a copy at index", shard=1)
-    upgrade.write_on()
+    process.wait_for_event("copy", what="installed a copy at index", shard=1)
+    upgrade.wait_for_progress()

@@ -12,7 +12,7 @@ from shardraft.errors import InvalidArgument, ProtocolError, StorageError
 TYPED = (ProtocolError, InvalidArgument, StorageError)
 
 
-def assert_ours(error: Exception) -> None:
+def assert_safe_text(error: Exception) -> None:
     """Assert that ``error`` leaks nothing from the Cap'n Proto library, whose texts have addresses and file names."""
     text = str(error)
     assert text
@@ -23,6 +23,6 @@ def assert_ours(error: Exception) -> None:
 def refused(decode: Callable[[bytes], Any], data: bytes) -> Exception:
     with pytest.raises(TYPED) as raised:
         decode(data)
-    assert_ours(raised.value)
+    assert_safe_text(raised.value)
     error: Exception = raised.value
     return error

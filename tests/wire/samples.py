@@ -225,15 +225,15 @@ PEER_MESSAGES: Final[tuple[PeerMessage, ...]] = (
     RoundReply(90, version=12, excepted=(7, 9)),
     RoundReply(91, version=12),
 )
-ORDERED_MESSAGES: Final[tuple[PeerMessage, ...]] = (
-    SnapshotDelegation(7, 4, 1, 2, order=5 << 32, index_min=8, source=2, target=3),
-    SnapshotDelegationReply(7, 4, 2, 1, order=5 << 32, index=9, outcome=SnapshotDelegationOutcome.SENDING),
-    DelegatedChunk(7, 4, 2, 3, 6, 9, 3, number=1, chunks=2, checksum=1, data=b"chunk" * 20, order=5 << 32),
+DELEGATION_MESSAGES: Final[tuple[PeerMessage, ...]] = (
+    SnapshotDelegation(7, 4, 1, 2, delegation_id=5 << 32, index_min=8, source=2, target=3),
+    SnapshotDelegationReply(7, 4, 2, 1, delegation_id=5 << 32, index=9, outcome=SnapshotDelegationOutcome.SENDING),
+    DelegatedChunk(7, 4, 2, 3, 6, 9, 3, number=1, chunks=2, checksum=1, data=b"chunk" * 20, delegation_id=5 << 32),
     SnapshotChunk(7, 4, 1, 3, snapshot_id=6, index=9, index_term=3, number=0, chunks=2, checksum=2, data=b"leader's"),
-    DelegatedChunk(7, 4, 2, 3, 6, 9, 3, number=0, chunks=2, checksum=0xFFFFFFFF, data=b"", order=2**64 - 1),
-    SnapshotDelegation(7, 4, 1, 3, order=2**64 - 1, index_min=8, source=1, target=3),
-    SnapshotDelegationReply(7, 4, 2, 1, order=5 << 32, index=9, outcome=SnapshotDelegationOutcome.INSTALLED),
-    SnapshotDelegationReply(7, 4, 2, 1, order=5 << 32, index=0, outcome=SnapshotDelegationOutcome.FAILED),
+    DelegatedChunk(7, 4, 2, 3, 6, 9, 3, number=0, chunks=2, checksum=0xFFFFFFFF, data=b"", delegation_id=2**64 - 1),
+    SnapshotDelegation(7, 4, 1, 3, delegation_id=2**64 - 1, index_min=8, source=1, target=3),
+    SnapshotDelegationReply(7, 4, 2, 1, delegation_id=5 << 32, index=9, outcome=SnapshotDelegationOutcome.INSTALLED),
+    SnapshotDelegationReply(7, 4, 2, 1, delegation_id=5 << 32, index=0, outcome=SnapshotDelegationOutcome.FAILED),
 )
 PROOFS: Final = (Ask(7, 3 << 32, 250_000), Proof(7, 3 << 32, 1 << 51, 1_200))
 TRANSACTION_MESSAGES: Final = (TransactionMessage(7, 2, 3, 1, b"steps"), TransactionMessage(2, 7, 1, 0, b"votes"))
@@ -426,7 +426,7 @@ FORMATS: Final[dict[str, Format]] = {
         f"reply_{name}": Format(encode_reply, decode_reply, reply) for name, reply in REPLIES.items() if name != "error"
     },
     "peer_frame": Format(encode_peer_frame, decode_peer_frame, PEER_MESSAGES),
-    "peer_frame_orders": Format(encode_peer_frame, decode_peer_frame, ORDERED_MESSAGES),
+    "peer_frame_orders": Format(encode_peer_frame, decode_peer_frame, DELEGATION_MESSAGES),
     "peer_frame_proofs": Format(encode_peer_frame, decode_peer_frame, PROOFS),
     "peer_frame_transactions": Format(encode_peer_frame, decode_peer_frame, TRANSACTION_MESSAGES),
     "peer_frame_levels": Format(encode_peer_frame, decode_peer_frame, LEVEL_NOTICES),

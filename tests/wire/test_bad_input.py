@@ -20,7 +20,7 @@ from shardraft.requests import Consistency, ScanRequest, WriteReply
 from shardraft.wire.client import CapnpBatchCodec, decode_reply, decode_request
 from shardraft.wire.peer import decode_peer_frame, encode_peer_frame
 from shardraft.wire.schema import load
-from tests.wire.refusal import TYPED, assert_ours, refused
+from tests.wire.refusal import TYPED, assert_safe_text, refused
 from tests.wire.samples import CODEC, FORMATS
 
 SCHEMAS = Path(__file__).parents[2] / "schema"
@@ -39,7 +39,7 @@ def test_flipped_bits_give_a_value_or_a_typed_error(name: str) -> None:
         try:
             form.decode(bytes(damaged))
         except TYPED as error:
-            assert_ours(error)
+            assert_safe_text(error)
 
 
 @pytest.mark.parametrize("name", sorted(FORMATS))
@@ -74,7 +74,7 @@ def test_damage_under_a_valid_checksum_gives_a_value_or_a_storage_error(name: st
         try:
             form.decode(bytes(damaged))
         except StorageError as error:
-            assert_ours(error)
+            assert_safe_text(error)
 
 
 def test_packed_messages_are_never_accepted() -> None:
@@ -159,10 +159,10 @@ def test_a_message_with_an_unset_union_is_refused(decode: Callable[[bytes], Any]
 
 
 def test_an_unknown_outcome_of_a_snapshot_delegation_is_refused() -> None:
-    reply = SnapshotDelegationReply(7, 4, 2, 1, order=5, index=9, outcome=SnapshotDelegationOutcome.SENDING)
+    reply = SnapshotDelegationReply(7, 4, 2, 1, delegation_id=5, index=9, outcome=SnapshotDelegationOutcome.SENDING)
     encoded = encode_peer_frame((reply,))
-    place = encoded.index(struct.pack("<IIIIQ", 7, 2, 1, 1, 4)) + 12
-    damaged = encoded[:place] + struct.pack("<I", 4) + encoded[place + 4 :]
+    offset = encoded.index(struct.pack("<IIIIQ", 7, 2, 1, 1, 4)) + 12
+    damaged = encoded[:offset] + struct.pack("<I", 4) + encoded[offset + 4 :]
     error = refused(decode_peer_frame, damaged)
     assert isinstance(error, ProtocolError)
     assert error.code is ErrorCode.INVALID_ARGUMENT

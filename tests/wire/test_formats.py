@@ -99,7 +99,10 @@ def test_a_map_reply_from_before_value_bytes_max_reports_0() -> None:
 
 
 def test_a_frame_from_before_feature_levels_is_understood() -> None:
-    for name, messages in (("peer_frame_orders", samples.ORDERED_MESSAGES), ("link_frame", samples.LINK_MESSAGES[:-1])):
+    for name, messages in (
+        ("peer_frame_orders", samples.DELEGATION_MESSAGES),
+        ("link_frame", samples.LINK_MESSAGES[:-1]),
+    ):
         assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == messages
 
 
@@ -143,7 +146,7 @@ def all_below(base: type) -> set[type]:
 
 
 def test_every_message_between_hosts_has_a_kind_and_a_sample() -> None:
-    of_peers = (*samples.PEER_MESSAGES, *samples.ORDERED_MESSAGES, *samples.LEVEL_NOTICES, *samples.PROOFS)
+    of_peers = (*samples.PEER_MESSAGES, *samples.DELEGATION_MESSAGES, *samples.LEVEL_NOTICES, *samples.PROOFS)
     of_peers += samples.TRANSACTION_MESSAGES
     kinds = set(get_args(PeerMessage)) - {ShardMessage} | all_below(ShardMessage)
     assert kinds == set(PEER_KINDS) == {type(message) for message in of_peers}

@@ -17,7 +17,7 @@ def frame(*segment_words: int) -> bytes:
     """Return a frame with segments of these lengths. Its bytes vary by offset, so that misplaced data is detected."""
     table = struct.pack(f"<{1 + len(segment_words)}I", len(segment_words) - 1, *segment_words)
     table += bytes(-len(table) % 8)
-    return table + bytes(place % 251 for place in range(8 * sum(segment_words)))
+    return table + bytes(offset % 251 for offset in range(8 * sum(segment_words)))
 
 
 STREAM = [frame(1), frame(3), frame(2, 0, 1), frame(1, 1), frame(40), frame(1)]
@@ -35,15 +35,15 @@ def test_all_frames_of_one_read_are_returned_together() -> None:
 
 def test_a_stream_may_be_split_anywhere() -> None:
     stream = b"".join(STREAM)
-    for place in range(len(stream) + 1):
+    for offset in range(len(stream) + 1):
         decoder = FrameDecoder(1 << 20)
-        assert fed([stream[:place], stream[place:]], decoder) == STREAM
+        assert fed([stream[:offset], stream[offset:]], decoder) == STREAM
         assert decoder.pending_bytes == 0
 
 
 def test_a_stream_may_arrive_byte_by_byte() -> None:
     stream = b"".join(STREAM)
-    assert fed([stream[place : place + 1] for place in range(len(stream))], FrameDecoder(1 << 20)) == STREAM
+    assert fed([stream[offset : offset + 1] for offset in range(len(stream))], FrameDecoder(1 << 20)) == STREAM
 
 
 @given(st.lists(st.integers(min_value=0, max_value=sum(map(len, STREAM))), max_size=12).map(sorted))

@@ -12,7 +12,7 @@ import pytest
 
 from shardraft.wire.client import CapnpBatchCodec, decode_reply, decode_request
 from shardraft.wire.peer import decode_link_frame, decode_peer_frame
-from tests.wire.refusal import TYPED, assert_ours, refused
+from tests.wire.refusal import TYPED, assert_safe_text, refused
 
 BLOB_WORDS = 1 << 14
 SNAPSHOT_CHUNK_BYTES = 56
@@ -44,7 +44,7 @@ def struct_pointer(offset_words: int, data_words: int, pointers: int) -> int:
     return (offset_words & (2**30 - 1)) << 2 | (data_words | pointers << 16) << 32
 
 
-def copies_of_one_blob(count: int) -> bytes:
+def chunks_sharing_one_blob(count: int) -> bytes:
     """Return a ``PeerFrame`` with ``count`` snapshot chunks whose data pointers all refer to the same 128 KiB."""
     kinds_words = (count + 7) // 8
     records_words = count * SNAPSHOT_CHUNK_BYTES // 8
@@ -56,18 +56,18 @@ def copies_of_one_blob(count: int) -> bytes:
         words(struct_pointer(0, 0, 14), *pointers)
         + (b"\x0a" * count).ljust(8 * kinds_words, b"\0")
         + bytes(8 * records_words)
-        + words(*(list_pointer(count - 1 - place, 2, 8 * BLOB_WORDS) for place in range(count)))
+        + words(*(list_pointer(count - 1 - number, 2, 8 * BLOB_WORDS) for number in range(count)))
         + bytes(8 * BLOB_WORDS)
     )
 
 
 def test_two_pointers_to_the_same_data_are_both_decoded() -> None:
     """This shows that the frame is well formed, so the next test's frame is refused only for its expanded size."""
-    assert [len(chunk.data) for chunk in decode_peer_frame(copies_of_one_blob(2))] == [8 * BLOB_WORDS] * 2
+    assert [len(chunk.data) for chunk in decode_peer_frame(chunks_sharing_one_blob(2))] == [8 * BLOB_WORDS] * 2
 
 
 def test_a_thousand_pointers_to_the_same_data_are_refused_in_bounded_memory() -> None:
-    message = copies_of_one_blob(1_000)
+    message = chunks_sharing_one_blob(1_000)
     with memory_of_at_most(4 * len(message)):
         refused(decode_peer_frame, message)
 
@@ -101,7 +101,7 @@ def test_huge_lists_in_every_field_are_refused_or_decoded_as_empty(
         try:
             decode(framed(words(struct_pointer(0, 2, 14), 1, 3, *[pointer] * 14)))
         except TYPED as error:
-            assert_ours(error)
+            assert_safe_text(error)
 
 
 def test_a_pointer_to_itself_is_refused() -> None:

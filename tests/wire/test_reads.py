@@ -15,7 +15,7 @@ from shardraft.wire.reads import decode_read_reply, decode_read_request
 from shardraft.wire.schema import MALFORMED, data_list, load, open_message, pack_numbers, unpack_numbers
 from tests.wire import strategies
 
-ROOM = 4096
+SEGMENT_WORDS = 4096
 FLIPS = 4_000
 REQUEST = ReadRequest(7, 3, 9, 500, Consistency.STALE, [b"\0\1key", b"", b"\0\2longer key"])
 REPLY = ReadReply(7, 12, None, 1, [b"value", None, b"12345678"], (5, 0, 6))
@@ -23,7 +23,7 @@ REPLY = ReadReply(7, 12, None, 1, [b"value", None, b"12345678"], (5, 0, 6))
 
 def request_of(request: ReadRequest) -> Any:
     """Build ``request`` with the Cap'n Proto library."""
-    message = load("client").Request.new_message(ROOM)
+    message = load("client").Request.new_message(SEGMENT_WORDS)
     message.requestId, message.shard = request.request_id, request.shard
     message.epoch, message.timeoutMs = request.epoch, request.timeout_ms
     read = message.init("read")
@@ -35,7 +35,7 @@ def request_of(request: ReadRequest) -> Any:
 
 
 def reply_of(reply: ReadReply, *, revisions_first: bool = False) -> Any:
-    message = load("client").Reply.new_message(ROOM)
+    message = load("client").Reply.new_message(SEGMENT_WORDS)
     message.requestId = reply.request_id
     read = message.init("read")
     read.appliedIndex, read.tier = reply.applied_index, reply.tier
@@ -114,7 +114,7 @@ def test_the_fast_decoder_agrees_with_the_library_on_flipped_bits() -> None:
     chance = random.Random(1)
     agreed = 0
     for _ in range(FLIPS):
-        for original, quick, slow, door in (
+        for original, quick, slow, decode in (
             (encode_request(REQUEST), decode_read_request, read_request, decode_request),
             (encode_reply(REPLY), decode_read_reply, read_reply, decode_reply),
         ):
@@ -127,7 +127,7 @@ def test_the_fast_decoder_agrees_with_the_library_on_flipped_bits() -> None:
             if expected is None:
                 continue
             try:
-                assert door(frame) == expected
+                assert decode(frame) == expected
             except ProtocolError as error:
                 raise AssertionError(f"the library reads {expected}") from error
     assert FLIPS // 2 < agreed < 2 * FLIPS

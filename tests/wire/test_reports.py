@@ -15,13 +15,13 @@ from tests.wire import samples
 
 @pytest.mark.parametrize("load", [None, 0, 9])
 def test_a_report_with_the_longest_boundaries_round_trips(load):
-    survey, key = samples.REPLIES["survey"], b"k" * (BOUNDARY_BYTES_MAX - 1)
+    host_report, key = samples.REPLIES["survey"], b"k" * (BOUNDARY_BYTES_MAX - 1)
     report = attrs.evolve(
-        survey.replicas[0], end=key + b"3", measured_bytes=1, middle=key + b"1", is_measuring=True,
+        host_report.replicas[0], end=key + b"3", measured_bytes=1, middle=key + b"1", is_measuring=True,
         operations_per_second=load, load_boundary=key + b"2", together_ms=2, retry_ms=3,
     )  # fmt: skip
     config = PlannerConfig(split_bytes=4, split_cooldown_ms=0, load_window_ms=6, busy_operations_per_second=7)
-    reply = attrs.evolve(survey, replicas=(report,) * 100, config=config, level=2)
+    reply = attrs.evolve(host_report, replicas=(report,) * 100, config=config, level=2)
     assert decode_reply(encode_reply(reply)) == reply
 
 

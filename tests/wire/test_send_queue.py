@@ -36,28 +36,28 @@ def test_data_that_was_unsent_at_the_previous_poll_is_reported_as_delayed() -> N
     queue.sent(100, 10)
     queue.sent(1000, 20)
     queue.sent(100, 30)
-    assert queue.look(1100, 50) is None  # There is no previous poll to compare with.
-    assert queue.look(600, 100) == (20, 50)
-    assert queue.look(100, 150) == (20, 100)
-    assert queue.look(0, 200) == (30, 150)
-    assert queue.look(0, 250) is None
+    assert queue.poll(1100, 50) is None  # There is no previous poll to compare with.
+    assert queue.poll(600, 100) == (20, 50)
+    assert queue.poll(100, 150) == (20, 100)
+    assert queue.poll(0, 200) == (30, 150)
+    assert queue.poll(0, 250) is None
 
 
 def test_a_stalled_queue_reports_no_delay() -> None:
     queue = SendQueue()
     queue.sent(1000, 10)
-    assert queue.look(700, 50) is None
-    assert queue.look(700, 100) is None
+    assert queue.poll(700, 50) is None
+    assert queue.poll(700, 100) is None
     queue.sent(50, 110)
-    assert queue.look(750, 150) is None
-    assert queue.look(749, 200) == (10, 150)
+    assert queue.poll(750, 150) is None
+    assert queue.poll(749, 200) == (10, 150)
 
 
 def test_data_transmitted_before_the_next_poll_is_not_reported_as_delayed() -> None:
     queue = SendQueue()
     for number in range(10):
         queue.sent(100, 100 * number)
-        assert queue.look(0, 100 * number + 50) is None
+        assert queue.poll(0, 100 * number + 50) is None
 
 
 def test_a_closed_socket_has_no_unsent_bytes() -> None:

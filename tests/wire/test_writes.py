@@ -21,7 +21,7 @@ from shardraft.requests import WriteReply, WriteRequest
 from shardraft.wire import batch as batches
 from shardraft.wire import peer
 from shardraft.wire.client import CapnpBatchCodec, decode_reply, decode_request, encode_reply, encode_request
-from shardraft.wire.columns import Filling, read_frame
+from shardraft.wire.columns import FrameContents, read_frame
 from shardraft.wire.peer import decode_peer_frame, encode_peer_frame
 from shardraft.wire.schema import MALFORMED, load, open_message, pack_numbers, pack_positions
 from shardraft.wire.words import (
@@ -36,7 +36,7 @@ from shardraft.wire.words import (
 from shardraft.wire.writes import decode_write_reply, decode_write_request
 from tests.wire import strategies
 
-ROOM = 4096
+SEGMENT_WORDS = 4096
 FLIPS = 4_000
 CODEC = CapnpBatchCodec()
 BATCH = Batch(b"s" * 16, 3, 2, True, False, 9, bytes((PUT, DELETE)), [b"key", b"12345678"], [b"value", b""], (5, 6))
@@ -51,7 +51,7 @@ MESSAGES = (
 
 def request_of(request: WriteRequest) -> bytes:
     """Encode ``request`` with the Cap'n Proto library."""
-    message = load("client").Request.new_message(ROOM)
+    message = load("client").Request.new_message(SEGMENT_WORDS)
     message.requestId, message.shard = request.request_id, request.shard
     message.epoch, message.timeoutMs = request.epoch, request.timeout_ms
     message.write = request.payload
@@ -60,7 +60,7 @@ def request_of(request: WriteRequest) -> bytes:
 
 
 def reply_of(reply: WriteReply) -> bytes:
-    message = load("client").Reply.new_message(ROOM)
+    message = load("client").Reply.new_message(SEGMENT_WORDS)
     message.requestId = reply.request_id
     write = message.init("write")
     write.index = reply.index
@@ -74,7 +74,7 @@ def reply_of(reply: WriteReply) -> bytes:
 
 
 def batch_of(batch: Batch, *, head_last: bool = False) -> bytes:
-    message = load("client").Batch.new_message(ROOM)
+    message = load("client").Batch.new_message(SEGMENT_WORDS)
     flags = batch.opens_session | batch.atomic << 1 | bool(batch.conditions) << 2 | bool(batch.positions) << 3
     if batch.conditions:
         message.conditions = pack_numbers(batch.conditions)
@@ -109,19 +109,19 @@ def slow_reply(frame: bytes) -> Any:
     return WriteReply(message.requestId, BatchResult(write.firstRevision, write.outcomes), write.index)
 
 
-def whole(batch: Batch | None) -> Batch | None:
-    if batch is not None and batches._fault(batch):
+def validated(batch: Batch | None) -> Batch | None:
+    if batch is not None and batches._validation_error(batch):
         raise InvalidArgument("its columns do not fit")
     return batch
 
 
 def slow_batch(frame: bytes) -> Any:
-    return whole(batches._read(batches._columns_of(frame)))
+    return validated(batches._read(batches._columns_of(frame)))
 
 
 def quick_batch(frame: bytes) -> Any:
     columns = take_columns(frame, batches._LAYOUT.kinds)
-    return None if columns is None else whole(batches._read(columns))
+    return None if columns is None else validated(batches._read(columns))
 
 
 def slow_messages(frame: bytes) -> Any:
@@ -155,13 +155,13 @@ def test_a_batch_is_written_as_the_library_writes_it(batch: Batch) -> None:
 
 @given(strategies.peer_messages)
 def test_a_frame_is_written_as_the_library_writes_it(messages: tuple[Any, ...]) -> None:
-    by_library = LibraryWriter(load("peer").PeerFrame.new_message(ROOM))
-    filling = Filling()
+    by_library = LibraryWriter(load("peer").PeerFrame.new_message(SEGMENT_WORDS))
+    contents = FrameContents()
     for message in messages:
         kind = peer.PEER_KINDS[type(message)]
-        filling.add(kind, message, kind.payloads_of(message), 0)
+        contents.add(kind, message, kind.payloads_of(message), 0)
     frame = encode_peer_frame(messages)
-    assert frame == (filling.fill(by_library) if messages else b"")
+    assert frame == (contents.fill(by_library) if messages else b"")
     if messages:
         assert quick_messages(frame) == slow_messages(frame) == messages
 
@@ -183,8 +183,8 @@ def test_the_fast_decoder_accepts_fields_in_another_order() -> None:
 
 def test_the_fast_decoder_ignores_fields_from_a_newer_version() -> None:
     layout = layout_of(load("client").Batch)
-    places = {**layout.places, "later": len(layout.kinds) + 1}
-    later = QuickWriter(Layout(layout.kinds + bytes((IN_BYTES, IN_BYTES)), places))
+    pointer_indexes = {**layout.pointer_indexes, "later": len(layout.kinds) + 1}
+    later = QuickWriter(Layout(layout.kinds + bytes((IN_BYTES, IN_BYTES)), pointer_indexes))
     later.put_data("later", b"what we do not know")
     later.put_data("head", batches._HEAD.pack(BATCH.session, 3, 2, 9, 0) + bytes((PUT,)))
     later.put_items("keys", [b"key"])
@@ -287,7 +287,7 @@ def damage(original: bytes, chance: random.Random) -> bytes:
 
 @pytest.mark.parametrize("place", range(len(FORMS)))
 def test_the_fast_decoder_agrees_with_the_library_on_damaged_messages(place: int) -> None:
-    original, quick, slow, door = FORMS[place]
+    original, quick, slow, decode = FORMS[place]
     chance, agreed = random.Random(place), 0
     for _ in range(FLIPS):
         frame = original
@@ -297,5 +297,5 @@ def test_the_fast_decoder_agrees_with_the_library_on_damaged_messages(place: int
         assert found is None or found == expected
         agreed += found is not None
         if expected is not None:
-            assert outcome(door, frame) == expected
+            assert outcome(decode, frame) == expected
     assert FLIPS // 10 < agreed < FLIPS

@@ -47,20 +47,20 @@ class _NameLookup:
         self.found: list[Any] | OSError | None = None
         endpoint = destination.address
         is_local = endpoint.host == "localhost"
-        found = self._ask(unpatched(socket, "getaddrinfo"), endpoint, 0 if is_local else socket.AI_NUMERICHOST)
+        found = self._resolve(unpatched(socket, "getaddrinfo"), endpoint, 0 if is_local else socket.AI_NUMERICHOST)
         if is_local or not isinstance(found, socket.gaierror):
             self.found = found
             return
 
         def look_up() -> None:
-            self.found = self._ask(socket.getaddrinfo, endpoint, 0)
+            self.found = self._resolve(socket.getaddrinfo, endpoint, 0)
             done()
 
         driver.start_thread("shardraft-lookup", look_up, otherwise=look_up)
 
-    def _ask(self, resolve: Callable[..., list[Any]], place: Endpoint, flags: int) -> list[Any] | OSError:
+    def _resolve(self, resolve: Callable[..., list[Any]], address: Endpoint, flags: int) -> list[Any] | OSError:
         try:
-            return resolve(place.host, place.port, type=socket.SOCK_STREAM, flags=flags)
+            return resolve(address.host, address.port, type=socket.SOCK_STREAM, flags=flags)
         except OSError as error:
             return error
         except ValueError:
@@ -108,10 +108,10 @@ class PolledConnection:
         except OSError:
             pass  # The driver is in the middle of handling the core's output. The next poll detects a broken socket.
 
-    def look_at_queue(self, now_us: int) -> tuple[int, int] | None:
+    def poll_send_queue(self, now_us: int) -> tuple[int, int] | None:
         if self.socket is None or self._progress is not _Progress.UP:
             return None
-        return self._queue.look(len(self._unsent) + unsent_bytes(self.socket.fileno()), now_us)
+        return self._queue.poll(len(self._unsent) + unsent_bytes(self.socket.fileno()), now_us)
 
     def drop(self) -> None:
         self.close()
@@ -160,7 +160,7 @@ class PolledConnection:
     def ready(self, events: int) -> None:
         try:
             if events & ~WRITABLE:
-                self._heard(self._read())
+                self._data_received(self._read())
             if events & WRITABLE and self._unsent:
                 self._write()
         except BlockingIOError:
@@ -190,15 +190,15 @@ class PolledConnection:
                 with suppress(OSError):
                     self._write()
 
-    def _heard(self, data: bytes) -> None:
+    def _data_received(self, data: bytes) -> None:
         frames = self._decoder.feed(data if self._layers is None else self._open(self._layers, data))
         if self._progress is _Progress.UP:
             if frames:
                 self._driver.received(self, [decode_reply(frame) for frame in frames])
             else:
-                self._driver.heard(self)
+                self._driver.bytes_received(self)
         elif frames:
-            host, tier = self._driver.greeted_by(self.endpoint, frames[0], self._layers)
+            host, tier = self._driver.check_hello_reply(self.endpoint, frames[0], self._layers)
             self._progress, self.due_us, self._failures = _Progress.UP, NEVER_US, 0
             self._decoder, self._queue = FrameDecoder(CLIENT_FRAME_BYTES_MAX), SendQueue()
             self._driver.connected(self, host, tier)

@@ -105,7 +105,7 @@ class BlockingDriver(Driver):
         self._holder = 0
         """The id of the thread that holds ``_mutex``, or 0."""
         # Closed when its last reference is dropped, which a slow name lookup may hold.
-        self._bell: Waker | None = Waker()
+        self._waker: Waker | None = Waker()
         self._polling: _Sleeper | None = None
         """The thread that is polling the sockets, if any. At most one thread polls at a time."""
         self._sleeping: dict[_Sleeper, None] = {}
@@ -119,7 +119,7 @@ class BlockingDriver(Driver):
         """The time from which each lock, watch or registration needs the background thread, keyed by its end signal."""
         self._background: _Sleeper | None = None
         self._background_due_us = NEVER_US
-        self._driven_us = self._looked_us = now_us()
+        self._driven_us = self._queues_polled_us = now_us()
 
     # --- entering and leaving the driver
 
@@ -233,7 +233,7 @@ class BlockingDriver(Driver):
             while awaited.waiter is me:
                 if self.dispatcher.closed:
                     raise self._ended("unknown")
-                if self._after_unlock or (SIGNALS.pending and SIGNALS.are_mine):
+                if self._after_unlock or (SIGNALS.pending and SIGNALS.held_by_caller):
                     self.outside(lambda: None)
                 elif self._callbacks:
                     self._work(self._run_callbacks)
@@ -243,8 +243,8 @@ class BlockingDriver(Driver):
                     self._sleep(me, deadline_us)
                 else:
                     self._work(self._prepare)
-                    if awaited.waiter is me and self._bell is not None and not self._after_unlock:
-                        self._drive(me, self._bell, deadline_us)
+                    if awaited.waiter is me and self._waker is not None and not self._after_unlock:
+                        self._drive(me, self._waker, deadline_us)
             return True
         finally:
             if awaited.waiter is me:
@@ -266,10 +266,10 @@ class BlockingDriver(Driver):
         finally:
             self._sleeping.pop(me, None)
 
-    def _drive(self, me: _Sleeper, bell: Waker, deadline_us: int) -> None:
+    def _drive(self, me: _Sleeper, waker: Waker, deadline_us: int) -> None:
         tick_us = self.core.next_deadline_us
         if tick_us != NEVER_US:
-            tick_us = min(tick_us, self._looked_us + self._look_us)
+            tick_us = min(tick_us, self._queues_polled_us + self._queue_poll_us)
         sockets: list[object] = []
         for connection in self._connections.values():
             if connection.only_reads:
@@ -279,22 +279,22 @@ class BlockingDriver(Driver):
                 tick_us = min(tick_us, connection.due_us)
         if self._poll is None or sockets != self._poll_sockets:
             poller, polled = self._poller(new_poll())
-            poller.register(bell.descriptor, READABLE)
+            poller.register(waker.descriptor, READABLE)
             self._poll, self._poll_sockets = (poller, polled), sockets
         poller, polled = self._poll
         self._tick_us, self._polling = tick_us, me
         try:
-            events = self._unlocked(poller.poll, min(deadline_us, tick_us), bell.wake)
+            events = self._unlocked(poller.poll, min(deadline_us, tick_us), waker.wake)
         finally:
             self._polling = None
         for descriptor, _ in events:
-            if descriptor == bell.descriptor:
-                bell.clear()
+            if descriptor == waker.descriptor:
+                waker.clear()
         self._work(self._serve, polled, events)
 
     def _unlocked(self, wait: Callable[[float], Result], until_us: int, wake: Callable[[], None]) -> Result:
         """Call ``wait`` with a timeout in milliseconds, without the mutex; ``wake`` ends it when a signal arrives."""
-        is_main = SIGNALS.are_mine
+        is_main = SIGNALS.held_by_caller
         if is_main:
             SIGNALS.wake = wake
         self._unlock()
@@ -355,9 +355,9 @@ class BlockingDriver(Driver):
     def _serve(self, polled: _Polled, events: list[tuple[int, int]]) -> None:
         self._read(polled, events)
         now = self._driven_us = now_us()
-        if now >= self._looked_us + self._look_us:
-            self._looked_us = now
-            self._look_at_queues(now)
+        if now >= self._queues_polled_us + self._queue_poll_us:
+            self._queues_polled_us = now
+            self._poll_queues(now)
         if now >= self.core.next_deadline_us:
             # Other threads may have delayed this thread. Read the replies first, so that no host is wrongly considered
             # unresponsive.
@@ -409,10 +409,10 @@ class BlockingDriver(Driver):
         self._after_unlock.append(partial(LOGGER.log, level, message, *arguments))
 
     def call_soon(self, callback: Callable[[], object]) -> None:
-        bell, background = self._bell, self._background
-        if bell is not None:
+        waker, background = self._waker, self._background
+        if waker is not None:
             self._callbacks.append(callback)
-            bell.wake()
+            waker.wake()
             if background is not None:
                 background.wake()
 
@@ -471,16 +471,16 @@ class BlockingDriver(Driver):
                 return
             self.block(first, now_us() + _WAIT_US_MAX)
 
-    async def _wait_in_line(self, turn: Awaited, deadline_us: int) -> bool:
-        return self.block(turn, deadline_us)
+    async def _wait_in_queue(self, waiter: Awaited, deadline_us: int) -> bool:
+        return self.block(waiter, deadline_us)
 
     def _connect(self, endpoint: str) -> PolledConnection:
-        assert self._bell is not None, "a closed router connects to nobody"
-        return PolledConnection(endpoint, self, self._bell.wake)
+        assert self._waker is not None, "a closed router connects to nobody"
+        return PolledConnection(endpoint, self, self._waker.wake)
 
     def _tick_sooner(self) -> None:
-        if self._polling is not None and self._bell is not None:
-            self._bell.wake()
+        if self._polling is not None and self._waker is not None:
+            self._waker.wake()
 
     # --- shutdown
 
@@ -514,12 +514,12 @@ class BlockingDriver(Driver):
         This does not take the mutex, which may be held by a thread that does not exist in the child.
         """
         self.dispatcher.closed = True
-        if self._bell is not None:
-            self._bell.close()
+        if self._waker is not None:
+            self._waker.close()
         self._close_connections()
 
     def _close_connections(self) -> None:
-        self._bell = None
+        self._waker = None
         while self._connections:
             self._connections.popitem()[1].close()
 

@@ -31,10 +31,10 @@ class HeldSignals:
         self._holder = 0
         self._handlers: dict[int, Any] = {}
         self._is_standard: dict[int, bool] = {}
-        self._stand_in = self._note
+        self._stand_in = self._record_signal
 
     @property
-    def are_mine(self) -> bool:
+    def held_by_caller(self) -> bool:
         return self._holder == threading.get_ident()
 
     def hold(self) -> None:
@@ -54,7 +54,7 @@ class HeldSignals:
 
     def release(self) -> None:
         """Restore the handlers, and run those whose signal arrived meanwhile. Their exceptions propagate."""
-        if self.are_mine:
+        if self.held_by_caller:
             try:
                 self._restore()
             finally:
@@ -85,7 +85,7 @@ class HeldSignals:
             finally:
                 self._deliver()
 
-    def _note(self, number: int, frame: FrameType | None) -> None:
+    def _record_signal(self, number: int, frame: FrameType | None) -> None:
         if not self._holder:  # Another handler raised during ``_restore``, which left this stand-in installed.
             self._handlers[number](number, frame)
             return

@@ -128,7 +128,7 @@ class _Opened:
 
 def _close_if_unused(driver: BlockingDriver) -> None:
     if driver.pid == os.getpid() and not driver.dispatcher.closed and not driver.is_in_use:
-        if SIGNALS.are_mine:
+        if SIGNALS.held_by_caller:
             # The router was garbage-collected during another router's call, where waiting is not allowed.
             driver.disown()
         else:
@@ -168,12 +168,14 @@ def _blocking(
         driver, inner = self._find()
         if not named and _PLAIN_TYPES.issuperset(map(type, arguments)):
             return driver.run(method, inner, *arguments)
-        return driver.run(method, inner, *map(_drawn, arguments), **{name: _drawn(named[name]) for name in named})
+        return driver.run(
+            method, inner, *map(_evaluated, arguments), **{name: _evaluated(named[name]) for name in named}
+        )
 
     return twin
 
 
-def _drawn(argument: Any) -> Any:
+def _evaluated(argument: Any) -> Any:
     """Evaluate a lazy iterable or mapping before the call enters the driver, and rebind a causal policy.
 
     A generator or a database query runs the program's code, which may use the router, so it must not run inside a call.
@@ -187,7 +189,7 @@ def _drawn(argument: Any) -> Any:
     return list(argument)
 
 
-def _guarded(method: Callable[Concatenate[Any, Arguments], Result]) -> Callable[Concatenate[Any, Arguments], Result]:
+def _locked(method: Callable[Concatenate[Any, Arguments], Result]) -> Callable[Concatenate[Any, Arguments], Result]:
     """Return a wrapper that runs a plain method under the driver's mutex, because it uses state that threads share."""
 
     @wraps(method)
@@ -198,7 +200,7 @@ def _guarded(method: Callable[Concatenate[Any, Arguments], Result]) -> Callable[
     return twin
 
 
-def _making(
+def _wrapping_result(
     kind: Callable[[_Opened, Callable[[], tuple[BlockingDriver, Inner]]], Result],
     method: Callable[Concatenate[Any, Arguments], Inner],
 ) -> Callable[Concatenate[Any, Arguments], Result]:
@@ -207,7 +209,7 @@ def _making(
     @wraps(method)
     def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> Result:
         driver, inner = self._find()
-        made = driver.call(method, inner, *arguments, **{name: _drawn(named[name]) for name in named})
+        made = driver.call(method, inner, *arguments, **{name: _evaluated(named[name]) for name in named})
         return kind(self._opened, lambda: (driver, made))
 
     return twin
@@ -269,7 +271,7 @@ class BlockingWatch(_Stream[original.Change]):
     _ended: Signal | None = None
 
     next = _blocking(original.Watch.next)
-    take = _guarded(original.Watch.take)
+    take = _locked(original.Watch.take)
 
     @property
     def token(self) -> str:
@@ -309,11 +311,11 @@ def _enter(driver: BlockingDriver, enter: Callable[[], Coroutine[Any, Any, objec
     """
     entered = []
 
-    async def noting() -> None:
+    async def enter_and_record() -> None:
         entered.append(await enter())
 
     try:
-        driver.run(noting)
+        driver.run(enter_and_record)
     except BaseException:
         if entered:
             undo()
@@ -325,8 +327,8 @@ class BlockingTransaction(_Twin[original.Transaction]):
 
     get = _blocking(original.Transaction.get)
     get_many = _blocking(original.Transaction.get_many)
-    put = _guarded(original.Transaction.put)
-    delete = _guarded(original.Transaction.delete)
+    put = _locked(original.Transaction.put)
+    delete = _locked(original.Transaction.delete)
     scan = original.Transaction.scan  # This only raises an error, so it needs no wrapper.
 
 
@@ -485,7 +487,7 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         """
         self._opened.current_for_local_reads()
         driver, machine = self._find()
-        policy = _drawn(policy)
+        policy = _evaluated(policy)
         return driver.run(lambda: machine.query(function, policy, timeout_seconds=timeout_seconds))
 
     def close(self) -> None:
@@ -508,7 +510,7 @@ class BlockingMachine(_Twin[original.Machine[State]]):
 
 
 def _replica_twin(opened: _Opened, find: Callable[[], tuple[BlockingDriver, original.Replica]]) -> Replica:
-    return Replica(find()[1], opened.current_for_local_reads, _drawn)
+    return Replica(find()[1], opened.current_for_local_reads, _evaluated)
 
 
 class BlockingAdmin(_Twin[original.Admin]):
@@ -553,16 +555,16 @@ class BlockingRouter(_Twin[original.Router]):
     keep = _blocking(original.Router.keep)
     put_many = _blocking(original.Router.put_many)
     batch = _blocking(original.Router.batch)
-    scan = _making(BlockingScan, original.Router.scan)
+    scan = _wrapping_result(BlockingScan, original.Router.scan)
     scan_page = _blocking(original.Router.scan_page)
     delete_prefix = _blocking(original.Router.delete_prefix)
     add = _blocking(original.Router.add)
-    watch = _making(BlockingWatch, original.Router.watch)
-    follow = _making(BlockingWatch, original.Router.follow)
-    open_replica = _making(_replica_twin, original.Router.open_replica)
-    lock = _making(BlockingLease, original.Router.lock)
-    election = _making(BlockingLease, original.Router.election)
-    register = _making(BlockingRegistration, original.Router.register)
+    watch = _wrapping_result(BlockingWatch, original.Router.watch)
+    follow = _wrapping_result(BlockingWatch, original.Router.follow)
+    open_replica = _wrapping_result(_replica_twin, original.Router.open_replica)
+    lock = _wrapping_result(BlockingLease, original.Router.lock)
+    election = _wrapping_result(BlockingLease, original.Router.election)
+    register = _wrapping_result(BlockingRegistration, original.Router.register)
     contenders = _blocking(original.Router.contenders)
     status_of = _blocking(original.Router.status_of)
     status = _blocking(original.Router.status)

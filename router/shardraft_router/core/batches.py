@@ -122,7 +122,6 @@ class FrozenBatch:
         "has_moved",
         "in_flight",
         "lane",
-        "left_us",
         "lost_attempts",
         "maybe_applied",
         "operations",
@@ -132,6 +131,7 @@ class FrozenBatch:
         "sent_us",
         "sequence",
         "session",
+        "timeout_from_us",
     )  # fmt: skip
 
     def __init__(
@@ -166,7 +166,7 @@ class FrozenBatch:
         """
         self.cause: ShardraftError | None = None
         """The error of the last failed attempt."""
-        self.sent_us = self.left_us = 0
+        self.sent_us = self.timeout_from_us = 0
 
     @property
     def paced(self) -> int:
@@ -286,11 +286,11 @@ def regroup(batch: FrozenBatch, shard_map: ShardMap) -> dict[ShardId, FrozenBatc
         return {shard: atomic_piece(batch, each) for shard, each in owned.items()}
     members: dict[ShardId, tuple[list[WriteCall], list[int]]] = {}
     batch.calls = singles(batch.calls)
-    for place, call in enumerate(batch.calls):
+    for offset, call in enumerate(batch.calls):
         if not call.done:
             calls, positions = members.setdefault(shard_map.shard_of(call.key).shard, ([], []))
             calls.append(call)
-            positions.append(batch.positions[place] if batch.positions else place)
+            positions.append(batch.positions[offset] if batch.positions else offset)
     return {
         shard: _piece(
             batch, calls, NO_POSITIONS if len(calls) == len(batch.calls) and not batch.positions else positions
@@ -309,19 +309,19 @@ def halve(batch: FrozenBatch) -> list[FrozenBatch]:
         middle = (len(members) + 1) // 2
         return [atomic_piece(batch, half) for half in (members[:middle], members[middle:]) if half]
     calls = batch.calls = singles(batch.calls)
-    live = [place for place, call in enumerate(calls) if not call.done]
+    live = [offset for offset, call in enumerate(calls) if not call.done]
     middle = (len(live) + 1) // 2
     return _pieces(batch, calls, [live[:middle], live[middle:]])
 
 
-def part_by_level(batch: FrozenBatch) -> list[FrozenBatch]:
+def divide_by_level(batch: FrozenBatch) -> list[FrozenBatch]:
     """Divide the unfinished calls of ``batch`` into plain puts and deletes, and writes that need a feature level."""
     calls = batch.calls = singles(batch.calls)
     plain: list[int] = []
     others: list[int] = []
-    for place, call in enumerate(calls):
+    for offset, call in enumerate(calls):
         if not call.done:
-            (plain if call.kind in (PUT, DELETE) else others).append(place)
+            (plain if call.kind in (PUT, DELETE) else others).append(offset)
     return _pieces(batch, calls, [plain, others])
 
 
@@ -377,8 +377,8 @@ def _pieces(batch: FrozenBatch, calls: list[WriteCall], parts: list[list[int]]) 
     return [
         _piece(
             batch,
-            [calls[place] for place in part],
-            [batch.positions[place] if batch.positions else place for place in part],
+            [calls[offset] for offset in part],
+            [batch.positions[offset] if batch.positions else offset for offset in part],
         )
         for part in parts
         if part

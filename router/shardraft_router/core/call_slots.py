@@ -24,37 +24,37 @@ class CallSlots:
     woken, a new caller could take the slot first, and some waiters would starve.
     """
 
-    __slots__ = ("free", "line", "size")
+    __slots__ = ("free", "queue", "size")
 
     def __init__(self, size: int) -> None:
         self.size = size
         self.free = size
         """The number of free slots. It is negative if calls that do not wait for a slot have exceeded the limit."""
-        self.line: OrderedDict[SlotWaiter, None] = OrderedDict()
+        self.queue: OrderedDict[SlotWaiter, None] = OrderedDict()
         """The waiters, in arrival order. After ``grant``, this is empty or no slot is free."""
 
     def join(self) -> SlotWaiter:
         """Add a waiter to the back of the queue, and return it."""
-        turn = SlotWaiter()
-        self.line[turn] = None
-        return turn
+        waiter = SlotWaiter()
+        self.queue[waiter] = None
+        return waiter
 
     def grant(self) -> list[SlotWaiter]:
         """Reserve the free slots for the waiters at the front of the queue, and return those waiters."""
         granted: list[SlotWaiter] = []
-        while self.line and self.free > 0:
-            turn, _ = self.line.popitem(last=False)
-            turn.granted = True
+        while self.queue and self.free > 0:
+            waiter, _ = self.queue.popitem(last=False)
+            waiter.granted = True
             self.free -= 1
-            granted.append(turn)
+            granted.append(waiter)
         return granted
 
-    def come(self, turn: SlotWaiter) -> None:
+    def leave_queue(self, waiter: SlotWaiter) -> None:
         """End the wait of ``waiter``, whether it resumes or gives up.
 
         A slot that was reserved for it becomes free, and a resuming caller then takes it like any free slot.
         """
-        if turn.granted:
+        if waiter.granted:
             self.free += 1
         else:
-            self.line.pop(turn, None)
+            self.queue.pop(waiter, None)

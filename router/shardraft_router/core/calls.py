@@ -54,7 +54,7 @@ class Call:
 class WriteCall(Call):
     """One put or delete."""
 
-    __slots__ = ("condition", "key", "kind", "place", "revision", "value")
+    __slots__ = ("condition", "key", "kind", "offset", "revision", "value")
 
     # Spelled out rather than calling Call.__init__: this runs once per operation.
     def __init__(
@@ -65,7 +65,7 @@ class WriteCall(Call):
         condition: int,
         deadline_us: int,
         group: Group | None = None,
-        place: int = 0,
+        offset: int = 0,
     ) -> None:
         self.kind = kind
         """The user key until the call is routed, then the routing key."""
@@ -80,7 +80,7 @@ class WriteCall(Call):
         self.waiter = None
         self.revision = 0
         """The operation's revision, once it has succeeded; 0 if a delete found no key."""
-        self.place = place
+        self.offset = offset
         """The index of the key in the ``WriteGroup``, if the call is part of one."""
 
 
@@ -90,14 +90,14 @@ class PutsCall(Call):
     If the puts must be handled separately, ``WriteGroup.divide`` replaces this call with one ``WriteCall`` each.
     """
 
-    __slots__ = ("first_revision", "keys", "places", "size_bytes", "values")
+    __slots__ = ("first_revision", "keys", "offsets", "size_bytes", "values")
 
     def __init__(self, group: WriteGroup) -> None:
         super().__init__(group.deadline_us, group)
         self.keys: list[bytes] = []
         """Routing keys, not user keys."""
         self.values: list[bytes] = []
-        self.places: list[int] = []
+        self.offsets: list[int] = []
         """The index of each key in the group's ``keys``."""
         self.size_bytes = 0
         """The total size of the keys and values."""
@@ -137,7 +137,7 @@ class ReadCall(Call):
     """
 
     __slots__ = (
-        "age_us", "applied_index", "completed_us", "consistency", "keys", "places", "revisions", "served_by", "tier",
+        "age_us", "applied_index", "completed_us", "consistency", "keys", "offsets", "revisions", "served_by", "tier",
         "ttl_ms", "values", "wants_ttl",
     )  # fmt: skip
 
@@ -147,11 +147,11 @@ class ReadCall(Call):
         consistency: Freshness,
         deadline_us: int,
         group: Group | None = None,
-        places: Sequence[int] = (),
+        offsets: Sequence[int] = (),
     ) -> None:
         self.keys = keys
         """User keys until the call is routed, then routing keys."""
-        self.places = places
+        self.offsets = offsets
         """The index of each key in the group's ``keys``, if the call is part of a group."""
         self.consistency = consistency
         self.deadline_us = deadline_us
@@ -221,19 +221,19 @@ class PageCall(Call):
         """The end of the shard's key range when the request was sent; empty if the range is unbounded."""
 
 
-Question: TypeAlias = Callable[[int], ClientRequest]
+RequestFactory: TypeAlias = Callable[[int], ClientRequest]
 """Builds the request of a ``HostCall``, given a request id."""
 
 
 class HostCall(Call):
     """A request to one specific host. It is never redirected or retried. ``reply`` is set on success."""
 
-    __slots__ = ("changes", "endpoint", "question", "reply", "timeout_us")
+    __slots__ = ("changes", "endpoint", "make_request", "reply", "timeout_us")
 
-    def __init__(self, endpoint: str, question: Question, deadline_us: int, changes: bool) -> None:
+    def __init__(self, endpoint: str, make_request: RequestFactory, deadline_us: int, changes: bool) -> None:
         super().__init__(deadline_us)
         self.endpoint = endpoint
-        self.question = question
+        self.make_request = make_request
         self.changes = changes
         """Whether the request has side effects, so that its outcome is unknown if no reply arrives."""
         self.timeout_us = 0
@@ -302,12 +302,12 @@ class WriteGroup(Group):
         self.any_failed |= part.error is not None
         if isinstance(part, PutsCall):
             revision = part.first_revision
-            for place in part.places:
-                outcomes[place] = revision if part.error is None else _own(part.error)
+            for offset in part.offsets:
+                outcomes[offset] = revision if part.error is None else _copy_error(part.error)
                 revision += 1
         else:
             assert isinstance(part, WriteCall), "only puts are parts of such a group"
-            outcomes[part.place] = part.revision if part.error is None else part.error
+            outcomes[part.offset] = part.revision if part.error is None else part.error
         return super().part_done(part)
 
     def revisions(self) -> dict[bytes, int] | None:
@@ -319,8 +319,8 @@ class WriteGroup(Group):
     def divide(self, part: PutsCall) -> list[WriteCall]:
         """Replace ``part`` with one ``WriteCall`` per put, and return those calls."""
         singles: list[WriteCall] = []
-        for key, value, place in zip(part.keys, part.values, part.places, strict=True):
-            single = WriteCall(PUT, key, value, ANY_REVISION, part.deadline_us, self, place)
+        for key, value, offset in zip(part.keys, part.values, part.offsets, strict=True):
+            single = WriteCall(PUT, key, value, ANY_REVISION, part.deadline_us, self, offset)
             single.sent, single.done, single.error = part.sent, part.done, part.error
             singles.append(single)
         if not part.done:
@@ -331,7 +331,7 @@ class WriteGroup(Group):
         return singles
 
 
-def _own(error: ShardraftError) -> ShardraftError:
+def _copy_error(error: ShardraftError) -> ShardraftError:
     """Return a copy of ``error`` for one key, because the code that raises an error may modify it."""
     own = copy(error)
     own.__cause__ = error.__cause__
@@ -357,9 +357,9 @@ class ReadGroup(Group):
     def revisions(self) -> list[int]:
         """Return the revision of each of ``keys``, with 0 for an absent key. The group must have succeeded."""
         revisions = [0] * len(self.keys)
-        for places, found in self._revisions:
-            for place, revision in zip(places, found, strict=True):
-                revisions[place] = revision
+        for offsets, found in self._revisions:
+            for offset, revision in zip(offsets, found, strict=True):
+                revisions[offset] = revision
         return revisions
 
     def found(self) -> dict[bytes, bytes]:
@@ -374,10 +374,10 @@ class ReadGroup(Group):
         """
         parts = []
         for each in numbers:
-            keys, places = [part.keys[number] for number in each], [part.places[number] for number in each]
-            parts.append(ReadCall(keys, part.consistency, part.deadline_us, self, places))
+            keys, offsets = [part.keys[number] for number in each], [part.offsets[number] for number in each]
+            parts.append(ReadCall(keys, part.consistency, part.deadline_us, self, offsets))
         answered = len(part.values)
-        part.keys, part.places = part.keys[:answered], part.places[:answered]
+        part.keys, part.offsets = part.keys[:answered], part.offsets[:answered]
         self.parts.extend(parts)
         self.remaining += len(parts)
         return parts
@@ -386,9 +386,9 @@ class ReadGroup(Group):
         if part.error is None:
             assert isinstance(part, ReadCall), "only reads are parts of such a group"
             values = self._values
-            for place, value in zip(part.places, part.values, strict=True):
-                values[place] = value
-            self._revisions.append((part.places, part.revisions))
+            for offset, value in zip(part.offsets, part.values, strict=True):
+                values[offset] = value
+            self._revisions.append((part.offsets, part.revisions))
             return super().part_done(part)
         self.error = part.error
         self.give_up()

@@ -20,9 +20,9 @@ from shardraft_router.core.calls import (
     Group,
     HostCall,
     PageCall,
-    Question,
     ReadCall,
     ReadGroup,
+    RequestFactory,
     SnapshotReadCall,
     WriteCall,
     WriteGroup,
@@ -47,7 +47,7 @@ from shardraft_router.core.watches.polling import PollAttempt
 from shardraft_router.core.watches.start import Watches
 from shardraft_router.core.writes import WriteLane
 
-_DOUBT_US: Final = 50_000
+_RECHECK_US: Final = 50_000
 """How often to recheck an overdue request that cannot be declared lost yet."""
 
 
@@ -79,7 +79,7 @@ class RouterCore:
         self._links = Links(endpoints)
         self._replicas = Replicas(self._links, self._exchange)
         self._sessions = SessionSource(session)
-        self._maps = MapSource(self._links, self._exchange, self._heard_map)
+        self._maps = MapSource(self._links, self._exchange, self._map_received)
         self._host_calls = HostCalls(self._links, self._exchange, self._maps)
         self.tasks = CoreTasks(self._exchange)
         self.watches = Watches(self, self.tasks, self._replicas, self._exchange)
@@ -239,13 +239,15 @@ class RouterCore:
         self._local_replicas.append(replica)
         return replica
 
-    def ask_host(self, endpoint: str, question: Question, deadline_us: int, changes: bool = False) -> HostCall:
+    def call_host(
+        self, endpoint: str, make_request: RequestFactory, deadline_us: int, changes: bool = False
+    ) -> HostCall:
         """Send a request to one specific host. The call fails with ``Unavailable`` if the host is unreachable.
 
         ``changes`` marks a request with side effects, whose outcome is unknown if no reply arrives.
         """
-        call = HostCall(endpoint, question, deadline_us, changes)
-        self._note_deadline(deadline_us)
+        call = HostCall(endpoint, make_request, deadline_us, changes)
+        self._track_deadline(deadline_us)
         self._host_calls.submit(call)
         return call
 
@@ -278,8 +280,8 @@ class RouterCore:
             return calls
         for lane in [*self._lanes.writes.values(), *self._lanes.transactions.values()]:
             link = self._links.of(lane.route.leader)
-            if link is not None and link.up and (question := lane.close_session()) is not None:
-                calls.append(self.ask_host(link.endpoint, question, now_us + 1000 * self.limits.close_ms_max))
+            if link is not None and link.up and (make_request := lane.close_session()) is not None:
+                calls.append(self.call_host(link.endpoint, make_request, now_us + 1000 * self.limits.close_ms_max))
         return calls
 
     def cancel(self, call: Call) -> Certainty:
@@ -304,7 +306,7 @@ class RouterCore:
         return "unknown" if sent else "no"
 
     def _start(self, call: Call) -> None:
-        self._note_deadline(call.deadline_us)
+        self._track_deadline(call.deadline_us)
         if isinstance(call, PageCall | ReadCall | ReadGroup) and call.consistency is Consistency.STALE:
             self._replicas.need()
         if self._lanes is None:
@@ -322,7 +324,7 @@ class RouterCore:
             to_routing_keys(call, lanes.shard_map)
             lanes.route(call)
 
-    def _note_deadline(self, deadline_us: int) -> None:
+    def _track_deadline(self, deadline_us: int) -> None:
         if deadline_us < self._exchange.expiry_us:
             self._exchange.expiry_us = deadline_us
 
@@ -347,7 +349,7 @@ class RouterCore:
     def host_connected(self, endpoint: str, host: HostId, tier: int, now_us: int) -> None:
         """Handle a new connection, whose hello identified ``host`` at ``tier`` of the read tree (0 for a voter)."""
         link = self._links.connected(endpoint, host, tier, now_us)
-        self._maps.ask(link, now_us)
+        self._maps.request_map(link, now_us)
         self._links_changed()
 
     def host_disconnected(self, endpoint: str, now_us: int, reason: str = "the connection closed") -> None:
@@ -368,35 +370,37 @@ class RouterCore:
         report that with ``host_disconnected``.
         """
         link = self._links.at(endpoint)
-        link.heard_us = now_us
+        link.last_received_us = now_us
         attempt = link.pending.pop(reply.request_id, None)
         if attempt is None:
             return
-        if attempt.left_us > link.answered_us and not isinstance(attempt, (PollAttempt, LockQuery, ReserveAttempt)):
-            link.answered_us = min(attempt.left_us, now_us)
-        strays = len(self._exchange.strays)
+        if attempt.timeout_from_us > link.answered_us and not isinstance(
+            attempt, (PollAttempt, LockQuery, ReserveAttempt)
+        ):
+            link.answered_us = min(attempt.timeout_from_us, now_us)
+        unrouted_count = len(self._exchange.unrouted)
         try:
             attempt.answered(link, reply, now_us)
         except ProtocolError:
             link.pending[reply.request_id] = attempt
             raise
-        if len(self._exchange.strays) > strays:
+        if len(self._exchange.unrouted) > unrouted_count:
             self._maps.prefer(link)
 
-    def heard(self, endpoint: str, now_us: int) -> None:
+    def bytes_received(self, endpoint: str, now_us: int) -> None:
         """Record that part of a reply arrived, which shows that the host is alive while it sends a large reply."""
         link = self._links.at(endpoint)
-        link.heard_us = link.parts_us = now_us
+        link.last_received_us = link.partial_reply_us = now_us
 
-    def held_up(self, endpoint: str, since_us: int, until_us: int) -> None:
+    def sending_delayed(self, endpoint: str, since_us: int, until_us: int) -> None:
         """Postpone the timeouts of requests that waited in the send buffer of a slow link.
 
         The requests sent to ``endpoint`` since ``since_us`` were not transmitted before ``until_us``. A driver that
         cannot measure this need not call it.
         """
         for attempt in self._links.at(endpoint).pending.values():
-            if attempt.sent_us >= since_us and attempt.left_us < until_us:
-                attempt.left_us = until_us
+            if attempt.sent_us >= since_us and attempt.timeout_from_us < until_us:
+                attempt.timeout_from_us = until_us
 
     def tick(self, now_us: int) -> None:
         """Process expired deadlines and timers, and check for silent hosts.
@@ -475,7 +479,7 @@ class RouterCore:
             for lane in self._lanes.all():
                 self._exchange.queue(lane)
 
-    def _heard_map(self, link: Link, reply: MapReply, now_us: int) -> None:
+    def _map_received(self, link: Link, reply: MapReply, now_us: int) -> None:
         shard_map = reply.shard_map
         if self._lanes is not None and shard_map.cluster_id != self._lanes.shard_map.cluster_id:
             self._drop(link, now_us, f"it belongs to {ANOTHER_CLUSTER}")
@@ -488,7 +492,7 @@ class RouterCore:
             self._maps.helped()
             for replica in self._local_replicas:
                 replica.follow_splits(joined)
-        elif self._exchange.strays:
+        elif self._exchange.unrouted:
             self._maps.did_not_help(link)
         self._exchange.frontier.follow_map(self.shard_map, joined, shard_map.is_reshaping, now_us)
         if self._lanes is None:
@@ -501,9 +505,9 @@ class RouterCore:
         elif joined is not self._lanes.shard_map:
             self._links.adopt(joined)
             self._lanes.follow_map(joined)
-        strays, self._exchange.strays = self._exchange.strays, []
-        for stray in strays:
-            self._lanes.route(stray)
+        items, self._exchange.unrouted = self._exchange.unrouted, []
+        for item in items:
+            self._lanes.route(item)
         self._links_changed()
 
     def _check_silence(self, link: Link, now_us: int) -> None:
@@ -520,11 +524,11 @@ class RouterCore:
                     continue
                 self._drop(link, now_us, "it stopped responding")
                 return
-            silent_us = max(attempt.left_us, link.heard_us) + silence_us
+            silent_us = max(attempt.timeout_from_us, link.last_received_us) + silence_us
             if now_us >= silent_us:
                 self._drop(link, now_us, f"it said nothing for {self.limits.silence_ms_max} ms")
                 return
-            lost_us = attempt.left_us + unanswered_us
+            lost_us = attempt.timeout_from_us + unanswered_us
             if now_us < lost_us and _is_held_by_host(attempt):
                 # This request's timeout starts when the host stops holding it, so a later request may time out first.
                 self._exchange.wake_at(min(silent_us, lost_us, now_us + silence_us))
@@ -534,9 +538,9 @@ class RouterCore:
                 return
             # Keep the requests of a silent link. Retrying them would restart the silence timeout, and the link would
             # never be dropped.
-            is_silent = link.heard_us < attempt.left_us
-            if is_silent or (now_us < link.parts_us + silence_us and link.answered_us < lost_us):
-                self._exchange.wake_at(min(silent_us, now_us + _DOUBT_US))
+            is_silent = link.last_received_us < attempt.timeout_from_us
+            if is_silent or (now_us < link.partial_reply_us + silence_us and link.answered_us < lost_us):
+                self._exchange.wake_at(min(silent_us, now_us + _RECHECK_US))
                 return
             del link.pending[request_id]
             attempt.lost(link, now_us, Unavailable(f"{link.endpoint}: a request went unanswered"))
@@ -548,11 +552,11 @@ class RouterCore:
     def _expire(self, now_us: int) -> None:
         """Fail every call whose deadline has passed, in all queues."""
         exchange = self._exchange
-        why = self._links.obstacle()
+        why = self._links.connectivity_error()
         turn_ends_us = self.transactions.expire(now_us)
-        unrouted = [stray for stray in exchange.strays if not isinstance(stray, FrozenBatch)]
-        earliest = expire_calls([*self._unmapped, *unrouted], now_us, None, why, exchange)
-        for batch in self._stray_batches():
+        calls = [item for item in exchange.unrouted if not isinstance(item, FrozenBatch)]
+        earliest = expire_calls([*self._unmapped, *calls], now_us, None, why, exchange)
+        for batch in self._unrouted_batches():
             earliest = min(earliest, expire_batch(batch, now_us, None, exchange))
         for lane in self._lanes.all() if self._lanes is not None else ():
             earliest = min(earliest, lane.expire(now_us, why))
@@ -561,8 +565,8 @@ class RouterCore:
         self._sweep()
         exchange.expiry_us = min(earliest, turn_ends_us)
 
-    def _stray_batches(self) -> list[FrozenBatch]:
-        return [stray for stray in self._exchange.strays if isinstance(stray, FrozenBatch)]
+    def _unrouted_batches(self) -> list[FrozenBatch]:
+        return [item for item in self._exchange.unrouted if isinstance(item, FrozenBatch)]
 
     def _sweep(self) -> None:
         """Remove finished and cancelled calls from all queues. Requests in flight stay."""
@@ -570,11 +574,11 @@ class RouterCore:
         exchange.cancelled = 0
         self._unmapped = [call for call in self._unmapped if not call.done]
         self._host_calls.sweep()
-        for batch in self._stray_batches():
+        for batch in self._unrouted_batches():
             if not batch.is_live:
                 batch.session.finish(batch.sequence)
-        exchange.strays = [
-            stray for stray in exchange.strays if (stray.is_live if isinstance(stray, FrozenBatch) else not stray.done)
+        exchange.unrouted = [
+            item for item in exchange.unrouted if (item.is_live if isinstance(item, FrozenBatch) else not item.done)
         ]
         for lane in self._lanes.all() if self._lanes is not None else ():
             lane.sweep()

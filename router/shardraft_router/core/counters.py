@@ -108,7 +108,7 @@ class Additions:
         self._exchange.expiry_us = min(self._exchange.expiry_us, deadline_us)
         if key not in self._waiting:
             self._waiting[key] = []
-            self._tasks.spawn(self._count(key))
+            self._tasks.spawn(self._write_additions(key))
         self._waiting[key].append(call)
         return call
 
@@ -138,7 +138,7 @@ class Additions:
         self._waiting[key] = [call for call in self._waiting[key] if not call.done]
         return list(self._waiting[key])
 
-    def _count(self, key: bytes) -> Steps:
+    def _write_additions(self, key: bytes) -> Steps:
         core = self._core
         conflicts = 0
         while calls := self._live(key):

@@ -93,12 +93,12 @@ class Exchange:
         "frontier",
         "lanes_to_flush",
         "limits",
-        "map_is_old",
+        "map_is_stale",
         "paces",
         "random",
         "requests",
-        "strays",
         "subscriptions",
+        "unrouted",
         "wake_us",
         "writes_retried",
     )  # fmt: skip
@@ -112,7 +112,7 @@ class Exchange:
         self.drops: list[str] = []
         self.lanes_to_flush: list[Lane] = []
         self.paces = {pacing: Pace(pacing, limits) for pacing in Pacing}
-        self.strays: list[UnroutedCall] = []
+        self.unrouted: list[UnroutedCall] = []
         """Calls and batches that a host refused with ``WrongShard``, or whose shard changed.
 
         The next map reroutes them.
@@ -127,7 +127,7 @@ class Exchange:
         """A lower bound on the deadlines of all unfinished calls."""
         self.wake_us = NEVER_US
         """The earliest time at which a backoff, timeout or other timer ends."""
-        self.map_is_old = False
+        self.map_is_stale = False
         """Whether the shard map must be refreshed, for example because a reply named a host that is not in it."""
         self._next_request_id = 1
 
@@ -139,7 +139,7 @@ class Exchange:
     def send(self, link: Link, attempt: Attempt, request: ClientRequest, now_us: int) -> None:
         """Queue ``request`` for the driver. ``attempt`` is notified of its reply or its loss."""
         assert link.up, f"nothing can be sent to {link.endpoint}"
-        attempt.sent_us = attempt.left_us = now_us
+        attempt.sent_us = attempt.timeout_from_us = now_us
         if not link.pending:
             self.wake_at(now_us + self.limits.silence_ms_max * 1000)
         link.pending[request.request_id] = attempt
@@ -174,7 +174,7 @@ class Exchange:
 
     @property
     def has_unsent(self) -> bool:
-        return bool(self.strays) or any(lane.has_unsent for lane in self.lanes_to_flush)
+        return bool(self.unrouted) or any(lane.has_unsent for lane in self.lanes_to_flush)
 
     def flush_lanes(self, now_us: int) -> None:
         """Flush the scheduled lanes. A lane that pacing holds back stays scheduled."""
@@ -184,7 +184,7 @@ class Exchange:
         for pace in self.paces.values():
             # Pacing uses the number of waiting calls only while operations are in flight, so skip counting otherwise.
             waiting = sum([len(lane.pending) for lane in lanes if lane.pace is pace]) if pace.in_flight else 0
-            pace.look(waiting, now_us)
+            pace.decide(waiting, now_us)
         for lane in lanes:
             if lane.pace.open:
                 lane.queued = False

@@ -45,7 +45,7 @@ class Lanes:
         self.stale_reads: dict[ShardId, ReadLane] = {}
         self.transactions: dict[ShardId, TransactionLane] = {}
         self._snapshots: dict[ShardId, SnapshotReadLane] = {}
-        self._demanding: dict[tuple[ShardId, int | None, Index, Index, bytes, int, bool], ReadLane] = {}
+        self._demand_lanes: dict[tuple[ShardId, int | None, Index, Index, bytes, int, bool], ReadLane] = {}
         """One read lane for each combination of shard, staleness bound and token."""
         self._kept = 0
         """The number of demand lanes that were left after the last ``drop_idle``."""
@@ -58,7 +58,7 @@ class Lanes:
         yield from self.stale_reads.values()
         yield from self.transactions.values()
         yield from self._snapshots.values()
-        yield from self._demanding.values()
+        yield from self._demand_lanes.values()
 
     def follow_map(self, shard_map: ShardMap) -> None:
         """Create lanes for new shards, close the lanes of removed shards, and reroute all calls that are not in
@@ -76,15 +76,15 @@ class Lanes:
                 self.transactions.pop(shard).closed = True
             if shard in self._snapshots:
                 self._snapshots.pop(shard).closed = True
-        for key in [key for key in self._demanding if key[0] not in self.writes]:
-            self._demanding.pop(key).closed = True
+        for key in [key for key in self._demand_lanes if key[0] not in self.writes]:
+            self._demand_lanes.pop(key).closed = True
         paces = self._exchange.paces
-        for shard_place in shard_map.shards:
-            shard = shard_place.shard
+        for map_entry in shard_map.shards:
+            shard = map_entry.shard
             if shard in self.writes:
-                self.writes[shard].route.follow_map(shard_place, shard_map.epoch)
+                self.writes[shard].route.follow_map(map_entry, shard_map.epoch)
                 continue
-            route = ShardRoute(shard_place, shard_map.epoch, self._links, self._exchange)
+            route = ShardRoute(map_entry, shard_map.epoch, self._links, self._exchange)
             self.writes[shard] = WriteLane(
                 route, self._sessions, self._exchange, paces[Pacing.TOGETHER], shard_map.partitioning.slot_bytes
             )
@@ -96,28 +96,28 @@ class Lanes:
             ancestors = [former[each] for each in shard_map.ancestors_of(shard) if each in former] if former else []
             if ancestors:
                 self.writes[shard].inherit_from(ancestors[0])
-        for stray in moving:
-            self.route(stray)
+        for item in moving:
+            self.route(item)
 
-    def route(self, stray: UnroutedCall) -> None:
+    def route(self, item: UnroutedCall) -> None:
         """Submit a call or batch to the lane of the shard that owns its keys, which must already be routing keys."""
-        if isinstance(stray, FrozenBatch):
-            self._route_batch(stray)
-        elif stray.done:
+        if isinstance(item, FrozenBatch):
+            self._route_batch(item)
+        elif item.done:
             return
-        elif isinstance(stray, WriteCall):
-            self.writes[self.shard_map.shard_of(stray.key).shard].submit(stray)
-        elif isinstance(stray, PutsCall):
-            self._route_puts(stray)
-        elif isinstance(stray, AtomicCall):
-            self._route_atomic(stray)
-        elif isinstance(stray, ReadCall):
-            self._route_read(stray)
-        elif isinstance(stray, PageCall):
-            owner = self.shard_map.shard_of(stray.start).shard
-            self.read_lane(owner, stray.consistency).submit_page(stray)
+        elif isinstance(item, WriteCall):
+            self.writes[self.shard_map.shard_of(item.key).shard].submit(item)
+        elif isinstance(item, PutsCall):
+            self._route_puts(item)
+        elif isinstance(item, AtomicCall):
+            self._route_atomic(item)
+        elif isinstance(item, ReadCall):
+            self._route_read(item)
+        elif isinstance(item, PageCall):
+            owner = self.shard_map.shard_of(item.start).shard
+            self.read_lane(owner, item.consistency).submit_page(item)
         else:
-            self._exchange.complete(stray)  # A call from ``await_map``, which only waited for the map.
+            self._exchange.complete(item)  # A call from ``await_map``, which only waited for the map.
 
     def read_lane(self, shard: ShardId, consistency: Freshness) -> ReadLane:
         if isinstance(consistency, Demand):
@@ -127,18 +127,20 @@ class Lanes:
     def _lane_for(self, shard: ShardId, demand: Demand) -> ReadLane:
         index, named = self._exchange.frontier.token_index(demand, shard), demand.indexes.get(shard, 0)
         key = (shard, demand.age_us_max, index, named, demand.cluster, demand.founding_digest, demand.is_causal)
-        lane = self._demanding.get(key)
+        lane = self._demand_lanes.get(key)
         if lane is None:
             route, is_foreign = self.reads[shard].route, demand.is_foreign_to(self.shard_map)
-            lane = self._demanding[key] = DemandLane(route, demand, index, is_foreign, self._replicas, self._exchange)
+            lane = self._demand_lanes[key] = DemandLane(
+                route, demand, index, is_foreign, self._replicas, self._exchange
+            )
             self._replicas.need()
         return lane
 
     def drop_idle(self) -> None:
         """Drop the idle lanes of staleness bounds and tokens, once ``idle_lanes_max`` new ones have accumulated."""
-        if len(self._demanding) > self._kept + self._exchange.limits.idle_lanes_max:
-            self._demanding = {key: lane for key, lane in self._demanding.items() if not lane.is_idle}
-            self._kept = len(self._demanding)
+        if len(self._demand_lanes) > self._kept + self._exchange.limits.idle_lanes_max:
+            self._demand_lanes = {key: lane for key, lane in self._demand_lanes.items() if not lane.is_idle}
+            self._kept = len(self._demand_lanes)
 
     def _route_batch(self, batch: FrozenBatch) -> None:
         """Divide a frozen batch among the shards that own its keys under the current map.
@@ -185,18 +187,18 @@ class Lanes:
     def _transaction_lane(self, shard: ShardId) -> TransactionLane:
         if shard not in self.transactions:
             route, slot_bytes = self.writes[shard].route, self.shard_map.partitioning.slot_bytes
-            lane = TransactionLane(route, self._sessions, self._exchange, slot_bytes, self._note_seen)
+            lane = TransactionLane(route, self._sessions, self._exchange, slot_bytes, self._record_seen)
             self.transactions[shard], route.lanes = lane, (*route.lanes, lane)
         return self.transactions[shard]
 
     def _snapshot_read_lane(self, shard: ShardId) -> SnapshotReadLane:
         if shard not in self._snapshots:
             route = self.writes[shard].route
-            lane = SnapshotReadLane(route, self._exchange, self._note_seen)
+            lane = SnapshotReadLane(route, self._exchange, self._record_seen)
             self._snapshots[shard], route.lanes = lane, (*route.lanes, lane)
         return self._snapshots[shard]
 
-    def _note_seen(self, keys: Sequence[bytes], now_us: int) -> None:
+    def _record_seen(self, keys: Sequence[bytes], now_us: int) -> None:
         """Record that a transaction or snapshot read across the shards of ``keys`` was answered.
 
         The reply has only the coordinator's index, so the next causal read of each other shard must be linearizable.
@@ -235,8 +237,8 @@ class Lanes:
         bytes_max, operations_max = limits.coalesced_bytes_max, limits.batch_operations_max
         filling: dict[ShardId, PutsCall] = {}
         parts: list[tuple[WriteLane, PutsCall]] = []
-        for place, key in enumerate(group.keys):
-            value = group.values[place]
+        for offset, key in enumerate(group.keys):
+            value = group.values[offset]
             owner, routing = shard_map.locate(key)
             size = len(routing) + len(value)
             part = filling.get(owner.shard)
@@ -245,7 +247,7 @@ class Lanes:
                 parts.append((self.writes[owner.shard], part))
             part.keys.append(routing)
             part.values.append(value)
-            part.places.append(place)
+            part.offsets.append(offset)
             part.size_bytes += size
         group.values = ()
         group.adopt([part for _, part in parts])
@@ -254,9 +256,9 @@ class Lanes:
 
     def _route_expiring(self, group: WriteGroup) -> None:
         parts: list[WriteCall] = []
-        for place, key in enumerate(group.keys):
-            routing, value = self.shard_map.routing_key(key), with_ttl(group.ttl_ms, group.values[place])
-            parts.append(WriteCall(PUT_EXPIRING, routing, value, ANY_REVISION, group.deadline_us, group, place))
+        for offset, key in enumerate(group.keys):
+            routing, value = self.shard_map.routing_key(key), with_ttl(group.ttl_ms, group.values[offset])
+            parts.append(WriteCall(PUT_EXPIRING, routing, value, ANY_REVISION, group.deadline_us, group, offset))
         group.values = ()
         group.adopt(parts)
         for part in parts:
@@ -268,16 +270,16 @@ class Lanes:
         keys_max = self._exchange.limits.read_keys_max
         filling: dict[ShardId, tuple[list[bytes], list[int]]] = {}
         parts: list[tuple[ReadLane, ReadCall]] = []
-        for place, key in enumerate(group.keys):
+        for offset, key in enumerate(group.keys):
             owner, routing = shard_map.locate(key)
             columns = filling.get(owner.shard)
             if columns is None or len(columns[0]) >= keys_max:
                 columns = filling[owner.shard] = ([], [])
                 part = ReadCall(columns[0], group.consistency, group.deadline_us, group, columns[1])
                 parts.append((self.read_lane(owner.shard, group.consistency), part))
-            keys, places = columns
+            keys, offsets = columns
             keys.append(routing)
-            places.append(place)
+            offsets.append(offset)
         group.adopt([part for _, part in parts])
         for lane, part in parts:
             lane.submit(part)

@@ -30,15 +30,15 @@ class Pacing(Enum):
     """Send at once. For reads that a single host answers, where waiting saves nothing."""
 
 
-_PATIENCE: Final = 3
+_WAIT_FACTOR: Final = 3
 """Delayed operations are sent anyway after this multiple of the smoothed latency."""
 _ANSWERS_MIN: Final = 32
 """The minimum number of replies from which ``Delay`` classifies the latency."""
 _SPAN_US_MIN: Final = 500_000
 """The minimum time over which ``Delay`` collects replies before it classifies the latency."""
-_ALIKE_PERCENT_MIN: Final = 70
+_UNIFORM_PERCENT_MIN: Final = 70
 """If the fastest reply took at least this percentage of the mean latency, the latency is not caused by load."""
-_APART_PERCENT_MAX: Final = 62
+_SPREAD_PERCENT_MAX: Final = 62
 """Below this percentage of the mean for the fastest reply, the latency is attributed to load again (hysteresis)."""
 
 
@@ -50,10 +50,10 @@ class Delay:
     show otherwise.
     """
 
-    __slots__ = ("_answers", "_begun_us", "_quickest_us", "_sum_us", "is_work")
+    __slots__ = ("_answers", "_begun_us", "_quickest_us", "_sum_us", "is_from_load")
 
     def __init__(self) -> None:
-        self.is_work = True
+        self.is_from_load = True
         self._answers = 0
         self._begun_us = 0
         self._quickest_us = NEVER_US
@@ -68,8 +68,8 @@ class Delay:
         if took_us < self._quickest_us:
             self._quickest_us = took_us
         if self._answers >= _ANSWERS_MIN and now_us - self._begun_us >= _SPAN_US_MIN:
-            percent_min = _ALIKE_PERCENT_MIN if self.is_work else _APART_PERCENT_MAX
-            self.is_work = 100 * self._quickest_us * self._answers < percent_min * self._sum_us
+            percent_min = _UNIFORM_PERCENT_MIN if self.is_from_load else _SPREAD_PERCENT_MAX
+            self.is_from_load = 100 * self._quickest_us * self._answers < percent_min * self._sum_us
             self._answers = 0
             # Let the minimum drift upward, because old samples become irrelevant as disks and network paths change.
             self._quickest_us += self._quickest_us >> 4
@@ -82,14 +82,14 @@ class Pace:
     ``Delay``). The delay is at most a few times the recent latency, clamped to ``paced_ms_min`` and ``paced_ms_max``.
     """
 
-    __slots__ = ("_awaited", "_delay", "_limits", "_pacing", "_sent_us", "_usual_us", "in_flight", "open")
+    __slots__ = ("_awaited", "_delay", "_limits", "_pacing", "_sent_us", "_smoothed_us", "in_flight", "open")
 
     def __init__(self, pacing: Pacing, limits: RouterLimits) -> None:
         self._pacing = pacing
         self._limits = limits
         self._delay = Delay()
         self._sent_us = 0
-        self._usual_us = 0
+        self._smoothed_us = 0
         """The smoothed time from sending the last request until enough replies had arrived to send more."""
         self._awaited = False
         """Whether ``paced_operations_min`` was reached, so that the next opening yields a latency sample."""
@@ -102,12 +102,12 @@ class Pace:
     def opens_us(self) -> int:
         """The time at which the lanes may send again even if no reply arrives."""
         limits = self._limits
-        wait_us = max(limits.paced_ms_min * 1000, min(_PATIENCE * self._usual_us, limits.paced_ms_max * 1000))
+        wait_us = max(limits.paced_ms_min * 1000, min(_WAIT_FACTOR * self._smoothed_us, limits.paced_ms_max * 1000))
         return self._sent_us + wait_us
 
-    def look(self, waiting: int, now_us: int) -> None:
+    def decide(self, waiting: int, now_us: int) -> None:
         """Set ``open`` for this flush. ``waiting`` is the number of operations that are ready to be sent."""
-        if self._pacing is Pacing.FREE or not self._delay.is_work:
+        if self._pacing is Pacing.FREE or not self._delay.is_from_load:
             self.open, self._awaited = True, False
             return
         in_flight = self.in_flight
@@ -117,17 +117,19 @@ class Pace:
         self.open = answered or now_us >= self.opens_us
         if self.open and self._awaited:
             self._awaited = False
-            self._learn(now_us - self._sent_us, answered)
+            self._update_estimate(now_us - self._sent_us, answered)
 
-    def _learn(self, took_us: int, answered: bool) -> None:
+    def _update_estimate(self, took_us: int, answered: bool) -> None:
         """Update the smoothed latency with a wait of ``took_us``.
 
         If the wait timed out (``answered`` is false), hosts are slower than estimated by an unknown amount, so the
         estimate is raised to the full wait, as in RFC 6298, section 5.5.
         """
         longest_us = self._limits.paced_ms_max * 1000
-        usual_us = self._usual_us + (took_us - self._usual_us) // 4 if answered else max(took_us, self._usual_us)
-        self._usual_us = min(usual_us, longest_us)
+        usual_us = (
+            self._smoothed_us + (took_us - self._smoothed_us) // 4 if answered else max(took_us, self._smoothed_us)
+        )
+        self._smoothed_us = min(usual_us, longest_us)
 
     def sent(self, operations: int, now_us: int) -> None:
         """Record that a request with this many ``operations`` was sent."""

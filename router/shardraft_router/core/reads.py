@@ -72,7 +72,7 @@ class ReplicaTarget:
     def refused(self, link: Link, error: ShardraftError, now_us: int) -> None:
         self._tried.add(link.endpoint)
         if isinstance(error, NotLeader):
-            self._exchange.map_is_old = True  # The replica may have moved to another host.
+            self._exchange.map_is_stale = True  # The replica may have moved to another host.
         if self._replicas.next_link(self._tried, self._route.voters) is None:
             # Every replica has refused, so start again after a backoff.
             self._tried.clear()
@@ -85,13 +85,13 @@ class ReplicaTarget:
 class ReadWave:
     """One read request in flight. ``counts`` has the number of keys that were requested for each of ``calls``."""
 
-    __slots__ = ("calls", "counts", "lane", "left_us", "sent_us")
+    __slots__ = ("calls", "counts", "lane", "sent_us", "timeout_from_us")
 
     def __init__(self, lane: ReadLane, calls: list[ReadCall]) -> None:
         self.lane = lane
         self.calls = calls
         self.counts = [len(call.keys) - len(call.values) for call in calls]
-        self.sent_us = self.left_us = 0
+        self.sent_us = self.timeout_from_us = 0
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
         if isinstance(reply, ReadReply):
@@ -110,12 +110,12 @@ class ReadWave:
 class PageAttempt:
     """One scan request."""
 
-    __slots__ = ("call", "lane", "left_us", "sent_us")
+    __slots__ = ("call", "lane", "sent_us", "timeout_from_us")
 
     def __init__(self, lane: ReadLane, call: PageCall) -> None:
         self.lane = lane
         self.call = call
-        self.sent_us = self.left_us = 0
+        self.sent_us = self.timeout_from_us = 0
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
         if isinstance(reply, ScanReply):
@@ -224,7 +224,7 @@ class ReadLane:
     def _calls_max(self, link: Link, now_us: int) -> int:
         return self._exchange.limits.read_keys_max
 
-    def _terms(self, link: Link, calls: int) -> tuple[Consistency, int, Index]:
+    def _read_options(self, link: Link, calls: int) -> tuple[Consistency, int, Index]:
         """Return the consistency, maximum age and minimum index for a request of ``calls`` calls to ``link``."""
         return self.consistency, 0, 0
 
@@ -252,13 +252,13 @@ class ReadLane:
         timeout_ms = exchange.remaining_ms(max(call.deadline_us for call in calls), now_us)
         self.in_flight[wave] = None
         self.pace.sent(len(calls), now_us)
-        consistency, age_us_max, index_min = self._terms(link, len(calls))
+        consistency, age_us_max, index_min = self._read_options(link, len(calls))
         shard, epoch = self.route.shard.shard, self.route.epoch
         request = ReadRequest(
             exchange.take_request_id(), shard, epoch, timeout_ms, consistency, keys, age_us_max, index_min, wants_ttls
         )
         exchange.send(link, wave, request, now_us)
-        wave.left_us += self.extra_us(wave)
+        wave.timeout_from_us += self.extra_us(wave)
 
     def extra_us(self, wave: ReadWave) -> int:
         """Return the time to add to the usual reply timeout of ``wave``."""
@@ -267,8 +267,8 @@ class ReadLane:
     def _take_pending(self, calls_max: int) -> list[ReadCall]:
         keys_max = self._exchange.limits.read_keys_max
         calls: list[ReadCall] = []
-        count = place = 0
-        for place, call in enumerate(self.pending):  # noqa: B007  # The last offset is used after the loop.
+        count = offset = 0
+        for offset, call in enumerate(self.pending):  # noqa: B007  # The last offset is used after the loop.
             if call.done:
                 continue
             count += len(call.keys)
@@ -276,8 +276,8 @@ class ReadLane:
                 break
             calls.append(call)
         else:
-            place += 1
-        del self.pending[:place]
+            offset += 1
+        del self.pending[:offset]
         return calls
 
     def _send_page(self, link: Link, now_us: int) -> None:
@@ -293,7 +293,7 @@ class ReadLane:
         self.in_flight[attempt] = None
         self._pages_in_flight += 1
         self.pace.sent(1, now_us)
-        consistency, age_us_max, index_min = self._terms(link, 1)
+        consistency, age_us_max, index_min = self._read_options(link, 1)
         request = ScanRequest(
             exchange.take_request_id(),
             self.route.shard.shard,
@@ -399,7 +399,7 @@ class ReadLane:
                 for call in live:
                     self._exchange.fail(call, refusal(error, maybe_applied=False))
         elif isinstance(error, WrongShard):
-            self._exchange.strays += live
+            self._exchange.unrouted += live
         elif self._is_blocked(error) and not self.closed:
             self._target.reached(link)
             if isinstance(attempt, ReadWave) and len(live) > 1:
@@ -465,7 +465,7 @@ class ReadLane:
 
     def _put_back(self, calls: Sequence[ReadCall | PageCall]) -> None:
         if self._must_reroute(calls):
-            self._exchange.strays += calls
+            self._exchange.unrouted += calls
             return
         self.pending[:0] = [call for call in calls if isinstance(call, ReadCall)]
         self.pages[:0] = [call for call in calls if isinstance(call, PageCall)]
@@ -482,13 +482,13 @@ class ReadLane:
             if call.done:
                 continue
             if call.deadline_us <= now_us:
-                self._exchange.fail(call, self._late_error(why))
+                self._exchange.fail(call, self._timeout_error(why))
             elif call.deadline_us < earliest:
                 earliest = call.deadline_us
         self.sweep()
         return earliest
 
-    def _late_error(self, why: ShardraftError | None) -> ShardraftError:
+    def _timeout_error(self, why: ShardraftError | None) -> ShardraftError:
         return deadline_exceeded("no", self.route.shard.shard, why or self._cause)
 
     def _calls_in_flight(self) -> Iterable[ReadCall | PageCall]:
@@ -555,8 +555,8 @@ class DemandLane(ReplicaLane):
     def _calls_max(self, link: Link, now_us: int) -> int:
         return self._demand_target.calls_max(link, now_us)
 
-    def _terms(self, link: Link, calls: int) -> tuple[Consistency, int, Index]:
-        return self._demand_target.terms(link, calls)
+    def _read_options(self, link: Link, calls: int) -> tuple[Consistency, int, Index]:
+        return self._demand_target.read_options(link, calls)
 
     def _reached(self, attempt: ReadWave | PageAttempt, link: Link, reply: ReadReply | ScanReply, now_us: int) -> None:
         super()._reached(attempt, link, reply, now_us)
@@ -571,8 +571,8 @@ class DemandLane(ReplicaLane):
         # Another host may run a newer version.
         return super()._is_final(error) and not isinstance(error, Unimplemented)
 
-    def _late_error(self, why: ShardraftError | None) -> ShardraftError:
+    def _timeout_error(self, why: ShardraftError | None) -> ShardraftError:
         refused = self._demand_target.refusal
         if refused is None:
-            return super()._late_error(why)
+            return super()._timeout_error(why)
         return refusal(refused, maybe_applied=False)

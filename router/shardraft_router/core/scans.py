@@ -126,7 +126,7 @@ class Scan:
         """
         self._core = core
         self._consistency = consistency
-        self._left = limit
+        self._remaining = limit
         """How many more rows the limit allows; None without a limit."""
         self._ready: list[Row] = []
         self._deadline_us = 0
@@ -221,19 +221,19 @@ class PagedScan(Scan):
             return
         self._check(page)
         if page.within is not None and page.revision is None:
-            self._ask_each_slot(KeyRange(page.start, page.end), page.within)
+            self._scan_each_slot(KeyRange(page.start, page.end), page.within)
             return
         self._ready = _rows_of(page, self._slot_bytes)
-        if self._left is not None:
-            del self._ready[self._left :]
-            self._left -= len(self._ready)
-            if self._left == 0:
+        if self._remaining is not None:
+            del self._ready[self._remaining :]
+            self._remaining -= len(self._ready)
+            if self._remaining == 0:
                 self.close()
                 return
         if page.next_start is not None:
             self._pages.appendleft(self._page(page.next_start, page.end, page.within, deadline_us))
 
-    def _ask_each_slot(self, asked: KeyRange, within: KeyRange) -> None:
+    def _scan_each_slot(self, asked: KeyRange, within: KeyRange) -> None:
         """Scan ``asked`` slot by slot, as a fallback for a host of an older version that ignored ``within``."""
         self.lowest = 0
         parts = [in_slot(slot, within).overlap(asked) for slot in range(self._slots)]
@@ -242,7 +242,7 @@ class PagedScan(Scan):
 
     def _page(self, start: bytes, end: bytes, within: KeyRange | None, deadline_us: int) -> PageCall:
         limits = self._core.limits
-        limit = limits.page_entries_max if self._left is None else min(limits.page_entries_max, self._left)
+        limit = limits.page_entries_max if self._remaining is None else min(limits.page_entries_max, self._remaining)
         page = PageCall(start, end, self.lowest or limit, self._keys_only, self._consistency, deadline_us)
         page.within = (self.candidates or within) if self.lowest else within
         page.lowest = self.lowest > 0
@@ -303,11 +303,11 @@ class SortedScan(Scan):
             self._paged.candidates = KeyRange(self._wanted.start, self._unsorted[-1][0] + b"\0")
         rows_max = SORTED_PAGES_MAX * self._core.limits.page_entries_max
         if self._source.finished:
-            self._ready, self._unsorted = sorted(self._unsorted)[: self._left], []
+            self._ready, self._unsorted = sorted(self._unsorted)[: self._remaining], []
         elif len(self._unsorted) > rows_max or self._unsorted_bytes > SORTED_BYTES_MAX:
             self._source.close()
             slots = [in_slot(slot, self._wanted) for slot in range(self._slots)]
-            self._source, self._unsorted = MergedScan(self._core, slots, self._consistency, self._left), []
+            self._source, self._unsorted = MergedScan(self._core, slots, self._consistency, self._remaining), []
 
     def close(self) -> None:
         self.finished = True
@@ -342,10 +342,10 @@ class MergedScan(Scan):
         With a limit it is small, because each slot probably has only its share of keys.
         """
         self._page_keys = min(core.limits.page_keys_max, limit or core.limits.page_keys_max)
-        self._hungry: deque[int] = deque(range(len(self._streams)))
+        self._needing_page: deque[int] = deque(range(len(self._streams)))
         """The streams that should request their next page as soon as the in-flight limit allows."""
         self._in_flight: dict[int, PageCall] = {}
-        self._lacking: dict[int, None] = dict.fromkeys(self._hungry)
+        self._stalled: dict[int, None] = dict.fromkeys(self._needing_page)
         """The streams whose next key is unknown. The merge cannot advance until this is empty."""
         self._heap: list[tuple[bytes, int, Row]] = []
         self._chunks: deque[tuple[list[Row], ReadGroup]] = deque()
@@ -356,26 +356,26 @@ class MergedScan(Scan):
         while not self._ready and not self.finished:
             self._absorb_pages()
             self._read_chunks(deadline_us)
-            self._ask(deadline_us)
+            self._request_pages(deadline_us)
             if self._chunks:
-                call = self._lacking_of_chunk(deadline_us)
+                call = self._pending_chunk_call(deadline_us)
                 if call is not None:
                     return call
                 self._absorb_chunk()
-            elif self._lacking and not self._enough():
+            elif self._stalled and not self._is_limit_reached():
                 # Pages are requested in order, so the oldest one in flight should arrive next.
                 return next(iter(self._in_flight.values()))
             else:
                 self.close()
         return None
 
-    def _enough(self) -> bool:
-        return self._left is not None and self._left <= 0
+    def _is_limit_reached(self) -> bool:
+        return self._remaining is not None and self._remaining <= 0
 
-    def _ask(self, deadline_us: int) -> None:
+    def _request_pages(self, deadline_us: int) -> None:
         pages_max = self._core.limits.pages_in_flight_max
-        while self._hungry and len(self._in_flight) < pages_max and not self._enough():
-            number = self._hungry.popleft()
+        while self._needing_page and len(self._in_flight) < pages_max and not self._is_limit_reached():
+            number = self._needing_page.popleft()
             stream = self._streams[number]
             assert stream.next_start is not None, "a stream that has ended is not hungry"
             stream.page_keys = self._page_keys if stream.page_keys else min(self._page_keys, self._first_keys)
@@ -390,43 +390,47 @@ class MergedScan(Scan):
             stream = self._streams[number]
             if self._needs_retry(page):
                 stream.next_start = page.start
-                self._hungry.append(number)
+                self._needing_page.append(number)
                 continue
             self._check(page)
             stream.keys.extend(_rows_of(page, 0))
             stream.next_start = page.next_start
-            if number in self._lacking:
-                del self._lacking[number]
-                self._show_next(number)
+            if number in self._stalled:
+                del self._stalled[number]
+                self._push_next(number)
 
-    def _show_next(self, number: int) -> None:
+    def _push_next(self, number: int) -> None:
         """Push the next key of stream ``number`` onto the merge heap, and schedule its next page before it runs out."""
         stream = self._streams[number]
         if stream.keys:
             row = stream.keys.popleft()
             heappush(self._heap, (row[0][SLOT_BYTES:], number, row))
         elif stream.next_start is not None or number in self._in_flight:
-            self._lacking[number] = None
-        if stream.next_start is not None and len(stream.keys) <= stream.page_keys // 4 and number not in self._hungry:
-            self._hungry.append(number)
+            self._stalled[number] = None
+        if (
+            stream.next_start is not None
+            and len(stream.keys) <= stream.page_keys // 4
+            and number not in self._needing_page
+        ):
+            self._needing_page.append(number)
 
     def _read_chunks(self, deadline_us: int) -> None:
         while len(self._chunks) < _CHUNKS_AHEAD:
-            size = _CHUNK_KEYS if self._left is None else min(_CHUNK_KEYS, self._left)
+            size = _CHUNK_KEYS if self._remaining is None else min(_CHUNK_KEYS, self._remaining)
             keys: list[bytes] = []
             rows: list[Row] = []
-            while self._heap and not self._lacking and len(keys) < size:
+            while self._heap and not self._stalled and len(keys) < size:
                 key, number, row = heappop(self._heap)
                 rows.append(row)
                 keys.append(key)
-                self._show_next(number)
+                self._push_next(number)
             if not keys:
                 return
-            if self._left is not None:
-                self._left -= len(keys)
+            if self._remaining is not None:
+                self._remaining -= len(keys)
             self._chunks.append((rows, self._core.read_many(keys, self._consistency, deadline_us)))
 
-    def _lacking_of_chunk(self, deadline_us: int) -> Call | None:
+    def _pending_chunk_call(self, deadline_us: int) -> Call | None:
         """Return the next call that the oldest chunk still waits for, or None if the chunk is complete.
 
         Only pages report TTLs, so a key that was written after it was listed is read again as a page of one key.
@@ -454,8 +458,8 @@ class MergedScan(Scan):
                 self._ready += _rows_of(self._rereads.pop(routing_key), SLOT_BYTES)
             elif key in found:
                 self._ready.append((key, found[key], revision, ttl_ms))
-        if self._left is not None:
-            self._left += len(rows) - len(self._ready)
+        if self._remaining is not None:
+            self._remaining += len(rows) - len(self._ready)
 
     def close(self) -> None:
         self.finished = True
@@ -465,7 +469,7 @@ class MergedScan(Scan):
             self._core.cancel(group)
         self._in_flight.clear()
         self._chunks.clear()
-        self._lacking.clear()
+        self._stalled.clear()
 
 
 def plan_scan(

@@ -26,13 +26,13 @@ from shardraft_router.core.batches import (
     SessionSource,
     atomic_members,
     atomic_piece,
+    divide_by_level,
     freeze,
     halve,
-    part_by_level,
     singles,
     take_atomic_calls,
 )
-from shardraft_router.core.calls import AtomicCall, PutsCall, Question, WriteCall
+from shardraft_router.core.calls import AtomicCall, PutsCall, RequestFactory, WriteCall
 from shardraft_router.core.counters import SumWrite
 from shardraft_router.core.exchange import (
     FINAL_ERRORS,
@@ -55,7 +55,7 @@ _LARGE_BYTES: Final = 64 << 10
 _LOST_MAX: Final = 3
 """The most lost attempts that each extend the timeout of a large batch."""
 
-Writing: TypeAlias = WriteCall | PutsCall | AtomicCall
+PendingWrite: TypeAlias = WriteCall | PutsCall | AtomicCall
 """A call that waits to become part of a batch."""
 
 
@@ -100,9 +100,9 @@ class WriteLane:
         """For each session of an ancestor shard, the sequence number below which its batches may have been sent
         here.
         """
-        self.pending: list[Writing] = []
+        self.pending: list[PendingWrite] = []
         """Calls that are not yet part of a batch."""
-        self.urgent: list[Writing] = []
+        self.urgent: list[PendingWrite] = []
         """Calls that are sent before all others, regardless of the limit on batches in flight."""
         self.waiting: list[FrozenBatch] = []
         """Frozen batches that are waiting to be sent or retried."""
@@ -117,7 +117,7 @@ class WriteLane:
 
     # --- sending
 
-    def submit(self, call: Writing) -> None:
+    def submit(self, call: PendingWrite) -> None:
         """Queue a routed call. It is sent by the next flush that is within the in-flight limit."""
         self.pending.append(call)
         if not self.queued:
@@ -154,7 +154,7 @@ class WriteLane:
         batch.has_moved = True
         self.accept(batch)
 
-    def close_session(self) -> Question | None:
+    def close_session(self) -> RequestFactory | None:
         """Return a factory for the request that frees the session at the shard, or None if freeing it is not safe.
 
         Later writes open a new session.
@@ -233,7 +233,7 @@ class WriteLane:
             return None
         return self._freeze(self.pending)
 
-    def _freeze(self, queue: list[Writing]) -> FrozenBatch | None:
+    def _freeze(self, queue: list[PendingWrite]) -> FrozenBatch | None:
         calls = self._take_calls(queue)
         if not calls:
             return None
@@ -242,12 +242,12 @@ class WriteLane:
         self.unsettled[id(batch)] = batch
         return batch
 
-    def _take_calls(self, pending: list[Writing]) -> BatchCalls:
+    def _take_calls(self, pending: list[PendingWrite]) -> BatchCalls:
         """Remove and return as many calls as fit in the next batch. Either all of them are atomic, or none is."""
         limits = self._exchange.limits
         calls: list[WriteCall | PutsCall] = []
-        size = operations = place = 0
-        for place, call in enumerate(pending):  # The last offset is used after the loop.
+        size = operations = offset = 0
+        for offset, call in enumerate(pending):  # The last offset is used after the loop.
             if call.done:
                 continue
             if isinstance(call, AtomicCall):
@@ -255,7 +255,7 @@ class WriteLane:
                     break
                 if self._may_group and not call.cross_shard:
                     return take_atomic_calls(pending, limits)
-                del pending[: place + 1]
+                del pending[: offset + 1]
                 return (call,)
             if isinstance(call, WriteCall):
                 size += len(call.key) + len(call.value)
@@ -270,8 +270,8 @@ class WriteLane:
                 continue
             calls.append(call)
         else:
-            place += 1
-        del pending[:place]
+            offset += 1
+        del pending[:offset]
         return calls
 
     def _send(self, batch: FrozenBatch, link: Link, now_us: int) -> None:
@@ -292,7 +292,7 @@ class WriteLane:
         if batch.lost_attempts and len(batch.payload) > _LARGE_BYTES:
             # A proxy or tunnel may accept data faster than it can forward it, so a large batch can time out only
             # because it is slow. The host has just sent a hello, so it is alive, and the retry can be given more time.
-            batch.left_us += min(batch.lost_attempts, _LOST_MAX) * exchange.limits.silence_ms_max * 1000
+            batch.timeout_from_us += min(batch.lost_attempts, _LOST_MAX) * exchange.limits.silence_ms_max * 1000
 
     # --- replies and failures
 
@@ -320,7 +320,7 @@ class WriteLane:
         batch.maybe_applied = True
         batch.cause = reason
         self._target.refused(link, reason, now_us)
-        self._again(batch)
+        self._queue_retry(batch)
 
     def _attempt_ended(self, batch: FrozenBatch) -> None:
         assert batch.in_flight, "an attempt ended twice"
@@ -343,7 +343,7 @@ class WriteLane:
                 self._exchange.fail(call, refusal(error, batch.maybe_applied))
             self._settle(batch)
         elif isinstance(error, WrongShard):
-            self._leave(batch)
+            self._reroute(batch)
         elif self._is_blocked(error) and not self.closed:
             self._target.reached(link)
             self._set_aside(batch, error, now_us)
@@ -354,9 +354,9 @@ class WriteLane:
                 self._target.reached(link)
             self._target.refused(link, error, now_us)
             if waits_for_level and batch.paced > 1 and not isinstance(batch.calls[0], AtomicCall):
-                self._divide(batch, part_by_level(batch))
+                self._divide(batch, divide_by_level(batch))
             else:
-                self._again(batch)
+                self._queue_retry(batch)
 
     def _is_blocked(self, error: ShardraftError) -> bool:
         return is_key_held(error)
@@ -381,7 +381,7 @@ class WriteLane:
         batch.session.divide(batch.sequence, len(pieces))
         for piece in pieces:
             if self.closed:
-                self._exchange.strays.append(piece)
+                self._exchange.unrouted.append(piece)
             else:
                 self.accept(piece)
         self._exchange.queue(self)
@@ -400,26 +400,26 @@ class WriteLane:
         for call in unsent:
             call.sent = False
         if self.closed:
-            self._exchange.strays += unsent
+            self._exchange.unrouted += unsent
         else:
             self.pending[:0] = unsent
         self._exchange.queue(self)
 
-    def _again(self, batch: FrozenBatch) -> None:
+    def _queue_retry(self, batch: FrozenBatch) -> None:
         """Queue ``batch`` for a retry, or settle it if no caller is waiting for it."""
         if not batch.is_live:
             self._settle(batch)
         elif self.closed:
-            self._leave(batch)
+            self._reroute(batch)
         else:
             self.waiting.append(batch)
             self.waiting.sort(key=_sequence)
         self._exchange.queue(self)
 
-    def _leave(self, batch: FrozenBatch) -> None:
+    def _reroute(self, batch: FrozenBatch) -> None:
         """Hand ``batch`` back to be rerouted under a newer shard map. It stays outstanding in its session."""
         del self.unsettled[id(batch)]
-        self._exchange.strays.append(batch)
+        self._exchange.unrouted.append(batch)
 
     def _settle(self, batch: FrozenBatch) -> None:
         """Remove ``batch`` from the lane and its session, because it will never be sent again."""
@@ -445,7 +445,7 @@ class WriteLane:
         moved: list[WriteCall] = []
         positions: list[int] = []
         batch.calls = calls = singles(batch.calls)
-        for place, (call, outcome) in enumerate(zip(calls, result.outcomes, strict=True)):
+        for offset, (call, outcome) in enumerate(zip(calls, result.outcomes, strict=True)):
             if outcome == Outcome.CONFLICT:
                 self._exchange.fail(call, self._conflict(call.key, next(found)))
             elif outcome == Outcome.ADDED and isinstance(call, SumWrite):
@@ -455,9 +455,9 @@ class WriteLane:
                 self._exchange.fail(call, InvalidArgument("the counter is not a 64-bit integer"))
             elif outcome == Outcome.WRONG_SHARD:
                 moved.append(call)
-                positions.append(batch.positions[place] if batch.positions else place)
+                positions.append(batch.positions[offset] if batch.positions else offset)
             else:
-                call.revision = 0 if outcome == Outcome.MISSING else result.revision_of(place)
+                call.revision = 0 if outcome == Outcome.MISSING else result.revision_of(offset)
                 self._exchange.complete(call)
         if not moved:
             self._settle(batch)
@@ -467,7 +467,7 @@ class WriteLane:
         rest.regrouped, rest.cause = True, WrongShard(shard=self.route.shard.shard)
         rest.has_moved = batch.has_moved
         del self.unsettled[id(batch)]
-        self._exchange.strays.append(rest)
+        self._exchange.unrouted.append(rest)
 
     def _take_atomic_results(self, batch: FrozenBatch, result: BatchResult) -> None:
         moved: list[AtomicMember] = []
@@ -482,7 +482,9 @@ class WriteLane:
                     call, self._conflict(call.keys[call.conflict_at], result.found_revisions[conflicts])
                 )
             else:
-                call.revisions = tuple([_revision_after(call, result, start, place) for place in range(len(outcomes))])
+                call.revisions = tuple(
+                    [_revision_after(call, result, start, offset) for offset in range(len(outcomes))]
+                )
                 self._exchange.complete(call)
             start += len(outcomes)
             conflicts += outcomes.count(Outcome.CONFLICT)
@@ -491,7 +493,7 @@ class WriteLane:
             return
         batch.maybe_applied, batch.cause = False, WrongShard(shard=self.route.shard.shard)
         del self.unsettled[id(batch)]
-        self._exchange.strays.append(atomic_piece(batch, moved))
+        self._exchange.unrouted.append(atomic_piece(batch, moved))
 
     def _conflict(self, routing_key: bytes, found_revision: int) -> Conflict:
         key = routing_key[self._slot_bytes :]
@@ -539,14 +541,14 @@ class WriteLane:
         return left
 
 
-def _revision_after(call: AtomicCall, result: BatchResult, start: int, place: int) -> int:
+def _revision_after(call: AtomicCall, result: BatchResult, start: int, offset: int) -> int:
     """Return the revision to report for one operation of an atomic call.
 
     A keep does not change its key's revision, so it reports the revision in its condition, or 0 without a condition.
     """
-    if call.kinds[place] != KEEP:
-        return result.revision_of(start + place)
-    return 0 if call.conditions[place] == ANY_REVISION else call.conditions[place]
+    if call.kinds[offset] != KEEP:
+        return result.revision_of(start + offset)
+    return 0 if call.conditions[offset] == ANY_REVISION else call.conditions[offset]
 
 
 def _sequence(batch: FrozenBatch) -> int:

@@ -26,8 +26,8 @@ from shardraft.wire.send_queue import SendQueue
 from shardraft_router.runtime.dialing import Session, TunnelSession
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import CONNECT_SECONDS_MAX, Driver, LeaseScope, Settings, why_failed
-from shardraft_router.runtime.event_loops import Channel, waiting_here
-from shardraft_router.runtime.waiting import Awaited, Child, Signal, nobody_waits
+from shardraft_router.runtime.event_loops import Channel, new_loop_adapter
+from shardraft_router.runtime.waiting import Awaited, Child, Signal, ignore_abandon
 
 _PASSES_TO_READ: Final = 3
 """The number of event loop passes after which every connection's task has read the data that had arrived."""
@@ -37,13 +37,13 @@ class AsyncDriver(Driver):
     """A driver that is bound to the event loop in which it was created."""
 
     def __init__(self, settings: Settings) -> None:
-        self._loop = waiting_here()
+        self._loop = new_loop_adapter()
         self._flush_wanted = Signal(self._loop)
         self._time_changed = Signal(self._loop)
         self._close_wanted = Signal(self._loop)
         super().__init__(settings, self._loop, self._flush_wanted.set)
         self._tasks: TaskGroup | None = None
-        self._unstarted: list[Child] = [self._keep_flushing, self._keep_time, self._close_on_request]
+        self._unstarted: list[Child] = [self._keep_flushing, self._run_timers, self._close_on_request]
         self._scheduled: list[Coroutine[Any, Any, None]] = []
         """The coroutines of tasks that may not have run their first step."""
         self._scope = anyio.CancelScope()
@@ -141,14 +141,14 @@ class AsyncDriver(Driver):
     def interrupt(self) -> None:
         self._loop.interrupt()
 
-    async def _wait_in_line(self, turn: Awaited, deadline_us: int) -> bool:
+    async def _wait_in_queue(self, waiter: Awaited, deadline_us: int) -> bool:
         with anyio.move_on_after(max(0.0, (deadline_us - now_us()) / 1e6)) as scope:
-            await self._loop.wait(turn, nobody_waits)
+            await self._loop.wait(waiter, ignore_abandon)
         return not scope.cancelled_caught
 
     def _connect(self, endpoint: str) -> AsyncConnection:
         connection = AsyncConnection(endpoint, self)
-        self.spawn(connection.keep)
+        self.spawn(connection.run)
         return connection
 
     def _tick_sooner(self) -> None:
@@ -177,16 +177,16 @@ class AsyncDriver(Driver):
         dispatcher = self.dispatcher
         while True:
             await self._flush_wanted.wait()
-            if dispatcher.answers_first:
+            if dispatcher.yield_before_flush:
                 # Replies have woken some callers. Let them run first, so that their next calls join this flush.
-                dispatcher.answers_first = False
+                dispatcher.yield_before_flush = False
                 await anyio.lowlevel.checkpoint()
             dispatcher.flush_scheduled = False
             self.pump()
             # The flushed requests are in the sockets, or with writer tasks that will run before these callers.
             dispatcher.wake_held()
 
-    async def _keep_time(self) -> None:
+    async def _run_timers(self) -> None:
         core = self.core
         while True:
             if core.next_deadline_us == NEVER_US:
@@ -194,16 +194,16 @@ class AsyncDriver(Driver):
                 await self._time_changed.wait()
             else:
                 now = now_us()
-                self._tick_us = min(core.next_deadline_us, now + self._look_us)
+                self._tick_us = min(core.next_deadline_us, now + self._queue_poll_us)
                 with anyio.move_on_after(max(0.0, (self._tick_us - now) / 1e6)):
                     await self._time_changed.wait()
-            if now_us() > self._tick_us + self._look_us:
+            if now_us() > self._tick_us + self._queue_poll_us:
                 # The program blocked the event loop. Read the replies that have arrived before the timers run, so that
                 # no host is wrongly considered unresponsive.
                 for _ in range(_PASSES_TO_READ):
                     await anyio.lowlevel.checkpoint()
             now = now_us()
-            self._look_at_queues(now)
+            self._poll_queues(now)
             if now >= core.next_deadline_us:
                 core.tick(now)
                 self._pump(now)
@@ -225,10 +225,10 @@ class Outbox:
         """Whether the writer task has unsent data. Later frames must then be queued too, to preserve the order."""
 
     def put(self, frames: bytes) -> None:
-        rest = frames if self.busy else self.channel.send_at_once(frames)
-        if rest:
+        unsent = frames if self.busy else self.channel.send_at_once(frames)
+        if unsent:
             self.busy = True
-            self.frames.append(rest)
+            self.frames.append(unsent)
             self.filled.set()
 
     def unsent_bytes(self) -> int:
@@ -253,7 +253,7 @@ class AsyncConnection:
         self._outbox: Outbox | None = None
         self._layers: Session | None = None
         self._queue = SendQueue()
-        self._life = anyio.CancelScope()
+        self._lifetime = anyio.CancelScope()
         self._session: anyio.CancelScope | None = None
         self._reason = ""
 
@@ -264,8 +264,8 @@ class AsyncConnection:
         self._outbox.put(frames)
         self._queue.sent(len(frames), now_us)
 
-    def look_at_queue(self, now_us: int) -> tuple[int, int] | None:
-        return None if self._outbox is None else self._queue.look(self._outbox.unsent_bytes(), now_us)
+    def poll_send_queue(self, now_us: int) -> tuple[int, int] | None:
+        return None if self._outbox is None else self._queue.poll(self._outbox.unsent_bytes(), now_us)
 
     def drop(self) -> None:
         self._outbox = None
@@ -274,12 +274,12 @@ class AsyncConnection:
 
     def close(self) -> None:
         self._outbox = None
-        self._life.cancel()
+        self._lifetime.cancel()
 
-    async def keep(self) -> None:
+    async def run(self) -> None:
         """Connect, and reconnect with backoff after each failure, until ``close`` is called."""
         failures = 0
-        with self._life:
+        with self._lifetime:
             while True:
                 self._reason = "the connection closed"
                 if await self._connect_and_serve():
@@ -311,7 +311,7 @@ class AsyncConnection:
         stream = await self._reach(destination.address)
         try:
             self._layers = destination.begin_session()
-            host, tier = await self._say_hello(stream)
+            host, tier = await self._exchange_hellos(stream)
         except BaseException:
             await anyio.aclose_forcefully(stream)
             raise
@@ -329,14 +329,14 @@ class AsyncConnection:
         except Exception:
             raise OSError("the address is not usable") from None
 
-    async def _try_to_reach(self, place: Endpoint) -> ByteStream:
+    async def _try_to_reach(self, address: Endpoint) -> ByteStream:
         try:
-            return await anyio.connect_tcp(place.host, place.port)
+            return await anyio.connect_tcp(address.host, address.port)
         except* KeyboardInterrupt:
             self._owner.interrupt()  # anyio connects in tasks of its own, which have no Ctrl-C protection.
         raise OSError("interrupted")
 
-    async def _say_hello(self, stream: ByteStream) -> tuple[int, int]:
+    async def _exchange_hellos(self, stream: ByteStream) -> tuple[int, int]:
         """Send the hello and wait for the reply. Returns the peer's host id and tier."""
         layers = self._layers
         await stream.send(self._owner.hello() if layers is None else layers.seal(self._owner.hello()))
@@ -349,7 +349,7 @@ class AsyncConnection:
             finally:
                 if layers is not None and (step := layers.output()):
                     await stream.send(step)
-        return self._owner.greeted_by(self.endpoint, frames[0], layers)
+        return self._owner.check_hello_reply(self.endpoint, frames[0], layers)
 
     async def _serve(self, stream: ByteStream, host: int, tier: int) -> None:
         channel = self._owner.channel(stream)
@@ -392,7 +392,7 @@ class AsyncConnection:
                 if frames:
                     self._owner.received(self, [decode_reply(frame) for frame in frames])
                 else:
-                    self._owner.heard(self)
+                    self._owner.bytes_received(self)
         except (anyio.EndOfStream, anyio.BrokenResourceError, ProtocolError) as error:
             self._reason = _describe(error)
 

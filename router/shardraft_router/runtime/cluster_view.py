@@ -15,7 +15,7 @@ from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
 from shardraft.requests.placement import HostReport, HostReportRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST
-from shardraft_router.core import Question
+from shardraft_router.core import RequestFactory
 from shardraft_router.core.calls import HostCall
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import Driver
@@ -26,9 +26,11 @@ NEW_SHARD_WAIT_US_MAX: Final = 2_000_000
 _NEW_SHARD_POLL_SECONDS: Final = 0.1
 
 
-async def ask_hosts(driver: Driver, endpoints: Iterable[str], question: Question, deadline_us: int) -> list[HostCall]:
+async def call_hosts(
+    driver: Driver, endpoints: Iterable[str], make_request: RequestFactory, deadline_us: int
+) -> list[HostCall]:
     """Send one request to each endpoint, and wait until all have been answered or have failed."""
-    calls = [driver.core.ask_host(endpoint, question, deadline_us) for endpoint in endpoints]
+    calls = [driver.core.call_host(endpoint, make_request, deadline_us) for endpoint in endpoints]
     await driver.wait_for_hosts(calls)
     return calls
 
@@ -42,22 +44,22 @@ async def discover(driver: Driver, deadline_us: int) -> list[ShardMap]:
     calls: list[HostCall] = []
     while new := [endpoint for endpoint in driver.core.voters if endpoint not in asked]:
         asked += new
-        calls += await ask_hosts(driver, new, MapRequest, deadline_us)
+        calls += await call_hosts(driver, new, MapRequest, deadline_us)
     return [call.reply.shard_map for call in calls if isinstance(call.reply, MapReply)]
 
 
-async def ask_statuses(
+async def request_statuses(
     driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool = True
 ) -> tuple[list[ShardMap], list[HostCall]]:
     """Request the status of each voter host and then each learner. Returns the hosts' maps and the finished calls."""
     maps = await discover(driver, (now_us() + deadline_us) // 2)  # A hung host must leave time for the status requests.
     endpoints = dict.fromkeys([*driver.core.voters, *(each.endpoint for each in driver.core.learners if learners)])
-    question = partial(StatusRequest, timeout_ms=PROVE_AGES_MS if prove_ages else 0)
+    make_request = partial(StatusRequest, timeout_ms=PROVE_AGES_MS if prove_ages else 0)
     had_map = driver.core.shard_map is not None
-    calls = await ask_hosts(driver, endpoints, question, deadline_us)
+    calls = await call_hosts(driver, endpoints, make_request, deadline_us)
     if not had_map and driver.core.shard_map is not None and now_us() < deadline_us:
         # The first connection was slow, so only the given endpoints were asked. The other hosts would look dead.
-        return await ask_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
+        return await request_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
     return maps, calls
 
 
@@ -66,7 +68,7 @@ async def collect_view(driver: Driver, deadline_us: int, *, prove_ages: bool, le
     began_us = now_us()
     until_us = min(began_us + NEW_SHARD_WAIT_US_MAX, (began_us + deadline_us) // 2)
     while True:
-        view = await _look(driver, deadline_us, prove_ages=prove_ages, learners=learners)
+        view = await _collect_once(driver, deadline_us, prove_ages=prove_ages, learners=learners)
         if not is_mid_split(view) or now_us() >= until_us:
             return view
         await driver.sleep(_NEW_SHARD_POLL_SECONDS)
@@ -76,13 +78,13 @@ async def collect_state(driver: Driver, view: ClusterView, deadline_us: int) -> 
     """Return the planner's state, merged from the reports of the reachable hosts in ``view``; None if none replies."""
     reachable = {reply.host for reply in view.hosts}
     endpoints = [each.endpoint for each in (view.shard_map.hosts if view.shard_map else ()) if each.host in reachable]
-    calls = await ask_hosts(driver, endpoints, HostReportRequest, deadline_us)
+    calls = await call_hosts(driver, endpoints, HostReportRequest, deadline_us)
     replies = [call.reply for call in calls if isinstance(call.reply, HostReport)]
     return state_of(replies) if replies else None
 
 
-async def _look(driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool) -> ClusterView:
-    maps, calls = await ask_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
+async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool) -> ClusterView:
+    maps, calls = await request_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
     # The router's own map may still name hosts that were removed, which must not count as unreachable.
     shard_map = reduce(ShardMap.joined_with, maps) if maps else driver.core.shard_map
     replies = [call.reply for call in calls if isinstance(call.reply, StatusReply)]

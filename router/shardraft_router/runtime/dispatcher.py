@@ -77,7 +77,7 @@ class Dispatcher:
         self.call_slots = CallSlots(in_flight_max)
         self.flush_scheduled = False
         """Whether a flush has been requested and has not run yet."""
-        self.answers_first = False
+        self.yield_before_flush = False
         """Whether callers were just woken, and should run before the flush so that their next calls join it."""
         self.closed = False
         self.fault: BaseException | None = None
@@ -164,7 +164,7 @@ class Dispatcher:
         if half > 0 and self._are_many_reads(half, done[0], output):
             self.held += done[half:]
             del done[half:]
-            self.answers_first = True
+            self.yield_before_flush = True
             self.flush_soon()
         self.wake(done)
 
@@ -201,15 +201,15 @@ class Dispatcher:
 
     def _leave(self, calls: int) -> None:
         self.call_slots.free += calls
-        if self.call_slots.line:
+        if self.call_slots.queue:
             self.grant_slots()
 
     def grant_slots(self) -> None:
         """Give the free call slots to the waiters at the front of the queue, and wake those waiters."""
-        for turn in self.call_slots.grant():
-            self._wake(turn)
+        for waiter in self.call_slots.grant():
+            self._wake(waiter)
 
-    def end_turns(self) -> None:
+    def wake_slot_waiters(self) -> None:
         """Wake every caller that waits for a call slot, because the router is closed."""
-        for turn in self.call_slots.line:
-            self._wake(turn)
+        for waiter in self.call_slots.queue:
+            self._wake(waiter)

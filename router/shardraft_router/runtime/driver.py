@@ -35,7 +35,7 @@ CONNECT_SECONDS_MAX: Final = 2.0
 RETRY_SECONDS_MIN: Final = 0.02
 RETRY_SECONDS_MAX: Final = 1.0
 """The cap of the reconnect backoff, which starts at ``RETRY_SECONDS_MIN``, doubles, and is jittered."""
-_LOOKS: Final = 8
+_QUEUE_POLLS: Final = 8
 """How many times the send queues are polled within ``silence_ms_max``, the timeout for an unresponsive host."""
 _CLEANUP_POLL_SECONDS: Final = 0.005
 
@@ -72,7 +72,7 @@ class Connection(Protocol):
     def send(self, frames: bytes, now_us: int) -> None:
         """Send requests; only between ``connected`` and ``disconnected``."""
 
-    def look_at_queue(self, now_us: int) -> tuple[int, int] | None:
+    def poll_send_queue(self, now_us: int) -> tuple[int, int] | None:
         """Return (since, until) if the requests sent from ``since`` on were not transmitted before ``until``.
 
         Returns None if there is no such delay to report. See ``SendQueue``.
@@ -101,7 +101,7 @@ class LeaseScope:
     def cancel(self) -> None:
         """Interrupt the body, because the lease is lost."""
 
-    def note_raised(self, error: BaseException) -> None:
+    def record_raised(self, error: BaseException) -> None:
         """Record that ``error``, a ``LeaseLost``, is about to be raised to the caller."""
 
     def leave(self, kind: Any, error: BaseException | None, trace: Any) -> bool:
@@ -134,7 +134,7 @@ class Driver(ABC):
         self._stale_reads_in_flight = 0
         self._tick_us = NEVER_US
         """The time at which the driver next wakes up to run the core's timers."""
-        self._look_us = self.limits.silence_ms_max * 1000 // _LOOKS
+        self._queue_poll_us = self.limits.silence_ms_max * 1000 // _QUEUE_POLLS
         self._connections: dict[str, Connection] = {}
         self._unreachable_since_us: dict[str, int] = {}
         self.renewals: set[KeyRenewal] = set()
@@ -178,19 +178,19 @@ class Driver(ABC):
             is_unknown = any(call.error is not None and call.error.applied == "unknown" for call in calls)
             raise self._ended("unknown" if is_unknown else applied)
 
-    async def take_turn(self, timeout_seconds: float | None) -> int:
+    async def wait_for_slot(self, timeout_seconds: float | None) -> int:
         """Wait for a free call slot, and return the call's deadline. Raises ``DeadlineExceeded`` on a timeout.
 
         The caller must submit its call before its next await, or another caller could take the slot.
         """
         dispatcher = self.dispatcher
         deadline_us = dispatcher.deadline_us(timeout_seconds)
-        turn = dispatcher.call_slots.join()
+        waiter = dispatcher.call_slots.join()
         has_slot = False
         try:
-            has_slot = await self._wait_in_line(turn, deadline_us) and turn.granted
+            has_slot = await self._wait_in_queue(waiter, deadline_us) and waiter.granted
         finally:
-            dispatcher.call_slots.come(turn)
+            dispatcher.call_slots.leave_queue(waiter)
             if not has_slot:
                 dispatcher.grant_slots()
         if dispatcher.closed:
@@ -266,7 +266,7 @@ class Driver(ABC):
         """Keep the core running from ``needed_us`` at the latest until ``ended`` is set, even if no call waits."""
 
     @abstractmethod
-    async def _wait_in_line(self, turn: Awaited, deadline_us: int) -> bool:
+    async def _wait_in_queue(self, waiter: Awaited, deadline_us: int) -> bool:
         """Wait until ``waiter`` is woken. Returns False if the deadline passes first."""
 
     @abstractmethod
@@ -320,7 +320,7 @@ class Driver(ABC):
                 call.error = self._ended(call.error.applied)
         self.dispatcher.wake(failed)
         self.dispatcher.wake_held()
-        self.dispatcher.end_turns()
+        self.dispatcher.wake_slot_waiters()
 
     def _ended(self, applied: Applied) -> Unavailable:
         state = "closed" if self.fault is None else "failed"
@@ -350,17 +350,17 @@ class Driver(ABC):
                 self._log_outage(endpoint, "it gave no usable answer in time")
         if output.wanted is not None:
             self._connect_to(output.wanted)
-        if self.dispatcher.call_slots.line:
+        if self.dispatcher.call_slots.queue:
             self.dispatcher.grant_slots()
         if core.next_deadline_us < self._tick_us:
             self._tick_sooner()
 
-    def _look_at_queues(self, now: int) -> None:
+    def _poll_queues(self, now: int) -> None:
         """Report requests that were delayed in a send queue to the core, which postpones their timeouts."""
         for endpoint, connection in self._connections.items():
-            late = connection.look_at_queue(now)
+            late = connection.poll_send_queue(now)
             if late is not None:
-                self.core.held_up(endpoint, *late)
+                self.core.sending_delayed(endpoint, *late)
 
     def _connect_to(self, wanted: Sequence[str]) -> None:
         for endpoint in [endpoint for endpoint in self._connections if endpoint not in wanted]:
@@ -388,7 +388,7 @@ class Driver(ABC):
         """Return the encoded hello, which is the first frame on each connection."""
         return encode_hello(Hello(role=Role.CLIENT, cluster_id=self.cluster_id, founding_id=self.core.founding_id))
 
-    def greeted_by(self, endpoint: str, frame: bytes, session: Session | None) -> tuple[int, int]:
+    def check_hello_reply(self, endpoint: str, frame: bytes, session: Session | None) -> tuple[int, int]:
         """Check the reply to a hello, and return the peer's host id and tier.
 
         Raises ``ProtocolError`` for a refusal.
@@ -428,12 +428,12 @@ class Driver(ABC):
             self.core.received(connection.endpoint, reply, now)
         self._carry_out(self.core.take(), now)
         if self.core.wants_flush:
-            dispatcher.answers_first = True
+            dispatcher.yield_before_flush = True
             dispatcher.flush_soon()
 
-    def heard(self, connection: Connection) -> None:
+    def bytes_received(self, connection: Connection) -> None:
         """Record that part of a reply arrived, which shows that the host is alive."""
-        self.core.heard(connection.endpoint, now_us())
+        self.core.bytes_received(connection.endpoint, now_us())
 
     def disconnected(self, connection: Connection, reason: str) -> None:
         """Handle a lost connection, or a failed attempt to connect."""

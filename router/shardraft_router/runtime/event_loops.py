@@ -21,7 +21,7 @@ from anyio.abc import ByteStream, SocketAttribute
 from shardraft.platform.tcp import SOCKETS_ARE_FILES, unsent_bytes
 from shardraft_router.runtime.driver import RECEIVE_BYTES, LeaseScope
 from shardraft_router.runtime.lease_scopes import AsyncioLeaseScope
-from shardraft_router.runtime.waiting import Awaited, Child, Waiting, elsewhere
+from shardraft_router.runtime.waiting import Awaited, Child, Waiting, wrong_caller_error
 
 _PIECE_BYTES: Final = 64 << 10
 """The most bytes that are passed to a stream in one send. A stream does not report the progress of a send."""
@@ -109,11 +109,11 @@ class SocketChannel:
         return data[sent:] if sent < len(data) else b""
 
     async def send(self, data: bytes) -> None:
-        rest = memoryview(data)
-        while rest:
-            self._waiting = len(rest)
+        unsent = memoryview(data)
+        while unsent:
+            self._waiting = len(unsent)
             try:
-                rest = rest[self._socket.send(rest) :]
+                unsent = unsent[self._socket.send(unsent) :]
             except BlockingIOError:
                 await self._wait_writable(self._socket)
             except OSError as error:
@@ -164,9 +164,9 @@ class AsyncioWaiting:
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
-            raise elsewhere("thread") from None
+            raise wrong_caller_error("thread") from None
         if loop is not self._loop:
-            raise elsewhere("event loop")
+            raise wrong_caller_error("event loop")
 
     async def wait(self, call: Awaited, abandon: Callable[[Any], object]) -> None:
         future = call.waiter = self._loop.create_future()
@@ -242,7 +242,7 @@ def current_loop() -> object:
         ) from None
 
 
-def waiting_here() -> EventLoop:
+def new_loop_adapter() -> EventLoop:
     """Return the ``EventLoop`` implementation for the running loop. Raises ``RuntimeError`` if none is running."""
     if _is_trio_running():
         from shardraft_router.runtime.waiting_trio import TrioWaiting

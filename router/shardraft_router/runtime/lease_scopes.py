@@ -30,7 +30,7 @@ class AsyncioLeaseScope(LeaseScope):
         with suppress(RuntimeError):  # The loop is closed.
             self._loop.call_soon_threadsafe(self._cancel_unless_unwinding)
 
-    def note_raised(self, error: BaseException) -> None:
+    def record_raised(self, error: BaseException) -> None:
         # The error already unwinds the body, and a cancellation on top would interrupt its cleanup. If the body
         # swallows the error instead, the error is freed, and the body must still be stopped.
         if self._raised is None and self._is_current_task():

@@ -7,7 +7,7 @@ from random import SystemRandom
 from shardraft.requests import StatusReply
 from shardraft.types import is_endpoint
 from shardraft_router.router import Router
-from shardraft_router.runtime.cluster_view import ask_statuses, discover
+from shardraft_router.runtime.cluster_view import discover, request_statuses
 
 
 def member_addresses(router: Router) -> list[str]:
@@ -31,6 +31,6 @@ async def refresh_members(router: Router, timeout_seconds: float) -> None:
 async def hosts_require_tls(router: Router, timeout_seconds: float) -> bool:
     """Refresh the members, and return whether all voters that answer refuse plain text. False if none answers."""
     driver = router._driver
-    _, calls = await ask_statuses(driver, driver.begin(timeout_seconds), prove_ages=False, learners=False)
+    _, calls = await request_statuses(driver, driver.begin(timeout_seconds), prove_ages=False, learners=False)
     replies = [call.reply for call in calls if isinstance(call.reply, StatusReply)]
     return bool(replies) and all(dict(reply.counters).get("tls_required") for reply in replies)

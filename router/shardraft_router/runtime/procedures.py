@@ -74,7 +74,7 @@ class ProcedureRunner:
 
     def _send(self, send: Send) -> None:
         core = self._driver.core
-        call = self._calls[send] = core.ask_host(send.endpoint, send.with_id, send.deadline_us, send.changes)
+        call = self._calls[send] = core.call_host(send.endpoint, send.with_id, send.deadline_us, send.changes)
         if send.deadline_us == NEVER_US:
             call.timeout_us = self._timeout_us
             if send.endpoint not in self._pinned:

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from threading import get_ident
 from typing import Any, Final
 
-from shardraft_router.runtime.waiting import Awaited, elsewhere
+from shardraft_router.runtime.waiting import Awaited, wrong_caller_error
 
 _IDENT: Final = get_ident
 """A local alias, because compiled code looks up its own names faster than imported names."""
@@ -69,7 +69,7 @@ class WaitSlots:
 
     def check_caller(self) -> None:
         if _IDENT() != self._opened_in:
-            raise elsewhere("thread")
+            raise wrong_caller_error("thread")
 
     def wait(self, call: Awaited, abandon: Abandon) -> Awaitable[None]:
         free = self._free

@@ -48,27 +48,27 @@ class Signal:
     def __init__(self, waiting: Waiting) -> None:
         self.waiter: Any = None
         self._waiting = waiting
-        self._raised = False
+        self._is_set = False
 
     @property
     def is_set(self) -> bool:
-        return self._raised
+        return self._is_set
 
     def set(self) -> None:
-        if not self._raised:
-            self._raised = True
+        if not self._is_set:
+            self._is_set = True
             self._waiting.wake(self)
 
     async def wait(self) -> None:
         """Wait until the signal is set, and then clear it."""
-        if not self._raised:
-            await self._waiting.wait(self, nobody_waits)
-        self._raised = False
+        if not self._is_set:
+            await self._waiting.wait(self, ignore_abandon)
+        self._is_set = False
 
 
-def nobody_waits(_: object) -> None:
+def ignore_abandon(_: object) -> None:
     """An ``abandon`` callback for waits that need no cleanup when they are cancelled."""
 
 
-def elsewhere(what: str) -> RuntimeError:
+def wrong_caller_error(what: str) -> RuntimeError:
     return RuntimeError(f"this Router was opened in another {what}; open one in each {what} that needs one")

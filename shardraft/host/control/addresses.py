@@ -17,7 +17,7 @@ from shardraft.host.context import HostContext
 from shardraft.host.events import HostDiscovered, ShardMapPersisted
 from shardraft.requests import AddressReply, AddressRequest, ErrorReply
 from shardraft.requests.placement import PushMapRequest
-from shardraft.shards.marks import Mark, MarkKind, gist, newest
+from shardraft.shards.marks import Mark, MarkKind, newest, without_remaining_time
 from shardraft.shards.shard_map import HostAddress, Partitioning, Shard, ShardMap
 from shardraft.types import NO_HOST, Endpoint, HostId, Index, Membership, ShardId, is_endpoint
 
@@ -49,23 +49,23 @@ class AddressBook:
 
         A restart begins each period again, until another host reports a shorter remaining time.
         """
-        self._to_keep: ShardMap | None = None
+        self._unpersisted: ShardMap | None = None
         """The changed map that the next turn passes to the driver to persist, if any."""
         self.has_changed = shard_map is not None
         """Whether the driver has yet to get the current addresses.
 
         This forces a turn, because nothing else would start one on a host without shards.
         """
-        self._asked: list[tuple[int, int]] = []
+        self._waiting: list[tuple[int, int]] = []
         """The (connection, request id) of each request to answer once ``_unpersisted`` is durable."""
-        self._keeping: list[list[tuple[int, int]]] = []
+        self._persisting: list[list[tuple[int, int]]] = []
         """For each map that the driver is persisting, oldest first, the requests to answer once it is durable."""
         self._present: tuple[tuple[tuple[ShardId, Index], ...], ShardMap | None] = ((), None)
         """A cache of the present map, with the indexes of the committed configurations from which it was built."""
 
     # Inputs.
 
-    def welcomes(self, host: HostId, endpoint: str) -> bool:
+    def accepts_host(self, host: HostId, endpoint: str) -> bool:
         """Returns whether to accept a hello from ``host`` as that of a voter host.
 
         A host in the map is accepted. A new host needs a valid ``endpoint``, and the cluster must be below
@@ -85,60 +85,70 @@ class AddressBook:
         """Returns whether ``host`` is a voter host in the stored map."""
         return self._map is not None and self._map.host_by_id(host) is not None
 
-    def lacks(self, host: HostId) -> bool:
+    def lacks_address(self, host: HostId) -> bool:
         """Returns whether the stored map has no valid address for ``host``."""
-        place = None if self._map is None else self._map.host_by_id(host)
-        return place is None or not is_endpoint(place.endpoint)
+        address = None if self._map is None else self._map.host_by_id(host)
+        return address is None or not is_endpoint(address.endpoint)
 
     @property
     def others(self) -> tuple[HostId, ...]:
         """All voter hosts of the cluster except this one."""
-        return () if self._map is None else tuple(place.host for place in self._map.hosts if place.host != self._host)
+        return (
+            ()
+            if self._map is None
+            else tuple(address.host for address in self._map.hosts if address.host != self._host)
+        )
 
-    def met(self, event: HostDiscovered) -> None:
+    def host_discovered(self, event: HostDiscovered) -> None:
         """Store the address from a host's hello, unless the host already has one, which an operator may have set."""
-        if self.lacks(event.host) and self.welcomes(event.host, event.endpoint) and is_endpoint(event.endpoint):
+        if (
+            self.lacks_address(event.host)
+            and self.accepts_host(event.host, event.endpoint)
+            and is_endpoint(event.endpoint)
+        ):
             self._put(HostAddress(event.host, str(Endpoint.of(event.endpoint))))
 
-    def asked(self, connection: int, request: AddressRequest, now_us: int) -> None:
+    def address_requested(self, connection: int, request: AddressRequest, now_us: int) -> None:
         """Handle an operator's request to set a host's address or to remove the host. Replies once that is durable."""
         try:
             self._change(request)
         except ShardraftError as error:
             self._outbox.reply(connection, ErrorReply(request.request_id, error))
             return
-        self._answer_when_kept(connection, request.request_id)
+        self._reply_when_durable(connection, request.request_id)
 
-    def _answer_when_kept(self, connection: int, request_id: int) -> None:
-        if self._to_keep is not None:
-            self._asked.append((connection, request_id))
-        elif self._keeping:
-            self._keeping[-1].append((connection, request_id))
+    def _reply_when_durable(self, connection: int, request_id: int) -> None:
+        if self._unpersisted is not None:
+            self._waiting.append((connection, request_id))
+        elif self._persisting:
+            self._persisting[-1].append((connection, request_id))
         else:
             self._outbox.reply(connection, AddressReply(request_id))
 
-    def told(self, connection: int, request: PushMapRequest, now_us: int) -> bool:
+    def merge_map(self, connection: int, request: PushMapRequest, now_us: int) -> bool:
         """Merge a map from the placement coordinator or an operator into the stored map, and reply once that is
         durable.
 
         Returns False if the map is rejected.
         """
-        kept, told = self._map, request.shard_map
-        assert kept is not None, "only voter hosts are told"
+        stored, pushed = self._map, request.shard_map
+        assert stored is not None, "only voter hosts are told"
         try:
-            if told.cluster_id != kept.cluster_id:
+            if pushed.cluster_id != stored.cluster_id:
                 raise ValueError("it belongs to another cluster")
-            if told.epoch > kept.epoch:
-                kept = _with_ranges_of(told, kept, self.present or kept)
+            if pushed.epoch > stored.epoch:
+                stored = _with_ranges_of(pushed, stored, self.present or stored)
         except ValueError as error:
             refusal = InvalidArgument(f"host {self._host} refuses the map: {error}")
             self._outbox.reply(connection, ErrorReply(request.request_id, refusal))
             return False
-        new = [each for each in told.hosts if not self.knows(each.host) and self.welcomes(each.host, each.endpoint)]
-        joined = kept.with_hosts(new[: self._hosts_max - len(kept.hosts)])
-        shards = tuple(self._later(shard, told.shard_by_id(shard.shard), joined) for shard in kept.shards)
-        self._keep_news(attrs.evolve(joined, shards=shards), told.marks, now_us)
-        self._answer_when_kept(connection, request.request_id)
+        new = [
+            each for each in pushed.hosts if not self.knows(each.host) and self.accepts_host(each.host, each.endpoint)
+        ]
+        joined = stored.with_hosts(new[: self._hosts_max - len(stored.hosts)])
+        shards = tuple(self._newer_shard(shard, pushed.shard_by_id(shard.shard), joined) for shard in stored.shards)
+        self._store_changes(attrs.evolve(joined, shards=shards), pushed.marks, now_us)
+        self._reply_when_durable(connection, request.request_id)
         return True
 
     def adopt_split(self, present: ShardMap, membership: Membership, index: Index) -> None:
@@ -156,23 +166,23 @@ class AddressBook:
             shard_map = attrs.evolve(shard_map, shards=tuple(shards))
         self._adopt(shard_map)
 
-    def _later(self, kept: Shard, told: Shard | None, shard_map: ShardMap) -> Shard:
+    def _newer_shard(self, stored: Shard, pushed: Shard | None, shard_map: ShardMap) -> Shard:
         """Return the pushed shard if its configuration is newer and safe to store, and otherwise the stored shard.
 
         A configuration that includes this host is never stored: the store would treat it as the shard's initial
         configuration, and create an empty voter.
         """
-        if told is None or kept.shard in self._voters or told.membership.replica_on(self._host):
-            return kept
-        if told.membership_index <= kept.membership_index or told.membership == kept.membership:
-            return kept
-        if any(shard_map.host_by_id(member.host) is None for member in told.membership.members):
-            return kept
-        return Shard(kept.shard, kept.key_range, told.membership, told.membership_index)
+        if pushed is None or stored.shard in self._voters or pushed.membership.replica_on(self._host):
+            return stored
+        if pushed.membership_index <= stored.membership_index or pushed.membership == stored.membership:
+            return stored
+        if any(shard_map.host_by_id(member.host) is None for member in pushed.membership.members):
+            return stored
+        return Shard(stored.shard, stored.key_range, pushed.membership, pushed.membership_index)
 
-    def _keep_news(self, shard_map: ShardMap, told: tuple[Mark, ...], now_us: int) -> None:
-        marks = newest([*self._marks(shard_map, now_us), *told])
-        if shard_map != self._map or gist(marks) != gist(shard_map.marks):
+    def _store_changes(self, shard_map: ShardMap, pushed: tuple[Mark, ...], now_us: int) -> None:
+        marks = newest([*self._marks(shard_map, now_us), *pushed])
+        if shard_map != self._map or without_remaining_time(marks) != without_remaining_time(shard_map.marks):
             self.marked_us = now_us
             self._adopt(attrs.evolve(shard_map, marks=marks))
 
@@ -200,7 +210,7 @@ class AddressBook:
         assert self._map is not None, "checked before"
         if host == self._host:
             raise Conflict(f"host {host} is asked to forget itself")
-        for shard in self.told_shards():
+        for shard in self.present_shards():
             voter = self._voters.get(shard.shard)
             if voter is None:
                 continue  # The stored configuration may be outdated. The shard's own hosts get this request too.
@@ -210,25 +220,25 @@ class AddressBook:
         shards = self._without(host)
         if self._map.host_by_id(host) is None or any(shard.membership.replica_on(host) for shard in shards):
             return
-        kept = tuple(place for place in self._map.hosts if place.host != host)
-        self._adopt(attrs.evolve(self._map, hosts=kept, shards=shards))
+        hosts = tuple(address for address in self._map.hosts if address.host != host)
+        self._adopt(attrs.evolve(self._map, hosts=hosts, shards=shards))
 
     def _without(self, host: HostId) -> tuple[Shard, ...]:
         """Return the stored shards, with each configuration that includes ``host`` replaced by the present one without
         it.
         """
         assert self._map is not None, "checked before"
-        told = {shard.shard: shard.without(host) for shard in self.told_shards()}
-        return tuple(told[each.shard] if each.membership.replica_on(host) else each for each in self._map.shards)
+        present = {shard.shard: shard.without(host) for shard in self.present_shards()}
+        return tuple(present[each.shard] if each.membership.replica_on(host) else each for each in self._map.shards)
 
-    def _put(self, place: HostAddress) -> None:
+    def _put(self, address: HostAddress) -> None:
         assert self._map is not None, "nobody is met before the map is known"
-        others = [other for other in self._map.hosts if other.host != place.host]
-        hosts = tuple(sorted([*others, place], key=lambda each: each.host))
+        others = [other for other in self._map.hosts if other.host != address.host]
+        hosts = tuple(sorted([*others, address], key=lambda each: each.host))
         self._adopt(attrs.evolve(self._map, hosts=hosts))
 
     def _adopt(self, shard_map: ShardMap) -> None:
-        self._map = self._to_keep = shard_map
+        self._map = self._unpersisted = shard_map
         self.changes += 1
         self.has_changed = True
         self._present = ((), None)
@@ -245,15 +255,15 @@ class AddressBook:
 
     def take_map(self) -> ShardMap | None:
         """Return the map for the driver to persist, or None if it has not changed since the last call."""
-        taken, self._to_keep = self._to_keep, None
+        taken, self._unpersisted = self._unpersisted, None
         if taken is not None:
-            self._keeping.append(self._asked)
-            self._asked = []
+            self._persisting.append(self._waiting)
+            self._waiting = []
         return taken
 
-    def kept(self, event: ShardMapPersisted) -> None:
+    def map_persisted(self, event: ShardMapPersisted) -> None:
         """Answer the requests that waited for the oldest map from ``take_map``, which is now durable."""
-        for connection, request_id in self._keeping.pop(0):
+        for connection, request_id in self._persisting.pop(0):
             self._outbox.reply(connection, AddressReply(request_id))
 
     def take_addresses(self) -> tuple[HostAddress, ...] | None:
@@ -261,7 +271,7 @@ class AddressBook:
         if not self.has_changed or self._map is None:
             return None
         self.has_changed = False
-        return tuple(place for place in self._map.hosts if place.host != self._host)
+        return tuple(address for address in self._map.hosts if address.host != self._host)
 
     @property
     def present(self) -> ShardMap | None:
@@ -271,7 +281,7 @@ class AddressBook:
         indexes = tuple((shard, voter.raft.committed_membership[0]) for shard, voter in self._voters.items())
         known, present = self._present
         if present is None or known != indexes:
-            present = attrs.evolve(self._map, shards=self.told_shards())
+            present = attrs.evolve(self._map, shards=self.present_shards())
             self._present = (indexes, present)
         return present
 
@@ -283,11 +293,11 @@ class AddressBook:
         assert present is not None, "a voter host has a map"
         return attrs.evolve(present, marks=self._marks(present, now_us)) if present.marks else present
 
-    def _marks(self, kept: ShardMap, now_us: int) -> tuple[Mark, ...]:
+    def _marks(self, stored: ShardMap, now_us: int) -> tuple[Mark, ...]:
         passed_ms = max(0, now_us - self.marked_us) // 1000
         return tuple(
             attrs.evolve(mark, value=max(0, mark.value - passed_ms)) if mark.kind is MarkKind.AWAY else mark
-            for mark in kept.marks
+            for mark in stored.marks
         )
 
     def allow_splits_by_default(self, now_us: int) -> bool:
@@ -296,18 +306,18 @@ class AddressBook:
 
         The mark has version 0, so any operator's setting replaces it, even one that this host receives later.
         """
-        kept = self._map
-        if kept is None or kept.partitioning is not Partitioning.HASH:
+        stored = self._map
+        if stored is None or stored.partitioning is not Partitioning.HASH:
             return False
-        if any(mark.kind is MarkKind.RESHAPE for mark in kept.marks):
+        if any(mark.kind is MarkKind.RESHAPE for mark in stored.marks):
             return False
-        self._keep_news(kept, (Mark(MarkKind.RESHAPE, NO_HOST, 0, 1),), now_us)
+        self._store_changes(stored, (Mark(MarkKind.RESHAPE, NO_HOST, 0, 1),), now_us)
         return self.has_changed
 
     def expire_marks(self, now_us: int) -> None:
         """Persist the end of expired maintenance periods. Otherwise a restart would begin them again."""
         if self._map is not None:
-            self._keep_news(self._map, (), now_us)
+            self._store_changes(self._map, (), now_us)
 
     def redirect_target(self, shard: ShardId, former_leader: HostId) -> HostId:
         """Return the host to which to redirect a client for a shard that has no local replica.
@@ -322,15 +332,15 @@ class AddressBook:
         linked = [host for host in voters if host in self.linked]
         return former_leader if former_leader in linked or not linked else linked[0]
 
-    def told_shards(self) -> tuple[Shard, ...]:
+    def present_shards(self) -> tuple[Shard, ...]:
         """Return the shards of the stored map, each with the latest configuration that this host knows to be committed.
 
         A client that gets two configurations of a shard uses the one with the higher index. Uncommitted configurations
         are left out, because a lost one may have a higher index than its successors.
         """
-        return () if self._map is None else tuple(map(self._told, self._map.shards))
+        return () if self._map is None else tuple(map(self._present_shard, self._map.shards))
 
-    def _told(self, shard: Shard) -> Shard:
+    def _present_shard(self, shard: Shard) -> Shard:
         voter = self._voters.get(shard.shard)
         if voter is None:
             return shard
@@ -340,7 +350,7 @@ class AddressBook:
         return attrs.evolve(shard, membership=membership, membership_index=index)
 
 
-def _with_ranges_of(later: ShardMap, kept: ShardMap, present: ShardMap) -> ShardMap:
+def _with_ranges_of(later: ShardMap, stored: ShardMap, present: ShardMap) -> ShardMap:
     """Return ``stored`` with the splits of ``later`` applied. New shards get their parent's configuration in
     ``present``.
 
@@ -351,5 +361,5 @@ def _with_ranges_of(later: ShardMap, kept: ShardMap, present: ShardMap) -> Shard
     split = present.with_splits(later.splits, later.epoch)
     if [each.key_range for each in split.shards] != [each.key_range for each in later.shards]:
         raise ValueError("its splits do not explain its ranges")
-    shards = [attrs.evolve(kept.shard_by_id(each.shard) or each, key_range=each.key_range) for each in split.shards]
+    shards = [attrs.evolve(stored.shard_by_id(each.shard) or each, key_range=each.key_range) for each in split.shards]
     return attrs.evolve(split, shards=tuple(shards))

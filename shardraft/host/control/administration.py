@@ -12,11 +12,11 @@ import attrs
 from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
 from shardraft.host.compaction import compaction_at
 from shardraft.host.context import HostContext
-from shardraft.host.events import StopAsked
+from shardraft.host.events import StopRequested
 from shardraft.host.pending import Pending
 from shardraft.host.replica import Replica
 from shardraft.host.splits.guards import is_splitting
-from shardraft.host.voter import Voter, held_by_live_followers, live_followers
+from shardraft.host.voter import Voter, live_followers, live_match_indexes
 from shardraft.learner.messages import AttachOutcome
 from shardraft.raft.membership import MembershipChange
 from shardraft.raft.ready import Role
@@ -44,15 +44,17 @@ class CompactionOnRequest:
         self._snapshots = context.snapshots
         self._commits = context.commits
 
-    def cut(self, replica: Replica, now_us: int) -> None:
+    def compact(self, replica: Replica, now_us: int) -> None:
         """Discard the flushed entries that no live follower, learner, snapshot receiver or open watch still needs."""
-        self._snapshots.drop_kept(replica.shard, now_us)
-        compaction = compaction_at(replica, min([replica.machine.flushed_index, *self._held(replica, now_us)]))
+        self._snapshots.drop_unused(replica.shard, now_us)
+        compaction = compaction_at(
+            replica, min([replica.machine.flushed_index, *self._retained_indexes(replica, now_us)])
+        )
         if compaction is not None:
             replica.compact(compaction[1])
             self._commits.compact(compaction)
 
-    def _held(self, replica: Replica, now_us: int) -> list[Index]:
+    def _retained_indexes(self, replica: Replica, now_us: int) -> list[Index]:
         shard = replica.shard
         held = [
             status.acknowledged_index
@@ -62,7 +64,7 @@ class CompactionOnRequest:
         ]
         voter = self._voters.get(shard)
         if voter is not None:
-            held += held_by_live_followers(voter, now_us)
+            held += live_match_indexes(voter, now_us)
         others = (self._snapshots.needed_above(shard), replica.history.pinned_above(now_us))
         return held + [index for index in others if index is not None]
 
@@ -108,7 +110,7 @@ class Administration:
         self._voters = context.voters
         self._replicas = context.replicas
         self._pending = context.pending
-        self._flushing = context.flusher
+        self._flusher = context.flusher
         self._on_request = CompactionOnRequest(context)
         self._election_timeout_ms_max = 2 * context.config.raft.election_timeout_ms
         self._touch = context.touch
@@ -235,29 +237,29 @@ class Administration:
                 error = Unavailable("this replica diverged or is being replaced", shard=request.shard)
             self._pending.fail(pending, error)
             return
-        self._flushing.want()
+        self._flusher.want()
         index = replica.machine.last_applied
         self._compactions.append(_Compaction(pending, replica, index, replica.log.log_bytes, now_us))
 
-    def _compaction_is_over(self, snapshot: _Compaction, now_us: int) -> bool:
-        pending, replica = snapshot.pending, snapshot.replica
+    def _compaction_is_over(self, compaction: _Compaction, now_us: int) -> bool:
+        pending, replica = compaction.pending, compaction.replica
         if pending.answered:
             return True
         index = replica.machine.flushed_index
-        if index < snapshot.index:
-            if not self._flushing.is_flushing(replica):
-                self._flushing.want()  # The previous flush began before the request, and did not reach its index.
+        if index < compaction.index:
+            if not self._flusher.is_flushing(replica):
+                self._flusher.want()  # The previous flush began before the request, and did not reach its index.
             return False
         if not replica.installing:
-            self._on_request.cut(replica, now_us)
+            self._on_request.compact(replica, now_us)
         log = replica.log
         reply = CompactReply(
             pending.request.request_id,
             index,
             log.first_index,
-            snapshot.log_bytes_before,
+            compaction.log_bytes_before,
             log.log_bytes,
-            now_us - snapshot.began_us,
+            now_us - compaction.began_us,
         )
         self._pending.answer(pending, reply)
         return True
@@ -285,14 +287,14 @@ class Departure:
     def __init__(self, context: HostContext) -> None:
         self._voters = context.voters
         self._touch = context.touch
-        self._asked = False
+        self._is_requested = False
         self._leaving: list[Voter] = []
 
-    def asked(self, event: StopAsked) -> None:
+    def stop_requested(self, event: StopRequested) -> None:
         """Start a leadership transfer for each shard that this host leads. A shard without a possible target is
         skipped.
         """
-        self._asked = True
+        self._is_requested = True
         self._leaving = [voter for voter in self._voters.values() if voter.raft.role is Role.LEADER]
         for voter in self._leaving:
             try:
@@ -306,10 +308,10 @@ class Departure:
         """Whether a stop was requested, and each transfer has failed or has a known new leader to redirect
         clients to.
         """
-        return self._asked and all(_has_lost_leadership(voter) for voter in self._leaving)
+        return self._is_requested and all(_transfer_has_ended(voter) for voter in self._leaving)
 
 
-def _has_lost_leadership(voter: Voter) -> bool:
+def _transfer_has_ended(voter: Voter) -> bool:
     raft = voter.raft
     if raft.role is Role.LEADER:
         return raft.transferee == NO_REPLICA

@@ -72,7 +72,7 @@ class Backups:
         self._first_snapshot_id = self._last_snapshot_id = context.first_number + (1 << 31)
         """Backups use the upper half of this incarnation's snapshot ids, and snapshot transfers the lower half."""
         self._replicas = context.replicas
-        self._flushing = context.flusher
+        self._flusher = context.flusher
         self._outbox = context.outbox
         self._store = context.store
         self._disk = context.disk_space
@@ -172,8 +172,8 @@ class Backups:
             self._pin(connection, fetch)
         elif isinstance(fetch.waiting, PinRequest) and now_us - fetch.active_us > 1000 * PAUSE_MS_MAX:
             self._drop(connection, Unavailable("this host did not flush its state in time: check its disk"))
-        elif not self._flushing.is_flushing(unflushed):
-            self._flushing.want()
+        elif not self._flusher.is_flushing(unflushed):
+            self._flusher.want()
 
     def _pin(self, connection: int, fetch: _Fetch) -> None:
         for shard, snapshot in fetch.snapshots.items():
@@ -204,7 +204,7 @@ class Backups:
         fetch.spooling_id = fetch.snapshots[shard].snapshot_id
         self._outbox.snapshots.append(SpoolSnapshot(shard, fetch.spooling_id, FEATURE_LEVEL))
 
-    def takes(self, event: SnapshotSpooled | SnapshotNotSpooled) -> bool:
+    def handles_spooled(self, event: SnapshotSpooled | SnapshotNotSpooled) -> bool:
         """Handle the result of spooling.
 
         Returns False if the snapshot belongs to a snapshot transfer, not to a backup.
@@ -222,12 +222,12 @@ class Backups:
     def _send(self, connection: int, request: FetchRequest, now_us: int) -> None:
         fetch = self.fetches.get(connection)
         snapshot = None if fetch is None or fetch.waiting is not None else fetch.snapshots.get(request.shard)
-        copy = None if snapshot is None else snapshot.spooled
-        if fetch is None or snapshot is None or copy is None or request.number >= copy.chunks:
+        spooled = None if snapshot is None else snapshot.spooled
+        if fetch is None or snapshot is None or spooled is None or request.number >= spooled.chunks:
             self._refuse(connection, request, Conflict(f"this connection has no snapshot with chunk {request.number}"))
             return
         try:
-            data = self._store.read_chunk(copy.snapshot_id, request.number)
+            data = self._store.read_chunk(spooled.snapshot_id, request.number)
         except SnapshotFailed as failed:
             self._refuse(connection, request, Unavailable(str(failed)))
             return
@@ -236,12 +236,19 @@ class Backups:
             self._outbox.log_events.append(OutdatedBackup(request.shard))
             self._outbox.counters.outdated_backup_us = now_us
         reply = RecoveryReply(
-            request.request_id, (), copy.index, copy.term, copy.chunks, data, snapshot.transaction_index, snapshot.end
+            request.request_id,
+            (),
+            spooled.index,
+            spooled.term,
+            spooled.chunks,
+            data,
+            snapshot.transaction_index,
+            snapshot.end,
         )
         self._outbox.reply(connection, reply)
-        if request.number == copy.chunks - 1:
+        if request.number == spooled.chunks - 1:
             del fetch.snapshots[request.shard]
-            self._outbox.snapshots.append(DropSnapshot(copy.snapshot_id))
+            self._outbox.snapshots.append(DropSnapshot(spooled.snapshot_id))
             if not fetch.snapshots:
                 self._drop(connection)
 

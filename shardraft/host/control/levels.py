@@ -52,7 +52,7 @@ POLL_US: Final = 250_000
 This does not wake an idle host.
 """
 
-_SILENT: Final = LevelNotice(0, 0, 0, 0)
+_NO_NOTICE: Final = LevelNotice(0, 0, 0, 0)
 """Assumed for a host that has sent no ``LevelNotice``: it has no link, a new link, or a version without levels."""
 
 
@@ -74,19 +74,19 @@ class Levels:
         self._voters = context.voters
         self._outbox = context.outbox
         self._is_member = context.addresses.knows
-        self._heard: dict[HostId, LevelNotice] = {}
+        self._notices: dict[HostId, LevelNotice] = {}
         """The latest notice from each voter host with a link to this host. A learner's parents share the key
         ``NO_HOST``.
         """
-        self._heard_in_use = 0
+        self._peer_in_use = 0
         """The highest level that any peer has reported as in use, limited to ``known``."""
         self._parent_links: set[int] = set()
         self._waiting: list[LinkFrameReceived] = []
         """On a learner, the frames from parents that are deferred until the directory is raised."""
-        self._ordered = raised
+        self._requested = raised
         """The highest level to which the store has been asked to raise the directory. Never below ``raised``."""
         self._commands: list[LevelCommand] = []
-        self._look_us = 0
+        self._poll_us = 0
         self.notice = self._notice()
         """This host's current notice. It is sent first on each new link, and on all links when it changes."""
 
@@ -94,41 +94,41 @@ class Levels:
 
     def connected(self, host: HostId) -> None:
         """Record a new link from a voter host, which has not sent a notice on it yet."""
-        self._heard[host] = _SILENT
+        self._notices[host] = _NO_NOTICE
 
     def disconnected(self, host: HostId) -> None:
         """Discard the notice of a voter host whose link has closed."""
-        self._heard.pop(host, None)
+        self._notices.pop(host, None)
 
-    def heard(self, host: HostId, notice: LevelNotice) -> None:
+    def notice_received(self, host: HostId, notice: LevelNotice) -> None:
         """Handle a voter host's notice.
 
         If that host uses a level above ``raised``, its further messages are blocked.
         """
-        if host in self._heard:
-            self._heard[host] = notice
+        if host in self._notices:
+            self._notices[host] = notice
         if notice.in_use > self.raised:
             self.blocked_until_level[host] = notice.in_use
-        self._hear_in_use(notice)
+        self._record_in_use(notice)
 
-    def heard_from_parent(self, connection: int, notice: LevelNotice) -> None:
+    def parent_notice_received(self, connection: int, notice: LevelNotice) -> None:
         """Handle a notice from a parent of this learner."""
         self._parent_links.add(connection)
-        self._heard[NO_HOST] = notice
-        self._hear_in_use(notice)
+        self._notices[NO_HOST] = notice
+        self._record_in_use(notice)
 
-    def _hear_in_use(self, notice: LevelNotice) -> None:
+    def _record_in_use(self, notice: LevelNotice) -> None:
         # A peer that uses a level above ``known`` should have no link to this version, so such a claim is capped.
-        self._heard_in_use = max(self._heard_in_use, min(notice.in_use, self.known))
-        self._look_us = 0
+        self._peer_in_use = max(self._peer_in_use, min(notice.in_use, self.known))
+        self._poll_us = 0
 
-    def has_to_wait(self, event: LinkFrameReceived) -> bool:
+    def defers(self, event: LinkFrameReceived) -> bool:
         """Defer a parent's frame if this learner must be raised first. Returns whether the frame was deferred.
 
         ``raised_to`` returns the deferred frames. The parent's flow control (``feed_link_bytes_in_flight_max``) limits
         their size.
         """
-        if self._heard_in_use <= self.raised or event.connection not in self._parent_links:
+        if self._peer_in_use <= self.raised or event.connection not in self._parent_links:
             return False
         self._waiting.append(event)
         return True
@@ -147,23 +147,25 @@ class Levels:
         self.blocked_until_level = {
             host: level for host, level in self.blocked_until_level.items() if level > self.raised
         }
-        self._look_us = 0
-        if self._heard_in_use > self.raised:
+        self._poll_us = 0
+        if self._peer_in_use > self.raised:
             return []
         waiting, self._waiting = self._waiting, []
         return waiting
 
-    def asked(self, connection: int, request: HoldLevelRequest, now_us: int) -> None:
+    def hold_requested(self, connection: int, request: HoldLevelRequest, now_us: int) -> None:
         """Set or clear an operator's limit on this host's level. Replies once the limit is durable."""
-        if request.level < self._ordered:
-            error = Conflict(f"host {self._host} is already at feature level {self._ordered}, which cannot be lowered")
+        if request.level < self._requested:
+            error = Conflict(
+                f"host {self._host} is already at feature level {self._requested}, which cannot be lowered"
+            )
             self._outbox.reply(connection, ErrorReply(request.request_id, error))
             return
         self._hold = request.level
         self._commands.append(HoldLevel(request.level, connection, request.request_id))
-        self._look_us = 0
+        self._poll_us = 0
 
-    def held(self, event: LevelHeld) -> None:
+    def hold_persisted(self, event: LevelHeld) -> None:
         """Reply to a ``HoldLevelRequest``, now that the store has persisted the limit."""
         self._outbox.reply(event.command.connection, HoldLevelReply(event.command.request_id))
 
@@ -173,15 +175,15 @@ class Levels:
         """Re-evaluate the level when due. Returns a changed notice and commands for the store, or None if there are
         none.
         """
-        if now_us < self._look_us:
+        if now_us < self._poll_us:
             return None
-        aim, common = self._agreement()
-        self.in_use = max(self.in_use, common, min(self.raised, self._heard_in_use))
-        self._look_us = NEVER_US if self.in_use == self.known else now_us + POLL_US
-        aim = max(aim, self._heard_in_use)
-        if aim > self._ordered:
-            self._ordered = aim
-            self._commands.append(RaiseLevel(aim))
+        target, common = self._agreement()
+        self.in_use = max(self.in_use, common, min(self.raised, self._peer_in_use))
+        self._poll_us = NEVER_US if self.in_use == self.known else now_us + POLL_US
+        target = max(target, self._peer_in_use)
+        if target > self._requested:
+            self._requested = target
+            self._commands.append(RaiseLevel(target))
         before, self.notice = self.notice, self._notice()
         if (before.raised, before.in_use) != (self.raised, self.in_use):
             self._outbox.log_events.append(LevelChanged(self.raised, self.in_use))
@@ -197,17 +199,17 @@ class Levels:
         The second value is 0 on a learner or a host without a shard, which cannot put a level into use on its own.
         """
         sharing = self._sharing()
-        everybody = [self._heard.get(host, _SILENT) for host in sharing | self._linked()]
+        notices = [self._notices.get(host, _NO_NOTICE) for host in sharing | self._linked()]
         if not sharing and not self._is_alone():
             # Follow the first peer that is raised, so that no message has to wait once the level is in use.
-            return min(self._able, max([notice.raised for notice in everybody], default=0)), 0
+            return min(self._able, max([notice.raised for notice in notices], default=0)), 0
         return (
-            min([self._able, *[notice.agreed for notice in everybody]]),
-            min([self.raised, *[notice.raised for notice in everybody]]),
+            min([self._able, *[notice.agreed for notice in notices]]),
+            min([self.raised, *[notice.raised for notice in notices]]),
         )
 
     def _linked(self) -> set[HostId]:
-        return {host for host in self._heard if host == NO_HOST or self._is_member(host)}
+        return {host for host in self._notices if host == NO_HOST or self._is_member(host)}
 
     def _is_alone(self) -> bool:
         """Returns whether this host is the only voter of some shard."""
@@ -223,7 +225,7 @@ class Levels:
         return hosts - {self._host}
 
     def _notice(self) -> LevelNotice:
-        agreed = min([self._able, *[self._heard.get(host, _SILENT).able for host in self._sharing()]])
+        agreed = min([self._able, *[self._notices.get(host, _NO_NOTICE).able for host in self._sharing()]])
         return LevelNotice(self._able, agreed, self.raised, self.in_use)
 
     def status(self) -> LevelStatus:
@@ -231,5 +233,5 @@ class Levels:
         awaited: set[HostId] = set()
         if self.in_use < self.known:
             hosts = self._sharing() | self._linked() - {NO_HOST}
-            awaited = {host for host in hosts if self._heard.get(host, _SILENT).able < self.known}
+            awaited = {host for host in hosts if self._notices.get(host, _NO_NOTICE).able < self.known}
         return LevelStatus(self.known, self.raised, self.in_use, self._hold, tuple(sorted(awaited)))

@@ -40,7 +40,7 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_REPLICA, TERM_MAX, Index, Member, Membership, ReplicaId, ShardId
 
-_OURS: Final = -1
+_RECOVERY: Final = -1
 """The receipt and install number in a recovery's store commands. Snapshot transfers use positive numbers."""
 _APPLY_BYTES_MAX: Final = 1 << 20
 """The most entry bytes that are applied per shard in one turn."""
@@ -81,7 +81,7 @@ class Recovery:
         self._host = context.host
         self._replicas = context.replicas
         self._lifecycle = context.lifecycle
-        self._places = context.addresses
+        self._addresses = context.addresses
         self._outbox = context.outbox
         self._touch = context.touch
         self._staging: dict[ShardId, tuple[int, StageRequest]] = {}
@@ -98,12 +98,12 @@ class Recovery:
         sound = [each for each in self._replicas.values() if not _is_damaged(each)]
         sound += [each.voter for each in self.withdrawn.values() if each.voter is not None]
         self._outbox.reply(
-            connection, RecoveryReply(request.request_id, tuple([self._holding(each) for each in sound]))
+            connection, RecoveryReply(request.request_id, tuple([self._replica_info(each) for each in sound]))
         )
 
-    def _holding(self, replica: Replica) -> ReplicaInfo:
+    def _replica_info(self, replica: Replica) -> ReplicaInfo:
         machine, log, former = replica.machine, replica.log, self.withdrawn.get(replica.shard)
-        shard_map = self._places.shard_map
+        shard_map = self._addresses.shard_map
         division = _next_division(replica) if shard_map is not None and shard_map.may_split else None
         held = ReplicaInfo(
             self._host,
@@ -124,7 +124,7 @@ class Recovery:
         if not isinstance(replica, Voter):
             return held
         raft = replica.raft
-        may_stand = raft.may_stand() and not replica.stopped
+        may_stand = raft.is_electable() and not replica.stopped
         return attrs.evolve(held, replica=raft.replica, membership=raft.membership, may_stand=may_stand)
 
     def replay(self, connection: int, request: ReplayRequest, now_us: int) -> None:
@@ -133,7 +133,7 @@ class Recovery:
         This is safe because the shard's own forced recovery is about to apply the same entries. The reply's index is 0
         until the replay is complete.
         """
-        voter, shard_map = self._replicas.get(request.shard), self._places.shard_map
+        voter, shard_map = self._replicas.get(request.shard), self._addresses.shard_map
         child = None if shard_map is None else shard_map.shard_by_id(request.child)
         if not isinstance(voter, Voter) or not voter.serving or shard_map is None or child is None:
             error = InvalidArgument(f"host {self._host} cannot replay shard {request.shard} for shard {request.child}")
@@ -156,7 +156,9 @@ class Recovery:
             self._answer(connection, request, error)
             return
         self._staging[request.shard] = (connection, request)
-        self._outbox.snapshots.append(StageChunk(request.shard, request.number, request.data, _OURS, is_awaited=True))
+        self._outbox.snapshots.append(
+            StageChunk(request.shard, request.number, request.data, _RECOVERY, is_awaited=True)
+        )
 
     def force_recover(self, connection: int, request: ForceRecoverRequest, now_us: int) -> None:
         """Withdraw the local replica and start its recovery. Replies once the recovered state is durable."""
@@ -167,7 +169,7 @@ class Recovery:
             former = _Withdrawn(None, NO_REPLICA)
             if isinstance(voter, Voter):
                 former = _Withdrawn(voter, voter.raft.replica, voter.machine.key_range)
-        error = self._refusal(shard) or self._mistake_in(request, former)
+        error = self._refusal(shard) or self._validation_error(request, former)
         if error is not None:
             self._answer(connection, request, error)
             return
@@ -186,22 +188,22 @@ class Recovery:
             return Conflict(f"the replica of shard {shard} on host {self._host} is damaged: count that host as lost")
         return None
 
-    def _mistake_in(self, request: ForceRecoverRequest, former: _Withdrawn) -> ShardraftError | None:
+    def _validation_error(self, request: ForceRecoverRequest, former: _Withdrawn) -> ShardraftError | None:
         """Return the error for an invalid or outdated request, or None.
 
         The new epoch must start above the index, revision and term of both the local replica and the staged snapshot.
         """
         highest, term = request.staged_index, request.staged_term
         if former.voter is not None:
-            held = self._holding(former.voter)
+            held = self._replica_info(former.voter)
             if held.lineage > request.lineage:
                 return Conflict(f"shard {request.shard} has been recovered meanwhile")
             highest, term = max(highest, held.last_index, held.revision), max(term, held.last_term)
-        numbers = {former.replica, *[member.replica for member in request.others if member.replica]}
+        replica_ids = {former.replica, *[member.replica for member in request.others if member.replica]}
         hosts = {self._host, *[member.host for member in request.others if member.host]}
-        if not len(numbers) == len(hosts) == 1 + len(request.others):
+        if not len(replica_ids) == len(hosts) == 1 + len(request.others):
             return InvalidArgument("each member needs a distinct replica id and host")
-        is_above = highest < request.start and term < request.term and max(numbers) <= request.last_replica
+        is_above = highest < request.start and term < request.term and max(replica_ids) <= request.last_replica
         if not is_above or max(request.start, request.term) > TERM_MAX // 2 or request.last_replica > _REPLICA_MAX:
             return InvalidArgument("recovery must start above the shard's previous counters, and within their range")
         return None
@@ -245,7 +247,7 @@ class Recovery:
             former.replica = created = max(request.last_replica, self._lifecycle.tombstone_of(shard)) + 1
         members = sorted([Member(former.replica, self._host), *request.others], key=lambda member: member.replica)
         staging = tuple([member.replica for member in members if member.host != self._host])
-        life = ForcedRecovery(
+        recovery = ForcedRecovery(
             former.image,
             encode_membership(Membership(tuple(members), (former.replica,), (), staging)),
             max(request.last_replica, former.replica),
@@ -257,20 +259,20 @@ class Recovery:
             empty.epoch,
         )
         term = request.term if voter is None else max(request.term, voter.raft.term + 1)
-        self._outbox.snapshots.append(InstallSnapshot(shard, _OURS, request.start, term, life))
+        self._outbox.snapshots.append(InstallSnapshot(shard, _RECOVERY, request.start, term, recovery))
         former.is_written = True
 
-    def takes_staged(self, event: ChunkStaged | SnapshotNotStaged) -> bool:
+    def handles_staged(self, event: ChunkStaged | SnapshotNotStaged) -> bool:
         """Handle the result of staging a chunk. Returns False if the chunk belongs to a snapshot transfer."""
-        if event.receipt != _OURS:
+        if event.receipt != _RECOVERY:
             return False
         connection, request = self._staging.pop(event.shard)
         self._answer(connection, request, Conflict(event.reason) if isinstance(event, SnapshotNotStaged) else None)
         return True
 
-    def takes_installed(self, event: SnapshotInstalled | SnapshotRejected) -> bool:
+    def handles_installed(self, event: SnapshotInstalled | SnapshotRejected) -> bool:
         """Handle the result of installing a recovered state. Returns False if the event is about another install."""
-        if event.number != _OURS:
+        if event.number != _RECOVERY:
             return False
         former = self.withdrawn[event.shard]
         request, former.request = former.request, None

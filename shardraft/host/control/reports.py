@@ -50,14 +50,14 @@ class HostReporter:
         self._timers = SplitTimers(context)
         self._voters = context.voters
         self._outbox = context.outbox
-        self._places = context.addresses
+        self._addresses = context.addresses
         self._lifecycle = context.lifecycle
         self._levels = context.levels
-        self._room = context.disk_space
+        self._disk_space = context.disk_space
         self._snapshots = context.snapshots
         self._administration = context.administration
         self._started_us = context.addresses.marked_us = now_us
-        self._visited_us = now_us
+        self._polled_us = now_us
         """When a host with a better claim to be the coordinator last requested a report."""
         self._due_us = 0
         self._link_changes = 0
@@ -70,23 +70,23 @@ class HostReporter:
         Hosts that share no shard exchange no messages, so the link is the only evidence that such a host is alive.
         """
         self._link_changes += 1
-        if is_open or host in self._places.linked:
+        if is_open or host in self._addresses.linked:
             self.heard_us[host] = now_us
         if is_open:
-            self._places.linked.add(host)
+            self._addresses.linked.add(host)
         else:
-            self._places.linked.discard(host)
+            self._addresses.linked.discard(host)
 
     # As the placement coordinator.
 
     def _lowest_led(self) -> ShardId:
         return min([shard for shard, voter in self._voters.items() if _leads(voter)], default=0)
 
-    def _news(self) -> list[int]:
+    def _fingerprint(self) -> list[int]:
         """Return counters that change after any event to which the coordinator should react soon."""
         voters = self._voters.values()
         terms = sum([each.raft.term + each.raft.membership_index + each.machine.splits.intent_epoch for each in voters])
-        return [self._link_changes, self._places.changes, terms]
+        return [self._link_changes, self._addresses.changes, terms]
 
     def is_due(self, now_us: int) -> bool:
         """Returns whether this host should collect reports now.
@@ -97,13 +97,13 @@ class HostReporter:
         led = self._lowest_led()
         if not led or self._levels.in_use < PLANNER_LEVEL:
             return False
-        if led > 1 and now_us - self._visited_us < 3_000 * self.coordinator.idle_poll_ms:
+        if led > 1 and now_us - self._polled_us < 3_000 * self.coordinator.idle_poll_ms:
             return False
-        return now_us >= self._due_us or self._news() != self._seen
+        return now_us >= self._due_us or self._fingerprint() != self._seen
 
     def begin(self) -> HostReportRequest:
         """Start a collection of reports. Returns the request to send to every host, including this one."""
-        self._seen = self._news()
+        self._seen = self._fingerprint()
         return HostReportRequest(1, self._lowest_led())
 
     def end(self, pause_ms: int, now_us: int) -> None:
@@ -113,7 +113,7 @@ class HostReporter:
 
     def _refuses(self, connection: int, request_id: int, level: int = PLANNER_LEVEL) -> bool:
         error: ShardraftError
-        if self._places.present is None:
+        if self._addresses.present is None:
             error = InvalidArgument("a learner has no part in planning")
         elif self._levels.in_use < level:
             error = Conflict(
@@ -124,23 +124,23 @@ class HostReporter:
         self._outbox.reply(connection, ErrorReply(request_id, error))
         return True
 
-    def told(self, connection: int, request: PushMapRequest, now_us: int) -> None:
-        if not self._refuses(connection, request.request_id) and self._places.told(connection, request, now_us):
+    def map_pushed(self, connection: int, request: PushMapRequest, now_us: int) -> None:
+        if not self._refuses(connection, request.request_id) and self._addresses.merge_map(connection, request, now_us):
             self._lifecycle.drop_leftovers(request.shard_map, now_us)
 
-    def asked(self, connection: int, request: HostReportRequest, now_us: int) -> None:
+    def report_requested(self, connection: int, request: HostReportRequest, now_us: int) -> None:
         is_rejoin = request.shard == REJOIN_REPORT_REQUEST.shard
         if self._refuses(connection, request.request_id, 0 if is_rejoin else PLANNER_LEVEL):
             return
         led = self._lowest_led()
         if request.shard and not is_rejoin and (not led or request.shard < led):
-            self._visited_us = now_us
-        self._places.expire_marks(now_us)
-        shard_map, room = self._places.as_of(now_us), self._room.usage
-        sizes = self._sizes.estimate(room.state_bytes if room else 0, shard_map, now_us)
+            self._polled_us = now_us
+        self._addresses.expire_marks(now_us)
+        shard_map, usage = self._addresses.as_of(now_us), self._disk_space.usage
+        sizes = self._sizes.estimate(usage.state_bytes if usage else 0, shard_map, now_us)
         self._review(shard_map, now_us)
         disk_bytes = min(self.disk_bytes, self._config.limits.state_bytes_max)
-        free_bytes = 0 if self._room.is_low else self._room.status().free_bytes
+        free_bytes = 0 if self._disk_space.is_low else self._disk_space.status().free_bytes
         manual_us = self._administration.manual_us
         manual_ms = 0 if manual_us is None else self._config.planner.manual_ms - (now_us - manual_us) // 1000
         register = self._voters.get(REGISTER_SHARD)
@@ -156,7 +156,7 @@ class HostReporter:
             self._config.planner,
             tuple([self._report(self._voters[shard], sizes[shard], now_us) for shard in sorted(self._voters)]),
             tuple([LastContact(host, max(0, now_us - at_us) // 1000) for host, at_us in sorted(self.heard_us.items())]),
-            self.coordinator.setbacks(now_us),
+            self.coordinator.failed_moves(now_us),
             () if register is None else decode_splits(register.machine.splits.intent),
             self._levels.in_use,
         )
@@ -176,7 +176,7 @@ class HostReporter:
             leadership = (voter.raft.term, voter.machine.key_range.end) if _leads(voter) else None
             voter.load.review(leadership, shard_map.partitioning, 1000 * config.load_window_ms, now_us)
         if self._timers.review(now_us):
-            measuring.rest_until_us = 0  # Either half may need another split, so measure without delay.
+            measuring.paused_until_us = 0  # Either half may need another split, so measure without delay.
         if measuring.may_start(now_us):
             for voter in self._sizes.to_measure(shard_map, config.split_bytes, now_us)[:1]:
                 measuring.start(voter, now_us)
@@ -198,7 +198,7 @@ class HostReporter:
             size_bytes,
             self._snapshots.chunks_received(voter.shard),
             self._snapshots.sends_to_follower(voter.shard),
-            _heir(voter, now_us),
+            _transfer_target(voter, now_us),
             tuple([LastContact(voter.host_of(each.replica), each.silent_ms, each.match_index) for each in followers]),
             next_replica(voter) - 1 if _leads(voter) else 0,
             voter.machine.epoch,
@@ -218,13 +218,13 @@ def _leads(voter: Voter) -> bool:
     return voter.raft.leading is not None and not voter.stopped
 
 
-def _heir(voter: Voter, now_us: int) -> HostId:
+def _transfer_target(voter: Voter, now_us: int) -> HostId:
     """Return the host to which this leader is transferring its leadership, or will on its own. ``NO_HOST`` if none.
 
     The planner uses this to avoid correcting an imbalance that is about to end.
     """
     raft = voter.raft
     for progress in live_followers(voter, now_us):
-        if progress.replica == (raft.transferee or raft.awaited) and not progress.lacks_space:
+        if progress.replica == (raft.transferee or raft.preferred_target) and not progress.lacks_space:
             return raft.membership.host_of(progress.replica)
     return NO_HOST

@@ -74,8 +74,8 @@ class IdentityGuard:
         host: HostId,
         record: IdentityRecord,
         policy: JoinPolicy,
-        met: KnownIncarnations,
-        meet: Callable[[HostId, Start], object],
+        incarnations: KnownIncarnations,
+        record_start: Callable[[HostId, Start], object],
         save: Callable[[IdentityRecord], None],
         random: Random,
     ) -> None:
@@ -101,8 +101,8 @@ class IdentityGuard:
         self._outdated: set[HostId] = set()
         """The admitted peers that run a version without founding ids."""
         self._policy = policy
-        self._met = met
-        self._meet = meet
+        self._incarnations = incarnations
+        self._record_start = record_start
         self._save = save
         self._random = random
         self._ballot_due_us = 0
@@ -136,7 +136,7 @@ class IdentityGuard:
             directory=record.directory,
             vote=record.vote if self.may_found else Vote(),
             founders=tuple(sorted(self._founders().items())),
-            met_incarnation=self._met.incarnation_of(peer),
+            met_incarnation=self._incarnations.incarnation_of(peer),
             met_directory=record.peers.get(peer, Directory()),
         )
 
@@ -156,7 +156,7 @@ class IdentityGuard:
         version does not check founding ids.
         """
         if self.record.founding_id.startswith(FRESH):
-            return self._met.incarnation_of(peer) > 0
+            return self._incarnations.incarnation_of(peer) > 0
         return not self.is_pending
 
     def admit_peer(self, peer: HostId, start: Start, theirs: PeerIdentity | None) -> None:
@@ -172,7 +172,7 @@ class IdentityGuard:
             self._check_history(peer, theirs)
             self._check_directory(peer, theirs.directory)
             # Check on a copy first, so that nothing from a stale disk is stored.
-            KnownIncarnations(dict(self._met.in_order())).meet(peer, start)
+            KnownIncarnations(dict(self._incarnations.sorted_starts())).check_start(peer, start)
             self.store(
                 attrs.evolve(
                     self.record,
@@ -181,7 +181,7 @@ class IdentityGuard:
                     peers=self.record.peers | {peer: theirs.directory},
                 )
             )
-        self._meet(peer, start)
+        self._record_start(peer, start)
         self.conflicts.pop(peer, None)
         self._recent_conflicts.pop(peer, None)
         if theirs is None:
@@ -191,7 +191,7 @@ class IdentityGuard:
 
     def has_rejoined(self, peer: HostId, theirs: PeerIdentity | None) -> bool:
         """Returns whether ``peer`` presents a rejoined directory that supersedes the one that this host remembers."""
-        return theirs is not None and theirs.directory.generation > self._met.incarnation_of(peer)
+        return theirs is not None and theirs.directory.generation > self._incarnations.incarnation_of(peer)
 
     def check_fenced(self, peer: HostId, theirs: PeerIdentity | None) -> None:
         """Raises ``ProtocolError`` (STALE_DISK) if ``recover`` has fenced ``peer``.
@@ -200,7 +200,7 @@ class IdentityGuard:
         """
         if theirs is not None:
             self._check_history(peer, theirs)
-        self._met.check_not_fenced(peer)
+        self._incarnations.check_not_fenced(peer)
 
     def _check_joined(self, peer: HostId, theirs: PeerIdentity | None) -> None:
         if self.is_pending or (theirs is not None and not theirs.founding_id):
@@ -237,7 +237,7 @@ class IdentityGuard:
         )
 
     def _conflict(self, peer: HostId, problem: str) -> NoReturn:
-        self.note_conflict(peer, f"{problem}. {_REMEDY}")
+        self.record_conflict(peer, f"{problem}. {_REMEDY}")
         raise ProtocolError(ErrorCode.CONFLICT, self.conflicts[peer])
 
     def admit_child(self, child: HostId, theirs: PeerIdentity | None) -> None:
@@ -302,7 +302,7 @@ class IdentityGuard:
             return
         with suppress(ProtocolError):  # A conflict is already recorded. A stale peer is rejected when it connects.
             if theirs is None:
-                self._meet(peer, start)
+                self._record_start(peer, start)
             self.admit_peer(peer, start, theirs)
 
     def probe_failed(self, peer: HostId, code: ErrorCode = ErrorCode.UNAVAILABLE) -> None:
@@ -310,7 +310,7 @@ class IdentityGuard:
         if self.is_pending:
             self.answers[peer] = PeerIdentity(founding_id=UPGRADED, met_incarnation=1) if is_remembered else None
         elif is_remembered and not self.may_dial(peer):
-            self.note_conflict(peer, f"{self._difference(f'host {peer}', UPGRADED)}. {_REMEDY}")
+            self.record_conflict(peer, f"{self._difference(f'host {peer}', UPGRADED)}. {_REMEDY}")
 
     # Joining and founding.
 
@@ -441,7 +441,7 @@ class IdentityGuard:
             waits = "it waits for a running cluster to join" + ("" if self._policy.may_found else " (--no-bootstrap)")
         return f"host {self.host} is empty: {waits}" + (f"; start or check these hosts: {silent}" if silent else "")
 
-    def note_conflict(self, peer: HostId, text: str) -> None:
+    def record_conflict(self, peer: HostId, text: str) -> None:
         self.conflicts[peer] = text
         self._recent_conflicts[peer] = (text, CONFLICT_SECONDS)
 
@@ -463,7 +463,7 @@ class IdentityGuard:
         A host that is linked to a majority stays ready, so that a stray host cannot take a working cluster out of
         service.
         """
-        counted = [peer for peer in peers if self._met.incarnation_of(peer) != FENCED.incarnation]
+        counted = [peer for peer in peers if self._incarnations.incarnation_of(peer) != FENCED.incarnation]
         self.conflicts = {peer: text for peer, text in self.conflicts.items() if peer in counted}
         has_majority = 2 * (1 + len([peer for peer in counted if peer in linked])) > 1 + len(counted)
         return "" if has_majority or not self.conflicts else self.conflicts[min(self.conflicts)]

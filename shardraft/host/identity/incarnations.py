@@ -37,7 +37,7 @@ class KnownIncarnations:
     def __init__(self, starts: Mapping[HostId, Start]) -> None:
         self._starts = dict(starts)
 
-    def meet(self, host: HostId, start: Start) -> bool:
+    def check_start(self, host: HostId, start: Start) -> bool:
         """Check and record the start that ``host`` presents.
 
         Returns whether the start is new. The caller must then persist it before it admits the host. Raises
@@ -76,6 +76,6 @@ class KnownIncarnations:
         known = self._starts.get(host)
         return 0 if known is None else known.incarnation
 
-    def in_order(self) -> list[tuple[HostId, Start]]:
+    def sorted_starts(self) -> list[tuple[HostId, Start]]:
         """Return all known starts, sorted by host id, for the driver to persist."""
         return sorted(self._starts.items(), key=lambda item: item[0])

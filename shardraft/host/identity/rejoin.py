@@ -40,14 +40,14 @@ class RejoinPlan:
     """For each shard, the highest replica id that the host must never create, because it may have held that replica."""
 
 
-def plan_rejoin(guard: IdentityGuard, place: HostAddress, replies: Sequence[HostReport]) -> RejoinPlan:
+def plan_rejoin(guard: IdentityGuard, address: HostAddress, replies: Sequence[HostReport]) -> RejoinPlan:
     """Plan the new directory from ``replies``, the reports of the cluster that ``guard.rejoin_through`` belongs to.
 
     Raises ``Unavailable``, with the reason, if the host cannot safely rejoin yet.
     """
     witnesses = [answer for peer, answer in guard.answers.items() if answer and peer in guard.rejoin_through]
     if any(answer.is_connected for answer in witnesses):
-        raise Unavailable(f"another process is connected as host {place.host}: stop it, or correct --id")
+        raise Unavailable(f"another process is connected as host {address.host}: stop it, or correct --id")
     if not witnesses or not replies:
         raise Unavailable("no host reports its shards: check that the other hosts are running version 0.2.0 or later")
     known, reports = map_of(replies), _by_shard(replies)
@@ -56,18 +56,18 @@ def plan_rejoin(guard: IdentityGuard, place: HostAddress, replies: Sequence[Host
     tombstones: dict[ShardId, ReplicaId] = {}
     deferred: dict[ShardId, ReplicaId | None] = {}
     for shard in known.shards:
-        shards.append(shard.without(place.host))
+        shards.append(shard.without(address.host))
         try:
             led = _confirmed_leader(shard.shard, reports.get(shard.shard, {}))
         except Unavailable:
-            if shard.membership.replica_on(place.host):
+            if shard.membership.replica_on(address.host):
                 raise
             # The map may be outdated, so only a leader can rule out that this host held a replica.
             deferred[shard.shard] = None
             tombstones[shard.shard] = shard.membership.members[-1].replica
             continue
         tombstones[shard.shard] = led.last_replica
-        if led.membership.replica_on(place.host):
+        if led.membership.replica_on(address.host):
             lost.append(LostReplica(shard.shard, led.last_replica, len(led.membership.voters)))
     record = IdentityRecord(
         directory=Directory(0, max([answer.met_incarnation for answer in witnesses]) + STARTS_SKIPPED),
@@ -76,7 +76,7 @@ def plan_rejoin(guard: IdentityGuard, place: HostAddress, replies: Sequence[Host
         lost=tuple(lost),
         deferred=deferred,
     )
-    return RejoinPlan(record, attrs.evolve(known.with_hosts([place]), shards=tuple(shards)), tombstones)
+    return RejoinPlan(record, attrs.evolve(known.with_hosts([address]), shards=tuple(shards)), tombstones)
 
 
 def _by_shard(replies: Sequence[HostReport]) -> dict[ShardId, dict[HostId, ReplicaReport]]:
@@ -163,7 +163,7 @@ def replacement_steps(guard: IdentityGuard, replies: Sequence[HostReport]) -> li
         _confirm_deferred(guard, reports)
     remaining: list[LostReplica] = []
     steps: list[tuple[HostId, MoveRequest]] = []
-    copying = 0
+    catching_up = 0
     for lost in guard.record.lost:
         leader = _leader(reports.get(lost.shard, {}))
         if leader != NO_HOST:
@@ -175,11 +175,11 @@ def replacement_steps(guard: IdentityGuard, replies: Sequence[HostReport]) -> li
             if (is_new and replica in voters) or is_replaced_elsewhere:
                 continue
             if is_new:
-                copying += 1
+                catching_up += 1
             else:
                 step = MoveRequest(1, lost.shard, _STEP_TIMEOUT_MS, led.membership_index)
                 step = attrs.evolve(step, remove=(host,)) if replica else attrs.evolve(step, add=(host,))
                 steps.append((leader, step))
         remaining.append(lost)
     guard.store(attrs.evolve(guard.record, lost=tuple(remaining)))
-    return steps[: max(0, STEPS_MAX - copying)]
+    return steps[: max(0, STEPS_MAX - catching_up)]

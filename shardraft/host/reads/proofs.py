@@ -70,20 +70,20 @@ class _HeldProof:
     age_us: int
     asked_us: int
     """When the request was first sent. The proof ages from this time, not from its arrival."""
-    heard_us: int
+    received_us: int
 
 
 class _ProofWaiter:
     """A reader, a child's request or a background refresh that waits for a proof."""
 
-    __slots__ = ("after", "age_us", "age_us_max", "came_us", "index", "until_us")
+    __slots__ = ("after", "age_us", "age_us_max", "arrived_us", "index", "until_us")
 
-    def __init__(self, age_us_max: int | None, after: int, came_us: int, until_us: int) -> None:
+    def __init__(self, age_us_max: int | None, after: int, arrived_us: int, until_us: int) -> None:
         self.age_us_max = age_us_max
         """The required bound on the state's age as of ``arrived_us``, or None if no proof is required."""
         self.after = after
         """The number of this host's last proof request before the waiter arrived."""
-        self.came_us = came_us
+        self.arrived_us = arrived_us
         self.until_us = until_us
         """When the waiter times out."""
         self.age_us: int | None = None
@@ -114,7 +114,7 @@ class _ShardProofs:
         """The requests in flight, oldest first, each with the time when it was first sent. A reply to the newest
         satisfies all waiters that existed when it was created.
         """
-        self.asked_of = 0
+        self.sent_to = 0
         """The leader's host as of the last transmission. If it changes, the newest request is sent again at once."""
         self.repeat_us = NEVER_US
         self.unanswered_since_us = NEVER_US
@@ -152,7 +152,7 @@ class _ShardProofs:
             return
         # A proof that was requested after the waiter arrived has not aged for that waiter. Request numbers decide this,
         # so that a linearizable read does not depend on any clock.
-        age_us = proof.age_us if proof.number > waiter.after else self.age_us(proof, waiter.came_us)
+        age_us = proof.age_us if proof.number > waiter.after else self.age_us(proof, waiter.arrived_us)
         if age_us is not None and age_us <= waiter.age_us_max:
             waiter.age_us = age_us
             waiter.index = proof.index
@@ -201,13 +201,13 @@ class _ShardProofs:
         if not self.asks:
             return age_us_max
         newest = self.asks[-1][0]
-        came_later = any(bound == 0 and after >= newest.number for bound, after in lacking)
-        return age_us_max if came_later or age_us_max < newest.age_us_max else None
+        arrived_later = any(bound == 0 and after >= newest.number for bound, after in lacking)
+        return age_us_max if arrived_later or age_us_max < newest.age_us_max else None
 
     def is_stuck_since(self, since_us: int) -> bool:
         """Returns whether a request has been unanswered, or a proof's index unapplied, ever since ``since_us``."""
         self.applied()
-        return self.unanswered_since_us <= since_us or (self._next is not None and self._next.heard_us <= since_us)
+        return self.unanswered_since_us <= since_us or (self._next is not None and self._next.received_us <= since_us)
 
 
 class Proofs:
@@ -359,7 +359,7 @@ class Proofs:
             return
         waiter = self._waiter(shard, ask.age_us_max, now_us, _CHILD_WAIT_US)
         if waiter.age_us is not None:
-            self._tell(child, Proof(ask.shard, ask.number, waiter.index, waiter.age_us))
+            self._send_proof(child, Proof(ask.shard, ask.number, waiter.index, waiter.age_us))
             return
         if len(asks) >= ASKS_MAX:
             del asks[min(asks)]
@@ -367,7 +367,7 @@ class Proofs:
         shard.children[child] = asks
         self._activate(shard, waiter)
 
-    def _tell(self, child: tuple[HostId, int], proof: Proof) -> None:
+    def _send_proof(self, child: tuple[HostId, int], proof: Proof) -> None:
         host, connection = child
         if host != NO_HOST:
             self._outbox.to_host(host, proof)
@@ -387,7 +387,7 @@ class Proofs:
         earliest_us = NEVER_US
         if self._active:
             for shard in self._active.values():
-                if shard.may_ask or (shard.asks and shard.asked_of != self._above(shard.replica)):
+                if shard.may_ask or (shard.asks and shard.sent_to != self._leader_host(shard.replica)):
                     return 0
                 earliest_us = min(earliest_us, shard.due_us, shard.repeat_us if shard.asks else NEVER_US)
         return earliest_us
@@ -404,16 +404,16 @@ class Proofs:
                 shard.asks.append((Ask(shard.replica.shard, self._number, age_us_max), now_us))
                 shard.unanswered_since_us = min(shard.unanswered_since_us, now_us)
                 self._send(shard, now_us)
-            elif shard.asks and (now_us >= shard.repeat_us or shard.asked_of != self._above(shard.replica)):
+            elif shard.asks and (now_us >= shard.repeat_us or shard.sent_to != self._leader_host(shard.replica)):
                 self._send(shard, now_us)
 
-    def _above(self, replica: Replica) -> int:
+    def _leader_host(self, replica: Replica) -> int:
         """Return the host of a voter's leader, or ``NO_HOST`` for a learner, whose parent changes ``Tree`` handles."""
         return replica.raft.leader_host if isinstance(replica, Voter) else NO_HOST
 
     def _send(self, shard: _ShardProofs, now_us: int) -> None:
         replica, ask = shard.replica, shard.asks[-1][0]
-        shard.asked_of = self._above(replica)
+        shard.sent_to = self._leader_host(replica)
         shard.repeat_us = now_us + REPEAT_US
         if not self._can_prove(replica):
             return
@@ -422,8 +422,8 @@ class Proofs:
         elif replica.raft.leading is not None:
             replica.confirm(ask.number)
             self._touch(replica)
-        elif shard.asked_of != NO_HOST:
-            self._outbox.to_host(shard.asked_of, ask)
+        elif shard.sent_to != NO_HOST:
+            self._outbox.to_host(shard.sent_to, ask)
 
     def answer(self, now_us: int) -> None:
         """Answer the waiters whose proof has arrived, and end the waits that have timed out."""
@@ -444,7 +444,7 @@ class Proofs:
         for child, asks in list(shard.children.items()):
             for number, waiter in list(asks.items()):
                 if waiter.age_us is not None:
-                    self._tell(child, Proof(shard.replica.shard, number, waiter.index, waiter.age_us))
+                    self._send_proof(child, Proof(shard.replica.shard, number, waiter.index, waiter.age_us))
                 if waiter.age_us is not None or now_us >= waiter.until_us:
                     del asks[number]
             if not asks:
@@ -456,7 +456,7 @@ class Proofs:
         self.answered_us = now_us
         for waiter, index_min, done in readers:
             if not waiter.lacks_proof and replica.machine.last_applied >= max(waiter.index, index_min):
-                age_us = shard.age_us(shard.applied(), waiter.came_us) if waiter.age_us is None else waiter.age_us
+                age_us = shard.age_us(shard.applied(), waiter.arrived_us) if waiter.age_us is None else waiter.age_us
                 done(age_us, lineage_refusal(replica, index_min))
             elif now_us < waiter.until_us:
                 shard.readers.append((waiter, index_min, done))

@@ -19,18 +19,18 @@ from shardraft.types import Index, ReplicaId, ShardId, Term
 
 _Key = tuple[ShardId, ReplicaId]
 
-_QUESTIONS: Final = 4
+_POLLS_PER_TIMEOUT: Final = 4
 """Poll intervals per ``snapshot_order_ms_max``. The leader polls the source by resending the delegation."""
 
 
 @attrs.define(slots=True, eq=False)
-class _Given:
+class _Issued:
     """A delegation that a local leader has issued, and whose transfer has not ended."""
 
-    order: SnapshotDelegation
+    delegation: SnapshotDelegation
     answered_us: int
     """When the source last replied, or when the delegation was issued if there has been no reply."""
-    asked_us: int
+    polled_us: int
     index: Index = 0
     """The snapshot's index as reported by the source. 0 while unknown."""
 
@@ -42,19 +42,19 @@ class SnapshotDelegations:
     """
 
     def __init__(self, context: HostContext, send_ourselves: Callable[[Voter, ReplicaId, int], None]) -> None:
-        self._next_order = context.first_number
+        self._next_delegation_id = context.first_number
         """Increases across restarts too, so a follower can identify the newer of two delegations in one term."""
         self._voters = context.voters
         self._outbox = context.outbox
         self._send_ourselves = send_ourselves
         self._silence_us = context.config.limits.snapshot_order_ms_max * 1000
-        self._ask_us = max(1, self._silence_us // _QUESTIONS)
-        self._given: dict[_Key, _Given] = {}
+        self._poll_us = max(1, self._silence_us // _POLLS_PER_TIMEOUT)
+        self._issued: dict[_Key, _Issued] = {}
         """By shard and target replica, so each target has at most one source."""
         self._failed_us: dict[_Key, int] = {}
         """When each source last failed, by shard and source replica. Sources without a recent failure are preferred."""
 
-    def give(self, voter: Voter, target: ReplicaId, now_us: int) -> bool:
+    def delegate(self, voter: Voter, target: ReplicaId, now_us: int) -> bool:
         """Delegate a snapshot transfer to ``target`` to the best source. Returns False if no follower can send it."""
         index_min = voter.log.first_index - 1
         sources = snapshot_sources(voter, target, index_min, now_us)
@@ -64,126 +64,132 @@ class SnapshotDelegations:
             sources,
             key=lambda each: (
                 self._failed_us.get((voter.shard, each.replica), 0),
-                self._busy(voter, each.replica),
+                self._delegation_count(voter, each.replica),
                 -each.match_index,
                 each.replica,
             ),
         )
-        order = self._order(voter, source.replica, target, index_min)
-        self._given[voter.shard, target] = given = _Given(order, now_us, now_us)
-        self._send(voter, given.order)
-        self._note(voter, order, "copy ordered")
+        delegation = self._new_delegation(voter, source.replica, target, index_min)
+        self._issued[voter.shard, target] = issued = _Issued(delegation, now_us, now_us)
+        self._send(voter, issued.delegation)
+        self._log(voter, delegation, "copy ordered")
         return True
 
-    def _busy(self, voter: Voter, source: ReplicaId) -> int:
+    def _delegation_count(self, voter: Voter, source: ReplicaId) -> int:
         """Return the number of delegations in progress, in any shard, whose source is on the same host as
         ``source``.
         """
         host = voter.host_of(source)
-        hosts = [self._voters[shard].host_of(given.order.source) for (shard, _), given in self._given.items()]
+        hosts = [self._voters[shard].host_of(issued.delegation.source) for (shard, _), issued in self._issued.items()]
         return hosts.count(host)
 
-    def _order(self, voter: Voter, source: ReplicaId, target: ReplicaId, index_min: Index) -> SnapshotDelegation:
+    def _new_delegation(
+        self, voter: Voter, source: ReplicaId, target: ReplicaId, index_min: Index
+    ) -> SnapshotDelegation:
         raft = voter.raft
-        number, self._next_order = self._next_order, self._next_order + 1
+        number, self._next_delegation_id = self._next_delegation_id, self._next_delegation_id + 1
         return SnapshotDelegation(voter.shard, raft.term, raft.replica, source, number, index_min, source, target)
 
-    def _send(self, voter: Voter, order: SnapshotDelegation, *others: ReplicaId) -> None:
-        for replica in {order.source: None, order.target: None, **dict.fromkeys(others)}:
+    def _send(self, voter: Voter, delegation: SnapshotDelegation, *others: ReplicaId) -> None:
+        for replica in {delegation.source: None, delegation.target: None, **dict.fromkeys(others)}:
             if replica != voter.raft.replica:
-                self._outbox.to_host(voter.host_of(replica), attrs.evolve(order, to_replica=replica))
+                self._outbox.to_host(voter.host_of(replica), attrs.evolve(delegation, to_replica=replica))
 
     def answered(self, voter: Voter, reply: SnapshotDelegationReply, now_us: int) -> None:
         """Handle a source's progress report. A report about a delegation that was withdrawn or has ended is ignored."""
-        key, given = self._find(voter, reply)
-        if given is None:
+        key, issued = self._find(voter, reply)
+        if issued is None:
             return
-        given.answered_us = now_us
+        issued.answered_us = now_us
         if reply.outcome is SnapshotDelegationOutcome.SENDING:
-            given.index = max(given.index, reply.index)
+            issued.index = max(issued.index, reply.index)
         elif reply.outcome is SnapshotDelegationOutcome.INSTALLED:
-            del self._given[key]
-            self._failed_us.pop((voter.shard, given.order.source), None)
-            self._note(voter, given.order, f"copy at index {reply.index} installed")
-            voter.raft.snapshot_finished(given.order.target, reply.index)
+            del self._issued[key]
+            self._failed_us.pop((voter.shard, issued.delegation.source), None)
+            self._log(voter, issued.delegation, f"copy at index {reply.index} installed")
+            voter.raft.snapshot_finished(issued.delegation.target, reply.index)
         else:
-            self._relieve(voter, given, "the order failed", now_us)
+            self._take_over(voter, issued, "the order failed", now_us)
 
-    def _find(self, voter: Voter, reply: SnapshotDelegationReply) -> tuple[_Key, _Given | None]:
+    def _find(self, voter: Voter, reply: SnapshotDelegationReply) -> tuple[_Key, _Issued | None]:
         raft = voter.raft
-        for key, given in self._given.items():
-            if key[0] != voter.shard or given.order.order != reply.order:
+        for key, issued in self._issued.items():
+            if key[0] != voter.shard or issued.delegation.delegation_id != reply.delegation_id:
                 continue
-            if reply.from_replica != given.order.source or reply.term != given.order.term:
-                raft.refuse(f"replica {reply.from_replica} answers an order that replica {given.order.source} got")
+            if reply.from_replica != issued.delegation.source or reply.term != issued.delegation.term:
+                raft.refuse(
+                    f"replica {reply.from_replica} answers an order that replica {issued.delegation.source} got"
+                )
             elif reply.index > raft.log.last_index:
                 raft.refuse(f"replica {reply.from_replica} sends a copy at entry {reply.index}, which is not there")
             else:
-                return key, given
+                return key, issued
         return (voter.shard, 0), None
 
     def turn(self, now_us: int) -> None:
         """Poll the sources, drop obsolete delegations, and take over the transfers whose source has stopped
         replying.
         """
-        for key, given in tuple(self._given.items()):
+        for key, issued in tuple(self._issued.items()):
             voter = self._voters.get(key[0])
-            if voter is None or voter.raft.leading is None or voter.raft.term != given.order.term:
-                del self._given[key]
+            if voter is None or voter.raft.leading is None or voter.raft.term != issued.delegation.term:
+                del self._issued[key]
                 continue
-            progress = voter.raft.leading.progress.get(given.order.target)
-            if progress is None or not progress.copying:
-                del self._given[key]  # The target has installed the snapshot, or no longer needs one.
-            elif now_us - given.answered_us >= self._silence_us:
-                self._relieve(voter, given, "nothing was heard of the order", now_us)
-            elif now_us - given.asked_us >= self._ask_us:
-                given.asked_us = now_us
-                self._send(voter, given.order)
+            progress = voter.raft.leading.progress.get(issued.delegation.target)
+            if progress is None or not progress.in_snapshot:
+                del self._issued[key]  # The target has installed the snapshot, or no longer needs one.
+            elif now_us - issued.answered_us >= self._silence_us:
+                self._take_over(voter, issued, "nothing was heard of the order", now_us)
+            elif now_us - issued.polled_us >= self._poll_us:
+                issued.polled_us = now_us
+                self._send(voter, issued.delegation)
 
-    def _relieve(self, voter: Voter, given: _Given, why: str, now_us: int) -> None:
+    def _take_over(self, voter: Voter, issued: _Issued, why: str, now_us: int) -> None:
         """Send the snapshot from the leader instead of the delegated source.
 
         The source and the target both get a newer delegation that names the leader, so the target never has two
         senders.
         """
-        former = given.order
-        del self._given[voter.shard, former.target]
+        former = issued.delegation
+        del self._issued[voter.shard, former.target]
         self._failed_us[voter.shard, former.source] = now_us
-        self._note(voter, former, f"copy is sent by the leader, {why}")
-        order = self._order(voter, voter.raft.replica, former.target, former.index_min)
-        self._send(voter, order, former.source)
+        self._log(voter, former, f"copy is sent by the leader, {why}")
+        delegation = self._new_delegation(voter, voter.raft.replica, former.target, former.index_min)
+        self._send(voter, delegation, former.source)
         self._send_ourselves(voter, former.target, now_us)
 
     def forget(self, shard: ShardId) -> None:
         """Drop the delegations and recorded failures of ``shard``, whose replica has stopped or is being removed."""
-        for key in [key for key in self._given if key[0] == shard]:
-            del self._given[key]
+        for key in [key for key in self._issued if key[0] == shard]:
+            del self._issued[key]
         for key in [key for key in self._failed_us if key[0] == shard]:
             del self._failed_us[key]
 
-    def has_given(self, shard: ShardId, target: ReplicaId) -> bool:
+    def is_delegated(self, shard: ShardId, target: ReplicaId) -> bool:
         """Returns whether a delegated transfer to ``target`` is in progress."""
-        return (shard, target) in self._given
+        return (shard, target) in self._issued
 
-    def index_on_its_way_to(self, shard: ShardId, target: ReplicaId) -> Index:
+    def index_in_flight_to(self, shard: ShardId, target: ReplicaId) -> Index:
         """Return the index of the delegated snapshot for ``target``, or 0 if there is none or the index is unknown."""
-        given = self._given.get((shard, target))
-        return given.index if given is not None else 0
+        issued = self._issued.get((shard, target))
+        return issued.index if issued is not None else 0
 
     @property
     def idle(self) -> bool:
         """Whether no delegation is in progress."""
-        return not self._given
+        return not self._issued
 
     @property
     def deadline_us(self) -> int | None:
         """The time of the next poll or timeout, or None if no delegation is in progress."""
-        due = [min(each.asked_us + self._ask_us, each.answered_us + self._silence_us) for each in self._given.values()]
+        due = [
+            min(each.polled_us + self._poll_us, each.answered_us + self._silence_us) for each in self._issued.values()
+        ]
         return min(due, default=None)
 
-    def _note(self, voter: Voter, order: SnapshotDelegation, what: str) -> None:
-        host = voter.host_of(order.target)
-        text = f"{what}, from host {voter.host_of(order.source)} to host {host}"
+    def _log(self, voter: Voter, delegation: SnapshotDelegation, what: str) -> None:
+        host = voter.host_of(delegation.target)
+        text = f"{what}, from host {voter.host_of(delegation.source)} to host {host}"
         self._outbox.log_events.append(SnapshotLogEvent(voter.shard, host, text))
 
 
@@ -234,7 +240,7 @@ class SnapshotRetries:
         failed = self._failed.get(key)
         if failed is None or (failed.term, failed.match_index) != (term, progress.match_index):
             self._failed[key] = _Failed(term, progress.match_index)
-            self._tell(voter, replica)
+            self._notify_raft(voter, replica)
             return
         failed.failures += 1
         failed.due_us = now_us + self._limits.snapshot_backoff_us(failed.failures)
@@ -249,7 +255,7 @@ class SnapshotRetries:
                 failed.due_us = None
                 voter = self._voters.get(shard)
                 if voter is not None and voter.raft.term == failed.term:
-                    self._tell(voter, replica)
+                    self._notify_raft(voter, replica)
         self._find_deadline()
 
     def is_waiting(self, shard: ShardId, replica: ReplicaId) -> bool:
@@ -263,7 +269,7 @@ class SnapshotRetries:
             del self._failed[key]
         self._find_deadline()
 
-    def _tell(self, voter: Voter, replica: ReplicaId) -> None:
+    def _notify_raft(self, voter: Voter, replica: ReplicaId) -> None:
         voter.raft.snapshot_finished(replica, None)
         self._touch(voter)
 

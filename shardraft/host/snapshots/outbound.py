@@ -37,7 +37,7 @@ class _Snapshot:
     shard: ShardId
     index_min: Index
     """A lower bound of the snapshot's index: the state was flushed at least this far when spooling was requested."""
-    copy: SnapshotSpooled | None = None
+    spooled: SnapshotSpooled | None = None
     """The store's description of the snapshot. None while it is being spooled."""
     senders: int = 0
     """The number of transfers that use the snapshot. It is never dropped while this is positive."""
@@ -62,7 +62,7 @@ class SnapshotsReady:
     """The targets that have installed a snapshot, each with its index. The caller notifies Raft or the feed."""
     failed: tuple[SnapshotTarget, ...] = ()
     """The targets whose transfer failed. The caller lets Raft probe the follower, or the learner attach again."""
-    possible: tuple[ShardId, ...] = ()
+    available: tuple[ShardId, ...] = ()
     """The shards whose backoff has ended, so that ``can_make_snapshot`` is true again."""
     log_events: tuple[SnapshotLogEvent | SnapshotImpossible, ...] = ()
 
@@ -103,7 +103,7 @@ class OutboundSnapshots:
         """For each shard, the number of consecutive failures to spool a snapshot or read it back."""
         self._not_before_us: dict[ShardId, int] = {}
         """For each shard in backoff, the time at which a snapshot may be spooled again."""
-        self._possible: list[ShardId] = []
+        self._available: list[ShardId] = []
 
     # Inputs.
 
@@ -121,17 +121,17 @@ class OutboundSnapshots:
         if transfer is None:
             self._waiting[key] = target
 
-    def spooled(self, copy: SnapshotSpooled) -> None:
+    def spooled(self, spooled: SnapshotSpooled) -> None:
         """Handle the completion of a ``SpoolSnapshot``: start the transfers that waited for that snapshot."""
-        snapshot = self._snapshots.get(copy.snapshot_id)
+        snapshot = self._snapshots.get(spooled.snapshot_id)
         if snapshot is None:
             return
-        assert snapshot.copy is None, "a snapshot is spooled once"
-        snapshot.copy = copy
+        assert snapshot.spooled is None, "a snapshot is spooled once"
+        snapshot.spooled = spooled
         for transfer in self._transfers.values():
             if transfer.snapshot is snapshot:
-                transfer.sender.begin(copy)
-        self._drop_if_unused(snapshot, copy.now_us)
+                transfer.sender.begin(spooled)
+        self._drop_if_unused(snapshot, spooled.now_us)
 
     def not_spooled(self, event: SnapshotNotSpooled) -> None:
         """Handle a failed ``SpoolSnapshot``: fail the transfers that waited for it, and start the shard's backoff."""
@@ -193,12 +193,12 @@ class OutboundSnapshots:
     def leave(self, shard: ShardId, now_us: int) -> bool:
         """Cancel all transfers of ``shard`` and drop its snapshots. Returns False while one is still being spooled."""
         self._forget(lambda key: key[0] == shard, now_us)
-        self.drop_kept(shard, now_us)
+        self.drop_unused(shard, now_us)
         self._failures.pop(shard, None)
         self._snapshot_available(shard)
         return not self.is_spooling(shard)
 
-    def drop_kept(self, shard: ShardId, now_us: int) -> None:
+    def drop_unused(self, shard: ShardId, now_us: int) -> None:
         """Drop the snapshots of ``shard`` that no transfer uses, without waiting for ``snapshot_keep_ms``."""
         for snapshot in tuple(self._snapshots.values()):
             if snapshot.shard == shard and not snapshot.senders:
@@ -207,7 +207,7 @@ class OutboundSnapshots:
 
     def _snapshot_available(self, shard: ShardId) -> None:
         if self._not_before_us.pop(shard, None) is not None:
-            self._possible.append(shard)
+            self._available.append(shard)
 
     def tick(self, now_us: int) -> None:
         """Handle expired timers: retransmit chunks, fail stalled transfers, drop unused snapshots and end backoffs."""
@@ -232,7 +232,7 @@ class OutboundSnapshots:
         due += [
             snapshot.unused_since_us + self._keep_us
             for snapshot in self._snapshots.values()
-            if snapshot.senders == 0 and snapshot.copy is not None
+            if snapshot.senders == 0 and snapshot.spooled is not None
         ]
         if any(transfer.sender.has_chunk for transfer in self._transfers.values()):
             due.append(self._pace.free_us)
@@ -247,7 +247,7 @@ class OutboundSnapshots:
             or self._waiting
             or self._commands
             or self._not_before_us
-            or self._possible
+            or self._available
             or self._log_events
         )
 
@@ -267,14 +267,14 @@ class OutboundSnapshots:
         needed = None
         for snapshot in self._snapshots.values():
             if snapshot.shard == shard and (snapshot.senders or snapshot.is_current):
-                index = snapshot.copy.index if snapshot.copy is not None else 0
+                index = snapshot.spooled.index if snapshot.spooled is not None else 0
                 needed = index if needed is None else min(needed, index)
         return needed
 
-    def index_on_its_way_to(self, shard: ShardId, host: HostId) -> Index:
+    def index_in_flight_to(self, shard: ShardId, host: HostId) -> Index:
         """Return the index of the snapshot being sent to the follower on ``host``, or 0 if none is known."""
         transfer = self._transfers.get((shard, host, 0))
-        return 0 if transfer is None or transfer.snapshot.copy is None else transfer.snapshot.copy.index
+        return 0 if transfer is None or transfer.snapshot.spooled is None else transfer.snapshot.spooled.index
 
     def sends_to_follower(self, shard: ShardId) -> bool:
         """Returns whether a snapshot of ``shard`` is being sent to a follower."""
@@ -282,11 +282,11 @@ class OutboundSnapshots:
 
     def is_spooling(self, shard: ShardId) -> bool:
         """Returns whether a snapshot of ``shard`` has been requested from the store and is not complete yet."""
-        return any(snapshot.shard == shard and snapshot.copy is None for snapshot in self._snapshots.values())
+        return any(snapshot.shard == shard and snapshot.spooled is None for snapshot in self._snapshots.values())
 
     def take_ready(self, now_us: int) -> SnapshotsReady:
         """Remove ended transfers, start waiting ones, and return the output since the last call."""
-        if not (self._transfers or self._waiting or self._commands or self._possible or self._log_events):
+        if not (self._transfers or self._waiting or self._commands or self._available or self._log_events):
             return _NOTHING
         finished: list[tuple[SnapshotTarget, Index]] = []
         failed: list[SnapshotTarget] = []
@@ -295,12 +295,12 @@ class OutboundSnapshots:
             if sender.state is SenderState.FINISHED:
                 finished.append((sender.target, sender.index))
                 self._failures.pop(sender.target.shard, None)
-                self._note(sender.target, f"copy at index {sender.index} installed")
+                self._log(sender.target, f"copy at index {sender.index} installed")
                 self._end(key, now_us)
             elif sender.state is SenderState.FAILED:
                 failed.append(sender.target)
-                if transfer.snapshot.copy is not None:
-                    self._note(sender.target, f"copy at index {sender.index} failed: {sender.failure}")
+                if transfer.snapshot.spooled is not None:
+                    self._log(sender.target, f"copy at index {sender.index} failed: {sender.failure}")
                 if sender.was_refused:
                     # The snapshot is corrupt or too old for the receiver, so later transfers get a new one.
                     transfer.snapshot.is_current = False
@@ -312,11 +312,11 @@ class OutboundSnapshots:
             tuple(self._commands),
             tuple(finished),
             tuple(failed),
-            tuple(self._possible),
+            tuple(self._available),
             tuple(self._log_events),
         )
         self._commands.clear()
-        self._possible.clear()
+        self._available.clear()
         self._log_events.clear()
         return ready
 
@@ -361,10 +361,10 @@ class OutboundSnapshots:
             snapshot.senders += 1
             sender = SnapshotSender(target, self._limits, self._read_chunk)
             self._transfers[key] = _Transfer(sender, snapshot)
-            if snapshot.copy is not None:
-                sender.begin(snapshot.copy)
+            if snapshot.spooled is not None:
+                sender.begin(snapshot.spooled)
             if target.shard not in self._failures:  # Do not log every retry of a failure that is already logged.
-                self._note(target, "copy begun")
+                self._log(target, "copy begun")
         return failed
 
     def _snapshot_for(self, target: SnapshotTarget, now_us: int) -> _Snapshot | None:
@@ -374,11 +374,11 @@ class OutboundSnapshots:
         the shard is in backoff (``can_make_snapshot``).
         """
         shard = target.shard
-        index_min = target.index_min if target.order else self._log_first_index(shard) - 1
+        index_min = target.index_min if target.delegation_id else self._log_first_index(shard) - 1
         for snapshot in tuple(self._snapshots.values()):
             if snapshot.shard != shard or not snapshot.is_current:
                 continue
-            if (snapshot.index_min if snapshot.copy is None else snapshot.copy.index) >= index_min:
+            if (snapshot.index_min if snapshot.spooled is None else snapshot.spooled.index) >= index_min:
                 return snapshot
             snapshot.is_current = False
             self._drop_if_unused(snapshot, now_us)
@@ -407,13 +407,13 @@ class OutboundSnapshots:
 
         A snapshot that is still being spooled is checked again when the store has finished it.
         """
-        if snapshot.senders or snapshot.copy is None:
+        if snapshot.senders or snapshot.spooled is None:
             return
         if not snapshot.is_current or now_us - snapshot.unused_since_us >= self._keep_us:
             del self._snapshots[snapshot.snapshot_id]
             self._commands.append(DropSnapshot(snapshot.snapshot_id))
 
-    def _note(self, target: SnapshotTarget, what: str) -> None:
+    def _log(self, target: SnapshotTarget, what: str) -> None:
         to = f"to host {target.host}" if target.host else f"to the learner on connection {target.connection}"
         self._log_events.append(SnapshotLogEvent(target.shard, target.host, f"{what}, {to}"))
 

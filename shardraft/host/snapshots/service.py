@@ -40,20 +40,20 @@ class SnapshotService:
         self._limits = context.config.limits
         self._outbound = outbound
         self._outbox = context.outbox
-        self._flushing = context.flusher
+        self._flusher = context.flusher
         self._tree = context.tree
         self._voters = context.voters
         self._touch = context.touch
-        self.orders = SnapshotDelegations(context, self._send_ourselves)
-        self._ordered = DelegatedSnapshots(context, outbound)
+        self.delegations = SnapshotDelegations(context, self._send_ourselves)
+        self._delegated = DelegatedSnapshots(context, outbound)
         self._retries = SnapshotRetries(context)
         self._admission = SnapshotAdmission()
         self._receivers: dict[ShardId, SnapshotReceiver] = {}
         self._sources: dict[ShardId, int] = {}
         """The sender of each shard's incoming snapshot: a host id on a voter host, and a connection on a learner."""
-        self._not_kept: dict[ShardId, int] = {}
+        self._staging_failures: dict[ShardId, int] = {}
         """For each shard, the number of consecutive incoming snapshots that the store could not stage."""
-        self._held: list[tuple[Replica, InstallSnapshot]] = []
+        self._pending_installs: list[tuple[Replica, InstallSnapshot]] = []
         """The installs that wait for their replica's flush and log writes (see ``begin_installs``)."""
         self.deadline_us: int | None = None
         """When ``turn`` is next due, as computed by the last call. None if no timer is pending."""
@@ -67,7 +67,7 @@ class SnapshotService:
     def wanted_by_follower(self, voter: Voter, replica: ReplicaId, now_us: int) -> None:
         """Start a transfer to a follower whose next entry is compacted. Delegate it to another follower if possible."""
         self._retries.wanted(voter.shard, replica)
-        if not self.orders.give(voter, replica, now_us):
+        if not self.delegations.delegate(voter, replica, now_us):
             self._send_ourselves(voter, replica, now_us)
 
     def _send_ourselves(self, voter: Voter, replica: ReplicaId, now_us: int) -> None:
@@ -85,7 +85,7 @@ class SnapshotService:
         Returns False while the store is still spooling a snapshot of the shard.
         """
         self._receivers.pop(shard, None)
-        self._not_kept.pop(shard, None)
+        self._staging_failures.pop(shard, None)
         self._admission.forget(shard)
         return self.stop_sending(shard, now_us)
 
@@ -94,9 +94,9 @@ class SnapshotService:
 
         Returns False while the store is still spooling a snapshot of the shard.
         """
-        self.orders.forget(shard)
+        self.delegations.forget(shard)
         self._retries.forget(shard)
-        self._ordered.forget(shard)
+        self._delegated.forget(shard)
         return self._outbound.leave(shard, now_us)
 
     def connection_closed(self, connection: int, now_us: int) -> None:
@@ -124,7 +124,7 @@ class SnapshotService:
     def not_spooled(self, event: SnapshotNotSpooled) -> None:
         self._outbound.not_spooled(event)
 
-    def is_on_its_way_to(self, shard: ShardId, replica: ReplicaId) -> bool:
+    def is_in_flight_to(self, shard: ShardId, replica: ReplicaId) -> bool:
         """Returns whether the snapshot that Raft requested for ``replica`` is in progress, and not in retry backoff."""
         return not self._retries.is_waiting(shard, replica)
 
@@ -138,16 +138,16 @@ class SnapshotService:
         """
         return self._outbound.needed_above(shard)
 
-    def drop_kept(self, shard: ShardId, now_us: int) -> None:
+    def drop_unused(self, shard: ShardId, now_us: int) -> None:
         """Drop the snapshots of ``shard`` that no transfer uses, so that they stop delaying log compaction."""
-        self._outbound.drop_kept(shard, now_us)
+        self._outbound.drop_unused(shard, now_us)
 
-    def index_on_its_way_to(self, shard: ShardId, replica: ReplicaId) -> Index:
+    def index_in_flight_to(self, shard: ShardId, replica: ReplicaId) -> Index:
         """Return the index of the snapshot being sent to ``replica``, whether delegated or not. 0 means unknown."""
-        if self.orders.has_given(shard, replica):
-            return self.orders.index_on_its_way_to(shard, replica)
+        if self.delegations.is_delegated(shard, replica):
+            return self.delegations.index_in_flight_to(shard, replica)
         voter = self._voters[shard]
-        return self._outbound.index_on_its_way_to(shard, voter.host_of(replica))
+        return self._outbound.index_in_flight_to(shard, voter.host_of(replica))
 
     def turn(self, now_us: int) -> None:
         """Send the chunks that are due, and notify Raft and the feed of finished and failed transfers."""
@@ -155,16 +155,16 @@ class SnapshotService:
             self._outbound.want(SnapshotTarget(shard, connection=connection), now_us)
         self._retries.turn(now_us)
         self.deadline_us = self._retries.deadline_us
-        if self.orders.idle and self._ordered.idle and self._outbound.idle:
+        if self.delegations.idle and self._delegated.idle and self._outbound.idle:
             return  # The fast path: nearly every turn has no transfers.
-        self.orders.turn(now_us)
-        self._ordered.turn(now_us)
+        self.delegations.turn(now_us)
+        self._delegated.turn(now_us)
         if not self._outbound.idle:
             self._send(now_us)
         due = (
             self._outbound.next_deadline_us,
-            self.orders.deadline_us,
-            self._ordered.deadline_us,
+            self.delegations.deadline_us,
+            self._delegated.deadline_us,
             self._retries.deadline_us,
         )
         self.deadline_us = min((deadline_us for deadline_us in due if deadline_us is not None), default=None)
@@ -185,7 +185,7 @@ class SnapshotService:
                 self._outbox.to_host(target.host, chunk)
         self._outbox.snapshots.extend(ready.commands)
         self._outbox.log_events.extend(ready.log_events)
-        for shard in ready.possible:
+        for shard in ready.available:
             self._tree.feed.snapshot_available(shard)
         for target, index in ready.finished:
             self._sent(target, index)
@@ -193,8 +193,8 @@ class SnapshotService:
             self._failed(target, now_us)
 
     def _sent(self, target: SnapshotTarget, index: Index) -> None:
-        if target.order:
-            self._ordered.ended(target, index)
+        if target.delegation_id:
+            self._delegated.ended(target, index)
         elif target.host:
             voter = self._voters[target.shard]
             voter.raft.snapshot_finished(target.to_replica, index)
@@ -208,8 +208,8 @@ class SnapshotService:
         A delegated transfer is reported to the leader, and a leader's own transfer is retried. A learner is
         disconnected so that it attaches again, or is sent to another parent if this host cannot create a snapshot.
         """
-        if target.order:
-            self._ordered.ended(target, None)
+        if target.delegation_id:
+            self._delegated.ended(target, None)
         elif target.host:
             self._retries.failed(self._voters[target.shard], target.to_replica, now_us)
         elif self._outbound.can_make_snapshot(target.shard):
@@ -219,34 +219,37 @@ class SnapshotService:
 
     # Receiving.
 
-    def ordered(self, voter: Voter, host: HostId, order: SnapshotDelegation, now_us: int) -> None:
+    def delegation_received(self, voter: Voter, host: HostId, delegation: SnapshotDelegation, now_us: int) -> None:
         """Handle a delegation, which names ``voter`` as the target, as the source, or as neither to withdraw an earlier
         one.
 
         Only a delegation from the current leader is accepted.
         """
         raft = voter.raft
-        if order.term < raft.term:
+        if delegation.term < raft.term:
             return  # The sender is a deposed leader.
-        if (order.term, order.from_replica) != (raft.term, raft.leader) or order.source == order.target:
-            raft.refuse(f"replica {order.from_replica} orders a snapshot in term {order.term}")
-        elif order.target == raft.replica:
-            if self._admission.admit(voter, order):
+        if (delegation.term, delegation.from_replica) != (
+            raft.term,
+            raft.leader,
+        ) or delegation.source == delegation.target:
+            raft.refuse(f"replica {delegation.from_replica} orders a snapshot in term {delegation.term}")
+        elif delegation.target == raft.replica:
+            if self._admission.admit(voter, delegation):
                 self._receiver(voter.shard).abandon()
-        elif order.source == raft.replica:
-            self._ordered.take(voter, host, order, now_us)
+        elif delegation.source == raft.replica:
+            self._delegated.accept(voter, host, delegation, now_us)
         else:
-            self._ordered.withdraw(order, now_us)
+            self._delegated.withdraw(delegation, now_us)
 
     def chunks_received(self, shard: ShardId) -> int:
         """Return the number of chunks that the local replica has received of its latest incoming snapshot."""
         receiver = self._receivers.get(shard)
         return 0 if receiver is None else receiver.chunks_received
 
-    def installs_ordered(self, shard: ShardId) -> bool:
+    def installs_delegated(self, shard: ShardId) -> bool:
         """Returns whether a snapshot of ``shard`` is being installed that came from a delegated source."""
         receiver = self._receivers.get(shard)
-        return receiver is not None and receiver.installs_ordered
+        return receiver is not None and receiver.installs_delegated
 
     def chunk_for_follower(self, voter: Voter, host: HostId, chunk: SnapshotChunk, now_us: int) -> None:
         """Handle a chunk from the leader or its delegated source (section 7).
@@ -269,7 +272,7 @@ class SnapshotService:
         received = self._receiver(voter.shard).receive(host, chunk, own_index, now_us)
         if received.reply is not None:
             self._outbox.to_host(host, received.reply)
-        self._take(voter, host, received)
+        self._submit_commands(voter, host, received)
 
     def chunk_from_parent(self, connection: int, chunk: SnapshotChunk, now_us: int) -> None:
         """Handle a chunk on a learner.
@@ -288,7 +291,7 @@ class SnapshotService:
         received = receiver.receive(source, chunk, replica.last_index, now_us)
         if received.reply is not None:
             self._outbox.to_link(connection, received.reply)
-        self._take(replica, connection, received)
+        self._submit_commands(replica, connection, received)
 
     def _receiver(self, shard: ShardId) -> SnapshotReceiver:
         receiver = self._receivers.get(shard)
@@ -296,7 +299,7 @@ class SnapshotService:
             receiver = self._receivers[shard] = SnapshotReceiver(shard, self._limits)
         return receiver
 
-    def _take(self, replica: Replica, source: int, received: Received) -> None:
+    def _submit_commands(self, replica: Replica, source: int, received: Received) -> None:
         for command in received.commands:
             self._sources[replica.shard] = source
             if isinstance(command, InstallSnapshot):
@@ -313,9 +316,9 @@ class SnapshotService:
             assert isinstance(replica, LearnerReplica)
         replica.installing = True
         replica.serving = False
-        self._note(replica.shard, f"installing a copy at index {command.index}")
-        self._flushing.set_aside(replica)
-        self._held.append((replica, command))
+        self._log(replica.shard, f"installing a copy at index {command.index}")
+        self._flusher.suspend(replica)
+        self._pending_installs.append((replica, command))
 
     def begin_installs(self, has_unsubmitted: Callable[[ShardId], bool]) -> None:
         """Issue the queued installs that no earlier write can overtake. Call this after the turn's log batch is
@@ -324,12 +327,12 @@ class SnapshotService:
         An install waits for two kinds of writes to its shard. An unsubmitted log write would reach the log after the
         reset, and a flush in progress would overwrite the installed state.
         """
-        if not self._held:
+        if not self._pending_installs:
             return
-        held, self._held = self._held, []
+        held, self._pending_installs = self._pending_installs, []
         for replica, command in held:
-            if self._flushing.is_flushing(replica) or has_unsubmitted(command.shard):
-                self._held.append((replica, command))
+            if self._flusher.is_flushing(replica) or has_unsubmitted(command.shard):
+                self._pending_installs.append((replica, command))
             else:
                 self._outbox.snapshots.append(command)
 
@@ -337,7 +340,7 @@ class SnapshotService:
         """Restore the replica from a snapshot that is durably installed, and acknowledge the transfer to the sender."""
         state = event.state
         replica = self._end_install(event.shard, self._receivers[event.shard].installed(event.number))
-        self._flushing.replaced(replica)
+        self._flusher.replaced(replica)
         if isinstance(replica, Voter):
             raft = replica.raft
             replica.machine.restore(state)
@@ -346,8 +349,8 @@ class SnapshotService:
             assert isinstance(replica, LearnerReplica)
             replica.restore(state)
             self._tree.restored(replica)
-        self._not_kept.pop(event.shard, None)
-        self._note(event.shard, f"installed a copy at index {state.last_applied}")
+        self._staging_failures.pop(event.shard, None)
+        self._log(event.shard, f"installed a copy at index {state.last_applied}")
 
     def staged(self, event: ChunkStaged) -> None:
         """Send the acknowledgement that was withheld until the store staged a chunk, so that the sender can
@@ -367,7 +370,7 @@ class SnapshotService:
         receiver = self._receivers.get(event.shard)
         if receiver is None or not receiver.not_staged(event.receipt):
             return
-        failures = self._not_kept[event.shard] = self._not_kept.get(event.shard, 0) + 1
+        failures = self._staging_failures[event.shard] = self._staging_failures.get(event.shard, 0) + 1
         self._outbox.log_events.append(SnapshotImpossible(event.shard, failures, event.reason))
         reply = receiver.take_refusal()
         if reply is None:
@@ -385,7 +388,7 @@ class SnapshotService:
         The state and the log are unchanged. The sender gets a refusal, and uses a new snapshot for the next transfer.
         """
         replica = self._end_install(event.shard, self._receivers[event.shard].rejected(event.number))
-        self._flushing.take_back(replica, event.now_us)
+        self._flusher.resume(replica, event.now_us)
         replica.serving &= not replica.awaits_split_state
         if isinstance(replica, Voter):
             replica.raft.abandon_restore()
@@ -393,7 +396,7 @@ class SnapshotService:
             assert isinstance(replica, LearnerReplica)
             self._tree.snapshot_failed(event.shard, event.now_us)
             self._tree.restored(replica)
-        self._note(event.shard, f"a copy was rejected: {event.reason}")
+        self._log(event.shard, f"a copy was rejected: {event.reason}")
 
     def _end_install(self, shard: ShardId, reply: SnapshotChunkReply | None) -> Replica:
         """Send ``reply`` to the snapshot's sender, and return the replica, which resumes unless it has stopped."""
@@ -410,7 +413,7 @@ class SnapshotService:
             self._outbox.to_link(source, reply)
         return replica
 
-    def _note(self, shard: ShardId, what: str) -> None:
+    def _log(self, shard: ShardId, what: str) -> None:
         self._outbox.log_events.append(SnapshotLogEvent(shard, self._tree.feed.host, what))
 
 

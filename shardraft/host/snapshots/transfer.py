@@ -120,7 +120,7 @@ class SnapshotTarget:
     """The leader's term. 0 for a learner, as are both replica ids."""
     from_replica: ReplicaId = NO_REPLICA
     to_replica: ReplicaId = NO_REPLICA
-    order: int = 0
+    delegation_id: int = 0
     """The id of the leader's delegation. 0 unless the transfer is delegated."""
     index_min: Index = 0
     """For a delegated transfer, the lowest snapshot index that the leader's log can continue."""
@@ -151,12 +151,12 @@ class SnapshotSender:
         self._window = limits.snapshot_chunks_in_flight_max
         self._silence_us = limits.snapshot_silence_ms_max * 1000
         self._resend_timeout = ResendTimeout(limits.snapshot_retry_ms * 1000, 3 * self._silence_us)
-        self._copy: SnapshotSpooled | None = None
+        self._spooled: SnapshotSpooled | None = None
         self._next_number = 0
         """The start of the send window: the receiver has acknowledged all chunks below this number."""
         self._sent_number = 0
         """The next chunk to send. A retransmission moves it back."""
-        self._told_number = 0
+        self._reported_number = 0
         """The ``next_number`` of the latest reply.
 
         It can be below the window after a reordering or a receiver restart.
@@ -164,7 +164,7 @@ class SnapshotSender:
         self._going_back_to: int | None = None
         """The chunk at which the last retransmission started, so that duplicate replies trigger only one."""
         self._link_is_slow = False
-        self._doubled_below = -1
+        self._resent_below = -1
         """Chunks below this were resent on a slow link, and probably arrive twice.
 
         Their duplicate replies are ignored.
@@ -175,14 +175,14 @@ class SnapshotSender:
     @property
     def index(self) -> Index:
         """The snapshot's index. The snapshot must have been spooled."""
-        assert self._copy is not None
-        return self._copy.index
+        assert self._spooled is not None
+        return self._spooled.index
 
-    def begin(self, copy: SnapshotSpooled) -> None:
+    def begin(self, spooled: SnapshotSpooled) -> None:
         """Start sending the snapshot, which the store has finished spooling."""
         assert self.state is SenderState.WAITING, "a sender sends one copy"
-        assert copy.chunks > 0, "a snapshot has at least one chunk"
-        self._copy = copy
+        assert spooled.chunks > 0, "a snapshot has at least one chunk"
+        self._spooled = spooled
         self.state = SenderState.SENDING
 
     def received(self, reply: SnapshotChunkReply, now_us: int) -> None:
@@ -191,23 +191,23 @@ class SnapshotSender:
         A duplicate acknowledgement means that the next chunk was lost or corrupted. The sender then retransmits from
         that chunk, but only once; any further retransmission waits for the timer.
         """
-        copy = self._copy
-        if self.state is not SenderState.SENDING or copy is None or reply.snapshot_id != copy.snapshot_id:
+        spooled = self._spooled
+        if self.state is not SenderState.SENDING or spooled is None or reply.snapshot_id != spooled.snapshot_id:
             return
         number = reply.next_number
         if reply.refused:
             self.was_refused = True
             self.fail("the receiver refused it")
-        elif number == copy.chunks:
+        elif number == spooled.chunks:
             self.state = SenderState.FINISHED
-        elif number < copy.chunks:
-            self._told_number = number
+        elif number < spooled.chunks:
+            self._reported_number = number
             if number > self._next_number:
                 self._next_number = number
                 self._sent_number = max(self._sent_number, number)
                 self._going_back_to = None
                 self._resend_timeout.answered(number, now_us)
-            elif number == self._next_number and self._going_back_to != number and number > self._doubled_below:
+            elif number == self._next_number and self._going_back_to != number and number > self._resent_below:
                 self._go_back_to(number)
             self._waits_since_us = now_us if self._sent_number > number else None
 
@@ -226,10 +226,10 @@ class SnapshotSender:
             self.fail("the receiver is silent")
         elif now_us >= self._resend_timeout.due_us:
             if self._link_is_slow:
-                self._doubled_below = self._sent_number
+                self._resent_below = self._sent_number
             # The receiver may have restarted, so resume at its latest reply even if an earlier one was higher.
-            self._next_number = self._told_number
-            self._go_back_to(self._told_number)
+            self._next_number = self._reported_number
+            self._go_back_to(self._reported_number)
             self._resend_timeout.begin(now_us)
 
     @property
@@ -242,16 +242,16 @@ class SnapshotSender:
     @property
     def has_chunk(self) -> bool:
         """Whether there is a chunk to send within the send window. The rate limit is not considered."""
-        copy = self._copy
-        if self.state is not SenderState.SENDING or copy is None:
+        spooled = self._spooled
+        if self.state is not SenderState.SENDING or spooled is None:
             return False
-        return self._sent_number < min(copy.chunks, self._next_number + self._window)
+        return self._sent_number < min(spooled.chunks, self._next_number + self._window)
 
     def take_chunk(self, now_us: int) -> SnapshotChunk:
         """Return the next chunk and record it as sent. ``has_chunk`` must be true."""
-        assert self._copy is not None
+        assert self._spooled is not None
         assert self.has_chunk, "no chunk may leave"
-        chunk = self._chunk(self._copy, self._sent_number)
+        chunk = self._chunk(self._spooled, self._sent_number)
         self._resend_timeout.sent(self._sent_number, now_us)
         self._sent_number += 1
         if self._waits_since_us is None:
@@ -259,23 +259,25 @@ class SnapshotSender:
             self._waits_since_us = now_us
         return chunk
 
-    def _chunk(self, copy: SnapshotSpooled, number: int) -> SnapshotChunk:
+    def _chunk(self, spooled: SnapshotSpooled, number: int) -> SnapshotChunk:
         target = self.target
-        data = self._read_chunk(copy.snapshot_id, number)
+        data = self._read_chunk(spooled.snapshot_id, number)
         chunk = SnapshotChunk(
             shard=target.shard,
             term=target.term,
             from_replica=target.from_replica,
             to_replica=target.to_replica,
-            snapshot_id=copy.snapshot_id,
-            index=copy.index,
-            index_term=copy.term,
+            snapshot_id=spooled.snapshot_id,
+            index=spooled.index,
+            index_term=spooled.term,
             number=number,
-            chunks=copy.chunks,
+            chunks=spooled.chunks,
             checksum=crc32(data),
             data=data,
         )
-        return DelegatedChunk(**attrs.asdict(chunk), order=target.order) if target.order else chunk
+        return (
+            DelegatedChunk(**attrs.asdict(chunk), delegation_id=target.delegation_id) if target.delegation_id else chunk
+        )
 
     def _go_back_to(self, number: int) -> None:
         self._going_back_to = self._sent_number = number
@@ -305,7 +307,7 @@ class Received:
     commands: tuple[StageChunk | InstallSnapshot, ...] = ()
 
 
-_SILENCE: Final = Received()
+_NO_REPLY: Final = Received()
 
 
 class SnapshotReceiver:
@@ -336,7 +338,7 @@ class SnapshotReceiver:
         This limits unstaged chunks in memory.
         """
         self._bad_in_a_row = 0
-        self._heard_us = 0
+        self._received_us = 0
 
     @property
     def installing(self) -> bool:
@@ -348,7 +350,7 @@ class SnapshotReceiver:
         return self._next_number
 
     @property
-    def installs_ordered(self) -> bool:
+    def installs_delegated(self) -> bool:
         """Whether the snapshot that is being installed came from a delegated source, and not from the leader."""
         return isinstance(self._installing, DelegatedChunk)
 
@@ -358,20 +360,20 @@ class SnapshotReceiver:
         ``own_index`` is the index up to which the replica needs no snapshot, such as a follower's commit index or a
         learner's last index. A snapshot at or below it is rejected.
         """
-        name = _SnapshotKey(source, chunk.snapshot_id, chunk.index, chunk.index_term, chunk.chunks)
-        if name == self._installed:
+        key = _SnapshotKey(source, chunk.snapshot_id, chunk.index, chunk.index_term, chunk.chunks)
+        if key == self._installed:
             return Received(_reply(chunk, chunk.chunks))
         if self._installing is not None:
             # The last chunk is acknowledged only once the install is durable. Until then this reply is a keepalive.
-            return Received(_reply(chunk, self._next_number - 1)) if name == self._receiving else _SILENCE
+            return Received(_reply(chunk, self._next_number - 1)) if key == self._receiving else _NO_REPLY
         if chunk.index <= own_index or not 0 <= chunk.number < chunk.chunks:
             return Received(_reply(chunk, 0, refused=True))
-        if name != self._receiving:
-            return self._start_other_snapshot(name, chunk, now_us)
-        self._heard_us = now_us
+        if key != self._receiving:
+            return self._start_other_snapshot(key, chunk, now_us)
+        self._received_us = now_us
         if chunk.number != self._next_number:
-            return _SILENCE if self._awaited is not None else Received(_reply(chunk, self._next_number))
-        return self._in_order(chunk) if _is_whole(chunk) else self._damaged(chunk)
+            return _NO_REPLY if self._awaited is not None else Received(_reply(chunk, self._next_number))
+        return self._in_order(chunk) if _is_intact(chunk) else self._damaged(chunk)
 
     def installed(self, number: int) -> SnapshotChunkReply | None:
         """Return the final acknowledgement, now that install ``number`` is durable. None if that install is unknown."""
@@ -430,26 +432,26 @@ class SnapshotReceiver:
         if self._receiving is not None and self._receiving.source != source:
             self.abandon()
 
-    def _start_other_snapshot(self, name: _SnapshotKey, chunk: SnapshotChunk, now_us: int) -> Received:
+    def _start_other_snapshot(self, key: _SnapshotKey, chunk: SnapshotChunk, now_us: int) -> Received:
         """Start receiving the snapshot ``key`` if it should replace the current one.
 
         Only an intact chunk 0 starts it.
         """
-        if not self._gives_way(name, now_us):
-            return _SILENCE
+        if not self._should_replace(key, now_us):
+            return _NO_REPLY
         if chunk.number != 0:
             return Received(_reply(chunk, 0))
-        if not _is_whole(chunk):
+        if not _is_intact(chunk):
             return Received(_reply(chunk, 0))
-        self._receiving = name
+        self._receiving = key
         self._receipt += 1
         self._refusal = _reply(chunk, 0, refused=True)
         self._next_number = 0
         self._awaited = None
-        self._heard_us = now_us
+        self._received_us = now_us
         return self._in_order(chunk)
 
-    def _gives_way(self, name: _SnapshotKey, now_us: int) -> bool:
+    def _should_replace(self, key: _SnapshotKey, now_us: int) -> bool:
         """Returns whether the snapshot ``key`` should replace the one that is being received, if any.
 
         A snapshot from the same sender does so if it has a higher id, because the sender has dropped the earlier one. A
@@ -459,9 +461,9 @@ class SnapshotReceiver:
         current = self._receiving
         if current is None:
             return True
-        if name.source == current.source:
-            return name.snapshot_id > current.snapshot_id
-        return name.index > current.index or now_us - self._heard_us >= self._silence_us
+        if key.source == current.source:
+            return key.snapshot_id > current.snapshot_id
+        return key.index > current.index or now_us - self._received_us >= self._silence_us
 
     def _in_order(self, chunk: SnapshotChunk) -> Received:
         self._bad_in_a_row = 0
@@ -481,13 +483,13 @@ class SnapshotReceiver:
     def _damaged(self, chunk: SnapshotChunk) -> Received:
         self._bad_in_a_row += 1
         if self._bad_in_a_row < _BAD_CHECKSUMS_MAX:
-            return _SILENCE if self._awaited is not None else Received(_reply(chunk, self._next_number))
+            return _NO_REPLY if self._awaited is not None else Received(_reply(chunk, self._next_number))
         self._bad_in_a_row = 0
         self._receiving = None
         return Received(_reply(chunk, 0, refused=True))
 
 
-def _is_whole(chunk: SnapshotChunk) -> bool:
+def _is_intact(chunk: SnapshotChunk) -> bool:
     return crc32(chunk.data) == chunk.checksum
 
 

@@ -61,7 +61,7 @@ class SplitLeader:
         """Returns whether a backup or a recovery is blocking splits at the given time. Set by the host."""
         self._voters = context.voters
         self._pending = context.pending
-        self._places = context.addresses
+        self._addresses = context.addresses
         self._levels = context.levels
         self._touch = context.touch
         self._recording: list[tuple[Pending, Voter, Index, bytes]] = []
@@ -118,7 +118,7 @@ class SplitLeader:
 
         Every replica derives a shard map from the entry, so an invalid intent must never be appended.
         """
-        shard_map = self._places.shard_map
+        shard_map = self._addresses.shard_map
         assert shard_map is not None, "a leader has a map"
         try:
             splits = decode_splits(intent)
@@ -160,7 +160,7 @@ class SplitLeader:
         self._pending.fail(pending, NotLeader(leader=voter.raft.leader_host, applied="unknown", shard=voter.shard))
 
     def _is_over(self, attempt: _Attempt) -> bool:
-        voter, split, shard_map = attempt.voter, attempt.split, self._places.shard_map
+        voter, split, shard_map = attempt.voter, attempt.split, self._addresses.shard_map
         assert shard_map is not None, "a leader has a map"
         has_outcome = voter.machine.epoch >= split.epoch
         if not has_outcome and not voter.stopped and voter.raft.leading is not None and voter.raft.term == attempt.term:
@@ -205,7 +205,7 @@ class SplitLeader:
 
         Executing such a split would leave keys without a shard.
         """
-        shard_map = self._places.shard_map
+        shard_map = self._addresses.shard_map
         assert shard_map is not None, "a leader has a map"
         return shard_map.epoch >= split.epoch and split not in shard_map.splits
 

@@ -39,7 +39,7 @@ class Load:
         self._began_us = 0
         self._operations_before = 0
 
-    def note(self, keys: Sequence[bytes]) -> None:
+    def record(self, keys: Sequence[bytes]) -> None:
         """Count a request for ``keys``, and sample one of them."""
         count = len(keys)
         if not count:

@@ -54,9 +54,9 @@ class LocalSplits:
         """When ``campaign`` is due."""
         self._replicas = context.replicas
         self._lifecycle = context.lifecycle
-        self._places = context.addresses
+        self._addresses = context.addresses
         self._tree = context.tree
-        self._flushing = context.flusher
+        self._flusher = context.flusher
         self._outbox = context.outbox
         self._touch = context.touch
         self._waiting_until_us: dict[ShardId, int] = {}
@@ -73,7 +73,7 @@ class LocalSplits:
                 self._resume(parent)  # The replica has stopped or was removed, or a snapshot took it past the entry.
                 continue
             if machine.flushed_index < machine.last_applied and (entry is None or not machine.is_flushing):
-                self._flushing.want()
+                self._flusher.want()
             if entry is None:
                 del self.noticed[shard]
 
@@ -102,7 +102,7 @@ class LocalSplits:
         if step.split.epoch > shard_map.epoch:
             shard_map = shard_map.with_splits(decode_splits(step.intent))
             if self._tree.learner is None:
-                self._places.adopt_split(shard_map, membership, entry.index)
+                self._addresses.adopt_split(shard_map, membership, entry.index)
             else:
                 self._tree.adopt_map(shard_map)
         child = self._replicas.get(shard)
@@ -116,13 +116,13 @@ class LocalSplits:
 
     def _shard_map(self) -> ShardMap:
         learner = self._tree.learner
-        shard_map = self._places.present if learner is None else learner.shard_map
+        shard_map = self._addresses.present if learner is None else learner.shard_map
         assert shard_map is not None, "a host with replicas has a map"
         return shard_map
 
     def _divide(self, parent: Replica, entry: Entry, step: SplitStep, now_us: int) -> None:
         state = parent.machine.divide(entry.index, entry.term, entry.time_us, entry.checksum, step)
-        self._flushing.mark_dirty(parent, now_us)
+        self._flusher.mark_dirty(parent, now_us)
         self._outbox.log_events.append(ShardSplit(parent.shard, state.shard, state.epoch, entry.index))
         self._resume(parent)
         child = self._replicas.get(state.shard)
@@ -177,7 +177,7 @@ class LocalSplits:
             child.raft.accept_snapshot(message.from_replica, message.term, now_us)
         return True
 
-    def takes_installed(self, event: SnapshotInstalled) -> bool:
+    def handles_installed(self, event: SnapshotInstalled) -> bool:
         """Start a child whose fill has completed. Returns False if the event is about another kind of install."""
         if event.number != _FILL:
             return False

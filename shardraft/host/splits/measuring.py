@@ -25,7 +25,7 @@ STEP_BYTES_MAX: Final = 1 << 20
 _STEP_US: Final = 4_000
 _US_PER_KEY: Final = 8
 """Paces a walk to about a quarter of a core. That is faster than clients can append keys, so every walk ends."""
-REST_PER_WALK: Final = 10
+PAUSE_PER_WALK: Final = 10
 """After a walk that finds no reason to split, automatic walks pause for this multiple of its duration."""
 HALF_SHARE_MIN: Final = 4
 """Each half of a split must have at least ``split_bytes / HALF_SHARE_MIN`` bytes.
@@ -69,13 +69,13 @@ class Measuring:
         self.deadline_us = NEVER_US
         self.grown_bytes = 0
         """The sum of all increases in the size of this host's stored state. Updated by ``ShardSizes``."""
-        self.rest_until_us = 0
+        self.paused_until_us = 0
         """No automatic walk starts before this time. Requested walks are not affected."""
         self._split_bytes = context.config.planner.split_bytes
         self._results: dict[ShardId, Measurement] = {}
         self._voters = context.voters
         self._pending = context.pending
-        self._places = context.addresses
+        self._addresses = context.addresses
         self._walks: dict[ShardId, _Walk] = {}
         self._stepped_us = 0
 
@@ -98,7 +98,7 @@ class Measuring:
         """Returns whether an automatic walk may start: no walk is running, and the pause after the last one has
         ended.
         """
-        return not self._walks and now_us >= self.rest_until_us
+        return not self._walks and now_us >= self.paused_until_us
 
     def start(self, voter: Voter, now_us: int) -> None:
         self._walk_of(voter, now_us)
@@ -117,7 +117,7 @@ class Measuring:
         return self._walks.setdefault(voter.shard, walk)
 
     def _shard_map(self) -> ShardMap:
-        shard_map = self._places.shard_map
+        shard_map = self._addresses.shard_map
         assert shard_map is not None, "a host with voters has a map"
         return shard_map
 
@@ -148,7 +148,7 @@ class Measuring:
             walk.start, size_bytes=size_bytes, keys=walk.finder.keys, middle=middle if is_to_split else b""
         )
         if not is_to_split:
-            self.rest_until_us = now_us + REST_PER_WALK * (now_us - measured.at_us)
+            self.paused_until_us = now_us + PAUSE_PER_WALK * (now_us - measured.at_us)
         if not measured.keys and shard_map.partitioning is Partitioning.HASH:
             middle = middle_slot(walk.key_range, shard_map.slots)
         for pending in walk.waiting:

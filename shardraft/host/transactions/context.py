@@ -7,7 +7,7 @@ from shardraft.host.transactions.messenger import Messenger
 from shardraft.types import ShardId
 
 
-class Context:
+class TransactionContext:
     """Shared by every ``TransactionLeader`` of a host.
 
     ``committed``, ``conflicted`` and ``aborted`` count the writing transactions that the host has coordinated since it

@@ -7,7 +7,7 @@ from typing import Final
 from shardraft.errors import Overloaded, ShardraftError, TooLarge, Unavailable, WrongShard
 from shardraft.host.disk_space import RETRY_MS
 from shardraft.host.pending import Pending
-from shardraft.host.transactions.context import Context
+from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.held_keys import HELD_RETRY_MS
 from shardraft.host.transactions.messages import OpenListRequest, Receipt, Vote
 from shardraft.host.transactions.participant import read_part
@@ -15,7 +15,7 @@ from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.turn import TransactionOutcomeLost
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import BatchResult
-from shardraft.kv.transactions.apply import whole_conflict
+from shardraft.kv.transactions.apply import batch_conflict
 from shardraft.kv.transactions.steps import (
     LOST_RESULT,
     Abort,
@@ -92,7 +92,7 @@ class _Progress:
         self.result: BatchResult | None = None
         self.error: ShardraftError | None = None
         self.clients: list[Pending] = []
-        self.heard_us = started_us
+        self.replied_us = started_us
         self.transfer_us = 0
         self.resend_us = NEVER_US
 
@@ -126,7 +126,7 @@ class _Progress:
 class Coordinator:
     """Drives every open transaction that one shard coordinates, including those that an earlier leader began."""
 
-    def __init__(self, context: Context, voter: Voter, proposals: Proposals, now_us: int) -> None:
+    def __init__(self, context: TransactionContext, voter: Voter, proposals: Proposals, now_us: int) -> None:
         self.open: dict[int, _Progress] = {}
         self._context = context
         self._voter = voter
@@ -228,7 +228,7 @@ class Coordinator:
 
     def _prepare_next(self, progress: _Progress, now_us: int) -> None:
         progress.is_preparing = progress.prepared < len(progress.shards)
-        progress.heard_us, progress.resend_us = now_us, NEVER_US
+        progress.replied_us, progress.resend_us = now_us, NEVER_US
         if progress.is_preparing:
             self._send_prepare(progress, now_us, is_retry=False)
             return
@@ -256,13 +256,13 @@ class Coordinator:
             return
         if vote.status is Status.WAITING:
             if any(not client.answered for client in progress.clients):
-                progress.heard_us = now_us
+                progress.replied_us = now_us
         elif vote.status is Status.OK:
             if not progress.is_read or self._collect_values(progress, shard, vote):
                 progress.prepared += 1
                 self._prepare_next(progress, now_us)
         elif vote.conflict is not None:
-            self._abort(progress, whole_conflict(vote.conflict, progress.positions[shard], len(progress.batch.keys)))
+            self._abort(progress, batch_conflict(vote.conflict, progress.positions[shard], len(progress.batch.keys)))
         elif vote.status is Status.FINISHED and not progress.is_read:
             # A forced recovery brought this record back, and the participant may already have applied its part.
             self._abort(progress, LOST_RESULT)
@@ -329,7 +329,7 @@ class Coordinator:
                 continue
             if not progress.is_preparing:
                 self._send_applies(progress, now_us, is_retry=True)
-            elif now_us - progress.heard_us < self._silence_us_max + progress.transfer_us:
+            elif now_us - progress.replied_us < self._silence_us_max + progress.transfer_us:
                 self._send_prepare(progress, now_us, is_retry=True)
             else:
                 self._context.silent_since_us[progress.waiting_for] = now_us

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from shardraft.errors import NotLeader
 from shardraft.host.pending import Pending
-from shardraft.host.transactions.context import Context
+from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.coordinator import Coordinator, refusal_error
 from shardraft.host.transactions.held_keys import key_held_error
 from shardraft.host.transactions.messages import Item, Receipt, Vote
@@ -38,7 +38,7 @@ class TransactionLeader:
     It exists only while the shard has transactions or waiting requests.
     """
 
-    def __init__(self, context: Context, voter: Voter, now_us: int) -> None:
+    def __init__(self, context: TransactionContext, voter: Voter, now_us: int) -> None:
         self.voter = voter
         self._term = voter.raft.term
         self._context = context

@@ -25,17 +25,17 @@ class Messenger:
         """The items to deliver to local leaders, as (sending shard, receiving shard, item)."""
         self._host = context.host
         self._voters = context.voters
-        self._places = context.addresses
+        self._addresses = context.addresses
         self._outbox = context.outbox
         self._outgoing: dict[tuple[ShardId, ShardId], list[bytes]] = {}
-        self._last_heard: dict[ShardId, HostId] = {}
+        self._last_sender: dict[ShardId, HostId] = {}
         """The host from which each shard last sent a message, which is probably its leader."""
         self._guesses: dict[tuple[ShardId, ShardId], int] = {}
 
     def send(self, sender: ShardId, receiver: ShardId, item: Item, *, is_retry: bool = False) -> None:
         if is_retry:
-            self._last_heard.pop(receiver, None)
-            shard_map = self._places.shard_map
+            self._last_sender.pop(receiver, None)
+            shard_map = self._addresses.shard_map
             if shard_map is not None and shard_map.is_undone(receiver):
                 self._answer_for_undone(sender, receiver, item)
                 return
@@ -66,7 +66,7 @@ class Messenger:
 
     def received(self, message: TransactionMessage) -> None:
         sender, receiver = message.from_shard, message.shard
-        self._last_heard[sender] = message.from_host
+        self._last_sender[sender] = message.from_host
         self._guesses.pop((receiver, sender), None)
         if self._leads(receiver):
             try:
@@ -83,8 +83,8 @@ class Messenger:
     def _transmit(self, message: TransactionMessage) -> None:
         voter = self._voters.get(message.shard)
         host = NO_HOST if voter is None or voter.stopped else voter.raft.leader_host
-        host = host or self._last_heard.get(message.shard, NO_HOST)
-        if host not in self._places.linked:
+        host = host or self._last_sender.get(message.shard, NO_HOST)
+        if host not in self._addresses.linked:
             host = self._guess(message)
         if host != NO_HOST:
             self._outbox.to_host(host, message)
@@ -95,12 +95,12 @@ class Messenger:
         Successive calls rotate through the hosts. The shard's members in the map come first, but the other hosts are
         tried too, because the map may be outdated.
         """
-        shard_map, linked = self._places.shard_map, self._places.linked
+        shard_map, linked = self._addresses.shard_map, self._addresses.linked
         shard = None if shard_map is None else shard_map.shard_by_id(message.shard)
         if shard is None:
             return NO_HOST
         members = [member.host for member in shard.membership.members]
-        known = members + [host for host in self._places.others if host not in members]
+        known = members + [host for host in self._addresses.others if host not in members]
         hosts = [host for host in known if host in linked and host != message.from_host]
         attempt = self._guesses.get((message.from_shard, message.shard), 0)
         self._guesses[message.from_shard, message.shard] = attempt + 1

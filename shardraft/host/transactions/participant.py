@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.host.transactions.context import Context
+from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.messages import OpenListRequest, Receipt, Vote
 from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
@@ -28,7 +28,7 @@ def read_part(machine: ShardStateMachine, number: int, part: Batch, bytes_max: i
     return Vote(number, Status.OK, None, values, [0 if stored is None else stored.revision for stored in found])
 
 
-def lacks_disk_space(context: Context, voter: Voter, part: Batch) -> bool:
+def lacks_disk_space(context: TransactionContext, voter: Voter, part: Batch) -> bool:
     """Returns whether ``part`` must be refused for low disk space, by the same rule as a plain write.
 
     This is checked only before a hold is taken. Later steps are never refused.
@@ -42,7 +42,7 @@ def lacks_disk_space(context: Context, voter: Voter, part: Batch) -> bool:
 class Participant:
     """Proposes the steps that coordinators send, and replies from the applied state."""
 
-    def __init__(self, context: Context, voter: Voter, queue: WaitQueue, proposals: Proposals) -> None:
+    def __init__(self, context: TransactionContext, voter: Voter, queue: WaitQueue, proposals: Proposals) -> None:
         self._context = context
         self._voter = voter
         self._machine = voter.machine

@@ -9,7 +9,7 @@ import attrs
 from shardraft.errors import NotLeader
 from shardraft.host.context import HostContext
 from shardraft.host.messages import TransactionMessage
-from shardraft.host.transactions.context import Context
+from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.leader import TransactionLeader
 from shardraft.host.voter import Voter
 from shardraft.types import NEVER_US, ShardId
@@ -44,7 +44,7 @@ class Transactions:
 
     def __init__(self, context: HostContext) -> None:
         self.deadline_us = NEVER_US
-        self._context = Context(context)
+        self._context = TransactionContext(context)
         self._messenger = self._context.messenger
         self._voters = context.voters
         self._leaders: dict[ShardId, TransactionLeader] = {}

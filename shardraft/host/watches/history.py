@@ -34,7 +34,7 @@ _DELETED: Final = int(Outcome.DELETED)
 _ADDED: Final = int(Outcome.ADDED)
 _REPEATED: Final = 0
 """Replaces the outcome of an operation that an earlier entry had applied, so that it took no revision in this one."""
-_NOTE_BYTES: Final = 128
+_ANNOTATION_BYTES: Final = 128
 """The approximate memory overhead of one annotation."""
 SAVED_BYTES_MAX: Final = 128 << 10
 """The size of the newest history that each flush persists: 8,192 entries of plain puts. After a restart, a watch cannot
@@ -102,11 +102,11 @@ class ChangeHistory:
         """The ascending indexes of the applied entries that took revisions."""
         self._revisions = array("Q")
         """The shard's revision before each entry in ``_indexes``."""
-        self._notes: dict[Index, bytes] = {}
+        self._annotations: dict[Index, bytes] = {}
         """By index: for a batch, each operation's outcome and then each add's total; for an expiry, the deleted keys;
         for transaction steps, see ``record_steps``.
         """
-        self._notes_bytes = 0
+        self._annotations_bytes = 0
         self._pins: dict[int, Revision] = {}
         """The lowest pinned revision in each of the last two periods of ``PIN_US``."""
 
@@ -134,7 +134,7 @@ class ChangeHistory:
 
     # Recording.
 
-    def note_batch(self, index: Index, before: Revision, result: ApplyResult) -> None:
+    def record_batch(self, index: Index, before: Revision, result: ApplyResult) -> None:
         """Record the batch at ``index``, which was just applied to the state at revision ``before``."""
         taken = self._machine.revision - before
         if not taken or not isinstance(result, BatchResult):
@@ -144,11 +144,11 @@ class ChangeHistory:
         outcomes = result.outcomes
         if taken < len(outcomes):
             fresh = [each if result.revision_of(n) > before else _REPEATED for n, each in enumerate(outcomes)]
-            self._note(index, bytes(fresh) + _totals(result, before))
+            self._annotate(index, bytes(fresh) + _totals(result, before))
         elif not is_all(outcomes, _WRITTEN):
-            self._note(index, outcomes + _totals(result, before))
+            self._annotate(index, outcomes + _totals(result, before))
 
-    def note_steps(self, index: Index, before: Revision, results: Sequence[StepResult]) -> None:
+    def record_steps(self, index: Index, before: Revision, results: Sequence[StepResult]) -> None:
         """Record the transaction steps at ``index``, which were just applied to the state at revision ``before``.
 
         The annotation has the position and the outcomes of each step that wrote.
@@ -161,19 +161,19 @@ class ChangeHistory:
         if written:
             self._indexes.append(index)
             self._revisions.append(before)
-            self._note(index, b"".join(written))
+            self._annotate(index, b"".join(written))
 
-    def note_expiry(self, index: Index, keys: Sequence[bytes]) -> None:
+    def record_expiry(self, index: Index, keys: Sequence[bytes]) -> None:
         """Record that the entry at ``index`` has just expired ``keys``, with one revision each."""
         if keys:
             self._indexes.append(index)
             self._revisions.append(self._machine.revision - len(keys))
-            self._note(index, b"".join([_KEY_LENGTH.pack(len(key)) + key for key in keys]))
+            self._annotate(index, b"".join([_KEY_LENGTH.pack(len(key)) + key for key in keys]))
 
-    def _note(self, index: Index, note: bytes) -> None:
-        self._notes[index] = note
-        self._notes_bytes += _NOTE_BYTES + len(note)
-        while self._notes_bytes > self._bytes_max:
+    def _annotate(self, index: Index, annotation: bytes) -> None:
+        self._annotations[index] = annotation
+        self._annotations_bytes += _ANNOTATION_BYTES + len(annotation)
+        while self._annotations_bytes > self._bytes_max:
             self._forget(len(self._indexes) // 4 + 1)
 
     def trim(self) -> None:
@@ -182,11 +182,11 @@ class ChangeHistory:
             self._forget(bisect_left(self._indexes, self._log.first_index))
 
     def _forget(self, count: int) -> None:
-        if self._notes:
+        if self._annotations:
             for index in self._indexes[:count]:
-                note = self._notes.pop(index, None)
-                if note is not None:
-                    self._notes_bytes -= _NOTE_BYTES + len(note)
+                annotation = self._annotations.pop(index, None)
+                if annotation is not None:
+                    self._annotations_bytes -= _ANNOTATION_BYTES + len(annotation)
         del self._indexes[:count]
         del self._revisions[:count]
 
@@ -197,20 +197,20 @@ class ChangeHistory:
         ``schema/stored.capnp``.
         """
         self.trim()
-        indexes, room = self._indexes, SAVED_BYTES_MAX
+        indexes, bytes_left = self._indexes, SAVED_BYTES_MAX
         first = 0
-        notes: list[bytes] = []
-        for index in reversed(self._notes):
-            note, number = self._notes[index], bisect_left(indexes, index)
-            if _SAVED.size + len(note) + _SAVED_ENTRY_BYTES * (len(indexes) - number) > room:
+        encoded: list[bytes] = []
+        for index in reversed(self._annotations):
+            annotation, number = self._annotations[index], bisect_left(indexes, index)
+            if _SAVED.size + len(annotation) + _SAVED_ENTRY_BYTES * (len(indexes) - number) > bytes_left:
                 first = number + 1
                 break
-            notes.append(_SAVED.pack(index, len(note)) + note)
-            room -= len(notes[-1])
-        first = max(first, len(indexes) - room // _SAVED_ENTRY_BYTES)
+            encoded.append(_SAVED.pack(index, len(annotation)) + annotation)
+            bytes_left -= len(encoded[-1])
+        first = max(first, len(indexes) - bytes_left // _SAVED_ENTRY_BYTES)
         count = len(indexes) - first
         columns = struct.pack(f"<{2 * count}Q", *indexes[first:], *self._revisions[first:])
-        return _SAVED.pack(self._machine.revision, count) + columns + b"".join(notes[::-1])
+        return _SAVED.pack(self._machine.revision, count) + columns + b"".join(encoded[::-1])
 
     def load(self, saved: bytes) -> None:
         """Restore the result of ``save``, unless the shard's revision has changed since, as in a forced recovery."""
@@ -226,7 +226,7 @@ class ChangeHistory:
             index, length = _SAVED.unpack_from(saved, end)
             end += _SAVED.size + length
             if self._indexes and index >= self._indexes[0]:  # A lowered ``bytes_max`` may have evicted the entry.
-                self._note(index, saved[end - length : end])
+                self._annotate(index, saved[end - length : end])
 
     # Reading.
 
@@ -246,21 +246,21 @@ class ChangeHistory:
         index: Index = self._indexes[number]
         reached: Revision = self._revisions[number]
         entry = self._log.entries(index, index + 1, 1)[0]
-        note = self._notes.get(index, b"")
+        annotation = self._annotations.get(index, b"")
         if entry.kind == EntryKind.TRANSACTION:
-            return _transaction_changes(entry, note, reached)
+            return _transaction_changes(entry, annotation, reached)
         if entry.kind == EntryKind.KEY_EXPIRY:
-            return _expired(note, reached)
+            return _expired(annotation, reached)
         batch = self._codec.decode_batch(entry.encoded, HEADER_BYTES)
-        if not note and is_all(batch.kinds, PUT):
+        if not annotation and is_all(batch.kinds, PUT):
             last = reached + len(batch.keys)
             return EntryChanges(batch.keys, batch.values, range(reached + 1, last + 1), last, len(entry.encoded))
         keys: list[bytes] = []
         values: list[bytes | None] = []
         revisions: list[Revision] = []
-        totals = _TOTAL.iter_unpack(note[len(batch.keys) :])
+        totals = _TOTAL.iter_unpack(annotation[len(batch.keys) :])
         for number, key in enumerate(batch.keys):
-            outcome = note[number] if note else _WRITTEN
+            outcome = annotation[number] if annotation else _WRITTEN
             if outcome != _REPEATED:
                 reached += 1
             if outcome in (_WRITTEN, _DELETED):
@@ -280,24 +280,24 @@ def _totals(result: BatchResult, before: Revision) -> bytes:
         return b""
     numbers = iter(result.found_revisions)
     totals: list[bytes] = []
-    for place, outcome in enumerate(result.outcomes):
+    for position, outcome in enumerate(result.outcomes):
         number = next(numbers) if outcome in OUTCOMES_WITH_NUMBER else 0
-        if outcome == _ADDED and result.revision_of(place) > before:
+        if outcome == _ADDED and result.revision_of(position) > before:
             totals.append(_TOTAL.pack(decode_total(number)))
     return b"".join(totals)
 
 
-def _transaction_changes(entry: Entry, note: bytes, revision: Revision) -> EntryChanges:
+def _transaction_changes(entry: Entry, annotation: bytes, revision: Revision) -> EntryChanges:
     steps = decode_steps(entry.encoded, HEADER_BYTES)
     keys: list[bytes] = []
     values: list[bytes | None] = []
     revisions: list[Revision] = []
-    noted = iter(note)
-    for position in noted:
+    recorded = iter(annotation)
+    for position in recorded:
         step = steps[position]
         assert isinstance(step, (Commit, Apply)), "no other step writes"
         for kind, key, value in zip(step.batch.kinds, step.batch.keys, step.batch.values, strict=True):
-            outcome = next(noted)
+            outcome = next(recorded)
             revision += 1
             if outcome in (_WRITTEN, _DELETED):
                 keys.append(key)
@@ -306,12 +306,12 @@ def _transaction_changes(entry: Entry, note: bytes, revision: Revision) -> Entry
     return EntryChanges(keys, values, revisions, revision, len(entry.encoded))
 
 
-def _expired(note: bytes, before: Revision) -> EntryChanges:
+def _expired(annotation: bytes, before: Revision) -> EntryChanges:
     keys: list[bytes] = []
     end = 0
-    while end < len(note):
+    while end < len(annotation):
         start = end + _KEY_LENGTH.size
-        end = start + _KEY_LENGTH.unpack_from(note, end)[0]
-        keys.append(note[start:end])
+        end = start + _KEY_LENGTH.unpack_from(annotation, end)[0]
+        keys.append(annotation[start:end])
     reached = before + len(keys)
-    return EntryChanges(keys, [None] * len(keys), range(before + 1, reached + 1), reached, len(note))
+    return EntryChanges(keys, [None] * len(keys), range(before + 1, reached + 1), reached, len(annotation))

@@ -74,15 +74,15 @@ class HeldPoll:
         self.request = request
         self.searches = [ShardSearch(cursor) for cursor in request.cursors]
         self.changes_left = min(request.limit, limits.scan_entries_max)
-        self.room_bytes = limits.page_bytes_max
-        self.has_news = False
+        self.bytes_left = limits.page_bytes_max
+        self.has_result = False
         """Whether the poll has found a change, or a shard with an error status, and so must be answered."""
         self.is_over = False
         """Whether the poll's ``hold_ms`` has passed."""
 
     @property
     def is_full(self) -> bool:
-        return self.changes_left <= 0 or self.room_bytes <= 0
+        return self.changes_left <= 0 or self.bytes_left <= 0
 
 
 class WatchedShard:
@@ -224,9 +224,9 @@ class Polls:
             for search in poll.searches:
                 search.status = self._search(poll, search, now_us)
                 is_behind |= search.status is ChangesStatus.BEHIND
-                poll.has_news |= search.status > ChangesStatus.BEHIND
+                poll.has_result |= search.status > ChangesStatus.BEHIND
             self._turn_bytes -= _STEP_BYTES
-            if poll.has_news or poll.is_over:
+            if poll.has_result or poll.is_over:
                 self._answer(poll, now_us)
             elif is_behind:
                 self._woken[poll.serial] = poll
@@ -316,9 +316,9 @@ class Polls:
             search.revisions.append(revision)
             search.revision = revision
             size_bytes = len(key) + len(value or b"")
-            poll.has_news = True
+            poll.has_result = True
             poll.changes_left -= 1
-            poll.room_bytes -= size_bytes
+            poll.bytes_left -= size_bytes
             self._turn_bytes -= size_bytes + 4 * _KEY_BYTES
         search.revision = changes.reached
 

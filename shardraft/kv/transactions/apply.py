@@ -86,7 +86,7 @@ def _begin(machine: ShardStateMachine, step: Begin, number: int) -> StepResult:
     positions = positions_in(step, machine.shard)
     vote = _hold(machine, (machine.shard, number), part_to_prepare(batch, positions))
     if vote.result is not None:
-        conflict = whole_conflict(vote.result, positions, len(batch.keys))
+        conflict = batch_conflict(vote.result, positions, len(batch.keys))
         machine.sessions.store_result(batch, conflict, machine.time_us)
         return StepResult(Status.CONFLICT, 0, conflict)
     if vote.status is not Status.OK:
@@ -177,7 +177,7 @@ def find_conflict(machine: ShardStateMachine, part: Batch) -> BatchResult | None
     return None
 
 
-def whole_conflict(of_part: BatchResult, positions: Sequence[int], count: int) -> BatchResult:
+def batch_conflict(of_part: BatchResult, positions: Sequence[int], count: int) -> BatchResult:
     """Expand the conflict of the part at ``positions`` into the result of the whole batch of ``count`` operations."""
     return _conflict(count, positions[of_part.outcomes.index(Outcome.CONFLICT)], of_part.found_revisions[0])
 

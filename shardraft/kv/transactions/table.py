@@ -184,7 +184,7 @@ class TransactionTable:
             else:
                 holders.remove(hold)
 
-    def note_overdue(self, key: bytes, time_us: int) -> None:
+    def record_overdue(self, key: bytes, time_us: int) -> None:
         if time_us - self._overdue_since_us >= 1000 * EXPIRY_DELAY_MS:
             self._overdue_since_us = time_us
             self.overdue_keys.clear()  # Only a leader drains the keys, so they would accumulate on a follower.

@@ -26,19 +26,19 @@ class Leases:
         self.checked = 0
         """The number of deposed leaders that were checked while they still considered themselves leaders."""
 
-    def check_elected(self, elected: Process, note: BecameLeader) -> None:
+    def check_elected(self, elected: Process, log_event: BecameLeader) -> None:
         """Check that the lease of every earlier leader has expired on that leader's own clock when ``elected`` wins."""
         for process in self._processes.values():
-            voter = process.host.voters.get(note.shard) if process.host is not None else None
+            voter = process.host.voters.get(log_event.shard) if process.host is not None else None
             if process is elected or process.impersonates or voter is None:
                 continue
             raft = voter.raft
-            if raft.leading is None or raft.term > note.term:
+            if raft.leading is None or raft.term > log_event.term:
                 continue
             self.checked += 1
             if raft.leading.lease.holds(process.clock.now_us()):
                 raise SimulationFailure(
-                    f"lease: host {elected.node} leads shard {note.shard} in term {note.term}, and host"
+                    f"lease: host {elected.node} leads shard {log_event.shard} in term {log_event.term}, and host"
                     f" {process.node} may answer reads from its lease of term {raft.term}"
                 )
 
@@ -52,12 +52,12 @@ class PreVotes:
     """
 
     def __init__(self) -> None:
-        self.asked: dict[tuple[ShardId, ReplicaId], bool] = {}
+        self.requests: dict[tuple[ShardId, ReplicaId], bool] = {}
         """The pre-vote requests of the current turn, by shard and candidate: whether the voter was in contact with its
         leader. If a request arrives twice in a turn, True means that the voter was in contact both times.
         """
 
-    def taken(self, host: Host, event: PeerFrameReceived) -> None:
+    def record_frame(self, host: Host, event: PeerFrameReceived) -> None:
         """Record the pre-vote requests in a frame, just before ``host`` handles the frame."""
         outdated: set[ShardId] = set()  # An earlier message of this frame will make the voter forget its leader.
         for message in event.messages:
@@ -66,8 +66,10 @@ class PreVotes:
             raft = host.voters[message.shard].raft
             if type(message) is RequestPreVote:
                 raft.advance(event.now_us)
-                asked, hears_leader = (message.shard, message.from_replica), raft.state.hears_leader()
-                self.asked[asked] = hears_leader and message.shard not in outdated and self.asked.get(asked, True)
+                request_key, has_live_leader = (message.shard, message.from_replica), raft.state.has_live_leader()
+                self.requests[request_key] = (
+                    has_live_leader and message.shard not in outdated and self.requests.get(request_key, True)
+                )
             elif message.term > raft.term:
                 outdated.add(message.shard)
 
@@ -76,7 +78,7 @@ class PreVotes:
         for message in messages:
             if type(message) is not RequestPreVoteReply or not message.vote_granted:
                 continue
-            if self.asked.get((message.shard, message.to_replica)):
+            if self.requests.get((message.shard, message.to_replica)):
                 raise SimulationFailure(
                     f"host {host}, shard {message.shard}: grants replica {message.to_replica} a pre-vote while it"
                     " hears its leader"
@@ -84,4 +86,4 @@ class PreVotes:
 
     def turn_ended(self) -> None:
         """Discard the requests of the turn that has ended."""
-        self.asked.clear()
+        self.requests.clear()

@@ -157,8 +157,8 @@ def _read_unknown(history: KeyHistory, unknown: list[Operation]) -> None:
     """Add the writes of unknown outcome whose effect could be observed. The others can be treated as never applied."""
     needs = {write.need for write in history.writes} | {seen for _, _, seen in history.observations}
     needs |= {_need(operation) for operation in unknown}  # An unknown write's condition may depend on another one.
-    told = {write.revision for write in history.writes}
-    presence_matters = PRESENT in needs or any(need > 0 and need not in told for need in needs)
+    known_revisions = {write.revision for write in history.writes}
+    presence_matters = PRESENT in needs or any(need > 0 and need not in known_revisions for need in needs)
     absence_matters = ABSENT in needs
     for operation in unknown:
         present, need = operation.kind is OperationKind.PUT, _need(operation)

@@ -49,11 +49,11 @@ from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.checks.splits import SplitChecks
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process
-from shardraft.sim.store import KeptLog, SimStore
+from shardraft.sim.store import SimStore, StoredLog
 from shardraft.types import NO_REPLICA, HostId, Index, ReplicaId, Revision, ShardId, Term
 
 _ENTRY_BYTES_MAX: Final = 1 << 30
-_Place: TypeAlias = tuple[HostId, ShardId, ReplicaId]
+_ReplicaKey: TypeAlias = tuple[HostId, ShardId, ReplicaId]
 """Identifies a replica. Replica ids are never reused, so a new replica inherits no recorded state from an old one."""
 
 
@@ -157,7 +157,7 @@ class Invariants:
         self.splits = SplitChecks(shard_map, self.stores)
         self.on_split: Callable[[ShardMap], None] = lambda split_map: None
         self.members = Members(shard_map, self.stores)
-        self._hard_states: dict[_Place, HardState] = {}
+        self._hard_states: dict[_ReplicaKey, HardState] = {}
         self._seen: defaultdict[HostId, dict[ShardId, tuple[Index, Index]]] = defaultdict(dict)
         """The commit index and applied index of each replica at its last check, by host and shard."""
         self._reads: dict[tuple[HostId, int, int], Index] = {}
@@ -191,7 +191,7 @@ class Invariants:
                     batches += [step.batch for step in decode_steps(entry.payload) if isinstance(step, Begin)]
         return {key for batch in batches for key in batch.keys}
 
-    def _place(self, host: HostId, shard: ShardId) -> _Place:
+    def _replica_key(self, host: HostId, shard: ShardId) -> _ReplicaKey:
         return host, shard, self.stores[host].replicas.get(shard, NO_REPLICA)
 
     # Persisted state.
@@ -208,9 +208,9 @@ class Invariants:
         if state is None:
             return
         self.counts.hard_states += 1
-        place = self._place(host, write.shard)
-        before = self._hard_states.get(place, _NO_HARD_STATE)
-        self._hard_states[place] = state
+        replica_key = self._replica_key(host, write.shard)
+        before = self._hard_states.get(replica_key, _NO_HARD_STATE)
+        self._hard_states[replica_key] = state
         goes_back = state.current_term < before.current_term or state.commit_index < before.commit_index
         votes_twice = state.current_term == before.current_term and before.voted_for not in (0, state.voted_for)
         if goes_back or votes_twice:
@@ -244,15 +244,15 @@ class Invariants:
         for shard, log in self.stores[host].logs.items():
             if shard not in self.stores[host].states:
                 continue  # The process crashed in the middle of removing this replica.
-            place = self._place(host, shard)
+            replica_key = self._replica_key(host, shard)
             self.flushed.check_all(host, shard)
             if is_learner:
                 continue
-            before = self._hard_states.get(place, _NO_HARD_STATE)
+            before = self._hard_states.get(replica_key, _NO_HARD_STATE)
             state = log.hard_state
             if (state.current_term, state.voted_for) != (before.current_term, before.voted_for):
                 raise SimulationFailure(f"host {host}, shard {shard}: recovered {state}, which was {before}")
-            self._hard_states[place] = state
+            self._hard_states[replica_key] = state
 
     def replica_created(self, host: HostId, shard: ShardId) -> None:
         """Forget the indexes of the host's previous replica of ``shard``, because a new replica starts from zero."""
@@ -265,7 +265,7 @@ class Invariants:
 
     # Client requests.
 
-    def note_request(self, host: HostId, event: RequestReceived) -> None:
+    def record_request(self, host: HostId, event: RequestReceived) -> None:
         """Record the shard's commit index when a linearizable read arrives.
 
         The reply must reflect at least that index.
@@ -290,16 +290,16 @@ class Invariants:
 
     # Outgoing messages.
 
-    def check_promises(self, host: HostId, messages: Iterable[PeerMessage]) -> None:
+    def check_persisted(self, host: HostId, messages: Iterable[PeerMessage]) -> None:
         """Check that votes, vote requests and acknowledgements are backed by persisted state.
 
         See docs/protocol.md, "Persistence".
         """
         logs = self.stores[host].logs
         for message in messages:
-            if not isinstance(message, _PROMISING) or message.shard not in logs:
+            if not isinstance(message, _NEED_PERSISTENCE) or message.shard not in logs:
                 continue  # The message needs no persistence, or its replica was removed and no group depends on it.
-            if not _is_kept(message, logs[message.shard]):
+            if not _is_persisted(message, logs[message.shard]):
                 raise SimulationFailure(f"host {host} promised what is not on its disk: {message!r}")
             self.counts.promises += 1
 
@@ -307,19 +307,19 @@ class Invariants:
 
     def check_turn(self, process: Process, turn: Turn) -> None:
         """Check the output of a turn: its elections, its messages to peers, and its replies to clients."""
-        for note in turn.log_events:
-            if type(note) is BecameLeader:
-                self._check_election(process, note)
-            elif type(note) is Campaigned and not note.pre_vote:
-                self._shards[note.shard].campaigned.add(note.term)
-            elif type(note) is StateLost:
-                raise SimulationFailure(f"host {process.node} runs from its newest disk and says {note!r}")
-        asked = self.pre_votes.asked
+        for log_event in turn.log_events:
+            if type(log_event) is BecameLeader:
+                self._check_election(process, log_event)
+            elif type(log_event) is Campaigned and not log_event.pre_vote:
+                self._shards[log_event.shard].campaigned.add(log_event.term)
+            elif type(log_event) is StateLost:
+                raise SimulationFailure(f"host {process.node} runs from its newest disk and says {log_event!r}")
+        requests = self.pre_votes.requests
         for _, messages in turn.messages:
-            self.check_promises(process.node, messages)
-            if asked:
+            self.check_persisted(process.node, messages)
+            if requests:
                 self.pre_votes.check(process.node, messages)
-        if asked:
+        if requests:
             self.pre_votes.turn_ended()
         if turn.replies:
             self.check_replies(process, turn)
@@ -329,11 +329,11 @@ class Invariants:
 
         See docs/protocol.md, "Stalled disks".
         """
-        since_us = process.disk.log_at_work_since_us
+        since_us = process.disk.log_commit_started_us
         if process.host is None or since_us is None or now_us - since_us <= self._hang_us_max:
             return
         self.counts.hangs += 1
-        campaigned = {note.shard for note in turn.log_events if type(note) is Campaigned}
+        campaigned = {log_event.shard for log_event in turn.log_events if type(log_event) is Campaigned}
         for shard, voter in sorted(process.host.voters.items()):
             leads = voter.raft.role is Role.LEADER and now_us - since_us > self._leadership_us_max
             if leads or shard in campaigned:
@@ -365,7 +365,7 @@ class Invariants:
             )
         if isinstance(replica, Voter):
             if replica.raft.role is Role.LEADER:
-                self._note_leader(process.node, replica.shard, replica.raft.term)
+                self._record_leader(process.node, replica.shard, replica.raft.term)
             if seen[0] > before[0]:
                 self._check_committed(process, replica)
         elif seen[0] > before[0]:
@@ -373,25 +373,25 @@ class Invariants:
         if seen[1] > before[1]:
             self._check_applied(process, replica)
 
-    def _note_leader(self, host: HostId, shard: ShardId, term: Term) -> None:
+    def _record_leader(self, host: HostId, shard: ShardId, term: Term) -> None:
         leader = self._shards[shard].leaders.setdefault(term, host)
         if leader != host:
             raise SimulationFailure(
                 f"election safety: hosts {leader} and {host} both lead shard {shard} in term {term}"
             )
 
-    def _check_election(self, process: Process, note: BecameLeader) -> None:
+    def _check_election(self, process: Process, log_event: BecameLeader) -> None:
         self.counts.elections += 1
-        self._note_leader(process.node, note.shard, note.term)
+        self._record_leader(process.node, log_event.shard, log_event.term)
         assert process.host is not None
-        log, shard = process.host.voters[note.shard].log, self._shards[note.shard]
+        log, shard = process.host.voters[log_event.shard].log, self._shards[log_event.shard]
         index = shard.commit_index
-        if shard.committed[index] > note.term:
+        if shard.committed[index] > log_event.term:
             return  # The votes arrived late. A leader only needs the entries that were committed in earlier terms.
         if log.first_index <= index + 1 and log.term_at(index) != shard.committed[index]:
             raise SimulationFailure(
-                f"leader completeness: host {process.node} leads shard {note.shard} in term {note.term} without"
-                f" the committed entry {index}"
+                f"leader completeness: host {process.node} leads shard {log_event.shard} in term {log_event.term}"
+                f" without the committed entry {index}"
             )
 
     def _check_committed(self, process: Process, voter: Voter) -> None:
@@ -416,7 +416,7 @@ class Invariants:
             split = shard.oracle.apply(entry)
             self.members.apply(voter.shard, entry)
             if entry.kind == EntryKind.SPLIT:
-                self.splits.note_step(entry)
+                self.splits.record_step(entry)
             if split is not None:
                 self._fork(split, entry)
         self.splits.young.pop(voter.shard, None)
@@ -497,10 +497,10 @@ class Invariants:
 
 
 _NO_HARD_STATE: Final = HardState()
-_PROMISING: Final = (AppendEntriesReply, RequestVoteReply, RequestVote)
+_NEED_PERSISTENCE: Final = (AppendEntriesReply, RequestVoteReply, RequestVote)
 
 
-def _is_kept(message: AppendEntriesReply | RequestVoteReply | RequestVote, log: KeptLog) -> bool:
+def _is_persisted(message: AppendEntriesReply | RequestVoteReply | RequestVote, log: StoredLog) -> bool:
     """Returns whether the state that ``message`` depends on is persisted, or a later term has made it obsolete."""
     state = log.hard_state
     term = message.term
@@ -513,13 +513,13 @@ def _is_kept(message: AppendEntriesReply | RequestVoteReply | RequestVote, log: 
     return (state.current_term, state.voted_for) == (term, message.from_replica)
 
 
-class Judge:
+class ResultChecks:
     """Compares the results that clients receive with the oracle. Every method raises ``SimulationFailure``."""
 
     def __init__(self, invariants: Invariants) -> None:
         self._invariants = invariants
 
-    def write_was_told(self, key: bytes, revision: int, value: bytes | None) -> None:
+    def check_write_result(self, key: bytes, revision: int, value: bytes | None) -> None:
         """Check that an acknowledged write is already committed. ``value`` is None for a delete."""
         shard, routing = self._invariants.splits.shard_map.locate(key)
         if not self._invariants.oracle(shard.shard).wrote(routing, revision, value):
@@ -527,7 +527,7 @@ class Judge:
                 f"a client was told of a write of {key!r} at revision {revision} that was not committed"
             )
 
-    def read_was_told(self, key: bytes, revision: int, value: bytes | None, applied_index: int) -> None:
+    def check_read_result(self, key: bytes, revision: int, value: bytes | None, applied_index: int) -> None:
         """Check that a read's ``applied_index`` is committed, and that the read returned the key's version at that
         index.
         """
@@ -554,7 +554,7 @@ def is_caught_up(process: Process, shard_map: ShardMap, invariants: Invariants) 
         if shard.shard in process.stopped:
             continue
         if not _belongs(process, shard.shard, invariants):
-            if isinstance(replica, Voter) and replica.raft.may_stand():
+            if isinstance(replica, Voter) and replica.raft.is_electable():
                 return False
         elif replica is None or replica.machine.last_applied != invariants.commit_index(shard.shard):
             return False

@@ -114,13 +114,13 @@ class _Sweep:
         """The number of unknown writes called so far, for each kind in ``_COUNTED``."""
         self.conditional: dict[int, list[int]] = {}
         """For each revision that unknown writes in flight need, the states they would leave."""
-        self.standing: list[int] = []
+        self.hidden_needs: list[int] = []
         """The revisions in ``conditional`` that no known write produced. Only a ``HIDDEN`` state can match them."""
         self.pending_by_state: dict[int, int] = {}
         """For each state that pending reads saw, the bit set of those reads."""
         self.pending_hidden: dict[int, int] = {}
         """The revisions in ``pending_by_state`` that no known write produced, each with its number of pending reads."""
-        self.told = {write.revision for write in history.writes}
+        self.known_revisions = {write.revision for write in history.writes}
         """The revisions of the known writes."""
         self.later: list[int] = [INTEGER_MAX]
         """A stack whose top is the smallest revision seen by any read that is not called yet.
@@ -171,8 +171,8 @@ class _Sweep:
             return
         after = HIDDEN if present else ABSENT
         afters = self.conditional.setdefault(need, [])
-        if not afters and need not in self.told:
-            self.standing.append(need)
+        if not afters and need not in self.known_revisions:
+            self.hidden_needs.append(need)
         if after not in afters:
             afters.append(after)
 
@@ -180,7 +180,7 @@ class _Sweep:
         self.later.pop()
         state = self.history.observations[number][2]
         self.pending_by_state[state] = self.pending_by_state.get(state, 0) | bit
-        if state > 0 and state not in self.told:
+        if state > 0 and state not in self.known_revisions:
             self.pending_hidden[state] = self.pending_hidden.get(state, 0) + 1
         return [
             (done, low, now, used, reads | bit) if now == state else (done, low, now, used, reads)
@@ -232,18 +232,18 @@ class _Sweep:
         """
         reached: set[_Configuration] = set()
         seen: dict[tuple[int, int], list[_Configuration]] = {}
-        stack = [configuration for configuration in behind if _is_better(configuration, seen)]
-        looked_at = len(stack)
+        stack = [configuration for configuration in behind if _add_if_undominated(configuration, seen)]
+        explored = len(stack)
         while stack:
             for following in self._moves(stack.pop()):
-                looked_at += 1
+                explored += 1
                 if self._has_passed_by(following):
                     continue
                 if (bit and following[4] & bit) or (done_min and following[0] >= done_min):
                     reached.add(following)
-                elif _is_better(following, seen):
+                elif _add_if_undominated(following, seen):
                     stack.append(following)
-            if looked_at > self.configurations_max:
+            if explored > self.configurations_max:
                 raise _Undecided(f"more than {self.configurations_max} explanations are possible")
         return reached
 
@@ -261,20 +261,20 @@ class _Sweep:
         moves: list[_Configuration] = []
         if state == HIDDEN:
             moves.extend(
-                (done, told, told, used, reads | self.pending_by_state[told])
-                for told in self.pending_hidden
-                if told >= low
+                (done, revision, revision, used, reads | self.pending_by_state[revision])
+                for revision in self.pending_hidden
+                if revision >= low
             )
         if done < len(self.history.writes):
             write = self.history.writes[done]
             if (
                 write.called <= self.position
                 and write.revision > low
-                and self._meets(write.need, state, low, write.revision)
+                and self._satisfies(write.need, state, low, write.revision)
             ):
                 moves.append((done + 1, write.revision, write.after, used, self._with_reads(reads, write.after)))
         for number, (present, need) in enumerate(_COUNTED):
-            if used[number] >= self.available[number] or not self._meets(need, state, low):
+            if used[number] >= self.available[number] or not self._satisfies(need, state, low):
                 continue
             if (state == HIDDEN and present) or (state == ABSENT and not present):
                 continue  # The write would have no observable effect.
@@ -283,15 +283,15 @@ class _Sweep:
             after = HIDDEN if present else ABSENT
             counted = (*used[:number], used[number] + 1, *used[number + 1 :])
             moves.append((done, low + 1, after, counted, self._with_reads(reads, after)))
-        for need in self.standing if state == HIDDEN else (state,):
-            if need >= low and (state == need or need not in self.told):
+        for need in self.hidden_needs if state == HIDDEN else (state,):
+            if need >= low and (state == need or need not in self.known_revisions):
                 moves.extend(
                     (done, need + 1, after, used, self._with_reads(reads, after))
                     for after in self.conditional.get(need, ())
                 )
         return moves
 
-    def _meets(self, need: int, state: int, low: int, revision: int = INTEGER_MAX) -> bool:
+    def _satisfies(self, need: int, state: int, low: int, revision: int = INTEGER_MAX) -> bool:
         """Returns whether ``state`` satisfies ``need``.
 
         A ``HIDDEN`` state may stand for any revision in [``low``, ``revision``) that no known write produced.
@@ -301,7 +301,7 @@ class _Sweep:
         if need == PRESENT:
             return state != ABSENT
         if state == HIDDEN:
-            return low <= need < revision and need not in self.told
+            return low <= need < revision and need not in self.known_revisions
         return need == state
 
     def _with_reads(self, reads: int, state: int) -> int:
@@ -318,7 +318,7 @@ class _Sweep:
         return kept
 
 
-def _is_better(one: _Configuration, seen: dict[tuple[int, int], list[_Configuration]]) -> bool:
+def _add_if_undominated(one: _Configuration, seen: dict[tuple[int, int], list[_Configuration]]) -> bool:
     """Add ``one`` to ``seen`` unless a configuration there dominates it. Returns whether it was added."""
     others = seen.setdefault((one[0], one[2]), [])
     if any(_dominates(other, one) for other in others):

@@ -29,7 +29,7 @@ class LockChecks:
         self._rho_ppm = config.rho_ppm
         self._outage_us_min = pause_us_min(config) * 1_010_000 // (1_000_000 - config.rho_ppm)
         self._awake_us = 0
-        self._lives: dict[bytes, tuple[int, int]] = {}
+        self._lifetimes: dict[bytes, tuple[int, int]] = {}
         """For each key: the world time until which it must exist, and an extension for outages, which pause its TTL."""
         self._holders: dict[bytes, tuple[Claim, DriftingClock]] = {}
         self.claims: list[Claim] = []
@@ -38,23 +38,23 @@ class LockChecks:
 
     # Keys.
 
-    def promise(self, key: bytes, sent_us: int, ttl_ms: int) -> None:
+    def record_ttl(self, key: bytes, sent_us: int, ttl_ms: int) -> None:
         """Record that ``key`` must exist for ``ttl_ms`` from ``sent_us``, when its acknowledged put or keep was first
         sent.
         """
-        self._lives[key] = sent_us + ttl_ms * 1_000_000_000 // (1_000_000 + self._rho_ppm) - 1_000, 0
+        self._lifetimes[key] = sent_us + ttl_ms * 1_000_000_000 // (1_000_000 + self._rho_ppm) - 1_000, 0
 
     def withdraw(self, key: bytes) -> None:
         """Stop requiring ``key`` to exist, because its owner is about to overwrite it."""
-        self._lives.pop(key, None)
+        self._lifetimes.pop(key, None)
 
     def voter_is_awake(self) -> None:
         """Record a turn of any voter host. A long gap since the previous turn is an outage, and extends all TTLs."""
         since_us, self._awake_us = self._awake_us, self._agenda.now_us
         if self._awake_us - since_us > self._outage_us_min:
-            for key, (until_us, longer_us) in self._lives.items():
+            for key, (until_us, longer_us) in self._lifetimes.items():
                 if until_us + longer_us > since_us:
-                    self._lives[key] = until_us, longer_us + self._awake_us - since_us
+                    self._lifetimes[key] = until_us, longer_us + self._awake_us - since_us
 
     def _revision_of(self, key: bytes) -> Revision:
         oracle, routing = self._locate(key)
@@ -63,7 +63,7 @@ class LockChecks:
     def check_now(self) -> None:
         """Check that no key has expired early, and that no holder still relies on a lease that has ended."""
         now_us = self._agenda.now_us
-        for key, (until_us, longer_us) in self._lives.items():
+        for key, (until_us, longer_us) in self._lifetimes.items():
             if now_us < until_us + longer_us and not self._revision_of(key):
                 why = "is gone early" if now_us < until_us else "expired by the time of an outage"
                 raise SimulationFailure(f"expiry: {key!r} {why}")
@@ -109,12 +109,12 @@ class LockChecks:
         expired may write late.
         """
         tenures = self.tenures.get(lock, [])
-        places = {claim.fencing: place for place, (claim, _) in enumerate(tenures)}
+        positions = {claim.fencing: position for position, (claim, _) in enumerate(tenures)}
         oracle, routing = self._locate(key)
         for revision, value in oracle.puts_of(routing):
-            place = places[int(value)]
-            is_excused = not are_guarded and self._locate(tenures[place][0].key)[1] in oracle.expired
-            if place + 1 < len(tenures) and revision > tenures[place + 1][1] and not is_excused:
+            position = positions[int(value)]
+            is_excused = not are_guarded and self._locate(tenures[position][0].key)[1] in oracle.expired
+            if position + 1 < len(tenures) and revision > tenures[position + 1][1] and not is_excused:
                 raise SimulationFailure(f"lock {lock!r}: the former holder {int(value)} wrote {key!r} late")
 
     def check_once(self, key: bytes) -> None:

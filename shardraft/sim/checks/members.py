@@ -32,7 +32,7 @@ _decode = lru_cache(maxsize=256)(decode_membership)
 
 
 @attrs.frozen(slots=True)
-class _Standing:
+class _DurableLog:
     """The log that a replica would recover if its host crashed now."""
 
     holder: _Holder
@@ -103,27 +103,27 @@ class Members:
         """
         shard, term = voter.shard, voter.log.term_at(index)
         configurations = voter.raft.configurations.since(index)
-        standings = self._standings(shard, index, term)
-        held = {standing.holder for standing in standings if standing.holds}
+        durable_logs = self._durable_logs(shard, index, term)
+        held = {durable_log.holder for durable_log in durable_logs if durable_log.holds}
         entry = f"host {host}, shard {shard}: entry {index} of term {term} counts as committed"
         if not any(_is_quorum(membership, held) for membership in configurations):
             hosts = sorted(host for _, host in held)
             raise SimulationFailure(f"{entry} but lies on the disks of hosts {hosts} only")
-        for standing in standings:
-            if not standing.holds and self._is_electable(standing, standings, shard):
-                raise SimulationFailure(f"{entry}, and host {standing.holder[1]} could be elected without it")
+        for durable_log in durable_logs:
+            if not durable_log.holds and self._is_electable(durable_log, durable_logs, shard):
+                raise SimulationFailure(f"{entry}, and host {durable_log.holder[1]} could be elected without it")
 
-    def _is_electable(self, candidate: _Standing, standings: list[_Standing], shard: ShardId) -> bool:
+    def _is_electable(self, candidate: _DurableLog, durable_logs: list[_DurableLog], shard: ShardId) -> bool:
         """Returns whether the candidate's log is at least as up-to-date as a quorum of its own configuration
         (5.4.1).
         """
-        backers = {standing.holder for standing in standings if standing.last <= candidate.last}
+        backers = {durable_log.holder for durable_log in durable_logs if durable_log.last <= candidate.last}
         return _is_quorum(self._configuration_on(candidate.holder[1], shard), backers)
 
-    def _standings(self, shard: ShardId, index: Index, term: Term | None) -> list[_Standing]:
+    def _durable_logs(self, shard: ShardId, index: Index, term: Term | None) -> list[_DurableLog]:
         """Return the recoverable log of every replica of ``shard``, whether or not the replica is a member."""
         return [
-            _standing((replica, host), store, shard, index, term)
+            _durable_log((replica, host), store, shard, index, term)
             for host, store in self._stores.items()
             if (replica := store.replicas.get(shard, NO_REPLICA))
         ]
@@ -141,16 +141,16 @@ class Members:
         return initial if initial.replica_on(host) == self._stores[host].replicas[shard] else UNKNOWN
 
 
-def _standing(holder: _Holder, store: SimStore, shard: ShardId, index: Index, term: Term | None) -> _Standing:
+def _durable_log(holder: _Holder, store: SimStore, shard: ShardId, index: Index, term: Term | None) -> _DurableLog:
     """Return the log that a replica would recover from ``store``, and whether it has the entry at ``index``.
 
     The state covers compacted entries, and also the entries of an installed snapshot whose log is not yet reset.
     """
     log, state = store.logs[shard], store.states[shard].state
     if log.term_at(state.last_applied) != state.last_applied_term:
-        return _Standing(holder, (state.last_applied_term, state.last_applied), index <= state.last_applied)
+        return _DurableLog(holder, (state.last_applied_term, state.last_applied), index <= state.last_applied)
     last = (log.terms[-1] if log.terms else log.previous_term, log.last_index)
-    return _Standing(holder, last, index < log.first_index or log.term_at(index) == term)
+    return _DurableLog(holder, last, index < log.first_index or log.term_at(index) == term)
 
 
 def _is_quorum(membership: Membership, agreed: set[_Holder]) -> bool:

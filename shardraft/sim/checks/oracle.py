@@ -185,7 +185,7 @@ class ShardOracle:
             return
         applied = session.applied.setdefault(batch.sequence, set())
         positions = list(batch.positions) or list(range(len(batch.keys)))
-        fresh = [place for place, position in enumerate(positions) if position not in applied]
+        fresh = [offset for offset, position in enumerate(positions) if position not in applied]
         if self.transactions.blocks(batch, fresh):
             return
         self.duplicates += len(positions) - len(fresh)
@@ -196,21 +196,21 @@ class ShardOracle:
                 self._apply_group(batch, list(range(start, start + size)), session)
             start += size
 
-    def _apply_group(self, batch: Batch, places: list[int], session: _Session) -> None:
+    def _apply_group(self, batch: Batch, offsets: list[int], session: _Session) -> None:
         first = self.revision + 1
-        self.operations += len(places)
-        self.revision += len(places)
-        if not self.owns(batch, places):
+        self.operations += len(offsets)
+        self.revision += len(offsets)
+        if not self.owns(batch, offsets):
             session.misdirected.add(batch.sequence)
-        elif len(places) == 1 or self._all_hold(batch, places, first):
-            for revision, place in enumerate(places, first):
+        elif len(offsets) == 1 or self._all_hold(batch, offsets, first):
+            for revision, offset in enumerate(offsets, first):
                 self._origins[revision] = ("batch", self._shard, first)
-                self._apply_operation(batch, place, revision)
+                self._apply_operation(batch, offset, revision)
 
     def _admit(self, batch: Batch, time_us: int) -> _Session | None:
         session = self._sessions.get(batch.session)
         if session is None:
-            if not batch.opens_session or not self._has_room(time_us):
+            if not batch.opens_session or not self._make_session_capacity(time_us):
                 return None
             session = self._sessions[batch.session] = _Session(time_us, batch.answered_below)
         session.used_us = time_us
@@ -221,7 +221,7 @@ class ShardOracle:
         window = range(session.answered_below, session.answered_below + self._limits.session_window_max)
         return session if batch.sequence in window else None
 
-    def _has_room(self, time_us: int) -> bool:
+    def _make_session_capacity(self, time_us: int) -> bool:
         if len(self._sessions) < self._limits.sessions_max:
             return True
         used_us, oldest = min((session.used_us, name) for name, session in self._sessions.items())
@@ -230,11 +230,11 @@ class ShardOracle:
         del self._sessions[oldest]
         return True
 
-    def _apply_operation(self, batch: Batch, place: int, revision: Revision) -> None:
-        key, found = batch.keys[place], self.items.get(batch.keys[place])
-        if not _holds(batch, place, found[0] if found else 0):
+    def _apply_operation(self, batch: Batch, offset: int, revision: Revision) -> None:
+        key, found = batch.keys[offset], self.items.get(batch.keys[offset])
+        if not _holds(batch, offset, found[0] if found else 0):
             return
-        kind, value = batch.kinds[place], batch.values[place]
+        kind, value = batch.kinds[offset], batch.values[offset]
         if kind == ADD:
             ttl_ms, amount = ADD_VALUE.unpack(value)
             count = parse_counter(found[1]) if found else 0
@@ -258,15 +258,15 @@ class ShardOracle:
                 self.expires_ms[key] = -(-self.time_us // 1000) + ttl_in(value)
                 self._rows.add((self.expires_ms[key], key))
 
-    def _all_hold(self, batch: Batch, places: list[int], first: Revision) -> bool:
+    def _all_hold(self, batch: Batch, offsets: list[int], first: Revision) -> bool:
         """Returns whether all conditions of an atomic group hold, with each operation seeing the earlier ones."""
         revisions: dict[bytes, Revision] = {}
-        for revision, place in enumerate(places, first):
-            key = batch.keys[place]
-            if not _holds(batch, place, revisions.get(key, self.items.get(key, _ABSENT)[0])):
+        for revision, offset in enumerate(offsets, first):
+            key = batch.keys[offset]
+            if not _holds(batch, offset, revisions.get(key, self.items.get(key, _ABSENT)[0])):
                 return False
-            if batch.kinds[place] != KEEP:
-                revisions[key] = 0 if batch.kinds[place] == DELETE else revision
+            if batch.kinds[offset] != KEEP:
+                revisions[key] = 0 if batch.kinds[offset] == DELETE else revision
         return True
 
     def _remember(self, key: bytes, revision: Revision, value: bytes | None) -> None:
@@ -314,8 +314,8 @@ class ShardOracle:
         if key not in self._versions:
             return _ABSENT
         indexes, versions = self._versions[key]
-        place = bisect_right(indexes, index)
-        return versions[place - 1] if place else _ABSENT
+        offset = bisect_right(indexes, index)
+        return versions[offset - 1] if offset else _ABSENT
 
     def revision_at(self, index: Index) -> Revision:
         """The shard's revision after the entry at ``index``."""
@@ -351,8 +351,8 @@ class ShardOracle:
             yield key, revision, value
 
 
-def _holds(batch: Batch, place: int, found_revision: Revision) -> bool:
-    condition = batch.conditions[place] if batch.conditions else ANY_REVISION
-    if batch.kinds[place] == KEEP and batch.values[place] and not found_revision:
+def _holds(batch: Batch, offset: int, found_revision: Revision) -> bool:
+    condition = batch.conditions[offset] if batch.conditions else ANY_REVISION
+    if batch.kinds[offset] == KEEP and batch.values[offset] and not found_revision:
         return False
     return condition in (ANY_REVISION, found_revision)

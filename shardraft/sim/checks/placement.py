@@ -13,7 +13,7 @@ from shardraft.placement.planner import Action, Step, describe
 from shardraft.placement.state import ClusterState, state_of
 from shardraft.requests.placement import HostReport
 from shardraft.shards.boundaries import MiddleFinder
-from shardraft.shards.marks import MarkKind, gist
+from shardraft.shards.marks import MarkKind, without_remaining_time
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process
 from shardraft.types import HostId, ShardId
@@ -29,9 +29,9 @@ take. They allow for clock drift, and for the time to collect host reports.
 _REPORT_AGE_US_MAX: Final = 100_000
 
 
-def _must(holds: bool, promise: str) -> None:
+def _must(holds: bool, message: str) -> None:
     if not holds:
-        raise SimulationFailure(promise)
+        raise SimulationFailure(message)
 
 
 class Placement:
@@ -43,7 +43,7 @@ class Placement:
         self._domains = domains
         self._frames_us: dict[tuple[HostId, int, HostId], int] = {}
         """The world time of the last frame received, by (receiver, receiver's ``boot``, sender)."""
-        self._signs_us: dict[HostId, int] = {}
+        self._last_seen_us: dict[HostId, int] = {}
         """For each host, the last world time at which any peer saw a frame from it, or saw it connect or disconnect."""
         self._unmoved_us: dict[tuple[HostId, int], dict[str, int]] = {}
         """Since when each membership change has made no progress, by (coordinator, coordinator's ``boot``)."""
@@ -52,20 +52,20 @@ class Placement:
 
     def stepped(self, process: Process, event: Any) -> None:
         if type(event) in (PeerFrameReceived, PeerConnected, PeerDisconnected):
-            self._signs_us[event.host] = self._world.agenda.now_us
+            self._last_seen_us[event.host] = self._world.agenda.now_us
         if type(event) is PeerFrameReceived:
             self._frames_us[process.node, process.boot, event.host] = self._world.agenda.now_us
 
     # Checks of each decision.
 
-    def check_decision(self, steward: Process, replies: Sequence[HostReport], decision: Decision) -> None:
+    def check_decision(self, coordinator: Process, replies: Sequence[HostReport], decision: Decision) -> None:
         state = state_of(replies)
         for host in state.hosts:
             self._check_silence(state, replies, host)
-        if state.steward == steward.node:
-            self._check_patience(steward, state, decision)
+        if state.steward == coordinator.node:
+            self._check_move_timeout(coordinator, state, decision)
         for move in decision.moves:
-            self._check_step(steward, state, move.step)
+            self._check_step(coordinator, state, move.step)
         if decision.new_split is not None:
             self._check_split(state, decision, decision.new_split)
 
@@ -81,19 +81,19 @@ class Placement:
         now_us, dead_ms = self._world.agenda.now_us, self._config.dead_after_ms
         if state.is_dead(host):
             for reply in replies:
-                heard_us = self._frames_us.get((reply.host, self._world.processes[reply.host].boot, host))
-                is_heard = heard_us is not None and _REPORT_AGE_US_MAX < now_us - heard_us < dead_ms * _SOONEST
-                _must(reply.host != host and not is_heard, f"living host {host} was taken for dead")
+                received_us = self._frames_us.get((reply.host, self._world.processes[reply.host].boot, host))
+                is_recent = received_us is not None and _REPORT_AGE_US_MAX < now_us - received_us < dead_ms * _SOONEST
+                _must(reply.host != host and not is_recent, f"living host {host} was taken for dead")
         elif not state.hosts[host].answers and not state.hosts[host].away_ms:
-            is_gone = now_us - self._signs_us.get(host, 0) > dead_ms * _LATEST
+            is_gone = now_us - self._last_seen_us.get(host, 0) > dead_ms * _LATEST
             could_know = any(reply.uptime_ms > dead_ms for reply in replies)
             _must(not (is_gone and could_know), f"host {host}, which nobody hears, is not found dead in time")
 
-    def _check_patience(self, steward: Process, state: ClusterState, decision: Decision) -> None:
+    def _check_move_timeout(self, coordinator: Process, state: ClusterState, decision: Decision) -> None:
         now_us = self._world.agenda.now_us
-        before = self._unmoved_us.get((steward.node, steward.boot), {})
+        before = self._unmoved_us.get((coordinator.node, coordinator.boot), {})
         unmoved: dict[str, int] = {}
-        self._unmoved_us[steward.node, steward.boot] = unmoved
+        self._unmoved_us[coordinator.node, coordinator.boot] = unmoved
         ended = {move.step.shard for move in decision.moves}
         for shard in state.shards:
             if shard.staging and shard.leader and shard.is_committed and shard.shard not in ended:
@@ -102,11 +102,11 @@ class Placement:
                 is_overdue = now_us - unmoved[what] > self._config.move_timeout_ms * _LATEST
                 _must(not is_overdue, f"a change without progress blocks its shard: {what}")
 
-    def _check_step(self, steward: Process, state: ClusterState, step: Step) -> None:
+    def _check_step(self, coordinator: Process, state: ClusterState, step: Step) -> None:
         now_us, what = self._world.agenda.now_us, describe(step)
         shard = next(each for each in state.shards if each.shard == step.shard)
         if step.action is Action.GIVE_UP and len(step.remove) == 1 and not state.hosts[step.remove[0]].avoided_ms:
-            self._given_up_us[steward.node, steward.boot, step.remove[0]] = now_us
+            self._given_up_us[coordinator.node, coordinator.boot, step.remove[0]] = now_us
         if step.action is not Action.CHANGE:
             return
         working = {*shard.voters} - {*shard.stopped}
@@ -121,7 +121,7 @@ class Placement:
             _must(not is_spared or state.hosts[host].answers, f"a host that is away is replaced: {what}")
         for host in step.add:
             _must(state.hosts[host].free_bytes > shard.size_bytes, f"a host without room gets a replica: {what}")
-            failed_us = self._given_up_us.get((steward.node, steward.boot, host))
+            failed_us = self._given_up_us.get((coordinator.node, coordinator.boot, host))
             is_soon = failed_us is not None and now_us - failed_us < self._config.target_backoff_ms * _SOONEST
             _must(not is_soon, f"a host that has just failed is chosen again: {what}")
 
@@ -176,10 +176,13 @@ class Placement:
         maps = [process.host.addresses.as_of(process.clock.now_us()) for process in living if process.host is not None]
         committed = [world.invariants.members.committed(shard.shard) for shard in world.shard_map.shards]
         for process, known in zip(living, maps, strict=True):
-            _must(gist(known.marks) == gist(maps[0].marks), "hosts disagree on what operators said")
+            _must(
+                without_remaining_time(known.marks) == without_remaining_time(maps[0].marks),
+                "hosts disagree on what operators said",
+            )
             for shard, membership in zip(known.shards, committed, strict=True):
-                is_told = shard.membership == membership or shard.shard in process.stopped
-                _must(is_told, f"host {process.node} tells clients old voters of shard {shard.shard}")
+                is_current = shard.membership == membership or shard.shard in process.stopped
+                _must(is_current, f"host {process.node} tells clients old voters of shard {shard.shard}")
         usable = [process.node for process in living]
         needed = min(3, max(len(membership.voters) for membership in committed))
         for mark in maps[0].marks:

@@ -27,7 +27,7 @@ class SplitChecks:
         """
         self._stores = stores
 
-    def note_step(self, entry: Entry) -> None:
+    def record_step(self, entry: Entry) -> None:
         """Update ``recorded`` if the committed split entry stores a new intent."""
         step = decode_split_step(entry.payload)
         if step.action == RECORD and step.previous_epoch == (self.recorded[-1].epoch if self.recorded else 0):

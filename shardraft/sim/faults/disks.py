@@ -82,17 +82,17 @@ class DiskFaults:
         schedule, process = self._schedule, self._any()
         slowness = schedule.random.choice((10, 50, 400, 2_000))
         if schedule.random.random() < 0.5:
-            self._world.note(f"the disk of {process.node} is {slowness} times slower")
+            self._world.record(f"the disk of {process.node} is {slowness} times slower")
             process.disk.slowness = slowness
         else:
-            self._world.note(f"the log of {process.node} is {slowness} times slower")
+            self._world.record(f"the log of {process.node} is {slowness} times slower")
             process.disk.log_slowness = slowness
         schedule.later((100_000, 3_000_000), lambda: self._good_disk(process))
 
     def _tear_batch(self) -> None:
         """Slow a host's log so much that batches queue up, then crash the host while they are queued."""
         process = self._schedule.random.choice(self._world.voters())
-        self._world.note(f"the log of {process.node} is slow, and it will crash")
+        self._world.record(f"the log of {process.node} is slow, and it will crash")
         process.disk.log_slowness = 2_000
         self._schedule.later((50_000, 500_000), lambda: self._crash_slow(process))
 
@@ -108,59 +108,59 @@ class DiskFaults:
         process = self._any()
         log, state = self._schedule.random.choice(((True, True), (True, False), (False, True)))
         what = "disk" if log and state else "log" if log else "state"
-        self._world.note(f"the {what} of {process.node} hangs")
+        self._world.record(f"the {what} of {process.node} hangs")
         process.disk.hang(log=log, state=state)
         self._schedule.later((200_000, 5_000_000), lambda: self._release(process))
 
     def _release(self, process: Process) -> None:
-        self._world.note(f"the disk of {process.node} does not hang any more")
+        self._world.record(f"the disk of {process.node} does not hang any more")
         process.disk.release()
         self._schedule.start_again(process)
 
     def _fill_disk(self) -> None:
         process = self._schedule.random.choice(self._world.voters())
-        self._world.note(f"the disk of {process.node} is nearly full")
+        self._world.record(f"the disk of {process.node} is nearly full")
         process.take(DiskSpace, DiskUsage(self._world.config.limits.delete_free_bytes_min))
-        self._schedule.later((100_000, 3_000_000), lambda: self._world.make_room(process))
+        self._schedule.later((100_000, 3_000_000), lambda: self._world.free_disk_space(process))
 
     def _small_disk(self) -> None:
         """Limit the disk space for snapshots, on one host or, half of the time, on all hosts and learners."""
         processes = list(self._world.processes.values())
         some = processes if self._schedule.random.random() < 0.5 else [self._any()]
-        room_bytes = self._schedule.random.choice((0, 600, 5_000, 50_000))
+        free_bytes = self._schedule.random.choice((0, 600, 5_000, 50_000))
         for process in some:
-            self._world.note(f"the disk of {process.node} has room for {room_bytes} bytes of copies")
-            process.disk.store.room_bytes = room_bytes
+            self._world.record(f"the disk of {process.node} has room for {free_bytes} bytes of copies")
+            process.disk.store.snapshot_space_bytes = free_bytes
         self._schedule.later((500_000, 6_000_000), lambda: self._large_disks(some))
 
     def _large_disks(self, processes: list[Process]) -> None:
         for process in processes:
-            self._world.note(f"the disk of {process.node} has room for copies")
-            process.disk.store.room_bytes = None
+            self._world.record(f"the disk of {process.node} has room for copies")
+            process.disk.store.snapshot_space_bytes = None
 
     def _shrink_disk(self) -> None:
         """Limit how much logs and states can grow, on one voter host or, half of the time, on all of them."""
         voters = self._world.voters()
         some = voters if self._schedule.random.random() < 0.5 else [self._schedule.random.choice(voters)]
-        room_bytes = self._schedule.random.choice((4_000, 15_000, 30_000, 100_000))
+        free_bytes = self._schedule.random.choice((4_000, 15_000, 30_000, 100_000))
         for process in some:
-            self._world.note(f"the disk of {process.node} has room for {room_bytes} bytes")
+            self._world.record(f"the disk of {process.node} has room for {free_bytes} bytes")
             store = process.disk.store
             store.size_bytes = 0
-            room = store.disk_usage()
-            store.size_bytes = room.log_bytes + room.state_bytes + room_bytes
+            usage = store.disk_usage()
+            store.size_bytes = usage.log_bytes + usage.state_bytes + free_bytes
             process.take(DiskSpace, store.disk_usage())
-        self._schedule.later((500_000, 6_000_000), lambda: self._make_room(some))
+        self._schedule.later((500_000, 6_000_000), lambda: self._free_disk_space(some))
 
-    def _make_room(self, processes: list[Process]) -> None:
+    def _free_disk_space(self, processes: list[Process]) -> None:
         for process in processes:
-            self._world.note(f"the disk of {process.node} has room again")
-            self._world.make_room(process)
+            self._world.record(f"the disk of {process.node} has room again")
+            self._world.free_disk_space(process)
             self._schedule.start_again(process)
 
     def _damage_copy(self) -> None:
         process = self._any()
-        self._world.note(f"the next copy that {process.node} sends is damaged")
+        self._world.record(f"the next copy that {process.node} sends is damaged")
         process.disk.store.damages_next_chunk = True
 
     def _damage_entry(self) -> bool:
@@ -169,8 +169,8 @@ class DiskFaults:
         log = process.disk.store.logs.get(shard)
         if log is None or not log.encoded:
             return False
-        place = self._schedule.random.randrange(len(log.encoded))
-        self._damage(process, log.encoded[place], f"entry {log.first_index + place} of shard {shard}")
+        position = self._schedule.random.randrange(len(log.encoded))
+        self._damage(process, log.encoded[position], f"entry {log.first_index + position} of shard {shard}")
         return True
 
     def _damage_value(self) -> bool:
@@ -188,14 +188,14 @@ class DiskFaults:
 
     def _damage(self, process: Process, what: bytes | Stored, name: str) -> None:
         """Corrupt ``what`` for a while. Half of the time, also restart the process, so that it reads its entire log."""
-        self._world.note(f"on the disk of {process.node}, {name} is damaged")
+        self._world.record(f"on the disk of {process.node}, {name} is damaged")
         process.disk.store.flipped = what
         if self._schedule.random.random() < 0.5:
             self._schedule.crash(process)
-        self._schedule.later((500_000, 5_000_000), lambda: self._mend(process))
+        self._schedule.later((500_000, 5_000_000), lambda: self._repair(process))
 
-    def _mend(self, process: Process) -> None:
-        self._world.note(f"the disk of {process.node} is as it was written")
+    def _repair(self, process: Process) -> None:
+        self._world.record(f"the disk of {process.node} is as it was written")
         process.disk.store.flipped = None
         self._schedule.start_again(process)
 
@@ -204,7 +204,7 @@ class DiskFaults:
     def _wipe_disk(self) -> bool:
         """Restart a host from an empty disk under its old id. Later, give it its newest disk back."""
         process = self._schedule.random.choice(self._world.voters())
-        if not self._would_be_found_out(process, 1):
+        if not self._would_be_detected(process, 1):
             return False
         cluster_id, node = self._world.shard_map.cluster_id, process.node
         blank = SimStore(cluster_id, node, self._world.shard_map, first_nonce=2 * COPY_NONCES)
@@ -216,7 +216,7 @@ class DiskFaults:
         process = self._schedule.random.choice(self._world.voters())
         if not process.is_up or process.impersonates:
             return False
-        self._world.note(f"the disk of {process.node} is copied")
+        self._world.record(f"the disk of {process.node} is copied")
         copy = process.disk.store.old_copy()
         self._world.crash(process.node)
         self._world.start_process(process.node)
@@ -224,10 +224,10 @@ class DiskFaults:
         return True
 
     def _put_back(self, process: Process, copy: SimStore) -> None:
-        if self._would_be_found_out(process, copy.start.incarnation + 1):
+        if self._would_be_detected(process, copy.start.incarnation + 1):
             self._impersonate(process, copy, "an old copy of its disk")
 
-    def _would_be_found_out(self, process: Process, incarnation: int) -> bool:
+    def _would_be_detected(self, process: Process, incarnation: int) -> bool:
         """Returns whether the host's disk may be replaced with one that starts as ``incarnation``.
 
         All other hosts must have seen that incarnation or a later one, and a majority must keep their own disks.
@@ -238,15 +238,15 @@ class DiskFaults:
         if process.impersonates or 2 * len(self._replaced | {process.node}) >= len(voters):
             return False
         others = [other for other in voters if other is not process]
-        return all(other.newest_disk.met.incarnation_of(process.node) >= incarnation for other in others)
+        return all(other.newest_disk.known_starts.incarnation_of(process.node) >= incarnation for other in others)
 
     def _impersonate(self, process: Process, store: SimStore, what: str) -> None:
-        self._world.note(f"{process.node} gets {what}")
+        self._world.record(f"{process.node} gets {what}")
         self._replaced.add(process.node)
         self._world.impersonate(process.node, store)
-        self._schedule.later((500_000, 5_000_000), lambda: self._newest(process))
+        self._schedule.later((500_000, 5_000_000), lambda: self._restore_newest_disk(process))
 
-    def _newest(self, process: Process) -> None:
-        self._world.note(f"{process.node} gets its newest disk back")
+    def _restore_newest_disk(self, process: Process) -> None:
+        self._world.record(f"{process.node} gets its newest disk back")
         self._world.put_back_disk(process.node)
         self._schedule.start_again(process)

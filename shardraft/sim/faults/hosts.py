@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_to_tell
+from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_to_push
 from shardraft.shards.marks import MarkKind
 from shardraft.sim.faults.disks import Schedule
 from shardraft.sim.faults.moves import MoveFaults
@@ -17,10 +17,10 @@ from shardraft.types import HostId
 class HostFaults:
     """The kinds of faults of ``--planner``. A fault returns False if it could not be injected."""
 
-    def __init__(self, schedule: Schedule, stewards: SimPlacement, moves: MoveFaults) -> None:
+    def __init__(self, schedule: Schedule, placement: SimPlacement, moves: MoveFaults) -> None:
         self._schedule = schedule
         self._world = schedule.world
-        self._stewards = stewards
+        self._placement = placement
         self._moves = moves
         self.kinds: tuple[Callable[[], bool | None], ...] = (
             self._join_host,
@@ -38,8 +38,10 @@ class HostFaults:
         return [process for process in self._world.voters() if process.node not in self._world.absent]
 
     def _join(self) -> Process | None:
-        running = self._stewards.running()
-        return self._stewards.join(self._schedule.random.choice(running)) if running and self._stewards.spares else None
+        running = self._placement.running()
+        return (
+            self._placement.join(self._schedule.random.choice(running)) if running and self._placement.spares else None
+        )
 
     def _join_host(self) -> bool:
         return self._join() is not None
@@ -56,39 +58,41 @@ class HostFaults:
         """Drain a host, whether or not enough hosts remain. Half of the time, cancel the drain later."""
         host = self._schedule.random.choice(self._present()).node
         if self._schedule.random.random() < 0.5:
-            self._schedule.later((100_000, 5_000_000), lambda: self._say(MarkKind.DRAIN, host, 0))
-        return self._say(MarkKind.DRAIN, host, 1)
+            self._schedule.later((100_000, 5_000_000), lambda: self._set_mark(MarkKind.DRAIN, host, 0))
+        return self._set_mark(MarkKind.DRAIN, host, 1)
 
     def _drain_most_hosts(self) -> None:
         """Drain a majority of the hosts at once, as uncoordinated operators might, and cancel each drain later."""
         present = self._present()
         for process in self._schedule.random.sample(present, len(present) // 2 + 1):
-            self._say(MarkKind.DRAIN, process.node, 1)
-            self._schedule.later((500_000, 5_000_000), partial(self._say, MarkKind.DRAIN, process.node, 0))
+            self._set_mark(MarkKind.DRAIN, process.node, 1)
+            self._schedule.later((500_000, 5_000_000), partial(self._set_mark, MarkKind.DRAIN, process.node, 0))
 
     def _service_host(self) -> bool:
         process = self._schedule.random.choice(self._present())
         self._schedule.later((100_000, 500_000), lambda: self._schedule.crash(process, (1_000_000, 6_000_000)))
-        return self._say(MarkKind.AWAY, process.node, 4_500)
+        return self._set_mark(MarkKind.AWAY, process.node, 4_500)
 
-    def _say(self, kind: MarkKind, host: HostId, value: int) -> bool:
+    def _set_mark(self, kind: MarkKind, host: HostId, value: int) -> bool:
         """Set a mark on ``host``, as an operator on a random running host would. Returns False if no host is running.
 
         The mark is sent to the hosts that reply to that operator's request for host reports.
         """
-        running = self._stewards.running()
+        running = self._placement.running()
         if running:
             beside = self._schedule.random.choice(running)
-            self._world.note(f"an operator at {beside.node} says {kind.name.lower()} {value} of host {host}")
-            self._stewards.survey(beside, HostReportRequest(0), partial(self._tell, beside.node, (kind, host, value)))
+            self._world.record(f"an operator at {beside.node} says {kind.name.lower()} {value} of host {host}")
+            self._placement.collect_reports(
+                beside, HostReportRequest(0), partial(self._push_mark, beside.node, (kind, host, value))
+            )
         return bool(running)
 
-    def _tell(self, source: HostId, word: tuple[MarkKind, HostId, int], replies: list[HostReport]) -> None:
-        request = PushMapRequest(0, map_to_tell(replies, word))
+    def _push_mark(self, source: HostId, mark: tuple[MarkKind, HostId, int], replies: list[HostReport]) -> None:
+        request = PushMapRequest(0, map_to_push(replies, mark))
         for reply in replies:
-            self._stewards.tell(source, reply.host, request)
+            self._placement.push_map(source, reply.host, request)
 
-    def _is_whole(self) -> bool:
+    def _is_healthy(self) -> bool:
         """Returns whether every shard would survive another loss, because the planner has repaired all earlier ones."""
         world = self._world
         for shard in world.shard_map.shards:
@@ -106,16 +110,16 @@ class HostFaults:
     def _reuse_address(self) -> bool:
         """Lose a host permanently, and let a spare with a new id join at the same address."""
         old = self._schedule.random.choice(self._present())
-        if not self._stewards.spares or not self._lose(old):
+        if not self._placement.spares or not self._lose(old):
             return False
-        new = self._world.reassigned[old.endpoint] = self._world.processes[self._stewards.spares[0]]
+        new = self._world.reassigned[old.endpoint] = self._world.processes[self._placement.spares[0]]
         new.endpoint = old.endpoint
         return self._join_host()
 
     def _lose(self, process: Process) -> bool:
-        if not self._is_whole():
+        if not self._is_healthy():
             return False
-        self._world.note(f"host {process.node} is lost for good")
+        self._world.record(f"host {process.node} is lost for good")
         self._world.absent.add(process.node)
         if process.is_up:
             self._world.crash(process.node)
@@ -125,6 +129,6 @@ class HostFaults:
         choice = self._schedule.random.choice
         shard, process = choice(self._world.shard_map.shards).shard, choice(self._present())
         leader = self._world.leader_of(shard)
-        if leader is None or leader is process or not self._is_whole():
+        if leader is None or leader is process or not self._is_healthy():
             return False
         return self._moves.stop(shard, leader, process)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from shardraft.host.events import StopAsked
+from shardraft.host.events import StopRequested
 from shardraft.sim.disk import SimDisk
 from shardraft.sim.faults.disks import Schedule
 from shardraft.sim.network import LinkQuality, Node, both_ways
 from shardraft.sim.process import Process
 from shardraft.types import ShardId
 
-_LONELY_AFTER_US_MAX: Final = (300, 2_500)
+_ISOLATE_AFTER_US_MAX: Final = (300, 2_500)
 """Two alternative limits on the delay before a new leader is isolated.
 
 Within the first, the leader has reached no follower. Within the second, it may have reached some followers, or
@@ -29,8 +29,8 @@ class LeaderFaults:
     def __init__(self, schedule: Schedule) -> None:
         self._schedule = schedule
         self._world = schedule.world
-        self._short_reigns = self._lonely_reigns = False
-        self._alone: list[Node] = []
+        self._crashes_new_leaders = self._isolates_new_leaders = False
+        self._isolated: list[Node] = []
         self._awaiting: list[Callable[[Process], bool]] = []
         self._world.on_elected = self._elected
         self.kinds: tuple[Callable[[], bool | None], ...] = (
@@ -55,26 +55,26 @@ class LeaderFaults:
         leaders = [leader for shard in self._world.shard_map.shards if (leader := self._world.leader_of(shard.shard))]
         return self._schedule.random.choice(leaders) if leaders else None
 
-    def await_leader(self, meets: Callable[[Process], bool], us_max: int) -> None:
+    def await_leader(self, on_leader: Callable[[Process], bool], us_max: int) -> None:
         """Call ``on_leader`` with each process that wins any election, until it returns True or ``us_max`` has
         passed.
         """
-        self._awaiting.append(meets)
-        self._schedule.later((us_max, us_max + 1), lambda: self._await_no_more(meets))
+        self._awaiting.append(on_leader)
+        self._schedule.later((us_max, us_max + 1), lambda: self._await_no_more(on_leader))
 
-    def _await_no_more(self, meets: Callable[[Process], bool]) -> None:
-        self._awaiting = [other for other in self._awaiting if other is not meets]
+    def _await_no_more(self, on_leader: Callable[[Process], bool]) -> None:
+        self._awaiting = [other for other in self._awaiting if other is not on_leader]
 
     def _elected(self, process: Process) -> None:
         """Inject the faults that were waiting for a new leader. Called when ``process`` wins an election."""
         schedule = self._schedule
         if not schedule.is_running:
             return
-        if self._short_reigns and schedule.random.random() < 0.7:
+        if self._crashes_new_leaders and schedule.random.random() < 0.7:
             schedule.later((50, 20_000), lambda: schedule.crash(process))
-        if self._lonely_reigns:
-            schedule.later((1, schedule.random.choice(_LONELY_AFTER_US_MAX)), lambda: self.leave_alone(process))
-        self._awaiting = [meets for meets in self._awaiting if not meets(process)]
+        if self._isolates_new_leaders:
+            schedule.later((1, schedule.random.choice(_ISOLATE_AFTER_US_MAX)), lambda: self.isolate(process))
+        self._awaiting = [on_leader for on_leader in self._awaiting if not on_leader(process)]
 
     # Leaders that crash or stop.
 
@@ -86,12 +86,12 @@ class LeaderFaults:
 
     def _shorten_reigns(self) -> None:
         """For a while, crash most new leaders soon after their election (Figure 8 of the Raft paper)."""
-        self._world.note("short reigns")
-        self._short_reigns = True
-        self._schedule.later((500_000, 3_000_000), self._end_short_reigns)
+        self._world.record("short reigns")
+        self._crashes_new_leaders = True
+        self._schedule.later((500_000, 3_000_000), self._stop_crashing_leaders)
 
-    def _end_short_reigns(self) -> None:
-        self._short_reigns = False
+    def _stop_crashing_leaders(self) -> None:
+        self._crashes_new_leaders = False
 
     def _stop_leader(self) -> bool:
         """Request a graceful stop of a leader's host, and crash it soon after, often during its leadership transfers.
@@ -100,10 +100,10 @@ class LeaderFaults:
         """
         schedule, leader = self._schedule, self._leader()
         if leader is not None:
-            self._world.note(f"{leader.node} is asked to stop")
-            leader.take(StopAsked)
+            self._world.record(f"{leader.node} is asked to stop")
+            leader.take(StopRequested)
             if schedule.random.random() < 0.5:
-                schedule.later((200, 3_000), lambda: self.leave_alone(leader))
+                schedule.later((200, 3_000), lambda: self.isolate(leader))
             schedule.later((100, 1_500_000), lambda: schedule.crash(leader))
         return leader is not None
 
@@ -173,7 +173,7 @@ class LeaderFaults:
             self._restart(shard)
             return True
         successor = self._schedule.random.choice(self._others(leader.node))
-        self._world.note(f"shard {shard}: host {successor} is to lead, and the others are to start over")
+        self._world.record(f"shard {shard}: host {successor} is to lead, and the others are to start over")
         self._world.operator.transfer(shard, successor)
         self._schedule.later((50_000, 300_000), lambda: self._restart(shard))
         return True
@@ -232,7 +232,7 @@ class LeaderFaults:
         disk = self._world.processes[kept].disk
         disk.log_slowness = schedule.random.choice((200, 400, 1_000))
         schedule.cut(f"{leader.node} keeps {kept}", both_ways([leader.node], others), (800_000, 2_000_000))
-        schedule.later((1_200_000, 2_500_000), lambda: self._hasten(disk))
+        schedule.later((1_200_000, 2_500_000), lambda: self._restore_log_speed(disk))
         self.await_leader(lambda successor: self._interrupt(successor.node, kept), 1_500_000)
         return True
 
@@ -245,22 +245,22 @@ class LeaderFaults:
         self._reset(host, [other])
         self._schedule.cut(f"interrupt {host} and {other}", both_ways([host], [other]), (1_000, 10_000))
 
-    def _hasten(self, disk: SimDisk) -> None:
+    def _restore_log_speed(self, disk: SimDisk) -> None:
         disk.log_slowness = 1
 
     def _cut_new_leaders(self) -> None:
         """For a while, isolate each leader soon after its election, so that logs end in different terms (Figure 8)."""
-        self._world.note("lonely reigns")
-        self._lonely_reigns = True
+        self._world.record("lonely reigns")
+        self._isolates_new_leaders = True
         leader = self._leader()
         if leader is not None:
-            self.leave_alone(leader)
-        self._schedule.later((1_000_000, 5_000_000), self._end_lonely_reigns)
+            self.isolate(leader)
+        self._schedule.later((1_000_000, 5_000_000), self._stop_isolating_leaders)
 
-    def _end_lonely_reigns(self) -> None:
-        self._lonely_reigns = False
+    def _stop_isolating_leaders(self) -> None:
+        self._isolates_new_leaders = False
 
-    def leave_alone(self, process: Process) -> None:
+    def isolate(self, process: Process) -> None:
         """Cut a host off from most other hosts for a while.
 
         Half of the time, they see their connections close at once.
@@ -269,13 +269,13 @@ class LeaderFaults:
         others = [other for other in self._hosts() if other != host and schedule.random.random() < 0.8]
         if schedule.random.random() < 0.5:
             self._reset(host, others)
-        self._world.note(f"leave {host} alone")
+        self._world.record(f"leave {host} alone")
         self._world.cut(both_ways([host], others))
-        self._alone.append(host)
-        schedule.later((50_000, 1_500_000), lambda: self._end_alone(host))
+        self._isolated.append(host)
+        schedule.later((50_000, 1_500_000), lambda: self._end_isolation(host))
 
-    def _end_alone(self, host: Node) -> None:
+    def _end_isolation(self, host: Node) -> None:
         """Reconnect ``host`` to all hosts that are not isolated themselves."""
-        self._alone.remove(host)
-        reached = [other for other in self._hosts() if other != host and other not in self._alone]
+        self._isolated.remove(host)
+        reached = [other for other in self._hosts() if other != host and other not in self._isolated]
         self._schedule.uncut(both_ways([host], reached))

@@ -36,7 +36,7 @@ class LinkFaults:
         if random.random() < 0.3:
             directions = directions[::2]
         hit = self._world.swallow(directions)
-        self._world.note(f"{hit} open connections are forgotten between {side} and the others")
+        self._world.record(f"{hit} open connections are forgotten between {side} and the others")
         return hit > 0
 
     def _narrow_link(self) -> bool:
@@ -55,7 +55,7 @@ class LinkFaults:
             first = random.randrange(2)
             directions = directions[first::2]
         quality = LinkQuality(bytes_per_second=random.choice(_RATES))
-        self._world.note(f"{quality.bytes_per_second} bytes per second: {show_directions(directions)}")
+        self._world.record(f"{quality.bytes_per_second} bytes per second: {show_directions(directions)}")
         for direction in directions:
             self._world.network.special[direction] = quality
         self._schedule.later((500_000, 8_000_000), lambda: self._widen(directions, quality))

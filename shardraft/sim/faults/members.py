@@ -19,10 +19,10 @@ _VOTERS_MIN: Final = 3
 _AT_ONCE_MAX: Final = 2
 """The maximum number of voters that one change adds, and also the maximum number that it removes."""
 _STRANDED_AFTER_US_MAX: Final = 4_000
-_UNHEARD_AFTER_US_MAX: Final = 500
+_UNREPLICATED_US_MAX: Final = 500
 """Within this delay, a leader's new entry has reached no follower, or only some."""
 _EVEN_AFTER_US: Final = (300_000, 1_000_000)
-_HEIR_WITHIN_US: Final = 3_000_000
+_SUCCESSOR_WITHIN_US: Final = 3_000_000
 _INVALID_ADDRESSES: Final = (
     "http://node2:7000",
     "node2",
@@ -76,7 +76,7 @@ class MemberFaults:
         """
         choice = self._schedule.random.choice
         joins, leaves = choice(add) if add else 0, choice(remove) if remove else 0
-        self._world.note(f"shard {shard}: host {joins or 'none'} is to join, host {leaves or 'none'} to leave")
+        self._world.record(f"shard {shard}: host {joins or 'none'} is to join, host {leaves or 'none'} to leave")
         return self._world.operator.change_members(shard, add=joins, remove=leaves) is not None
 
     def _add_member(self) -> bool:
@@ -128,22 +128,22 @@ class MemberFaults:
         leader, outsiders = self._world.leader_of(shard), self._outsiders(shard)
         if leader is None or not outsiders:
             return False
-        asked = self._change(shard, outsiders, self._voters(shard))
-        self._schedule.later((1, _STRANDED_AFTER_US_MAX), lambda: self._leaders.leave_alone(leader))
-        return asked
+        requested = self._change(shard, outsiders, self._voters(shard))
+        self._schedule.later((1, _STRANDED_AFTER_US_MAX), lambda: self._leaders.isolate(leader))
+        return requested
 
     def _transfer_leadership(self) -> bool:
         shard = self._shard()
         host = self._schedule.random.choice(self._voters(shard))
-        self._world.note(f"shard {shard}: host {host} is to lead")
+        self._world.record(f"shard {shard}: host {host} is to lead")
         return self._world.operator.transfer(shard, host) is not None
 
     def _mistype_place(self) -> bool:
         """Send a host an invalid address for some host, as an operator's typo would."""
         choice, voters = self._schedule.random.choice, self._world.voters()
-        told, moved, text = choice(voters), choice(voters), choice(_INVALID_ADDRESSES)
-        self._world.note(f"{told.node} is told that host {moved.node} listens at {text}")
-        return self._world.operator.mistype_address(told, moved.node, text)
+        receiver, moved, text = choice(voters), choice(voters), choice(_INVALID_ADDRESSES)
+        self._world.record(f"{receiver.node} is told that host {moved.node} listens at {text}")
+        return self._world.operator.mistype_address(receiver, moved.node, text)
 
     def _change_several_members(self) -> bool:
         """Add or remove at least two voters in one change, in any combination. This needs a joint configuration."""
@@ -159,7 +159,7 @@ class MemberFaults:
             return False
         join, leave = random.choice(counts)
         joins, leaves = random.sample(outsiders, join), random.sample(voters, leave)
-        self._world.note(f"shard {shard}: hosts {joins} are to join, hosts {leaves} to leave")
+        self._world.record(f"shard {shard}: hosts {joins} are to join, hosts {leaves} to leave")
         return self._world.operator.change_several(shard, joins, leaves)
 
     def _remove_twice(self) -> bool:
@@ -173,20 +173,20 @@ class MemberFaults:
         if len(voters) % 2 == 0:
             return self._begin_removals(shard)
         if len(voters) > _VOTERS_MIN:
-            asked = self._change(shard, [], voters)
+            requested = self._change(shard, [], voters)
         else:
-            asked = bool(outsiders) and self._change(shard, outsiders, [])
+            requested = bool(outsiders) and self._change(shard, outsiders, [])
         self._schedule.later(_EVEN_AFTER_US, lambda: self._begin_removals(shard))
-        return asked
+        return requested
 
     def _begin_removals(self, shard: ShardId) -> bool:
         leader = self._world.leader_of(shard)
         if leader is None or not self._may_shrink(leader, shard):
             return False
-        asked = self._change(shard, [], [host for host in self._voters(shard) if host != leader.node])
-        self._schedule.later((1, _UNHEARD_AFTER_US_MAX), lambda: self._strand(leader))
-        self._leaders.await_leader(lambda heir: self._heir_removes(heir, shard), _HEIR_WITHIN_US)
-        return asked
+        requested = self._change(shard, [], [host for host in self._voters(shard) if host != leader.node])
+        self._schedule.later((1, _UNREPLICATED_US_MAX), lambda: self._strand(leader))
+        self._leaders.await_leader(lambda successor: self._successor_removes(successor, shard), _SUCCESSOR_WITHIN_US)
+        return requested
 
     def _may_shrink(self, process: Process, shard: ShardId) -> bool:
         """Returns whether the configuration that ``process`` uses would have enough voters after a removal."""
@@ -199,17 +199,17 @@ class MemberFaults:
             self._world.peers.reset(other, process.node)
         self._schedule.cut(f"strand {process.node}", both_ways([process.node], others), (500_000, 2_000_000))
 
-    def _heir_removes(self, heir: Process, shard: ShardId) -> bool:
+    def _successor_removes(self, successor: Process, shard: ShardId) -> bool:
         """Have a new leader remove a voter at once, and cut it off from one voter that may have elected it.
 
         Returns False if ``successor`` does not lead ``shard``.
         """
-        if self._world.leader_of(shard) is not heir:
+        if self._world.leader_of(shard) is not successor:
             return False  # The process was elected in another shard.
-        others = [host for host in self._voters(shard) if host != heir.node]
-        if self._may_shrink(heir, shard):
+        others = [host for host in self._voters(shard) if host != successor.node]
+        if self._may_shrink(successor, shard):
             self._change(shard, [], others)
             missed = self._schedule.random.choice(others)
-            directions = both_ways([heir.node], [missed])
-            self._schedule.cut(f"{missed} does not hear {heir.node}", directions, (100_000, 1_000_000))
+            directions = both_ways([successor.node], [missed])
+            self._schedule.cut(f"{missed} does not hear {successor.node}", directions, (100_000, 1_000_000))
         return True

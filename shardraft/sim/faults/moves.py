@@ -17,11 +17,11 @@ from shardraft.sim.network import Node, both_ways
 from shardraft.sim.process import Process
 from shardraft.types import HostId, Membership, ShardId
 
-Story = Iterator[int]
+Scenario = Iterator[int]
 """A generator that yields the number of microseconds to wait before its next step."""
 
 _STEP_US: Final = 100_000
-_PATIENCE: Final = 30
+_WAIT_STEPS_MAX: Final = 30
 """The maximum number of steps that a scenario waits for a condition."""
 _SILENT_US: Final = 2_000_000
 """A peer that has sent nothing for this long is considered silent, even on the slowest clock."""
@@ -57,7 +57,7 @@ class MoveFaults:
 
     # Running scenarios.
 
-    def _begin(self, story_of: Callable[[ShardId, Process], Story]) -> bool:
+    def _begin(self, scenario_of: Callable[[ShardId, Process], Scenario]) -> bool:
         """Start a scenario on a random shard. Returns False if it cannot start.
 
         The shard must have a leader and at least three voters, and must not be in another scenario.
@@ -67,33 +67,33 @@ class MoveFaults:
         if leader is None or shard in self._in_flight or len(self._members(shard).voters) < 3:
             return False
         self._in_flight.add(shard)
-        return self._go_on(shard, story_of(shard, leader))
+        return self._run_step(shard, scenario_of(shard, leader))
 
-    def _go_on(self, shard: ShardId, story: Story) -> bool:
+    def _run_step(self, shard: ShardId, scenario: Scenario) -> bool:
         """Run the next step of a scenario, and schedule the one after it. Returns False if the scenario has ended."""
-        wait_us = next(story, None)
+        wait_us = next(scenario, None)
         if wait_us is None:
             self._in_flight.discard(shard)
             return False
-        self._schedule.later((wait_us, wait_us + _STEP_US), lambda: self._go_on(shard, story))
+        self._schedule.later((wait_us, wait_us + _STEP_US), lambda: self._run_step(shard, scenario))
         return True
 
-    def _until(self, is_so: Callable[[], bool]) -> Story:
+    def _until(self, condition: Callable[[], bool]) -> Scenario:
         """Wait until ``condition`` holds, for at most ``_WAIT_STEPS_MAX`` steps."""
-        for _ in range(_PATIENCE):
-            if is_so():
+        for _ in range(_WAIT_STEPS_MAX):
+            if condition():
                 return
             yield _STEP_US
 
-    def _replace(self, shard: ShardId, joining: list[HostId], leaving: list[HostId]) -> Story:
+    def _replace(self, shard: ShardId, joining: list[HostId], leaving: list[HostId]) -> Scenario:
         """Replace host ``leaving[0]`` with ``joining[0]``. Retries at the current leader until it succeeds or times
         out.
         """
         if not joining or not leaving:
             return
         joins, leaves = joining[0], leaving[0]
-        self._world.note(f"shard {shard}: host {joins} is to replace host {leaves}")
-        for _ in range(_PATIENCE):
+        self._world.record(f"shard {shard}: host {joins} is to replace host {leaves}")
+        for _ in range(_WAIT_STEPS_MAX):
             membership = self._members(shard)
             if membership.replica_on(joins) in membership.voters and not membership.replica_on(leaves):
                 return
@@ -101,8 +101,8 @@ class MoveFaults:
                 self._world.operator.change_members(shard, add=joins, remove=leaves)
             yield _STEP_US
 
-    def _let_lead(self, shard: ShardId, host: HostId) -> Story:
-        self._world.note(f"shard {shard}: host {host} is to lead")
+    def _let_lead(self, shard: ShardId, host: HostId) -> Scenario:
+        self._world.record(f"shard {shard}: host {host} is to lead")
         self._world.operator.transfer(shard, host)
         yield from self._until(lambda: self._leads(shard, host))
 
@@ -134,13 +134,13 @@ class MoveFaults:
 
     # The scenarios.
 
-    def _two_leaders(self, shard: ShardId, leader: Process) -> Story:
+    def _two_leaders(self, shard: ShardId, leader: Process) -> Scenario:
         """Cut a leader off just as it adds a host. Its successor adds another host, which then becomes the leader."""
         outsiders, old = self._outsiders(shard), leader.node
         if len(outsiders) < 2:
             return
         lost, joins = outsiders[:2]
-        self._world.note(f"shard {shard}: host {lost} is to join, and {old} is cut off")
+        self._world.record(f"shard {shard}: host {lost} is to join, and {old} is cut off")
         self._world.operator.change_members(shard, add=lost)
         directions = both_ways([old], self._others(old))
         self._world.cut(directions)
@@ -151,7 +151,7 @@ class MoveFaults:
             yield from self._let_lead(shard, joins)
         self._schedule.uncut(directions)
 
-    def _stopped_follower(self, shard: ShardId, leader: Process) -> Story:
+    def _stopped_follower(self, shard: ShardId, leader: Process) -> Scenario:
         """Stop a follower's replica but not its host, and remove another voter once the group is idle.
 
         Then replace the stopped replica with one on a spare host, and move that replica back to the original host.
@@ -166,7 +166,7 @@ class MoveFaults:
         self._schedule.cut("silence clients", both_ways(clients, nodes), (2 * _SILENT_US, 3 * _SILENT_US))
         yield _SILENT_US
         if self._leads(shard, leader.node) and shard in self._world.processes[stopped].stopped:
-            self._world.note(f"shard {shard}: host {leaves} is to leave, and the replica on {stopped} has stopped")
+            self._world.record(f"shard {shard}: host {leaves} is to leave, and the replica on {stopped} has stopped")
             self._world.operator.change_members(shard, remove=leaves)
             yield _SILENT_US
             outsiders = self._outsiders(shard)
@@ -178,37 +178,37 @@ class MoveFaults:
 
         Returns False if the leader is down, or the follower has no hash to compare.
         """
-        of = None if process.host is None else process.host.voters.get(shard)
-        if leader.host is None or of is None or not of.machine.hash_checks:
+        follower = None if process.host is None else process.host.voters.get(shard)
+        if leader.host is None or follower is None or not follower.machine.hash_checks:
             return False
         raft = leader.host.voters[shard].raft
-        index, applied_hash = max(of.machine.hash_checks.items())
-        self._world.note(f"shard {shard}: the replica on {process.node} is to stop")
+        index, applied_hash = max(follower.machine.hash_checks.items())
+        self._world.record(f"shard {shard}: the replica on {process.node} is to stop")
         process.stopped.add(shard)
-        check = HashCheck(shard, raft.term, raft.replica, of.raft.replica, index, applied_hash ^ 1)
+        check = HashCheck(shard, raft.term, raft.replica, follower.raft.replica, index, applied_hash ^ 1)
         process.take(PeerFrameReceived, leader.node, (check,))
         return True
 
-    def _long_absence(self, shard: ShardId, leader: Process) -> Story:
+    def _long_absence(self, shard: ShardId, leader: Process) -> Scenario:
         """Keep a host down while all voters that it knows are replaced, some by new replicas on the same hosts."""
-        away, *others = self._voters_besides(shard, leader.node)
-        process = self._world.processes[away]
+        absent, *others = self._voters_besides(shard, leader.node)
+        process = self._world.processes[absent]
         if not process.is_up or not self._outsiders(shard):
             return
-        self._world.crash(away)
-        for leaves in (away, *others, leader.node):
-            yield from self._replace(shard, self._outsiders(shard, away), [leaves])
+        self._world.crash(absent)
+        for leaves in (absent, *others, leader.node):
+            yield from self._replace(shard, self._outsiders(shard, absent), [leaves])
         self._schedule.start_again(process)
 
-    def _unknown_leader(self, shard: ShardId, leader: Process) -> Story:
+    def _unknown_leader(self, shard: ShardId, leader: Process) -> Scenario:
         """Cut a follower off, often silently, until its group is led by a new member that it does not know."""
-        away, leaves = self._voters_besides(shard, leader.node)[:2]
+        absent, leaves = self._voters_besides(shard, leader.node)[:2]
         outsiders = self._outsiders(shard)
         if not outsiders:
             return
         self.leaves_silence = True
-        directions = both_ways([away], self._others(away))
-        self._schedule.cut(f"cut {away} off", directions, (8 * _SILENT_US, 9 * _SILENT_US))
+        directions = both_ways([absent], self._others(absent))
+        self._schedule.cut(f"cut {absent} off", directions, (8 * _SILENT_US, 9 * _SILENT_US))
         yield from self._replace(shard, outsiders, [leaves])
         yield from self._let_lead(shard, outsiders[0])
         yield 8 * _SILENT_US

@@ -65,10 +65,10 @@ class ParentFaults:
         )
 
     def _kill_parent(self) -> bool:
-        return self._strike(lambda parent, lasts_us: self._schedule.crash(parent, (lasts_us, lasts_us + 1)))
+        return self._inject(lambda parent, lasts_us: self._schedule.crash(parent, (lasts_us, lasts_us + 1)))
 
     def _silence_parent(self) -> bool:
-        return self._strike(lambda parent, lasts_us: parent.pause(lasts_us))
+        return self._inject(lambda parent, lasts_us: parent.pause(lasts_us))
 
     def _cut_off_parent(self) -> bool:
         """Cut a parent off from all hosts and learners except its children, to which it still appears alive."""
@@ -79,14 +79,14 @@ class ParentFaults:
             directions = both_ways([parent.node], strangers)
             self._schedule.cut(f"{parent.node} reaches only its children", directions, (lasts_us, lasts_us + 1))
 
-        return self._strike(cut)
+        return self._inject(cut)
 
     def _suspend_quorum(self) -> bool:
         """Briefly partition all voters.
 
         No parent can provide a freshness proof, and no learner should switch parents.
         """
-        if not self._is_whole():
+        if not self._is_healthy():
             return False
         hosts = [process.node for process in self._world.voters()]
         directions = [(one, other) for one in hosts for other in hosts if one != other]
@@ -94,13 +94,13 @@ class ParentFaults:
         self._observe(None, _ELECTION_US)
         return True
 
-    def _is_whole(self) -> bool:
+    def _is_healthy(self) -> bool:
         world = self._world
         learners = world.learners()
         return bool(learners) and world.agenda.now_us >= self._until_us and all(map(is_following, learners))
 
-    def _strike(self, harm: Callable[[Process, int], None]) -> bool:
-        if not self._is_whole():
+    def _inject(self, harm: Callable[[Process, int], None]) -> bool:
+        if not self._is_healthy():
             return False
         world = self._world
         parents = sorted({host for learner in world.learners() for host in sources_of(learner).values()})
@@ -109,7 +109,7 @@ class ParentFaults:
         if parent.is_learner and any(each.parents == (parent.endpoint,) for each in world.learners()):
             # A learner with no other configured parent waits this long before it falls back to its ancestors.
             lasts_us += world.config.limits.parent_lacks_ms_max * 1000 * (len(world.options.learners) - 1)
-        world.note(f"the children of {parent.node} lose it")
+        world.record(f"the children of {parent.node} lose it")
         self._observe(parent, lasts_us - _READ_US)
         harm(parent, lasts_us)
         return True
@@ -131,7 +131,7 @@ class ParentFaults:
             world.agenda.after(_READ_US, self._read, before, lost, end_us)
         elif self._must_heal():
             for node, sources in before.items():
-                self._judge(world.processes[node], sources, lost, is_stale=node in stale)
+                self._check_healed(world.processes[node], sources, lost, is_stale=node in stale)
 
     def _must_heal(self) -> bool:
         """Returns whether the tree is required to heal during a fault in this world.
@@ -142,7 +142,7 @@ class ParentFaults:
         options = self._world.options
         return all(kind in KINDS for kind in options.kinds or ()) and options.hosts > 1 and not options.upgrades
 
-    def _judge(self, learner: Process, before: dict[ShardId, HostId], lost: HostId, *, is_stale: bool) -> None:
+    def _check_healed(self, learner: Process, before: dict[ShardId, HostId], lost: HostId, *, is_stale: bool) -> None:
         after = sources_of(learner)
         if self._has_installed_snapshot():
             return  # A snapshot transfer may take arbitrarily long, and the learner serves no reads meanwhile.

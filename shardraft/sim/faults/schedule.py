@@ -63,7 +63,7 @@ class Faults:
     def __init__(self, world: World) -> None:
         self.count = 0
         """The number of faults attempted so far, without those that ``only_faults`` omits."""
-        self.struck = 0
+        self.faults_drawn = 0
         """The highest fault number so far, including omitted faults."""
         self.by_kind: dict[str, int] = {}
         """The number of faults of each kind that took effect."""
@@ -95,8 +95,8 @@ class Faults:
         return [] if splitter is None else list(SplitFaults(self, splitter).kinds)
 
     def _of_hosts(self) -> list[Fault]:
-        stewards = self._world.placement
-        return [] if stewards is None else list(HostFaults(self, stewards, self.moves).kinds)
+        placement = self._world.placement
+        return [] if placement is None else list(HostFaults(self, placement, self.moves).kinds)
 
     def available(self) -> list[Fault]:
         """The kinds that ``--kinds`` may name in this world."""
@@ -150,18 +150,18 @@ class Faults:
         self.is_running = False
 
     def _schedule(self) -> None:
-        self._world.agenda.after(self._when.randrange(*_BETWEEN_US), self._strike)
+        self._world.agenda.after(self._when.randrange(*_BETWEEN_US), self._inject)
 
-    def _strike(self) -> None:
+    def _inject(self) -> None:
         if not self.is_running:
             return
-        self.struck += 1
-        if self._only is None or self.struck in self._only:
+        self.faults_drawn += 1
+        if self._only is None or self.faults_drawn in self._only:
             self.count += 1
-            self.random = Random(self._seed + self.struck)
+            self.random = Random(self._seed + self.faults_drawn)
             fault = self.random.choice(self._kinds)
             name = name_of(fault)
-            self._world.note(f"fault {self.struck}: {name}")
+            self._world.record(f"fault {self.faults_drawn}: {name}")
             if fault() is not False:
                 self.by_kind[name] = self.by_kind.get(name, 0) + 1
         self._schedule()
@@ -202,13 +202,13 @@ class Faults:
         process = self.random.choice(list(self._world.processes.values()))
         points = [point for point in Point if point not in SNAPSHOT_POINTS]
         crash = CrashPoint(self.random.choice(points), self.random.randint(1, 4), self.random.randrange(4_000_000))
-        self._world.note(f"{process.node} will crash when {crash.point.value}, {crash.times} times from now")
+        self._world.record(f"{process.node} will crash when {crash.point.value}, {crash.times} times from now")
         process.crash_point = crash
 
     def _crash_in_copy(self) -> None:
         """For a while, make every process crash when it reaches one random point of a snapshot transfer."""
         point, down_us = self.random.choice(SNAPSHOT_POINTS), self.random.randrange(4_000_000)
-        self._world.note(f"processes will crash when {point.value}")
+        self._world.record(f"processes will crash when {point.value}")
         armed = [(process, CrashPoint(point, 1, down_us)) for process in self._world.processes.values()]
         for process, crash in armed:
             process.crash_point = crash
@@ -222,20 +222,20 @@ class Faults:
     def _pause(self) -> None:
         process = self.random.choice(list(self._world.processes.values()))
         pause_us = self.random.randrange(5_000, 2_000_000)
-        self._world.note(f"pause {process.node} for {pause_us // 1000} ms")
+        self._world.record(f"pause {process.node} for {pause_us // 1000} ms")
         process.pause(pause_us)
 
     # The network.
 
     def cut(self, what: str, directions: list[tuple[Node, Node]], between_us: tuple[int, int]) -> None:
         """Cut the network in ``directions`` for a random time in ``between_us``, and record ``what`` in the trace."""
-        self._world.note(what)
+        self._world.record(what)
         self._world.cut(directions)
         self.later(between_us, lambda: self.uncut(directions))
 
     def uncut(self, directions: list[tuple[Node, Node]]) -> None:
         """Restore the network in ``directions``."""
-        self._world.note(f"uncut {show_directions(directions)}")
+        self._world.record(f"uncut {show_directions(directions)}")
         self._world.uncut(directions)
 
     def _hosts(self) -> list[Node]:
@@ -299,19 +299,19 @@ class Faults:
 
     def _worsen_network(self) -> None:
         quality = bad_quality(self.random)
-        self._world.note(f"the network: {quality}")
+        self._world.record(f"the network: {quality}")
         self._world.network.quality = quality
         self.later((200_000, 4_000_000), self._better_network)
 
     def _better_network(self) -> None:
-        self._world.note("the network is good")
+        self._world.record("the network is good")
         self._world.network.quality = LinkQuality()
 
     def _slow_link(self) -> bool:
         if len(self._hosts()) > 1:
             one, other = self.random.sample(self._hosts(), 2)
             quality = LinkQuality(delay_us=self.random.randrange(5_000, 300_000), jitter_us=50_000)
-            self._world.note(f"slow link from {one} to {other}: {quality.delay_us} us")
+            self._world.record(f"slow link from {one} to {other}: {quality.delay_us} us")
             self._world.network.special[one, other] = quality
             self.later((200_000, 4_000_000), lambda: self._good_link(one, other))
         return len(self._hosts()) > 1

@@ -50,46 +50,46 @@ class SplitFaults:
         directions = both_ways([absent.node], [each.node for each in world.voters() if each is not absent])
         self._schedule.cut(f"{absent.node} will miss a split", directions, (6_000_000, 7_000_000))
 
-        def strike(parent: ShardId, child: ShardId) -> None:
+        def inject(parent: ShardId, child: ShardId) -> None:
             self._schedule.uncut(directions)
             others = [process for process in self._followers(parent) if process is not absent]
             for process in others[: len(others) // 2 + 1]:
                 self._schedule.crash(process, (1_000_000, 6_000_000))
 
-        self._schedule.later((500_000, 4_000_000), lambda: self._split(shard, strike))
+        self._schedule.later((500_000, 4_000_000), lambda: self._split(shard, inject))
         return True
 
     def _crash_at_split(self) -> None:
         random = self._schedule.random
 
-        def strike(parent: ShardId, child: ShardId) -> None:
+        def inject(parent: ShardId, child: ShardId) -> None:
             for process in [*self._members(parent), *self._world.learners()]:
                 if random.random() < 0.5:
                     self._schedule.later((0, 30_000), partial(self._schedule.crash, process))
 
-        self._split(0, strike)
+        self._split(0, inject)
 
     def _stall_at_split(self) -> None:
         """Slow one replica's disk, so that its child votes, or even receives a snapshot, before the split fills it."""
         random = self._schedule.random
 
-        def strike(parent: ShardId, child: ShardId) -> None:
+        def inject(parent: ShardId, child: ShardId) -> None:
             disk = random.choice([*self._members(parent), *self._world.learners()]).disk
             disk.slowness = random.choice((10, 100, 1000))
             self._schedule.later((200_000, 6_000_000), disk.release)
 
-        self._split(0, strike)
+        self._split(0, inject)
 
     def _silence_half(self) -> None:
         """Drop all Raft messages of the parent or of the child for a while, so that the other shard gets far ahead."""
         random, silenced = self._schedule.random, self._world.silenced
 
-        def strike(parent: ShardId, child: ShardId) -> None:
+        def inject(parent: ShardId, child: ShardId) -> None:
             shard = random.choice((parent, child))
             silenced.add(shard)
             self._schedule.later((200_000, 6_000_000), partial(silenced.discard, shard))
 
-        self._split(0, strike)
+        self._split(0, inject)
 
     def _move_at_split(self) -> None:
         """Move a replica of the parent, and then one of the child, right after the split."""
@@ -101,13 +101,13 @@ class SplitFaults:
             if spares:
                 world.operator.change_members(shard, add=random.choice(spares).node, remove=random.choice(members).node)
 
-        def strike(parent: ShardId, child: ShardId) -> None:
+        def inject(parent: ShardId, child: ShardId) -> None:
             self._schedule.later((0, 10_000), partial(move, parent))
             self._schedule.later((50_000, 1_000_000), partial(move, child))
 
-        self._split(0, strike)
+        self._split(0, inject)
 
-    def _split(self, shard: ShardId, strike: SplitListener) -> None:
+    def _split(self, shard: ShardId, inject: SplitListener) -> None:
         listeners = self._world.split_listeners
 
         def disarm() -> None:
@@ -117,7 +117,7 @@ class SplitFaults:
         def fire(parent: ShardId, child: ShardId) -> None:
             disarm()
             # Defer the fault, so that it does not run inside the turn that commits the entry.
-            self._schedule.later((0, 1), partial(strike, parent, child))
+            self._schedule.later((0, 1), partial(inject, parent, child))
 
         listeners.append(fire)
         self._schedule.later(_ARMED_US, disarm)

@@ -51,7 +51,7 @@ class TransactionFaults:
         random = self._schedule.random
         kinds: list[type] = [Prepare, Vote, Apply, Apply, Receipt, OpenList]
         kind, shard = random.choice(kinds), random.choice((0, random.choice(self._world.shard_map.shards).shard))
-        self._world.note(f"no {kind.__name__} reaches " + (f"shard {shard}" if shard else "any shard"))
+        self._world.record(f"no {kind.__name__} reaches " + (f"shard {shard}" if shard else "any shard"))
         self._install(lambda message, send: shard not in (0, message.shard) or not carries(message, kind))
 
     def _interrupt_commits(self) -> None:

@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from shardraft.sim.world import World
 
 UPGRADED: Final = "upgrade"
-TAKEN_BACK: Final = "return to an older program"
-FENCED: Final = "older program refused by a directory"
+DOWNGRADED: Final = "return to an older program"
+VERSION_REFUSED: Final = "older program refused by a directory"
 _BETWEEN_US: Final = (50_000, 1_500_000)
 _DOWN_US: Final = (1_000, 300_000)
 _OPERATOR: Final = 0
@@ -52,7 +52,7 @@ class UpgradeFaults:
         elif chance < 0.2:
             self._hold(process, self._random.choice((0, LEVEL_NOT_HELD, LEVEL_NOT_HELD)))
         elif chance < 0.4:
-            self._change(process, self._random.randrange(FEATURE_LEVEL), TAKEN_BACK)
+            self._change(process, self._random.randrange(FEATURE_LEVEL), DOWNGRADED)
         else:
             self._change(process, FEATURE_LEVEL, UPGRADED)
         self.start()
@@ -69,14 +69,14 @@ class UpgradeFaults:
         self._world.agenda.after(_DOWN_US[1], self.release)
 
     def _hold(self, process: Process, level: int) -> None:
-        self._world.note(f"hold {process.node} at level {level}")
+        self._world.record(f"hold {process.node} at level {level}")
         if process.feature_level:
             process.take(RequestReceived, _OPERATOR, HoldLevelRequest(0, level))
 
     def _change(self, process: Process, feature_level: int, what: str) -> None:
         if process.feature_level == feature_level:
             return
-        self._world.note(f"{process.node}: {what}, which knows level {feature_level}")
+        self._world.record(f"{process.node}: {what}, which knows level {feature_level}")
         self._world.count(what)
         if process.is_up:
             self._world.crash(process.node)
@@ -94,8 +94,8 @@ class UpgradeFaults:
         """
         if process.disk.store.level <= process.feature_level:
             return True
-        self._world.note(f"{process.node} is refused its directory by an older program")
-        self._world.count(FENCED)
+        self._world.record(f"{process.node} is refused its directory by an older program")
+        self._world.count(VERSION_REFUSED)
         process.feature_level = FEATURE_LEVEL
         self._world.agenda.after(self._random.randrange(*_DOWN_US), self._start, process)
         return False

@@ -103,7 +103,7 @@ class BackupOperator:
             self.client.kill()
             self.client = None
 
-    def demand_one(self) -> None:
+    def require_backup(self) -> None:
         """Take one backup, and raise ``SimulationFailure`` unless it succeeds. The world must be healed."""
         world, count = self._world, len(self._taken)
         deadline_us = world.agenda.now_us + _HEALED_US_MAX

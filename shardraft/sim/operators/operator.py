@@ -36,11 +36,11 @@ class Operator:
         self._leader_of = leader_of
         self._next_request_id = 1
         self._mistyped: dict[int, str] = {}
-        self._passed_on: dict[int, Callable[[ClientReply], None]] = {}
+        self._forwarded: dict[int, Callable[[ClientReply], None]] = {}
 
     def change_members(self, shard: ShardId, *, add: HostId = NO_HOST, remove: HostId = NO_HOST) -> int | None:
         """Request a membership change. Returns the request id, or None if the shard has no leader."""
-        return self._ask(shard, lambda number: ChangeMembersRequest(number, shard, _TIMEOUT_MS, add, remove))
+        return self._send_to_leader(shard, lambda number: ChangeMembersRequest(number, shard, _TIMEOUT_MS, add, remove))
 
     def change_several(self, shard: ShardId, add: Sequence[HostId], remove: Sequence[HostId]) -> bool:
         """Propose an arbitrary membership change directly to Raft, without checking which hosts are up.
@@ -66,7 +66,7 @@ class Operator:
 
     def transfer(self, shard: ShardId, host: HostId) -> int | None:
         """Request a leadership transfer to ``host``. Returns the request id, or None if the shard has no leader."""
-        return self._ask(shard, lambda number: TransferRequest(number, shard, _TIMEOUT_MS, host))
+        return self._send_to_leader(shard, lambda number: TransferRequest(number, shard, _TIMEOUT_MS, host))
 
     def mistype_address(self, process: Process, host: HostId, text: str) -> bool:
         """Send ``process`` the invalid address ``text`` for ``host``. Returns False if the process is down.
@@ -76,36 +76,36 @@ class Operator:
         if not process.is_up:
             return False
         self._mistyped[self._next_request_id] = text
-        self.tell(process, lambda number: AddressRequest(number, host, text))
+        self.send(process, lambda number: AddressRequest(number, host, text))
         return True
 
-    def pass_on(self, process: Process, request: Any, answered: Callable[[ClientReply], None]) -> None:
+    def forward(self, process: Process, request: Any, answered: Callable[[ClientReply], None]) -> None:
         """Deliver a request to ``process`` on behalf of another component, and pass the reply to ``answered``."""
-        self._passed_on[self.tell(process, lambda number: attrs.evolve(request, request_id=number))] = answered
+        self._forwarded[self.send(process, lambda number: attrs.evolve(request, request_id=number))] = answered
 
-    def _ask(self, shard: ShardId, request_of: Callable[[int], Any]) -> int | None:
+    def _send_to_leader(self, shard: ShardId, request_of: Callable[[int], Any]) -> int | None:
         leader = self._leader_of(shard)
-        return None if leader is None else self.tell(leader, request_of)
+        return None if leader is None else self.send(leader, request_of)
 
-    def tell(self, process: Process, request_of: Callable[[int], Any]) -> int:
+    def send(self, process: Process, request_of: Callable[[int], Any]) -> int:
         """Deliver the request that ``request_of`` builds from a new request id to ``process``. Returns that id."""
         number = self._next_request_id
         self._next_request_id += 1
         process.take(RequestReceived, _CONNECTION, request_of(number))
         return number
 
-    def hear(self, replies: Iterable[tuple[int, tuple[ClientReply, ...]]]) -> None:
+    def receive(self, replies: Iterable[tuple[int, tuple[ClientReply, ...]]]) -> None:
         """Receive the replies that a host sends on the operator's connection, without network delay."""
         for connection, of_connection in replies:
             if connection == _CONNECTION:
                 for reply in of_connection:
-                    if reply.request_id in self._passed_on:
-                        self._passed_on.pop(reply.request_id)(reply)
+                    if reply.request_id in self._forwarded:
+                        self._forwarded.pop(reply.request_id)(reply)
                     else:
                         self.answers[reply.request_id] = reply
-                self._check_places(of_connection)
+                self._check_addresses(of_connection)
 
-    def _check_places(self, replies: Iterable[ClientReply]) -> None:
+    def _check_addresses(self, replies: Iterable[ClientReply]) -> None:
         for reply in replies:
             if type(reply) is AddressReply and reply.request_id in self._mistyped:
                 raise SimulationFailure(f"a host took {self._mistyped[reply.request_id]!r} for an address")

@@ -27,12 +27,12 @@ from shardraft.types import HostId, Membership
 if TYPE_CHECKING:
     from shardraft.sim.world import World
 
-SILENT_WITHIN_US: Final = 40_000_000
+CONVERGES_WITHIN_US: Final = 40_000_000
 """The planner must take its last step within this time after healing."""
 _QUIET_US: Final = 6_000_000
 """The planner is considered finished after this time without a step. Longer than any of its delays in a simulation."""
 _POLL_US: Final = 100_000
-_SURVEY_US: Final = 60_000
+_REPORT_TIMEOUT_US: Final = 60_000
 _LATE_US_MAX: Final = 4_000_000
 _DISK_BYTES: Final = 100_000
 
@@ -58,7 +58,7 @@ class SimPlacement:
         self._first_map = attrs.evolve(world.shard_map, hosts=world.shard_map.hosts[:known])
         for process in world.voters():
             process.disk.store.shard_map = self._first_map
-        world.agenda.after(_POLL_US, self._look)
+        world.agenda.after(_POLL_US, self._poll)
 
     def running(self) -> list[Process]:
         return [each for each in self._world.voters() if each.is_up and not each.is_paused and not each.impersonates]
@@ -78,7 +78,7 @@ class SimPlacement:
         self._world.start_process(process.node)
         return process
 
-    def await_silence(self) -> None:
+    def await_convergence(self) -> None:
         """Run until the planner takes no more steps, and check the final placement. The world must be healed."""
         world = self._world
         self._late_share = 0.0
@@ -87,7 +87,7 @@ class SimPlacement:
         self._acted_us = began_us = world.agenda.now_us
         while world.agenda.now_us < self._acted_us + _QUIET_US:
             world.run_until(self._acted_us + _QUIET_US)
-            if self._acted_us > began_us + SILENT_WITHIN_US:
+            if self._acted_us > began_us + CONVERGES_WITHIN_US:
                 raise world.failure("the planner does not fall silent")
         # The planner relies on a leadership transfer to the preferred replica, which happens some seconds after a late
         # election.
@@ -106,7 +106,10 @@ class SimPlacement:
             if leader is None or leader.host is None:
                 return True
             raft = leader.host.voters[shard.shard].raft
-            if raft.awaited in raft.membership.voters and raft.membership.host_of(raft.awaited) not in world.absent:
+            if (
+                raft.preferred_target in raft.membership.voters
+                and raft.membership.host_of(raft.preferred_target) not in world.absent
+            ):
                 return True
         return False
 
@@ -115,7 +118,7 @@ class SimPlacement:
         planner.
         """
         world = self._world
-        deadline_us = world.agenda.now_us + SILENT_WITHIN_US
+        deadline_us = world.agenda.now_us + CONVERGES_WITHIN_US
         while any(each.host is not None and each.host.levels.in_use < PLANNER_LEVEL for each in world.voters()):
             if world.agenda.now_us > deadline_us:
                 raise world.failure("the feature level does not rise far enough for the planner to start")
@@ -125,48 +128,50 @@ class SimPlacement:
                         world.operator.change_members(shard.shard, remove=member.host)
             world.run(0.5)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         world = self._world
-        world.agenda.after(_POLL_US, self._look)
+        world.agenda.after(_POLL_US, self._poll)
         for process in self.running():
             host = process.host
             assert host is not None
             for other in [world.processes[node] for node in host.addresses.others]:
-                is_new = other.host is not None and other.host.addresses.lacks(process.node)
+                is_new = other.host is not None and other.host.addresses.lacks_address(process.node)
                 if is_new and world.peers.are_connected(process.node, other.node):
                     other.take(HostDiscovered, process.node, process.endpoint)
             if host.reporter.is_due(process.clock.now_us()):
-                self.survey(process, host.reporter.begin(), partial(self._decide, process, process.boot))
+                self.collect_reports(process, host.reporter.begin(), partial(self._decide, process, process.boot))
 
-    def survey(self, asker: Process, request: Any, then: Callable[[list[HostReport]], None]) -> None:
+    def collect_reports(self, requester: Process, request: Any, then: Callable[[list[HostReport]], None]) -> None:
         """Request a host report from ``requester`` and from every host that it knows.
 
         ``then`` is called with the reports that arrive in time. It is not called if none arrives.
         """
-        assert asker.host is not None
+        assert requester.host is not None
         replies: dict[HostId, HostReport] = {}
-        for node in (asker.node, *asker.host.addresses.others):
-            answered = partial(self._answered, node, asker.node, replies)
-            self._send(asker.node, node, partial(self._ask, node, request, answered))
-        self._world.agenda.after(_SURVEY_US, lambda: then(list(replies.values())) if replies else None)
+        for node in (requester.node, *requester.host.addresses.others):
+            answered = partial(self._answered, node, requester.node, replies)
+            self._send(requester.node, node, partial(self._deliver, node, request, answered))
+        self._world.agenda.after(_REPORT_TIMEOUT_US, lambda: then(list(replies.values())) if replies else None)
 
-    def _answered(self, node: HostId, asker: HostId, replies: dict[HostId, HostReport], reply: ClientReply) -> None:
+    def _answered(self, node: HostId, requester: HostId, replies: dict[HostId, HostReport], reply: ClientReply) -> None:
         if isinstance(reply, HostReport):
-            self._send(node, asker, partial(replies.update, {node: reply}))
+            self._send(node, requester, partial(replies.update, {node: reply}))
 
-    def tell(self, source: HostId, target: HostId, request: PushMapRequest) -> None:
-        self.ask(source, target, request, lambda reply: None)
+    def push_map(self, source: HostId, target: HostId, request: PushMapRequest) -> None:
+        self.send_request(source, target, request, lambda reply: None)
 
-    def ask(self, source: HostId, target: HostId, request: Any, answered: Callable[[ClientReply], None]) -> None:
-        self._send(source, target, partial(self._ask, target, request, answered))
+    def send_request(
+        self, source: HostId, target: HostId, request: Any, answered: Callable[[ClientReply], None]
+    ) -> None:
+        self._send(source, target, partial(self._deliver, target, request, answered))
 
     def _send(self, source: HostId, target: HostId, arrive: Callable[[], None]) -> None:
         self._world.network.send_frame(source, target, arrive)
 
-    def _ask(self, node: HostId, request: Any, answered: Callable[[ClientReply], None]) -> None:
+    def _deliver(self, node: HostId, request: Any, answered: Callable[[ClientReply], None]) -> None:
         process = self._world.processes[node]
         if process.is_up and not process.impersonates:
-            self._world.operator.pass_on(process, request, answered)
+            self._world.operator.forward(process, request, answered)
 
     def _decide(self, process: Process, boot: int, replies: list[HostReport]) -> None:
         world, host = self._world, process.host
@@ -177,15 +182,15 @@ class SimPlacement:
         if world.options.planner:
             self.placement.check_decision(process, replies, decision)
         for node in decision.behind:
-            self.tell(process.node, node, PushMapRequest(0, decision.shard_map))
+            self.push_map(process.node, node, PushMapRequest(0, decision.shard_map))
         if decision.new_split is not None:
-            world.note(f"steward {process.node}: {describe(decision.new_split)}")
+            world.record(f"steward {process.node}: {describe(decision.new_split)}")
             world.count("planned: split")
         for leader, request in decision.splits:
             self._acted_us = world.agenda.now_us
-            self.ask(process.node, leader, request, lambda reply: None)
+            self.send_request(process.node, leader, request, lambda reply: None)
         for move in decision.moves:
-            world.note(f"steward {process.node}: {describe(move.step)}")
+            world.record(f"steward {process.node}: {describe(move.step)}")
             world.count(f"planned: {move.step.action.value}")
             self._acted_us = world.agenda.now_us
             reports = [each for reply in replies if reply.host == move.leader for each in reply.replicas]
@@ -197,7 +202,7 @@ class SimPlacement:
         host = self._world.processes[move.leader].host
         voter = None if host is None else host.voters.get(move.step.shard)
         is_stale = voter is not None and voter.raft.committed_membership[1] != planned
-        self._ask(move.leader, move.request, partial(_check_taken, move, is_stale))
+        self._deliver(move.leader, move.request, partial(_check_taken, move, is_stale))
 
 
 def _check_taken(move: Move, is_stale: bool, reply: ClientReply) -> None:

@@ -47,10 +47,10 @@ class Probes:
                 continue
             if process.node not in self._starts or self._starts[process.node][0] is not host:
                 self._starts[process.node] = host, self._committed
-            world.operator.pass_on(process, StatusRequest(0), partial(self._check, *self._starts[process.node]))
+            world.operator.forward(process, StatusRequest(0), partial(self._check, *self._starts[process.node]))
             if compacts:
                 for shard in sorted(host.voters):
-                    world.operator.pass_on(process, CompactRequest(0, shard, 5_000), self._compacted)
+                    world.operator.forward(process, CompactRequest(0, shard, 5_000), self._compacted)
         self._committed = {each.shard: world.invariants.commit_index(each.shard) for each in world.shard_map.shards}
         world.agenda.after(self._random.randrange(_INTERVAL_US_MAX), self.tick)
 
@@ -77,7 +77,7 @@ class Probes:
                     f"but {index} was committed before it started"
                 )
 
-    def demand_readiness(self) -> None:
+    def require_readiness(self) -> None:
         """Check that after healing every running process becomes ready, unless a fault has made a replica diverge."""
         world = self._world
         deadline_us = world.agenda.now_us + _READY_US_MAX
@@ -85,7 +85,7 @@ class Probes:
             while reason := self._why_not_ready(process):
                 if world.agenda.now_us >= deadline_us:
                     raise world.failure(f"after healing, {process.node} is not ready: {reason}")
-                world.operator.tell(process, StatusRequest)
+                world.operator.send(process, StatusRequest)
                 world.run(0.1)
 
     def _why_not_ready(self, process: Process) -> str:

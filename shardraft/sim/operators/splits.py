@@ -37,7 +37,7 @@ class Splitter:
         self.is_running = False
         self._world = world
         self._random = Random(world.options.seed + 3)
-        self._stewards = world.placement or SimPlacement(world)
+        self._placement = world.placement or SimPlacement(world)
 
     def start(self) -> None:
         self.is_running = True
@@ -50,12 +50,14 @@ class Splitter:
 
     def split(self, shard: ShardId = 0, boundary: bytes = b"") -> None:
         """Try to split ``shard`` at ``boundary``. By default, choose a random shard and the slot of a workload key."""
-        running = self._stewards.running()
+        running = self._placement.running()
         if running:
-            asker = self._random.choice(running)
-            self._stewards.survey(asker, HostReportRequest(1), partial(self._surveyed, asker.node, shard, boundary))
+            requester = self._random.choice(running)
+            self._placement.collect_reports(
+                requester, HostReportRequest(1), partial(self._reports_received, requester.node, shard, boundary)
+            )
 
-    def _surveyed(self, asker: HostId, shard: ShardId, boundary: bytes, replies: list[HostReport]) -> None:
+    def _reports_received(self, requester: HostId, shard: ShardId, boundary: bytes, replies: list[HostReport]) -> None:
         shard_map = map_of(replies)
         if unfinished_split(replies) is not None or len(shard_map.splits) >= SPLITS_MAX:
             return
@@ -67,20 +69,22 @@ class Splitter:
         ]
         if choices:
             shard, boundary = self._random.choice(choices)
-            self._ask(asker, starting_request(replies, shard, boundary, _TIMEOUT_MS))
+            self._schedule(requester, starting_request(replies, shard, boundary, _TIMEOUT_MS))
 
-    def _ask(self, asker: HostId, request: RecordSplitRequest | SplitRequest) -> None:
+    def _schedule(self, requester: HostId, request: RecordSplitRequest | SplitRequest) -> None:
         is_late = self.is_running and self._random.random() < 0.2
-        self._world.agenda.after(self._random.randrange(_LATE_US_MAX) if is_late else 0, self._send, asker, request)
+        self._world.agenda.after(self._random.randrange(_LATE_US_MAX) if is_late else 0, self._send, requester, request)
 
-    def _send(self, asker: HostId, request: RecordSplitRequest | SplitRequest) -> None:
+    def _send(self, requester: HostId, request: RecordSplitRequest | SplitRequest) -> None:
         leader = self._world.leader_of(request.shard)
         if leader is not None:
-            self._stewards.ask(asker, leader.node, request, partial(self._answered, asker, request))
+            self._placement.send_request(requester, leader.node, request, partial(self._answered, requester, request))
 
-    def _answered(self, asker: HostId, request: RecordSplitRequest | SplitRequest, reply: ClientReply) -> None:
+    def _answered(self, requester: HostId, request: RecordSplitRequest | SplitRequest, reply: ClientReply) -> None:
         if isinstance(request, RecordSplitRequest) and isinstance(reply, SplitReply) and self._random.random() < 0.7:
-            self._ask(asker, SplitRequest(1, decode_splits(request.intent)[-1].parent, _TIMEOUT_MS, request.intent))
+            self._schedule(
+                requester, SplitRequest(1, decode_splits(request.intent)[-1].parent, _TIMEOUT_MS, request.intent)
+            )
 
     def stop(self) -> None:
         self.is_running = False

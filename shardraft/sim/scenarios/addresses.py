@@ -24,7 +24,7 @@ from shardraft_router.core.freshness import Demand, Freshness
 
 _SERVICE: Final = "service:7000"
 _TIMEOUT_US: Final = 20_000_000
-_SURVEYS_MAX: Final = 20
+_POLLS_MAX: Final = 20
 
 
 class AddressChanges:
@@ -88,9 +88,9 @@ class AddressChanges:
     def _require_learners(self) -> None:
         world, core = self._world, self._client.core
         expected = {learner.node for learner in world.learners()}
-        for _ in range(_SURVEYS_MAX):
+        for _ in range(_POLLS_MAX):
             for endpoint in core.voters:
-                self._call(partial(core.ask_host, endpoint, MapRequest))
+                self._call(partial(core.call_host, endpoint, MapRequest))
             if {learner.host for learner in core.learners} == expected:
                 return
             world.run(0.5)

@@ -37,7 +37,7 @@ from shardraft_router.core import RouterLimits
 ATTEMPTS_MAX: Final = 8
 """Limit on the operator's recovery attempts. Crashes are injected only into the first ``_CRASHING_ATTEMPTS``."""
 _CRASHING_ATTEMPTS: Final = 2
-_CRASH_POINTS: Final = (Point.ASKED, Point.STAGED, Point.INSTALLED, Point.RESET, Point.DURABLE, Point.SPOOLED)
+_CRASH_POINTS: Final = (Point.STATE_SUBMITTED, Point.STAGED, Point.INSTALLED, Point.RESET, Point.DURABLE, Point.SPOOLED)
 _TIMEOUT_US: Final = 60_000_000
 _STEP_US: Final = 10_000
 _WALL_US: Final = 1_800_000_000_000_000
@@ -75,13 +75,16 @@ class Aftermath(Invariants):
         return
 
     def check_splits(self, host: HostId, turn: Turn) -> None:
-        told = turn.shard_map
-        if told is not None and self._splits_by_epoch.setdefault(told.epoch, told.splits) != told.splits:
-            raise SimulationFailure(f"recovery: {host} has other ranges at epoch {told.epoch} than another host")
+        shard_map = turn.shard_map
+        if (
+            shard_map is not None
+            and self._splits_by_epoch.setdefault(shard_map.epoch, shard_map.splits) != shard_map.splits
+        ):
+            raise SimulationFailure(f"recovery: {host} has other ranges at epoch {shard_map.epoch} than another host")
 
     def check_turn(self, process: Process, turn: Turn) -> None:
         for _, messages in turn.messages:
-            self.check_promises(process.node, messages)
+            self.check_persisted(process.node, messages)
 
 
 class Disaster:
@@ -98,8 +101,8 @@ class Disaster:
         hosts = [process.node for process in world.voters() if process.node not in world.absent]
         self._lost = sorted(self._random.sample(hosts, min(len(hosts) - 1, len(hosts) // 2 + 1)))
         self._hosts = [host for host in hosts if host not in self._lost]
-        self._left = [each for each in world.processes.values() if each.is_learner or each.node in self._hosts]
-        self._endpoints = [process.endpoint for process in self._left]
+        self._survivors = [each for each in world.processes.values() if each.is_learner or each.node in self._hosts]
+        self._endpoints = [process.endpoint for process in self._survivors]
         self._fenced: list[HostId] = []
         self._clients = RecoveryClients(world)
 
@@ -109,7 +112,7 @@ class Disaster:
         Raises ``SimulationFailure`` if a check fails.
         """
         world = self._world
-        self._strike()
+        self._lose_majority()
         self._former_map = world.shard_map
         kept = {shard.shard: self._held_index(shard) for shard in world.shard_map.shards}
         led = [shard for shard in kept if self._has_majority(shard)]
@@ -137,7 +140,7 @@ class Disaster:
         world.invariants, world.shard_map = self._before, self._former_map
         return compared
 
-    def _strike(self) -> None:
+    def _lose_majority(self) -> None:
         world = self._world
         world.heal()
         if world.options.locks or world.options.watchers or world.options.readers:
@@ -146,7 +149,7 @@ class Disaster:
             self._interrupt_split(world.splitter)
         world.workload.running = False
         self._clients.is_after_loss = True
-        world.note(f"hosts {self._lost} are lost for good")
+        world.record(f"hosts {self._lost} are lost for good")
         for node, process in world.processes.items():
             if process.is_up and (node in self._lost or process.stopped or self._random.random() < 0.3):
                 world.crash(node)
@@ -166,7 +169,7 @@ class Disaster:
         """Start a split, and time the loss of the majority so that survivors are at different stages of the split."""
         world, random = self._world, self._random
         epoch, cut = world.shard_map.epoch, []
-        for process in self._left:
+        for process in self._survivors:
             if random.random() < 0.3:
                 cut += both_ways([process.node], self._lost)
         world.run(1.0)
@@ -215,7 +218,7 @@ class Disaster:
         world = self._world
         self._clients.start([self._key_in(shard, KEY_MARKER) for shard in self._shards()])
         self._clients.await_progress(self._wait)
-        cut = [(lost, process.node) for lost in self._lost for process in self._left]
+        cut = [(lost, process.node) for lost in self._lost for process in self._survivors]
         world.cut(cut)
         world.run(self._random.random())
         world.uncut(cut)
@@ -227,7 +230,7 @@ class Disaster:
         return b"%s-%d" % (prefix, number)
 
     def _was_recovered(self, shard: ShardId) -> bool:
-        hosts = [process.host for process in self._left if process.host is not None]
+        hosts = [process.host for process in self._survivors if process.host is not None]
         return any(host.replicas[shard].machine.lineage for host in hosts if shard in host.replicas)
 
     def _held_index(self, shard: Shard) -> Index:
@@ -235,7 +238,7 @@ class Disaster:
 
         The entry may be in the log of that shard or of one of its ancestors.
         """
-        stores, index = [process.disk.store for process in self._left], self._before.commit_index(shard.shard)
+        stores, index = [process.disk.store for process in self._survivors], self._before.commit_index(shard.shard)
         for holder in [shard.shard, *self._former_map.ancestors_of(shard.shard)]:
             logs = [
                 store.logs[holder]
@@ -262,9 +265,9 @@ class Disaster:
         Returns whether the plan was empty, which means that no shard needs recovery.
         """
         world, random = self._world, self._random
-        for process in self._left:
+        for process in self._survivors:
             process.crash_point = None
-        self._wait(lambda: all(process.is_up for process in self._left), "a survivor does not start")
+        self._wait(lambda: all(process.is_up for process in self._survivors), "a survivor does not start")
         admin, wall_us = SimAdmin(world, self._endpoints), _WALL_US + world.agenda.now_us
         try:
             plan: RecoveryPlan = admin.run(recover(self._endpoints, (), wall_us))
@@ -276,7 +279,7 @@ class Disaster:
             lost = [host for host in plan.unreachable_hosts if host not in self._hosts]
             admin.run(recover(self._endpoints, lost, wall_us, allow_empty=True, on_progress=partial(self._count, lost)))
         except ShardraftError as error:
-            world.note(f"recover failed: {error}")
+            world.record(f"recover failed: {error}")
             world.run(1.0)
         return False
 
@@ -327,7 +330,7 @@ class Disaster:
         if leader is None or leader.host is None:
             return []
         membership = leader.host.voters[shard].raft.membership
-        hosts = [each.host for each in self._left if each.is_learner or membership.replica_on(each.node)]
+        hosts = [each.host for each in self._survivors if each.is_learner or membership.replica_on(each.node)]
         found = [host.replicas[shard] for host in hosts if host is not None and shard in host.replicas]
         return found if len(found) == len(hosts) else []
 

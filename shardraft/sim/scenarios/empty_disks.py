@@ -46,31 +46,31 @@ class EmptyDisks:
         self._trace = trace
         self._random = Random(f"empty disks {options.seed}")
         self._ids = list(range(1, options.hosts + 1))
-        places = tuple([HostAddress(host, f"node{host}:7000") for host in self._ids])
-        self._map = ShardMap.bootstrap(bytes(16), places, options.shards, voters_max=self._random.choice((3, 5)))
-        self._hosts = EnrollingHosts(self._map, self._random, self._note)
+        addresses = tuple([HostAddress(host, f"node{host}:7000") for host in self._ids])
+        self._map = ShardMap.bootstrap(bytes(16), addresses, options.shards, voters_max=self._random.choice((3, 5)))
+        self._hosts = EnrollingHosts(self._map, self._random, self._record)
         self._trail: deque[str] = deque(maxlen=TRAIL_LINES)
         self._acknowledged: dict[tuple[Volume, ShardId], tuple[Index, bytes]] = {}
         self._voted: dict[tuple[bytes, ShardId, ReplicaId], Volume] = {}
         self._foundings: set[bytes] = set()
         self._counts = {"disks_emptied": 0, "hosts_rejoined": 0, "entries_protected": 0}
         self._finishes_splits = False
-        self._surveys: list[ClientReply] = []
+        self._reports: list[ClientReply] = []
 
     def run(self) -> dict[str, int]:
         """Run the scenario, and return counts of what was checked. Raises ``SimulationFailure`` if a check fails."""
         try:
-            is_whole = self._found()
+            is_healthy = self._found()
             for _ in range(_EMPTYINGS):
-                is_whole = self._empty_some(is_whole)
+                is_healthy = self._empty_some(is_healthy)
         except Exception as error:
             reason = error.reason if isinstance(error, SimulationFailure) else f"{type(error).__name__}: {error}"
             now_us, replay = self._hosts.agenda.now_us, self._options.replay
             raise SimulationFailure(reason, time_us=now_us, replay=replay, trail=tuple(self._trail)) from error
         return self._counts | {"foundings": len(self._foundings)}
 
-    def _note(self, text: str) -> None:
-        self._trace.note(self._hosts.agenda.now_us, text)
+    def _record(self, text: str) -> None:
+        self._trace.record(self._hosts.agenda.now_us, text)
         self._trail.append(f"{self._hosts.agenda.now_us / 1e6:10.6f} {text}")
 
     # The scenario.
@@ -81,7 +81,7 @@ class EmptyDisks:
         Returns False if this is left unfinished, so that disks are emptied during it.
         """
         hosts, kind = self._hosts, self._random.choice(("fresh", "at level 0", "interrupted", "upgraded", "outdated"))
-        self._note(f"the first cluster is {kind}")
+        self._record(f"the first cluster is {kind}")
         if kind == "at level 0":
             hosts.stay_at_level_0()
         if kind in ("upgraded", "outdated") and len(self._ids) > 1:
@@ -94,13 +94,13 @@ class EmptyDisks:
             hosts.outdated.clear()
         self._disturb(self._ids, may_cut=kind != "interrupted")
         if kind != "interrupted":
-            self._settle("the hosts did not agree on a founding id", self._is_whole)
+            self._settle("the hosts did not agree on a founding id", self._is_healthy)
         return kind != "interrupted"
 
-    def _empty_some(self, is_whole: bool) -> bool:
+    def _empty_some(self, is_healthy: bool) -> bool:
         """Empty random disks, and crash and restart hosts. Returns whether the cluster is healthy again afterwards."""
         hosts, random = self._hosts, self._random
-        if is_whole and self._options.splits and all(each.store.level for each in hosts.volumes.values()):
+        if is_healthy and self._options.splits and all(each.store.level for each in hosts.volumes.values()):
             self._start_split()
         emptied = random.sample(self._ids, random.choice((1, random.randint(1, len(self._ids)))))
         self._finishes_splits &= self._majorities_survive(emptied)
@@ -117,40 +117,40 @@ class EmptyDisks:
             for host in sorted(hosts.outdated):
                 hosts.crash(host)
             hosts.outdated.clear()
-        self._disturb(self._ids, may_cut=is_whole)
-        if not (is_whole and hosts.policy.may_rejoin and self._majorities_survive(emptied)):
+        self._disturb(self._ids, may_cut=is_healthy)
+        if not (is_healthy and hosts.policy.may_rejoin and self._majorities_survive(emptied)):
             return False
-        self._settle(f"hosts {emptied} did not rejoin", self._is_whole)
+        self._settle(f"hosts {emptied} did not rejoin", self._is_healthy)
         self._counts["hosts_rejoined"] += len(emptied)
         if not self._finishes_splits:
             return True
         self._settle("a split did not end, or a shard has no leader", self._is_split_over)
         # A shard that was split off while a rejoining host was not a member lacks a voter. Only the planner would add
         # one, and it does not run here.
-        shards = map_of(self._survey()).shards
+        shards = map_of(self._collect_reports()).shards
         return len({len(shard.membership.voters) for shard in shards}) == 1
 
-    def _survey(self) -> list[HostReport]:
+    def _collect_reports(self) -> list[HostReport]:
         self._step(_STEP_US)
-        return [reply for reply in self._surveys if isinstance(reply, HostReport)]
+        return [reply for reply in self._reports if isinstance(reply, HostReport)]
 
     def _start_split(self) -> None:
         self._finishes_splits = True
         self._settle("a split did not end, or a shard has no leader", self._is_split_over)
-        replies = self._survey()
+        replies = self._collect_reports()
         shard_map = map_of(replies)
         boundary = self._random.randrange(1, shard_map.slots).to_bytes(SLOT_BYTES, "big")
         parent = shard_map.shard_of(boundary)
         if boundary != parent.key_range.start:
-            self._note(f"split shard {parent.shard}")
+            self._record(f"split shard {parent.shard}")
             request = starting_request(replies, parent.shard, boundary, _SPLIT_TIMEOUT_MS)
             for host in self._ids:
-                self._hosts.ask(host, request, lambda reply: None)
+                self._hosts.send_request(host, request, lambda reply: None)
         for _ in range(self._random.randrange(6)):
             self._step(self._random.randrange(_STEP_US))
 
     def _is_split_over(self) -> bool:
-        replies = self._survey()
+        replies = self._collect_reports()
         if len(replies) < len(self._ids) or finishing_request(replies, _SPLIT_TIMEOUT_MS) is not None:
             return False
         shard_map = map_of(replies)
@@ -160,16 +160,16 @@ class EmptyDisks:
 
     def _coordinate(self) -> None:
         """Act as the placement coordinator of a split: act on the last host reports, and request new reports."""
-        hosts, replies = self._hosts, [reply for reply in self._surveys if isinstance(reply, HostReport)]
-        self._surveys = []
+        hosts, replies = self._hosts, [reply for reply in self._reports if isinstance(reply, HostReport)]
+        self._reports = []
         for host, guard in list(hosts.guards.items()):
             if guard.is_pending:
                 continue
-            hosts.ask(host, HostReportRequest(1), self._surveys.append)
+            hosts.send_request(host, HostReportRequest(1), self._reports.append)
             if replies:
-                hosts.ask(host, PushMapRequest(1, map_of(replies)), lambda reply: None)
+                hosts.send_request(host, PushMapRequest(1, map_of(replies)), lambda reply: None)
                 if (request := finishing_request(replies, _SPLIT_TIMEOUT_MS)) is not None:
-                    hosts.ask(host, request, lambda reply: None)
+                    hosts.send_request(host, request, lambda reply: None)
 
     def _majorities_survive(self, emptied: list[HostId]) -> bool:
         groups = [self._ids, *[[member.host for member in shard.membership.members] for shard in self._map.shards]]
@@ -190,7 +190,7 @@ class EmptyDisks:
         self._cut([])
 
     def _cut(self, pairs: list[tuple[HostId, HostId]]) -> None:
-        self._note(f"cut links: {pairs}")
+        self._record(f"cut links: {pairs}")
         self._hosts.network.cut.clear()
         self._hosts.network.cut.update(pairs, [(other, one) for one, other in pairs])
         self._hosts.links.links_changed()
@@ -204,7 +204,7 @@ class EmptyDisks:
                 return
         raise SimulationFailure(problem)
 
-    def _is_whole(self) -> bool:
+    def _is_healthy(self) -> bool:
         """Returns whether all hosts are connected, have a founding id, and store a write to each of their shards."""
         hosts = self._hosts
         for host, volume in hosts.volumes.items():
@@ -228,7 +228,7 @@ class EmptyDisks:
                 key = process.host.voters[shard].machine.key_range.start.ljust(2, b"\0") + b"key"
                 batch = Batch(self._random.randbytes(16), 1, 1, True, False, 1, bytes([PUT]), [key], [b"value"])
                 request = WriteRequest(1, shard, 1, 1_000, hosts.codec.encode_batch(batch))
-                hosts.ask(host, request, partial(self._written, host, shard))
+                hosts.send_request(host, request, partial(self._written, host, shard))
         hosts.agenda.run_until(hosts.agenda.now_us + duration_us)
         for host, volume in hosts.volumes.items():
             self._check(host, volume)

@@ -53,7 +53,7 @@ class Volume:
 class EnrollingHosts:
     """The hosts of ``shard_map``, with their own network and disks."""
 
-    def __init__(self, shard_map: ShardMap, random: Random, note: Callable[[str], None]) -> None:
+    def __init__(self, shard_map: ShardMap, random: Random, record: Callable[[str], None]) -> None:
         self.agenda = Agenda()
         self.network = Network(self.agenda, random)
         self.codec = PlainCodec()
@@ -62,21 +62,21 @@ class EnrollingHosts:
         self.guards: dict[HostId, IdentityGuard] = {}
         self.outdated: set[HostId] = set()
         """Hosts that start with an old version, which does not support founding ids."""
-        self.policy = JoinPolicy(founders=tuple([place.host for place in shard_map.hosts]))
+        self.policy = JoinPolicy(founders=tuple([address.host for address in shard_map.hosts]))
         self._map = shard_map
         self._random = random
-        self._note = note
+        self._record = record
         self._requests = 0
         self._level = FEATURE_LEVEL
         self._waiting: dict[int, Callable[[ClientReply], None]] = {}
-        for place in shard_map.hosts:
-            self.volumes[place.host] = volume = self._new_volume(place.host, shard_map)
+        for address in shard_map.hosts:
+            self.volumes[address.host] = volume = self._new_volume(address.host, shard_map)
             disk, clock = SimDisk(self.agenda, random, volume.store), DriftingClock(self.agenda, 0, 0)
-            self.processes[place.host] = Process(
-                place.host, place.endpoint, self.agenda, random, clock, disk, self.codec, HostConfig(), self
+            self.processes[address.host] = Process(
+                address.host, address.endpoint, self.agenda, random, clock, disk, self.codec, HostConfig(), self
             )
         self.links = PeerLinks(self.agenda, random, self.network, self.processes, self._superseded)
-        self.links.go_along = self._shake_hands
+        self.links.are_compatible = self._shake_hands
 
     def _new_volume(self, host: HostId, shard_map: ShardMap | None) -> Volume:
         nonce = self._random.getrandbits(60)
@@ -93,23 +93,23 @@ class EnrollingHosts:
 
     def start(self, host: HostId) -> None:
         if not self.processes[host].is_up:
-            self._note(f"start {host}")
+            self._record(f"start {host}")
             self.processes[host].disk.store = self.volumes[host].store
             self.processes[host].start()
 
     def crash(self, host: HostId) -> None:
         if self.processes[host].is_up:
-            self._note(f"crash {host}")
+            self._record(f"crash {host}")
             self.processes[host].crash()
             self.guards.pop(host, None)
             self.links.process_died(self.processes[host])
 
     def empty(self, host: HostId) -> None:
         self.crash(host)
-        self._note(f"empty the disk of {host}")
+        self._record(f"empty the disk of {host}")
         self.volumes[host] = self._new_volume(host, self._map)
 
-    def ask(self, host: HostId, request: Any, on_reply: Callable[[ClientReply], None]) -> None:
+    def send_request(self, host: HostId, request: Any, on_reply: Callable[[ClientReply], None]) -> None:
         """Deliver ``request`` to ``host`` on a connection of its own. ``on_reply`` may never be called."""
         self._requests += 1
         self._waiting[self._requests] = on_reply
@@ -145,7 +145,7 @@ class EnrollingHosts:
         refusal = None if self._reaches(guard.host, peer) else ErrorCode.UNAVAILABLE
         if refusal is None and identity is None and not guard.may_dial(peer):
             try:
-                store.met.meet(guard.host, guard.probe_start)
+                store.known_starts.check_start(guard.host, guard.probe_start)
             except ProtocolError as error:
                 refusal = error.code
         delay_us = self._random.randrange(*_PROBE_US)
@@ -167,42 +167,42 @@ class EnrollingHosts:
         before = guard.record.founding_id
         guard.decide([peer for peer in self.processes if peer != guard.host], self.agenda.now_us)
         if guard.failure:
-            self._note(f"{guard.host} exits: {guard.failure}")
+            self._record(f"{guard.host} exits: {guard.failure}")
             self.crash(guard.host)
         elif guard.record.founding_id != before:
-            self._note(f"{guard.host} joins founding {guard.record.founding_id.hex()}")
+            self._record(f"{guard.host} joins founding {guard.record.founding_id.hex()}")
 
     # Upgrading and rejoining.
 
-    def _look(self, guard: IdentityGuard, surveyed: bytes, replies: list[ClientReply]) -> None:
+    def _poll(self, guard: IdentityGuard, polled_id: bytes, replies: list[ClientReply]) -> None:
         process = self.processes[guard.host]
         if self.guards.get(guard.host) is not guard or process.host is None:
             return
         self.links.process_started(process)  # Reconnect to the peers that refused the connection earlier.
         if not self.outdated and acquire_founding_id(process.host, guard, self._random, process.clock.now_us()):
             process.take(Tick)
-        surveys = [reply for reply in replies if isinstance(reply, HostReport)]
-        if guard.rejoin_through and surveyed == guard.expected_founding_id():
-            self._rejoin(guard, surveys)
-        for leader, step in replacement_steps(guard, surveys):
-            self.ask(leader, step, lambda reply: None)
-        self.agenda.after(_POLL_US, self._look, guard, guard.expected_founding_id(), self._survey(guard))
+        reports = [reply for reply in replies if isinstance(reply, HostReport)]
+        if guard.rejoin_through and polled_id == guard.expected_founding_id():
+            self._rejoin(guard, reports)
+        for leader, step in replacement_steps(guard, reports):
+            self.send_request(leader, step, lambda reply: None)
+        self.agenda.after(_POLL_US, self._poll, guard, guard.expected_founding_id(), self._collect_reports(guard))
 
-    def _survey(self, guard: IdentityGuard) -> list[ClientReply]:
+    def _collect_reports(self, guard: IdentityGuard) -> list[ClientReply]:
         replies: list[ClientReply] = []
         if guard.rejoin_through or guard.record.is_rejoining:
             for peer, other in self.guards.items():
                 is_member = not other.is_pending and may_match(other.record.founding_id, guard.expected_founding_id())
                 if is_member and self._reaches(guard.host, peer):
-                    self.ask(peer, REJOIN_REPORT_REQUEST, replies.append)
+                    self.send_request(peer, REJOIN_REPORT_REQUEST, replies.append)
         return replies
 
-    def _rejoin(self, guard: IdentityGuard, surveys: list[HostReport]) -> None:
+    def _rejoin(self, guard: IdentityGuard, reports: list[HostReport]) -> None:
         try:
-            plan = plan_rejoin(guard, HostAddress(guard.host, self.processes[guard.host].endpoint), surveys)
+            plan = plan_rejoin(guard, HostAddress(guard.host, self.processes[guard.host].endpoint), reports)
         except Unavailable:
             return
-        self._note(f"{guard.host} rejoins above the replica numbers {plan.tombstones}")
+        self._record(f"{guard.host} rejoins above the replica numbers {plan.tombstones}")
         self.crash(guard.host)
         self.volumes[guard.host] = volume = self._new_volume(guard.host, None)
         volume.store.identity = attrs.evolve(volume.store.identity, incarnation=plan.record.directory.generation)
@@ -217,19 +217,21 @@ class EnrollingHosts:
         self.links.process_started(process)
         if host in self.outdated:
             return
-        met, recovered = volume.store.met, Recovered(volume.store.identity, self._map, ())
-        volume.record = record = record_at_start(volume.record, recovered, has_met_peers=bool(met.in_order()))
-        guard = self.guards[host] = IdentityGuard(host, record, self.policy, met, met.meet, volume.save, self._random)
+        met, recovered = volume.store.known_starts, Recovered(volume.store.identity, self._map, ())
+        volume.record = record = record_at_start(volume.record, recovered, has_met_peers=bool(met.sorted_starts()))
+        guard = self.guards[host] = IdentityGuard(
+            host, record, self.policy, met, met.check_start, volume.save, self._random
+        )
         assert process.host is not None
         process.host.lifecycle.may_be_lost = guard.may_be_lost
         self._decide(guard)
         for peer in self.processes:
             if peer != host:
                 self._probe(guard, peer)
-        self.agenda.after(_POLL_US, self._look, guard, b"", [])
+        self.agenda.after(_POLL_US, self._poll, guard, b"", [])
 
     def peer_frame(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> None:
-        if messages and self.links.passes_on(source, target):
+        if messages and self.links.admits_frame(source, target):
             receiver = self.processes[target]
             self.network.send_frame(source, target, self._deliver, receiver, receiver.boot, source, messages)
 
@@ -253,7 +255,7 @@ class EnrollingHosts:
     def process_stepped(self, process: Process, event: object) -> None:
         pass
 
-    def outcome_leaves(self, process: Process, messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...]) -> None:
+    def messages_released(self, process: Process, messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...]) -> None:
         pass
 
     def levels_changed(self, process: Process, notice: LevelNotice) -> None:

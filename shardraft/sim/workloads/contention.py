@@ -230,9 +230,9 @@ class ContentionWorkload:
         applied = {int(value.split()[1]) for value in debits}
         if debits != self._history(_CREDITS) or counts != list(range(1, len(applied) + 1)):
             raise failure("a transfer was lost, torn or applied twice")
-        for number, told in self._transfers.items():
-            if told != "unknown" and (number in applied) != (told == "yes"):
-                raise failure(f"transfer {number} was wrongly reported as applied={told}")
+        for number, reported in self._transfers.items():
+            if reported != "unknown" and (number in applied) != (reported == "yes"):
+                raise failure(f"transfer {number} was wrongly reported as applied={reported}")
         totals, final = self._totals, int([b"0", *self._history(_COUNTER)][-1])
         if len(set(totals)) < len(totals) or max(totals, default=0) > final:
             raise failure("an addition returned a total that was not its own")

@@ -98,7 +98,7 @@ class CrossShardWorkload:
 
     def _replace_client(self, client: SimClient) -> None:
         if client in self._tasks and self._world.workload.running and not self._is_stopped:
-            self._world.note(f"kill client {client.node}")
+            self._world.record(f"kill client {client.node}")
             self._count("clients_killed")
             del self._tasks[client]
             client.kill()
@@ -265,7 +265,7 @@ class CrossShardWorkload:
         self._history.end(attempt, self._outcome(kind, error))
         if error is None:
             for key in attempt.puts:
-                self._world.judge.write_was_told(key, revisions[key], attempt.value)
+                self._world.result_checks.check_write_result(key, revisions[key], attempt.value)
                 self._seen[key] = revisions[key]
 
     # Calls of ``transact``.
@@ -385,7 +385,7 @@ class CrossShardWorkload:
         self._spawn(clients[0], self._run(clients[0], "large_reads", keys, [], 40_000))
         self._spawn(clients[1], self._disturb(clients[1], keys[:2]))
         self._drain()
-        self._backups.demand_one()
+        self._backups.require_backup()
 
     def _aborted(self) -> int:
         return sum([each.host.transactions.aborted for each in self._world.voters() if each.host is not None])
@@ -398,12 +398,12 @@ class CrossShardWorkload:
     def _drain(self) -> None:
         world = self._world
         deadline_us = world.agenda.now_us + _HEALED_TIMEOUT_US * 12 // 10
-        while obstacle := self._obstacle():
+        while obstacle := self._pending_work():
             if world.agenda.now_us > deadline_us:
                 raise world.failure(f"transaction progress: {obstacle}")
             world.run(0.05)
 
-    def _obstacle(self) -> str:
+    def _pending_work(self) -> str:
         """Return a description of the work that has not finished yet, or "" if all work has finished."""
         if any(self._tasks.values()):
             return "a call outlived its timeout"

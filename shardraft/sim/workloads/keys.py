@@ -18,7 +18,7 @@ from shardraft.errors import Conflict, InvalidArgument, ShardraftError, TooLarge
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, Outcome
 from shardraft.requests import Consistency
 from shardraft.sim.checks.history import Operation, OperationKind
-from shardraft.sim.checks.invariants import Judge
+from shardraft.sim.checks.invariants import ResultChecks
 from shardraft.sim.client import SimClient
 from shardraft.sim.clock import Agenda
 from shardraft.sim.failure import SimulationFailure
@@ -98,7 +98,7 @@ class Task:
         """Fraction of this task's operations that are reads."""
         self._workload = workload
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Begin the next operation, unless the workload has stopped."""
         self._workload.begin(self)
 
@@ -107,7 +107,12 @@ class Workload:
     """Chooses random operations, submits them, and records the outcome of each."""
 
     def __init__(
-        self, agenda: Agenda, random: Random, options: WorkloadOptions, judge: Judge, limits: Limits | None = None
+        self,
+        agenda: Agenda,
+        random: Random,
+        options: WorkloadOptions,
+        checker: ResultChecks,
+        limits: Limits | None = None,
     ) -> None:
         self.history = History()
         self.counts = WorkloadCounts()
@@ -115,7 +120,7 @@ class Workload:
         self._agenda = agenda
         self._random = random
         self._options = options
-        self._judge = judge
+        self._checker = checker
         self._value_bytes_max = (limits or Limits()).value_bytes_max
         self.refused_values: set[bytes] = set()
         """Values of writes that were reported as definitely not applied. Never iterated, so the set's order is
@@ -137,7 +142,7 @@ class Workload:
         """Start a client's tasks. Some clients read most of the time, and others rarely."""
         reads = self._random.choice(_READS)
         for _ in range(self._options.tasks):
-            self._agenda.after(self._random.randrange(1000, 100_000), Task(self, client, reads).go_on)
+            self._agenda.after(self._random.randrange(1000, 100_000), Task(self, client, reads).resume)
 
     def begin(self, task: Task) -> None:
         """Begin the next operation of ``task`` as soon as its client has a free call slot."""
@@ -147,18 +152,18 @@ class Workload:
         if crowd is None:
             self._begin(task)
         else:
-            crowd.enter(partial(self._begin, task), partial(self._rest, task))
+            crowd.enter(partial(self._begin, task), partial(self._pause, task))
 
-    def _rest(self, task: Task) -> None:
-        self._agenda.after(self._random.randrange(0, self._options.think_ms * 1000), task.go_on)
+    def _pause(self, task: Task) -> None:
+        self._agenda.after(self._random.randrange(0, self._options.think_ms * 1000), task.resume)
 
-    def _leave(self, task: Task) -> None:
+    def _release_slot(self, task: Task) -> None:
         if task.client.crowd is not None:
             task.client.crowd.leave()
 
     def _begin(self, task: Task) -> None:
         if not self.running:
-            self._leave(task)
+            self._release_slot(task)
             return
         started = (
             self._random.choice(self._writes)(task) if self._random.random() >= task.reads else self._begin_get(task)
@@ -254,8 +259,8 @@ class Workload:
         else:
             assert isinstance(call, AtomicCall)
             self._atomic_done(started, call)
-        self._leave(started.task)
-        self._rest(started.task)
+        self._release_slot(started.task)
+        self._pause(started.task)
 
     def _read_done(self, started: Started, call: ReadCall) -> None:
         operation = started.operations[0]
@@ -265,7 +270,7 @@ class Workload:
             self.counts.refused += 1
             return
         value, revision = call.values[0], call.revisions[0]
-        self._judge.read_was_told(operation.key, revision, value, call.applied_index)
+        self._checker.check_read_result(operation.key, revision, value, call.applied_index)
         self._seen[operation.key] = revision
         if call.consistency is Consistency.STALE:
             self.counts.stale_reads += 1
@@ -282,21 +287,21 @@ class Workload:
 
     def _write_done(self, operation: Operation, error: ShardraftError | None, revision: int) -> None:
         if isinstance(error, Conflict):
-            self._told(operation, Outcome.CONFLICT, error.found_revision)
+            self._acknowledged(operation, Outcome.CONFLICT, error.found_revision)
         elif error is not None:
             if isinstance(error, TooLarge | InvalidArgument) and len(operation.value or b"") <= self._value_bytes_max:
                 raise SimulationFailure(f"a write of {operation.key!r} was refused for another: {error}")
             self._failed(operation, error.applied)
         elif operation.kind is OperationKind.PUT:
-            self._judge.write_was_told(operation.key, revision, operation.value)
-            self._told(operation, Outcome.WRITTEN, revision)
+            self._checker.check_write_result(operation.key, revision, operation.value)
+            self._acknowledged(operation, Outcome.WRITTEN, revision)
         elif revision:
-            self._judge.write_was_told(operation.key, revision, None)
-            self._told(operation, Outcome.DELETED, revision)
+            self._checker.check_write_result(operation.key, revision, None)
+            self._acknowledged(operation, Outcome.DELETED, revision)
         else:
-            self._told(operation, Outcome.MISSING, 0)
+            self._acknowledged(operation, Outcome.MISSING, 0)
 
-    def _told(self, operation: Operation, outcome: Outcome, revision: int) -> None:
+    def _acknowledged(self, operation: Operation, outcome: Outcome, revision: int) -> None:
         self.counts.acknowledged += 1
         self._seen[operation.key] = revision if operation.kind is OperationKind.PUT else 0
         self._returned(operation, operation.value, outcome, revision)
@@ -304,8 +309,8 @@ class Workload:
     def _returned(self, operation: Operation, value: bytes | None, outcome: Outcome | None, revision: int) -> None:
         key, kind, called, condition = operation.key, operation.kind, operation.called, operation.condition
         returned = self.history.next_position()
-        told = Operation(key, kind, called, returned, value, condition, outcome, revision)
-        self.history.operations.append(told)
+        completed = Operation(key, kind, called, returned, value, condition, outcome, revision)
+        self.history.operations.append(completed)
 
     def _failed(self, operation: Operation, applied: str) -> None:
         """Record a failed write.
@@ -330,8 +335,8 @@ class Workload:
             for operation in started.operations:  # One value is too large, so the entire batch is rejected.
                 self._failed(operation, call.error.applied)
             return
-        for place, operation in enumerate(started.operations):
-            self._write_done(operation, call.error, 0 if call.error else call.revisions[place])
+        for position, operation in enumerate(started.operations):
+            self._write_done(operation, call.error, 0 if call.error else call.revisions[position])
 
     def _cancel(self, started: Started) -> None:
         if started not in self._in_flight or started.call is None:
@@ -347,10 +352,10 @@ class Workload:
             elif not isinstance(call, ReadCall):
                 self._failed(operation, applied)
         started.task.client.pump()
-        self._leave(started.task)
-        started.task.go_on()
+        self._release_slot(started.task)
+        started.task.resume()
 
-    def check_places(self, client: SimClient) -> None:
+    def check_call_slots(self, client: SimClient) -> None:
         """Raise ``SimulationFailure`` if ``client`` has leaked a call slot."""
         if client.crowd is not None:
             client.crowd.check(sum([started.task.client is client for started in self._in_flight]))

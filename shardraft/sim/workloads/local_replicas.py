@@ -95,7 +95,7 @@ class ReplicaWorkload:
     def _step(self) -> None:
         if not self._users:
             return
-        self._observer.note_commits()
+        self._observer.record_commits()
         user, draw = self._random.choice(self._users), self._random.random()
         self._check(user)
         if self._world.workload.running and draw < 0.15:

@@ -191,7 +191,7 @@ class LockWorkload:
             yield call
             if call.error is not None:
                 return
-            self.checks.promise(key, sent_us, ttl_ms)
+            self.checks.record_ttl(key, sent_us, ttl_ms)
             yield self._think(client, 500_000)
             kind = self._random.choice((KEEP, KEEP, PUT_EXPIRING, PUT))
 

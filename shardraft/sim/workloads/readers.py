@@ -49,7 +49,7 @@ class AgeObserver:
         world.split_listeners.append(self._was_split)
 
     def _was_split(self, parent: ShardId, child: ShardId) -> None:
-        self.note_commits()
+        self.record_commits()
         self._committed_us[child] = list(self._committed_us[parent])
 
     def requested(self, host: HostId, event: RequestReceived) -> None:
@@ -60,13 +60,13 @@ class AgeObserver:
             arrived_us = self._world.processes[host].clock.world_us(event.now_us)
             self._arrived[host, event.connection, request.request_id] = request.shard, arrived_us
 
-    def note_commits(self) -> None:
+    def record_commits(self) -> None:
         world = self._world
         for shard, times_us in self._committed_us.items():
             times_us += [world.agenda.now_us] * (world.invariants.oracle(shard).applied_index - len(times_us))
 
     def turn_begun(self, host: HostId, turn: Turn) -> None:
-        self.note_commits()
+        self.record_commits()
         for connection, replies in turn.replies:
             for reply in replies:
                 arrived = self._arrived.pop((host, connection, reply.request_id), None)
@@ -96,20 +96,20 @@ class ReplicaReaders:
         self.token: tuple[str, dict[ShardId, Revision]] | None = None
         """The causal token that a reader published last, with the revisions that this reader had seen by then."""
         self.counts = dict.fromkeys(("bounds", "linearizable_at_learners", "causal_reads", "typed_refusals"), 0)
-        self.favourite = self.random.choice(list(world.processes.values())).endpoint
+        self.shared_endpoint = self.random.choice(list(world.processes.values())).endpoint
         """A replica that gets about half of all reads, so that reads of different clients overlap there."""
         self._programs: list[_ReplicaReader] = []
 
     def start(self) -> None:
         self._programs = [_ReplicaReader(self) for _ in range(self.world.options.readers)]
         for program in self._programs * _TASKS:
-            program.rest()
+            program.schedule_next()
 
     def checked(self) -> dict[str, int]:
         """Return the number of checks of each kind, for the simulation report."""
         return {"ages": self.observer.ages, **self.counts}
 
-    def demand_proofs(self) -> None:
+    def require_proofs(self) -> None:
         """Check that after healing every learner can serve a linearizable read itself."""
         world, client = self.world, self._programs[0].client
         for learner in world.learners():
@@ -151,13 +151,13 @@ class _ReplicaReader:
             floors = self._readers.token[1]
             floors[child] = floors.get(parent, 0)
 
-    def rest(self) -> None:
+    def schedule_next(self) -> None:
         self._world.agenda.after(self._random.randrange(self._random.choice(_THINK_US)), self._begin)
 
     def _completed(self, call: Call) -> None:
         if callable(call.waiter):
             call.waiter()
-            self.rest()
+            self.schedule_next()
 
     def _begin(self) -> None:
         if not self._world.workload.running:
@@ -165,7 +165,7 @@ class _ReplicaReader:
         random, core = self._random, self.client.core
         if random.random() < 0.2:
             anywhere = random.choice([None, *[process.endpoint for process in self._world.processes.values()]])
-            core.prefer(random.choice((anywhere, self._readers.favourite)))
+            core.prefer(random.choice((anywhere, self._readers.shared_endpoint)))
         deadline_us = self.client.clock.now_us() + random.choice((30_000, 300_000, 1_200_000))
         if random.random() < 0.2:
             key = b"reader-%d" % random.randrange(8)
@@ -226,7 +226,7 @@ class _ReplicaReader:
         counts["causal_reads"] += int(floor > 0)
         self._saw(shard, revision)
         value, found = call.values[0], call.revisions[0]
-        world.judge.read_was_told(key, found, value, index)
+        world.result_checks.check_read_result(key, found, value, index)
         if bound_us == 0:
             history = world.workload.history
             returned = history.next_position()

@@ -77,11 +77,11 @@ class CommittedChanges:
 class Consumer:
     """One application loop that consumes the changes of a key range, across a series of resumed watches."""
 
-    def __init__(self, programs: WatchingPrograms, world: World, random: Random) -> None:
-        self._programs = programs
+    def __init__(self, workload: WatchWorkload, world: World, random: Random) -> None:
+        self._workload = workload
         self._world = world
         self._random = random
-        self._committed = programs.committed
+        self._committed = workload.committed
         self._keys = random.choice(_WATCHED)
         self._follows = random.random() < 0.3
         self._began: WatchPosition | None = None
@@ -89,14 +89,14 @@ class Consumer:
         """The last revision and value received for each key. Preserved when a watch is resumed from a token."""
         self._is_woken = False
         self._token: str | None = None
-        self._client = random.choice(programs.clients)
+        self._client = random.choice(workload.clients)
         self._watcher = self._open(None)
 
     def _open(self, token: str | None) -> Watcher:
         if token is None:
             self._began, self._seen = None, {}
         self._token = token
-        self._client = self._random.choice(self._programs.clients)
+        self._client = self._random.choice(self._workload.clients)
         self._world.agenda.after(0, self._client.pump)
         return self._client.core.watches.open(self._keys, self._wake, token=token, follows=self._follows)
 
@@ -116,12 +116,12 @@ class Consumer:
             change = watcher.pop()
             self._check(change)
             if not self._follows and self._random.random() < 0.05:
-                self._programs.counts["watches_resumed"] += 1
+                self._workload.counts["watches_resumed"] += 1
                 watcher.close()
                 self._watcher = self._open(self._random.choice((change.token, watcher.token)))
                 return
         if isinstance(watcher.error, Compacted) and not self._follows:
-            self._programs.counts["watches_compacted"] += 1
+            self._workload.counts["watches_compacted"] += 1
             self._watcher = self._open(None)
         elif watcher.error is not None:
             if watcher.is_started:
@@ -133,17 +133,17 @@ class Consumer:
 
     def _check(self, change: Change) -> None:
         key, revision, committed = change.key, change.revision, self._committed
-        told = f"a watcher was told of {key!r} at revision {revision}"
+        reported = f"a watcher was told of {key!r} at revision {revision}"
         # A deletion that a follow detects by listing the keys again carries the revision of that listing.
         made = committed.last_at(key, revision) if self._follows and change.value is None else revision
         if not self._keys.holds(key) or committed.values.get((key, made), b"none") != change.value:
-            raise SimulationFailure(f"{told}, which is no committed change that it watches")
+            raise SimulationFailure(f"{reported}, which is no committed change that it watches")
         if revision <= self._known(key):
-            raise SimulationFailure(f"{told} twice or out of order")
+            raise SimulationFailure(f"{reported} twice or out of order")
         if not self._follows and committed.last_at(key, revision - 1) > self._known(key):
             raise SimulationFailure(f"a watcher missed {key!r} at revision {committed.last_at(key, revision - 1)}")
         self._seen[key] = (revision, change.value)
-        self._programs.counts["changes_watched"] += 1
+        self._workload.counts["changes_watched"] += 1
 
     def _known(self, key: bytes) -> Revision:
         if key in self._seen:
@@ -178,7 +178,7 @@ class Consumer:
         return ""
 
 
-class WatchingPrograms:
+class WatchWorkload:
     """The clients of ``--watchers``, with their consumers and their writes."""
 
     def __init__(self, world: World) -> None:
@@ -217,7 +217,7 @@ class WatchingPrograms:
         client.pump()
         world.agenda.after(random.randrange(250_000), self._write)
 
-    def demand_changes(self) -> None:
+    def require_changes(self) -> None:
         """Check that after healing every watcher catches up, and that each addition was applied to the counter once."""
         world = self._world
         deadline_us = world.agenda.now_us + _CATCH_UP_US

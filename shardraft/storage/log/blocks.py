@@ -65,10 +65,10 @@ class ItemKind(IntEnum):
     RESET = 5
     REMOVAL = 6
     MOVED_ENTRY = 7
-    GONE = 8
+    RELEASE = 8
     SEAL = 9
     HEAD = 16
-    STANDING = 17
+    BOUNDS = 17
 
 
 SEAL_BYTES: Final = BLOCK_EXTRA_BYTES + ITEM_HEADER_BYTES + 4

@@ -107,9 +107,9 @@ class LogCommits:
         self._lingers_until_us = 0
         self._begun_us = 0
         """When the latest block was passed to the writer."""
-        self._is_thread_at_work = False
+        self._is_job_running = False
         """Whether an exclusive job is running on the log thread. While one is, no block is in flight or started."""
-        self._is_for_thread = False
+        self._needs_thread = False
         """Whether the batches at the front of the queue must be committed on the log thread, once no block is in
         flight.
         """
@@ -122,45 +122,45 @@ class LogCommits:
         if self._linger_us and not self._waiting:
             self._lingers_until_us = self._clock() + self._linger_us
         self._waiting.append(_Waiting(number, batch, None))
-        self.go_on()
+        self.advance()
 
     def submit(self, job: Job) -> None:
         """Run ``job`` on the log thread with exclusive access to the log, once all earlier batches are durable."""
         self._waiting.append(_Waiting(0, _NO_BATCH, job))
-        self.go_on()
+        self.advance()
 
-    def hear(self) -> None:
+    def poll_writer(self) -> None:
         """Collect the writer's finished writes, report the turns that are durable, and start queued work."""
         finished = self._writer.take_finished()
         if finished and not self._has_failed:
             self._end(finished)
-            self.go_on()
+            self.advance()
 
-    def go_on(self) -> None:
+    def advance(self) -> None:
         """Start as many of the queued batches and jobs as is allowed now, and update ``due_us``."""
         self.due_us = NEVER_US
-        while self._waiting and not self._is_thread_at_work and not self._has_failed:
+        while self._waiting and not self._is_job_running and not self._has_failed:
             if self._linger_us and self._clock() < self._lingers_until_us:
                 self.due_us = self._lingers_until_us
                 return
-            if self._in_flight and not self._may_follow():
+            if self._in_flight and not self._may_overlap():
                 return
             if self._waiting[0].job is not None:
                 self._run_job()
             else:
                 self._begin()
-        is_idle = not self._in_flight and not self._is_thread_at_work and not self._has_failed
+        is_idle = not self._in_flight and not self._is_job_running and not self._has_failed
         if is_idle and self._store.has_unneeded_log():
             # An unneeded segment is deleted only after a block has released it, and an idle host may write no block for
             # a long time. So write one for the purpose.
             self._begin_block([], [])
 
-    def _may_follow(self) -> bool:
+    def _may_overlap(self) -> bool:
         """Returns whether the front of the queue may be started while blocks are in flight.
 
         Sets ``due_us`` if the only obstacle is ``SPACING_US``.
         """
-        if self._is_for_thread or self._waiting[0].job is not None or len(self._in_flight) >= WRITES_MAX:
+        if self._needs_thread or self._waiting[0].job is not None or len(self._in_flight) >= WRITES_MAX:
             return False
         due_us = self._begun_us + SPACING_US
         if self._clock() < due_us:
@@ -179,8 +179,8 @@ class LogCommits:
             if waiting.batch.writes or waiting.batch.compactions:
                 batches.append(waiting.batch)
         if not batches:
-            self._forget(len(numbers))
-            self._pass(numbers)
+            self._dequeue(len(numbers))
+            self._report_empty(numbers)
             return
         self._begin_block(numbers, batches)
 
@@ -191,7 +191,7 @@ class LogCommits:
         """
         placed: PlacedBlock | None = None
         try:
-            if not self._is_for_thread:
+            if not self._needs_thread:
                 placed = self._store.begin_commit(batches)
             if placed is not None:
                 self._writer.write(placed.fd, placed.parts, placed.at)
@@ -199,20 +199,20 @@ class LogCommits:
             self._fail(error)
             return
         if placed is not None:
-            self._forget(len(numbers))
+            self._dequeue(len(numbers))
             self._begun_us = self._clock()
             self._in_flight.append(_InFlightBlock(placed, numbers))
         elif self._in_flight:
-            self._is_for_thread = True
+            self._needs_thread = True
         else:
-            self._forget(len(numbers))
+            self._dequeue(len(numbers))
             self._commit_on_thread(numbers, batches)
 
-    def _forget(self, count: int) -> None:
+    def _dequeue(self, count: int) -> None:
         for _ in range(count):
             self._waiting.popleft()
 
-    def _pass(self, numbers: list[int]) -> None:
+    def _report_empty(self, numbers: list[int]) -> None:
         """Report turns that wrote nothing. To keep the order, they wait for the blocks that are already in flight."""
         if self._in_flight:
             self._in_flight[-1].numbers += numbers
@@ -221,8 +221,8 @@ class LogCommits:
 
     def _commit_on_thread(self, numbers: list[int], batches: list[LogBatch]) -> None:
         store, on_committed = self._store, self._on_committed
-        self._is_for_thread = False
-        self._work(_job_of(lambda: store.commit_log(batches), lambda: on_committed(numbers)))
+        self._needs_thread = False
+        self._run_exclusively(_job_of(lambda: store.commit_log(batches), lambda: on_committed(numbers)))
 
     def _prepare(self) -> None:
         """Run the store's next background step on the log thread, if any. Commits continue meanwhile."""
@@ -230,33 +230,33 @@ class LogCommits:
         if work is None:
             return
         self._is_preparing = True
-        self._to_thread(_job_of(work, self._go_on_preparing))
+        self._to_thread(_job_of(work, self._continue_preparing))
 
-    def _go_on_preparing(self) -> None:
+    def _continue_preparing(self) -> None:
         self._is_preparing = False
         self._prepare()
 
     def _run_job(self) -> None:
         job = self._waiting.popleft().job
         assert job is not None, "who calls has looked"
-        self._work(job)
+        self._run_exclusively(job)
 
-    def _work(self, job: Job) -> None:
+    def _run_exclusively(self, job: Job) -> None:
         """Run a job on the log thread, and start nothing else until its callback has run on the main loop."""
-        self._is_thread_at_work = True
+        self._is_job_running = True
 
-        def alone() -> Callable[[], None]:
+        def exclusive() -> Callable[[], None]:
             result = job()
 
             def end() -> None:
-                self._is_thread_at_work = False
+                self._is_job_running = False
                 result()
                 self._prepare()
-                self.go_on()
+                self.advance()
 
             return end
 
-        self._to_thread(alone)
+        self._to_thread(exclusive)
 
     def _end(self, errors: list[int]) -> None:
         """Process the results of the oldest writes in flight: 0 or an ``errno`` each.
@@ -271,12 +271,12 @@ class LogCommits:
             block = self._in_flight.popleft()
             durable += block.numbers
             try:
-                rest = self._store.end_commit(block.placed)
+                removal = self._store.end_commit(block.placed)
             except Exception as failure:  # A write on the log thread has failed. This block is still durable.
                 self._fail(failure)
                 break
-            if rest is not None:
-                self._to_thread(_job_of(rest, nothing))
+            if removal is not None:
+                self._to_thread(_job_of(removal, nothing))
         if durable:
             self._on_committed(durable)
 

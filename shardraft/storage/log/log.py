@@ -174,20 +174,20 @@ class SegmentedLog:
         The in-memory index is updated at once, before the block is written. That is safe because Raft reads an entry
         from the store only after it is durable (``raft.log``), and because this block moves no entries.
         """
-        there = self._writable()
-        if there.mover.is_due or sum([bytes_of(batch) for batch in batches]) > LOOP_BLOCK_BYTES_MAX:
+        opened = self._writable()
+        if opened.mover.is_due or sum([bytes_of(batch) for batch in batches]) > LOOP_BLOCK_BYTES_MAX:
             return None
         block = Block()
-        only_appends = add_batches(block, there.logs, batches)
-        if not there.segments.has_room(block):
+        only_appends = add_batches(block, opened.logs, batches)
+        if not opened.segments.has_space(block):
             return None
-        placed = there.segments.place(block, there.logs)
+        placed = opened.segments.place(block, opened.logs)
         if only_appends:
             writes = [write for batch in batches for write in batch.writes]
             with self._lock:
-                there.logs.take_appended(placed.segment.number, placed.begin, writes)
+                opened.logs.apply_appends(placed.segment.number, placed.begin, writes)
         else:
-            self._take(there, placed)
+            self._apply_block(opened, placed)
         return placed
 
     def end_commit(self, placed: PlacedBlock) -> Callable[[], None] | None:
@@ -196,13 +196,13 @@ class SegmentedLog:
         Returns a function for the log thread that deletes the segments which the block released, or None if there are
         none.
         """
-        gone = self._landed(self._writable(), placed)
-        if not gone:
+        released = self._mark_durable(self._writable(), placed)
+        if not released:
             return None
 
         def remove() -> None:
             try:
-                for one in gone:
+                for one in released:
                     one.remove()
             except OSError as error:
                 raise self._failed(error) from error
@@ -222,9 +222,9 @@ class SegmentedLog:
         if self._open is None or self._failure is not None:
             return None
         segments = self._open.segments
-        if segments.is_to_be_sealed:
+        if segments.needs_seal:
             return self._seal
-        return segments.spare.go_on if segments.spare.is_being_made else None
+        return segments.spare.write_piece if segments.spare.is_being_made else None
 
     def _seal(self) -> None:
         try:
@@ -241,41 +241,41 @@ class SegmentedLog:
 
     def commit(self, batches: Sequence[LogBatch]) -> None:
         """Durably write the batches in order: as one block, or several if they are large. Raises ``StorageError``."""
-        there = self._writable()
+        opened = self._writable()
         waiting: list[LogBatch] = []
         waiting_bytes = 0
         for batch in batches:
             batch_bytes = bytes_of(batch)
             if waiting and waiting_bytes + batch_bytes > BLOCK_BYTES_MAX:
-                self._commit(there, waiting, waiting_bytes)
+                self._commit(opened, waiting, waiting_bytes)
                 waiting, waiting_bytes = [], 0
             waiting.append(batch)
             waiting_bytes += batch_bytes
-        self._commit(there, waiting, waiting_bytes)
+        self._commit(opened, waiting, waiting_bytes)
 
-    def _commit(self, there: _OpenLog, batches: list[LogBatch], commit_bytes: int) -> None:
+    def _commit(self, opened: _OpenLog, batches: list[LogBatch], commit_bytes: int) -> None:
         block = Block()
         try:
-            there.mover.add_moves(block, commit_bytes)
+            opened.mover.add_moves(block, commit_bytes)
         except OSError as error:
             raise self._failed(error) from error
-        add_batches(block, there.logs, batches)
-        self._write(there, block)
-        there.mover.moved()
+        add_batches(block, opened.logs, batches)
+        self._write(opened, block)
+        opened.mover.finish_moves()
 
     def reset(self, shard: ShardId, index: Index, term: Term) -> HardState:
         """Drop all entries of a shard and set its base to (``index``, ``term``), atomically and durably.
 
         Returns the new hard state, which has the same term and vote, and ``index`` as its ``commit_index``.
         """
-        there = self._writable()
-        log = there.logs.logs.get(shard)
+        opened = self._writable()
+        log = opened.logs.logs.get(shard)
         kept = log.hard_state if log is not None else HardState()
         hard_state = HardState(kept.current_term, kept.voted_for, index)
         block = Block()
         block.add(ItemKind.RESET, base_item(shard, index, term))
         block.add(ItemKind.HARD_STATE, hard_state_item(shard, hard_state))
-        self._write(there, block)
+        self._write(opened, block)
         return hard_state
 
     def remove(self, shard: ShardId) -> None:
@@ -290,27 +290,27 @@ class SegmentedLog:
             raise StorageError(self._failure)
         return self._open
 
-    def _write(self, there: _OpenLog, block: Block) -> None:
+    def _write(self, opened: _OpenLog, block: Block) -> None:
         """Write and sync a block on the log thread, and then delete the segments that it released."""
-        if not block and not there.segments.has_unneeded:
+        if not block and not opened.segments.has_unneeded:
             return
         try:
-            placed = there.segments.place(block, there.logs)
-            there.segments.write(placed, there.logs)
+            placed = opened.segments.place(block, opened.logs)
+            opened.segments.write(placed, opened.logs)
             # Update the index only after the write: another thread may read a moved entry at any time.
-            self._take(there, placed)
-            for one in self._landed(there, placed):
+            self._apply_block(opened, placed)
+            for one in self._mark_durable(opened, placed):
                 one.remove()
         except OSError as error:
             raise self._failed(error) from error
 
-    def _take(self, there: _OpenLog, placed: PlacedBlock) -> None:
+    def _apply_block(self, opened: _OpenLog, placed: PlacedBlock) -> None:
         with self._lock:
-            there.logs.take(placed.segment.number, placed.begin, placed.body)
+            opened.logs.apply_block(placed.segment.number, placed.begin, placed.body)
 
-    def _landed(self, there: _OpenLog, placed: PlacedBlock) -> list[Segment]:
+    def _mark_durable(self, opened: _OpenLog, placed: PlacedBlock) -> list[Segment]:
         with self._lock:
-            return there.segments.landed(placed, there.logs)
+            return opened.segments.mark_durable(placed, opened.logs)
 
     def _failed(self, error: OSError) -> StorageError:
         self._failure = explain_failure(self.path, error)
@@ -325,9 +325,9 @@ class SegmentedLog:
         """
         entries: list[bytes] = []
         with self._lock:
-            there = self._open
-            log = None if there is None else there.logs.logs.get(shard)
-            if there is None or log is None or low <= log.base:
+            opened = self._open
+            log = None if opened is None else opened.logs.logs.get(shard)
+            if opened is None or log is None or low <= log.base:
                 raise StorageError(f"{self.path}: the entry of shard {shard} at {low} is compacted and cannot be read")
             for index in range(low, high):
                 if index > log.last:
@@ -336,7 +336,7 @@ class SegmentedLog:
                 bytes_max -= size
                 if bytes_max < 0 and entries:
                     break
-                entries.append(self._read_entry(there.segments, log, shard, index, size))
+                entries.append(self._read_entry(opened.segments, log, shard, index, size))
         return entries
 
     def _read_entry(self, segments: Segments, log: ShardLog, shard: ShardId, index: Index, size: int) -> bytes:

@@ -33,42 +33,42 @@ _SHARD_KEY: Final = struct.Struct(">I")
 _ENTRY_KEY: Final = struct.Struct(">IQ")
 
 
-def take_over(places: DataDirectory, current: Identity) -> None:
+def migrate_log(paths: DataDirectory, current: Identity) -> None:
     """Convert the data directory's log to segments if it is still in LMDB, or finish an interrupted conversion.
 
     ``current`` is the content of the directory's identity file. Raises ``StorageError`` or ``OSError``.
     """
-    new, former = places.log.with_name("log.new"), places.log.with_name("log.former")
-    if not places.log.exists() and former.exists() and new.exists():
-        _put_in_place(places.log, new)
-    if (places.log / DATA_NAME).exists():
+    new, former = paths.log.with_name("log.new"), paths.log.with_name("log.former")
+    if not paths.log.exists() and former.exists() and new.exists():
+        _install(paths.log, new)
+    if (paths.log / DATA_NAME).exists():
         shutil.rmtree(new, ignore_errors=True)
         try:
-            _convert(places, current, new)
+            _convert(paths, current, new)
         except (OSError, StorageError):
             shutil.rmtree(new, ignore_errors=True)  # The disk may be full, so free the space of the partial log.
             raise
-        places.log.rename(former)
-        _put_in_place(places.log, new)
-    if former.exists() and places.log.exists():
+        paths.log.rename(former)
+        _install(paths.log, new)
+    if former.exists() and paths.log.exists():
         shutil.rmtree(former)
 
 
-def _put_in_place(log: Path, new: Path) -> None:
+def _install(log: Path, new: Path) -> None:
     new.rename(log)
     sync_directory(log.parent)
 
 
-def _convert(places: DataDirectory, current: Identity, new: Path) -> None:
-    old = places.log
+def _convert(paths: DataDirectory, current: Identity, new: Path) -> None:
+    old = paths.log
     inspect_data_file(old)
     dry_run(old)
     environment = lmdb.open(str(old), readonly=True, lock=False, create=False, max_dbs=4, lib_version=0)
     try:
         with environment.begin() as transaction:
             former = FormerLog(old, environment, transaction)
-            starting = read_identity_file(places.starting)
-            check_holders(places, (current,) if starting is None else (current, starting), (former,))
+            starting = read_identity_file(paths.starting)
+            check_holders(paths, (current,) if starting is None else (current, starting), (former,))
             new.mkdir(mode=0o700)
             SegmentedLog.create(new, former.read_identity())
             log = SegmentedLog(new)
@@ -119,16 +119,16 @@ def _in_parts(
 ) -> Iterator[tuple[ShardId, tuple[Entry, ...]]]:
     """Yield the uncompacted entries in parts of about ``PART_BYTES``, each part from a single shard."""
     part: list[Entry] = []
-    part_bytes = of = 0
+    part_bytes = part_shard = 0
     for key, encoded in records:
         shard, index = _ENTRY_KEY.unpack(key)
         if index <= bases.get(shard, 0):
             continue
-        if part and (shard != of or part_bytes >= PART_BYTES):
-            yield of, tuple(part)
+        if part and (shard != part_shard or part_bytes >= PART_BYTES):
+            yield part_shard, tuple(part)
             part, part_bytes = [], 0
-        of = shard
+        part_shard = shard
         part.append(decode_entry(encoded, shard))
         part_bytes += len(encoded)
     if part:
-        yield of, tuple(part)
+        yield part_shard, tuple(part)

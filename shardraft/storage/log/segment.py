@@ -58,7 +58,7 @@ class Spare:
     def __init__(self, directory: Path, clock: Callable[[], float] = time.monotonic) -> None:
         self._path = directory / _SPARE_NAME
         """The path of the file while it is incomplete."""
-        self._becomes = self._path
+        self._final_path = self._path
         """The path of the file once it is complete; equal to ``_path`` while there is no spare."""
         self._clock = clock
         self._begun_at = clock()
@@ -66,7 +66,7 @@ class Spare:
         """The size of the requested spare; 0 if none is requested."""
         self._made_bytes = 0
         """How much of the spare is durable. Reaches ``_wanted_bytes`` only after the rename is durable too."""
-        self._is_filled = False
+        self._writes_zeros = False
         self.remove()
 
     @property
@@ -74,7 +74,7 @@ class Spare:
         """Whether a spare was requested and is not complete yet."""
         return self._made_bytes < self._wanted_bytes
 
-    def begin(self, segment_bytes: int, becomes: Path) -> None:
+    def begin(self, segment_bytes: int, final_path: Path) -> None:
         """Request a spare of ``segment_bytes``, to be named ``final_path``. Called whenever a new segment is started.
 
         The time since the previous call gives the log's growth rate, which decides whether zeros are written.
@@ -82,18 +82,18 @@ class Spare:
         assert self._wanted_bytes == 0, "the one before was taken or removed"
         seconds, self._begun_at = self._clock() - self._begun_at, self._clock()
         self._wanted_bytes = segment_bytes
-        self._is_filled = segment_bytes <= seconds * BYTES_PER_SECOND_MAX
-        self._becomes = becomes
+        self._writes_zeros = segment_bytes <= seconds * BYTES_PER_SECOND_MAX
+        self._final_path = final_path
 
-    def go_on(self) -> None:
+    def write_piece(self) -> None:
         """Write and sync the next piece of the spare, if one is requested. Rename the file after the last piece."""
         if not self.is_being_made:
             return
         try:
             made_bytes = self._made_bytes + self._make_piece()
             if made_bytes == self._wanted_bytes:
-                self._path.rename(self._becomes)
-                sync_directory(self._becomes.parent)
+                self._path.rename(self._final_path)
+                sync_directory(self._final_path.parent)
             self._made_bytes = made_bytes
         except OSError:
             self.remove()  # The disk is most likely full, and commits need the space more.
@@ -105,7 +105,7 @@ class Spare:
                 files.allocate(fd, self._wanted_bytes)
             size = self._wanted_bytes - self._made_bytes
             written = 0
-            if self._is_filled:
+            if self._writes_zeros:
                 size = min(PIECE_BYTES, size)
                 while written < size:
                     zeros = bytes(min(WRITE_BYTES, size - written))
@@ -123,16 +123,16 @@ class Spare:
         if self._made_bytes == 0 or self.is_being_made or self._made_bytes < bytes_min:
             return False
         self._wanted_bytes = self._made_bytes = 0
-        self._becomes = self._path
+        self._final_path = self._path
         return True
 
     def remove(self) -> None:
         """Delete the spare, complete or not, and cancel the request for it."""
         self._wanted_bytes = self._made_bytes = 0
-        becomes, self._becomes = self._becomes, self._path
+        final_path, self._final_path = self._final_path, self._path
         try:
             self._path.unlink(missing_ok=True)
-            becomes.unlink(missing_ok=True)
+            final_path.unlink(missing_ok=True)
         except OSError:
             pass  # A leftover file is harmless: recovery deletes it, and the next spare overwrites it.
 
@@ -173,7 +173,7 @@ class PlacedBlock:
     """The offset of the block in the segment."""
     parts: tuple[bytes, bytes, bytes]
     """The header, body and trailer."""
-    gone: tuple[int, ...] = ()
+    released: tuple[int, ...] = ()
     """The numbers of the segments that this block releases. They may be deleted only once it is durable."""
     head: PlacedBlock | None = None
     """The head block, if this block starts a new segment. Both are written with one call."""
@@ -252,11 +252,11 @@ class Segment:
         """How many bytes of blocks fit before the seal."""
         return self.segment_bytes - self.end - SEAL_BYTES
 
-    def place(self, block: Block, gone: tuple[int, ...] = (), head: PlacedBlock | None = None) -> PlacedBlock:
+    def place(self, block: Block, released: tuple[int, ...] = (), head: PlacedBlock | None = None) -> PlacedBlock:
         """Encode a block and assign it the next offset. The caller must call ``mark_durable`` once it is durable."""
         assert self.in_flight < len(self._fds), "a block under way has an open file of its own"
         fd = self._fds[self.blocks % len(self._fds)]
-        placed = PlacedBlock(self, fd, self.end, block.encode(self.number, self.blocks, self.in_flight), gone, head)
+        placed = PlacedBlock(self, fd, self.end, block.encode(self.number, self.blocks, self.in_flight), released, head)
         self.end += block.block_bytes
         self.blocks += 1
         self.in_flight += 1
@@ -269,7 +269,7 @@ class Segment:
         else:
             self._write((*placed.head.parts, *placed.parts), placed.head.at, placed.fd)
 
-    def landed(self, placed: PlacedBlock) -> None:
+    def mark_durable(self, placed: PlacedBlock) -> None:
         """Record that the oldest block in flight is durable, and its head block if any. Call in order of placement."""
         self.in_flight -= 1 if placed.head is None else 2
 
@@ -277,7 +277,7 @@ class Segment:
         """Place and write a block. It is durable on return. Raises ``OSError``."""
         placed = self.place(block)
         self.write(placed)
-        self.landed(placed)
+        self.mark_durable(placed)
 
     def seal(self, following: int) -> None:
         """Append the seal, which ends this segment and names the next one, ``following``. That segment must exist."""

@@ -24,9 +24,9 @@ from shardraft.types import Identity, Index, ShardId
 SEGMENT_BYTES_MIN: Final = 1 << 20
 SEGMENT_BYTES_MAX: Final = 64 << 20
 """The maximum size of a segment, except that a larger block gets a segment that is just large enough for it."""
-SEGMENT_SHARE_OF_LOG: Final = 8
+SEGMENT_BYTES_DIVISOR: Final = 8
 """A new segment's size is the live entry bytes divided by this, within the limits above, so a small log stays small."""
-HELD_BYTES_OF_LIVE: Final = 2
+HELD_BYTES_FACTOR: Final = 2
 """Entries are moved while the segments exceed this multiple of the live entry bytes, plus ``HELD_BYTES_SPARE``."""
 HELD_BYTES_SPARE: Final = 8 << 20
 READ_OPEN_MAX: Final = 8
@@ -34,8 +34,8 @@ READ_OPEN_MAX: Final = 8
 
 A log may have hundreds of segments, and a host that runs out of file descriptors exits.
 """
-_GONE_BYTES: Final = ITEM_HEADER_BYTES + 4
-_BLOCKS_OF_A_BEGINNING: Final = 2
+_RELEASE_BYTES: Final = ITEM_HEADER_BYTES + 4
+_FIRST_WRITE_BLOCKS: Final = 2
 """The number of blocks in a segment's first write: the head, and the block that needed the new segment."""
 
 MOVED_BYTES_MAX: Final = 256 << 10
@@ -45,12 +45,12 @@ The last moved entry may exceed the limit.
 """
 MOVED_ENTRIES_MAX: Final = 256
 """How many entries one commit may move. That takes about half a millisecond."""
-SHARE_OF_A_COMMIT: Final = 4
+MOVED_BYTES_DIVISOR: Final = 4
 """A large commit may move its own size divided by this."""
 SEGMENTS_EMPTIED_MAX: Final = 8
 """How many segments one commit may empty. This limit matters when each has few live entries."""
 
-Left = tuple[ShardId, Index]
+EntryId = tuple[ShardId, Index]
 
 
 class Segments:
@@ -71,13 +71,13 @@ class Segments:
         self.spare = Spare(directory)
         self._unneeded: list[int] = []
         """The segments that the next block will release. Never includes the newest."""
-        self._called_gone: set[int] = set()
+        self._releasing: set[int] = set()
         """The segments that blocks in flight release. Their files must stay until those blocks are durable."""
         self._unsealed: Segment | None = None
         """The segment before the newest, until its seal is written."""
         self._reading = threading.Lock()
         """Held while a segment is read, and while a segment that readers can reach is closed or dropped."""
-        self._read_lately: dict[int, None] = {}
+        self._recently_read: dict[int, None] = {}
         """The older segments that are open for reading, least recently read first; at most ``READ_OPEN_MAX``."""
         last_numbers = {one.number for one in found.segments[-2:]}
         try:
@@ -88,7 +88,7 @@ class Segments:
                     segment.close()
             self._newest = self._segments[found.segments[-1].number]
             self._newest.prepare()
-            self._clear_away(found)
+            self._repair(found)
         except BaseException:
             self.close()
             raise
@@ -98,7 +98,7 @@ class Segments:
         self._segments[segment.number] = segment
         self.held_bytes += segment.segment_bytes
 
-    def _clear_away(self, found: FoundLog) -> None:
+    def _repair(self, found: FoundLog) -> None:
         """Make the disk match what recovery read: erase torn blocks, rewrite the last blocks, and delete leftovers.
 
         After a failed sync, the page cache still returns the data that was not written, and marks those pages clean.
@@ -108,13 +108,13 @@ class Segments:
         newest = found.segments[-1]
         if newest.torn_end > newest.end:
             self._newest.clear(newest.torn_end)
-        self._newest.write_again(0 if newest.blocks <= _BLOCKS_OF_A_BEGINNING else newest.last_begin)
+        self._newest.write_again(0 if newest.blocks <= _FIRST_WRITE_BLOCKS else newest.rewrite_from)
         sync_directory(self._directory)
         before = found.segments[-2] if len(found.segments) > 1 else newest
         if before.number == newest.number - 1:
             segment = self._segments[before.number]
             if before.is_sealed:
-                segment.write_again(before.last_begin)
+                segment.write_again(before.rewrite_from)
             else:
                 segment.seal(newest.number)
             segment.close()
@@ -134,9 +134,9 @@ class Segments:
         """Whether the next block will release segments for deletion."""
         return bool(self._unneeded)
 
-    def has_room(self, block: Block) -> bool:
+    def has_space(self, block: Block) -> bool:
         """Returns whether the block, with the ``RELEASE`` items that ``place`` adds, fits in the newest segment."""
-        return block.block_bytes + _GONE_BYTES * len(self._unneeded) <= self._newest.free_bytes
+        return block.block_bytes + _RELEASE_BYTES * len(self._unneeded) <= self._newest.free_bytes
 
     def place(self, block: Block, logs: ShardLogs) -> PlacedBlock:
         """Add a ``RELEASE`` item for each unneeded segment to the block, and assign the block's offset.
@@ -145,17 +145,17 @@ class Segments:
         must not include the block yet, because the new segment's head records their state before it. The caller must
         call ``mark_durable`` once the block is durable.
         """
-        has_room = self.has_room(block)
+        has_space = self.has_space(block)
         for number in self._unneeded:
-            block.add(ItemKind.GONE, shard_item(number))
+            block.add(ItemKind.RELEASE, shard_item(number))
         head = None
-        if not has_room:
+        if not has_space:
             assert not self._newest.in_flight, "what a new segment begins with is durable"
             self.seal()
             self._unsealed = self._newest
             head = self._begin(block.block_bytes, logs)
         placed = self._newest.place(block, tuple(self._unneeded), head)
-        self._called_gone.update(self._unneeded)
+        self._releasing.update(self._unneeded)
         self._unneeded = []
         return placed
 
@@ -166,7 +166,7 @@ class Segments:
             logs.has_freed = True  # The previous segment may be unneeded, and was kept only for being the newest.
 
     @property
-    def is_to_be_sealed(self) -> bool:
+    def needs_seal(self) -> bool:
         """Whether the segment before the newest still lacks its seal."""
         return self._unsealed is not None
 
@@ -193,7 +193,7 @@ class Segments:
             self._identity.cluster_id, self._identity.host, 0, self._newest.blocks, tuple(self._segments)
         )
         head_bytes = _head_block(head, logs).block_bytes
-        wanted_bytes = max(logs.live_bytes // SEGMENT_SHARE_OF_LOG, SEGMENT_BYTES_MIN)
+        wanted_bytes = max(logs.live_bytes // SEGMENT_BYTES_DIVISOR, SEGMENT_BYTES_MIN)
         bytes_min = head_bytes + block_bytes + SEAL_BYTES
         segment_bytes = max(min(wanted_bytes, SEGMENT_BYTES_MAX), bytes_min)
         segment = Segment.following(self._directory, self._newest.number + 1, segment_bytes, bytes_min, self.spare)
@@ -203,47 +203,47 @@ class Segments:
         self._newest = segment
         return segment.place(_head_block(attrs.evolve(head, segment_bytes=segment.segment_bytes), logs))
 
-    def landed(self, placed: PlacedBlock, logs: ShardLogs) -> list[Segment]:
+    def mark_durable(self, placed: PlacedBlock, logs: ShardLogs) -> list[Segment]:
         """Record that the oldest block in flight is durable, and check whether more segments have become unneeded.
 
         Returns the segments that the block released. The caller deletes their files.
         """
-        placed.segment.landed(placed)
+        placed.segment.mark_durable(placed)
         with self._reading:
-            gone = [self._segments.pop(number) for number in placed.gone]
-            for number in placed.gone:
-                self._read_lately.pop(number, None)
-            if self._unsealed in gone:
+            released = [self._segments.pop(number) for number in placed.released]
+            for number in placed.released:
+                self._recently_read.pop(number, None)
+            if self._unsealed in released:
                 self._unsealed = None
-        self._called_gone.difference_update(placed.gone)
-        for segment in gone:
+        self._releasing.difference_update(placed.released)
+        for segment in released:
             self.held_bytes -= segment.segment_bytes
             logs.forget_segment(segment.number)
         if logs.has_freed:
             self._find_unneeded(logs)
-        return gone
+        return released
 
     def _find_unneeded(self, logs: ShardLogs) -> None:
         logs.has_freed = False
-        passing = {*self._called_gone, self._newest.number}
-        self._unneeded = [number for number in self._segments if number not in passing and not logs.is_needed(number)]
+        excluded = {*self._releasing, self._newest.number}
+        self._unneeded = [number for number in self._segments if number not in excluded and not logs.is_needed(number)]
 
-    def to_be_emptied(self, live_bytes: int, emptied: list[int]) -> int | None:
+    def next_to_empty(self, live_bytes: int, emptied: list[int]) -> int | None:
         """Return the oldest segment whose live entries should be moved, or None if the log is small enough.
 
         Segments that are unneeded, released or in ``emptied`` are treated as deleted. The newest is never chosen.
         """
-        bound_bytes = HELD_BYTES_OF_LIVE * live_bytes + HELD_BYTES_SPARE
+        bound_bytes = HELD_BYTES_FACTOR * live_bytes + HELD_BYTES_SPARE
         if self.held_bytes <= bound_bytes:
             return None
-        passing = {*self._unneeded, *self._called_gone, *emptied}
-        held_bytes = self.held_bytes - sum(self._segments[number].segment_bytes for number in passing)
-        candidates = self._segments.keys() - passing - {self._newest.number}
+        excluded = {*self._unneeded, *self._releasing, *emptied}
+        held_bytes = self.held_bytes - sum(self._segments[number].segment_bytes for number in excluded)
+        candidates = self._segments.keys() - excluded - {self._newest.number}
         return min(candidates) if candidates and held_bytes > bound_bytes else None
 
     def may_be_emptied(self, number: int) -> bool:
         """Returns whether a segment exists, and is neither unneeded nor released."""
-        return number in self._segments and number not in self._unneeded and number not in self._called_gone
+        return number in self._segments and number not in self._unneeded and number not in self._releasing
 
     def read(self, number: int, offset: int, size: int) -> bytes:
         """Read ``size`` bytes at ``offset`` of segment ``number``. Raises ``OSError``."""
@@ -255,12 +255,12 @@ class Segments:
 
     def _keep_open(self, number: int) -> None:
         """Mark an older segment as most recently read. At ``READ_OPEN_MAX``, close the least recently read one."""
-        self._read_lately.pop(number, None)
-        if len(self._read_lately) == READ_OPEN_MAX:
-            longest_ago = next(iter(self._read_lately))
-            del self._read_lately[longest_ago]
-            self._segments[longest_ago].close()
-        self._read_lately[number] = None
+        self._recently_read.pop(number, None)
+        if len(self._recently_read) == READ_OPEN_MAX:
+            least_recent = next(iter(self._recently_read))
+            del self._recently_read[least_recent]
+            self._segments[least_recent].close()
+        self._recently_read[number] = None
 
     def path(self, number: int) -> Path:
         return self._segments[number].path
@@ -274,7 +274,7 @@ class Segments:
 def _head_block(head: SegmentHead, logs: ShardLogs) -> Block:
     block = Block()
     block.add(ItemKind.HEAD, encode_head(head))
-    logs.add_standing(block)
+    logs.add_head_items(block)
     return block
 
 
@@ -289,7 +289,7 @@ class Mover:
         self._segments = segments
         self._number = 0
         """The segment that is being emptied; 0 for none."""
-        self._left: Iterator[Left] = iter(())
+        self._remaining: Iterator[EntryId] = iter(())
         """The live entries of that segment that have not been added to a block yet."""
         self._has_added = False
         """Whether entries were added to a block that is not known to be durable."""
@@ -301,7 +301,7 @@ class Mover:
         """Whether the next commit must call ``add_moves``."""
         if self._number or self._emptied:
             return True
-        return self._segments.to_be_emptied(self._logs.live_bytes, []) is not None
+        return self._segments.next_to_empty(self._logs.live_bytes, []) is not None
 
     def add_moves(self, block: Block, commit_bytes: int) -> None:
         """Add the next live entries of old segments to the block, within the limits for a commit of ``commit_bytes``.
@@ -309,7 +309,7 @@ class Mover:
         Moved entries must come first in the block, because its other items may truncate them. Raises ``StorageError``
         for a corrupt entry, and ``OSError``.
         """
-        bytes_left = max(MOVED_BYTES_MAX, commit_bytes // SHARE_OF_A_COMMIT)
+        bytes_left = max(MOVED_BYTES_MAX, commit_bytes // MOVED_BYTES_DIVISOR)
         entries_left = MOVED_ENTRIES_MAX
         if self._has_added or self._emptied:
             # The previous block was never written, so its entries were not moved. Start the segment again.
@@ -317,7 +317,7 @@ class Mover:
             self._emptied.clear()
             self._number = 0
         while bytes_left > 0 and entries_left > 0 and len(self._emptied) < SEGMENTS_EMPTIED_MAX and self._choose():
-            found = next(self._left, None)
+            found = next(self._remaining, None)
             if found is None:
                 self._emptied.append(self._number)
                 self._number = 0
@@ -329,12 +329,12 @@ class Mover:
         """Continue with the current segment, or choose the next one. Returns False if no segment needs emptying."""
         if self._number and self._segments.may_be_emptied(self._number):
             return True
-        number = self._segments.to_be_emptied(self._logs.live_bytes, self._emptied)
+        number = self._segments.next_to_empty(self._logs.live_bytes, self._emptied)
         if number is None:
             self._number = 0
             return False
         self._number = number
-        self._left = self._logs.left_in(number)
+        self._remaining = self._logs.live_entries_in(number)
         return True
 
     def _add(self, block: Block, shard: ShardId, index: Index) -> int:
@@ -347,7 +347,7 @@ class Mover:
         self._has_added = True
         return len(encoded)
 
-    def moved(self) -> None:
+    def finish_moves(self) -> None:
         """Record that the block from ``add_moves`` is durable and applied, so the emptied segments are unneeded."""
         self._has_added = False
         for number in self._emptied:

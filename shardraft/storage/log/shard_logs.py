@@ -27,11 +27,11 @@ OFFSET_MASK: Final = (1 << SEGMENT_SHIFT) - 1
 
 _SHARD: Final = struct.Struct("<I")
 _TRUNCATION: Final = struct.Struct("<IQ")
-_STANDING: Final = struct.Struct("<IQ")
+_BOUNDS: Final = struct.Struct("<IQ")
 _HARD_STATE_ITEM: Final = struct.Struct("<IIQQ")
 
-_OF_SEGMENTS: Final = frozenset({ItemKind.HEAD, ItemKind.GONE, ItemKind.SEAL})
-_OF_A_LOG: Final = frozenset({ItemKind.TRUNCATION, ItemKind.BASE, ItemKind.RESET, ItemKind.REMOVAL, ItemKind.STANDING})
+_SEGMENT_KINDS: Final = frozenset({ItemKind.HEAD, ItemKind.RELEASE, ItemKind.SEAL})
+_SHARD_KINDS: Final = frozenset({ItemKind.TRUNCATION, ItemKind.BASE, ItemKind.RESET, ItemKind.REMOVAL, ItemKind.BOUNDS})
 
 shard_item = _SHARD.pack
 truncation_item = _TRUNCATION.pack
@@ -92,19 +92,19 @@ class ShardLog:
         del self.positions[kept:], self.sizes[kept:], self.terms[kept:]
 
     def compact(self, index: Index, term: Term) -> None:
-        gone = index - self.base
-        if gone <= 0:
+        dropped = index - self.base
+        if dropped <= 0:
             return
-        self.live_bytes -= sum(self.sizes[:gone])
+        self.live_bytes -= sum(self.sizes[:dropped])
         # Slice into new arrays, because an array that is shortened in place keeps its memory.
-        self.positions, self.sizes, self.terms = self.positions[gone:], self.sizes[gone:], self.terms[gone:]
+        self.positions, self.sizes, self.terms = self.positions[dropped:], self.sizes[dropped:], self.terms[dropped:]
         self.base, self.base_term = index, term
 
     def reset(self, index: Index, term: Term) -> None:
         self.truncate(0)
         self.base, self.base_term = index, term
 
-    def stand(self, index: Index, term: Term, last: Index) -> None:
+    def set_bounds(self, index: Index, term: Term, last: Index) -> None:
         """Apply a ``BOUNDS`` item of a segment's head: the base is (``index``, ``term``), and the log ends at ``last``.
 
         Entries in that range that have not been read yet get position 0.
@@ -117,7 +117,7 @@ class ShardLog:
         for column in (self.positions, self.sizes, self.terms):
             column.frombytes(bytes(column.itemsize * (last - index - len(column))))
 
-    def lies_in(self, index: Index, segment: int) -> bool:
+    def is_stored_in(self, index: Index, segment: int) -> bool:
         """Returns whether the log has an entry at ``index`` that is stored in ``segment``."""
         offset = index - self.base - 1
         return 0 <= offset < len(self.positions) and self.positions[offset] >> SEGMENT_SHIFT == segment
@@ -135,33 +135,33 @@ class ShardLogs:
         """The encoded size of the entries of all shards."""
         self.has_freed = False
         """Whether a segment may have become unneeded since ``Segments`` last checked. ``Segments`` clears it."""
-        self._runs: dict[int, dict[ShardId, list[list[Index]]]] = {}
+        self._ranges: dict[int, dict[ShardId, list[list[Index]]]] = {}
         """For each segment and shard, the [first, last] ranges of the indexes that were written there.
 
         They cover every live entry in the segment, and may also cover entries that were dropped or moved since.
         """
-        self._needing: dict[int, ShardId] = {}
+        self._needed_by: dict[int, ShardId] = {}
         """For each segment, the shard that needed it at the last check. ``is_needed`` tries that shard first."""
 
     def last(self, shard: ShardId) -> Index:
         log = self.logs.get(shard)
         return 0 if log is None else log.last
 
-    def take(self, segment: int, begin: int, body: bytes) -> None:
+    def apply_block(self, segment: int, begin: int, body: bytes) -> None:
         """Apply the items of a block whose body starts at offset ``begin`` of ``segment``.
 
         Raises ``StorageError`` for an entry that does not follow its shard's last entry, or an item of unknown kind.
         """
         for kind, start, end in items(body):
             if kind == ItemKind.ENTRY:
-                self._take_entry(segment, begin + start, body, start, end)
+                self._apply_entry(segment, begin + start, body, start, end)
             elif kind == ItemKind.HARD_STATE:
                 shard, voted_for, current_term, commit_index = _HARD_STATE_ITEM.unpack_from(body, start)
                 self._log(shard).hard_state = HardState(current_term, voted_for, commit_index)
             else:
-                self._take_other(kind, segment, begin, body, start, end)
+                self._apply_other(kind, segment, begin, body, start, end)
 
-    def take_appended(self, segment: int, begin: int, writes: Sequence[LogWrite]) -> None:
+    def apply_appends(self, segment: int, begin: int, writes: Sequence[LogWrite]) -> None:
         """Like ``apply_block``, for a block with only the entries of ``writes``, in order, and then their hard
         states.
         """
@@ -178,37 +178,37 @@ class ShardLogs:
                 log.append(position + ITEM_HEADER_BYTES, size, entry.term)
                 position += ITEM_HEADER_BYTES + size
             self.live_bytes += log.live_bytes - before_bytes
-            self._hold(segment, write.shard, write.entries[0].index, write.entries[-1].index)
+            self._record_range(segment, write.shard, write.entries[0].index, write.entries[-1].index)
 
-    def _take_entry(self, segment: int, offset: int, body: bytes, start: int, end: int) -> None:
+    def _apply_entry(self, segment: int, offset: int, body: bytes, start: int, end: int) -> None:
         _, _, _, _, shard, _, index, term, _ = ENTRY_HEADER.unpack_from(body, start)
         log = self._log(shard)
         if index != log.last + 1:
             raise StorageError(f"the entry of shard {shard} at {index} does not follow {log.last}: {REPLACE_HOST}")
         log.append(segment << SEGMENT_SHIFT | offset, end - start, term)
         self.live_bytes += end - start
-        self._hold(segment, shard, index, index)
+        self._record_range(segment, shard, index, index)
 
-    def _take_moved(self, segment: int, offset: int, body: bytes, start: int, end: int) -> None:
+    def _apply_moved(self, segment: int, offset: int, body: bytes, start: int, end: int) -> None:
         _, _, _, _, shard, _, index, term, _ = ENTRY_HEADER.unpack_from(body, start)
         log = self._log(shard)
         before_bytes = log.live_bytes
         log.move(index, segment << SEGMENT_SHIFT | offset, end - start, term)
         self.live_bytes += log.live_bytes - before_bytes
-        self._hold(segment, shard, index, index)
+        self._record_range(segment, shard, index, index)
 
-    def _take_other(self, kind: int, segment: int, begin: int, body: bytes, start: int, end: int) -> None:
-        if kind in _OF_SEGMENTS:
+    def _apply_other(self, kind: int, segment: int, begin: int, body: bytes, start: int, end: int) -> None:
+        if kind in _SEGMENT_KINDS:
             return  # These describe segments and not shards; ``log.start`` handles them.
         if kind == ItemKind.MOVED_ENTRY:
-            self._take_moved(segment, begin + start, body, start, end)
-        elif kind in _OF_A_LOG:
-            self._take_of_a_log(kind, body, start, end)
+            self._apply_moved(segment, begin + start, body, start, end)
+        elif kind in _SHARD_KINDS:
+            self._apply_shard_item(kind, body, start, end)
         else:
             raise StorageError(f"an item has kind {kind}: start the newer version that wrote it")
         self.has_freed = True
 
-    def _take_of_a_log(self, kind: int, body: bytes, start: int, end: int) -> None:
+    def _apply_shard_item(self, kind: int, body: bytes, start: int, end: int) -> None:
         shard = _SHARD.unpack_from(body, start)[0]
         log = self._log(shard)
         before_bytes = log.live_bytes
@@ -222,8 +222,8 @@ class ShardLogs:
             log.truncate(0)
             del self.logs[shard]
         else:
-            last = _STANDING.unpack_from(body, start)[1]
-            log.stand(*decode_base(body[start + _STANDING.size : end]), last)
+            last = _BOUNDS.unpack_from(body, start)[1]
+            log.set_bounds(*decode_base(body[start + _BOUNDS.size : end]), last)
         self.live_bytes += log.live_bytes - before_bytes
 
     def _log(self, shard: ShardId) -> ShardLog:
@@ -232,7 +232,7 @@ class ShardLogs:
             log = self.logs[shard] = ShardLog()
         return log
 
-    def forget_absent(self, shards: set[ShardId]) -> None:
+    def retain_only(self, shards: set[ShardId]) -> None:
         """Drop all logs except those of ``shards``, the shards that a segment's head lists.
 
         The others were removed, and the segment with their ``REMOVAL`` item has been deleted.
@@ -240,38 +240,38 @@ class ShardLogs:
         for shard in self.logs.keys() - shards:
             self.live_bytes -= self.logs.pop(shard).live_bytes
 
-    def add_standing(self, block: Block) -> None:
+    def add_head_items(self, block: Block) -> None:
         """Add the bounds and the hard state of every shard to the head block of a new segment."""
         for shard, log in sorted(self.logs.items()):
-            standing = _STANDING.pack(shard, log.last) + encode_base(log.base, log.base_term)
-            block.add(ItemKind.STANDING, standing)
+            bounds = _BOUNDS.pack(shard, log.last) + encode_base(log.base, log.base_term)
+            block.add(ItemKind.BOUNDS, bounds)
             block.add(ItemKind.HARD_STATE, hard_state_item(shard, log.hard_state))
 
     # Which segments are needed
 
-    def _hold(self, segment: int, shard: ShardId, first: Index, last: Index) -> None:
+    def _record_range(self, segment: int, shard: ShardId, first: Index, last: Index) -> None:
         """Record that the entries ``first`` to ``last`` of ``shard`` were written to ``segment``."""
-        shards = self._runs.get(segment)
+        shards = self._ranges.get(segment)
         if shards is None:
-            shards = self._runs[segment] = {}
-        runs = shards.get(shard)
-        if runs is None:
+            shards = self._ranges[segment] = {}
+        ranges = shards.get(shard)
+        if ranges is None:
             shards[shard] = [[first, last]]
-        elif runs[-1][1] + 1 == first:
-            runs[-1][1] = last
+        elif ranges[-1][1] + 1 == first:
+            ranges[-1][1] = last
         else:
-            runs.append([first, last])
+            ranges.append([first, last])
 
-    def hold_what_is_there(self) -> None:
+    def rebuild_ranges(self) -> None:
         """Rebuild the ranges from the live entries, after recovery.
 
         The blocks that recovery applied also recorded ranges for entries that were later dropped or moved.
         """
-        self._runs.clear()
-        self._needing.clear()
+        self._ranges.clear()
+        self._needed_by.clear()
         for shard, log in sorted(self.logs.items()):
             for index, position in enumerate(log.positions, log.base + 1):
-                self._hold(position >> SEGMENT_SHIFT, shard, index, index)
+                self._record_range(position >> SEGMENT_SHIFT, shard, index, index)
 
     def is_needed(self, segment: int) -> bool:
         """Returns whether ``segment`` may contain a live entry.
@@ -279,35 +279,35 @@ class ShardLogs:
         The answer is conservative: a truncated or moved entry still counts until its shard's base reaches its index, or
         ``forget_segment`` is called.
         """
-        shards = self._runs.get(segment, {})
-        needing = self._needing.get(segment)
+        shards = self._ranges.get(segment, {})
+        needing = self._needed_by.get(segment)
         if needing is not None and needing in shards and self._needs(needing, shards[needing]):
             return True
-        for shard, runs in shards.items():
-            if self._needs(shard, runs):
-                self._needing[segment] = shard
+        for shard, ranges in shards.items():
+            if self._needs(shard, ranges):
+                self._needed_by[segment] = shard
                 return True
         return False
 
-    def _needs(self, shard: ShardId, runs: list[list[Index]]) -> bool:
+    def _needs(self, shard: ShardId, ranges: list[list[Index]]) -> bool:
         log = self.logs.get(shard)
-        return log is not None and any(last > log.base for _, last in runs)
+        return log is not None and any(last > log.base for _, last in ranges)
 
-    def left_in(self, segment: int) -> Iterator[tuple[ShardId, Index]]:
+    def live_entries_in(self, segment: int) -> Iterator[tuple[ShardId, Index]]:
         """Yield the shard and index of each live entry in ``segment``. Blocks may be applied during the iteration."""
-        for shard, runs in list(self._runs.get(segment, {}).items()):
-            for first, last in runs:
+        for shard, ranges in list(self._ranges.get(segment, {}).items()):
+            for first, last in ranges:
                 for index in range(first, last + 1):
                     log = self.logs.get(shard)
                     if log is None:
                         break
-                    if log.lies_in(index, segment):
+                    if log.is_stored_in(index, segment):
                         yield shard, index
 
     def forget_segment(self, segment: int) -> None:
         """Drop the ranges of a segment that has no live entries, so that ``is_needed`` returns False for it."""
-        self._runs.pop(segment, None)
-        self._needing.pop(segment, None)
+        self._ranges.pop(segment, None)
+        self._needed_by.pop(segment, None)
         self.has_freed = True
 
 
@@ -322,14 +322,14 @@ def add_batches(block: Block, logs: ShardLogs, batches: Sequence[LogBatch]) -> b
 
     Returns whether the items are only entries and hard states, in which case ``ShardLogs.apply_appends`` may be used.
     """
-    making = _Making(block, logs)
+    builder = _BlockBuilder(block, logs)
     for batch in batches:
-        making.add(batch)
-    making.end()
-    return making.only_appends
+        builder.add(batch)
+    builder.end()
+    return builder.only_appends
 
 
-class _Making:
+class _BlockBuilder:
     """Turns batches into the items of a block, without changing the in-memory index."""
 
     def __init__(self, block: Block, logs: ShardLogs) -> None:

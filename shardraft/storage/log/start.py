@@ -84,7 +84,7 @@ class FoundSegment:
     path: Path
     end: int
     """The offset at which the last valid block ends."""
-    last_begin: int
+    rewrite_from: int
     """The offset from which blocks are not known to have been durable.
 
     These are the last valid block, and the blocks that were in flight when it was built.
@@ -127,8 +127,8 @@ def read_log(directory: Path, cluster_id: bytes, host: int) -> FoundLog:
     for reader in readers:
         reader.read()
     _check_blocks(readers)
-    _check_whole(directory, logs)
-    logs.hold_what_is_there()
+    _check_complete(directory, logs)
+    logs.rebuild_ranges()
     leftovers += [segment_path(directory, number) for number in numbers if number not in present]
     return FoundLog(tuple(reader.found() for reader in readers), logs, tuple(leftovers))
 
@@ -153,7 +153,7 @@ def _check_present(directory: Path, newest: _SegmentReader, numbers: list[int]) 
 
     Raises ``StorageError`` if one of them is not in ``numbers``.
     """
-    present = {*newest.head.present, newest.number} - newest.gone
+    present = {*newest.head.present, newest.number} - newest.released
     if newest.following is not None:
         present.add(newest.following)
     for missing in sorted(present - {*numbers}):
@@ -180,7 +180,7 @@ def _check_owner(directory: Path, head: SegmentHead, cluster_id: bytes, host: in
         )
 
 
-def _check_whole(directory: Path, logs: ShardLogs) -> None:
+def _check_complete(directory: Path, logs: ShardLogs) -> None:
     """Check that every live entry was found, and that terms never decrease.
 
     This must run after all segments are read. Until then the index may have gaps for entries in deleted segments, which
@@ -211,7 +211,7 @@ class _SegmentReader:
         self._last_in_flight = 0
         self._torn_end = 0
         self.blocks = 0
-        self.gone: set[int] = set()
+        self.released: set[int] = set()
         self.following: int | None = None
         """The number of the next segment, from this segment's seal; None if no seal was read."""
         self.head = SegmentHead(b"", 0, 0, 0, ())
@@ -222,11 +222,11 @@ class _SegmentReader:
 
     def found(self) -> FoundSegment:
         return FoundSegment(
-            self.number, self.path, self._end, self._last_begin, self.blocks, self._torn_end, self.is_sealed
+            self.number, self.path, self._end, self._rewrite_from, self.blocks, self._torn_end, self.is_sealed
         )
 
     @property
-    def _last_begin(self) -> int:
+    def _rewrite_from(self) -> int:
         return self._begins[max(0, self.blocks - 1 - self._last_in_flight)] if self._begins else 0
 
     def read(self) -> None:
@@ -234,7 +234,7 @@ class _SegmentReader:
         if not self._content:
             raise StorageError(f"{self.path} is empty (0 bytes), its contents were lost: {REPLACE_HOST}")
         while not self.is_sealed and (block := self._next_block()) is not None:
-            self._take(*block)
+            self._apply_block(*block)
         self._torn_end = self._end
         if not self.blocks:
             raise self._damaged("its first block is damaged or missing")
@@ -255,23 +255,23 @@ class _SegmentReader:
         body = read_body(self._content, self._end, header)
         return None if body is None else (header, body)
 
-    def _take(self, header: BlockHeader, body: bytes) -> None:
-        standing: set[ShardId] = set()
+    def _apply_block(self, header: BlockHeader, body: bytes) -> None:
+        listed: set[ShardId] = set()
         for kind, start, end in items(body):
             if kind in (ItemKind.ENTRY, ItemKind.MOVED_ENTRY):
                 self._verify_entry(body[start:end])
             elif kind == ItemKind.HEAD:
                 self.head = _decode_head(body[start:end])
-            elif kind == ItemKind.STANDING:
-                standing.add(_NUMBER.unpack_from(body, start)[0])
-            elif kind == ItemKind.GONE:
-                self.gone.add(_NUMBER.unpack_from(body, start)[0])
+            elif kind == ItemKind.BOUNDS:
+                listed.add(_NUMBER.unpack_from(body, start)[0])
+            elif kind == ItemKind.RELEASE:
+                self.released.add(_NUMBER.unpack_from(body, start)[0])
             elif kind == ItemKind.SEAL:
                 self.following = _NUMBER.unpack_from(body, start)[0]
         if self.blocks == 0:
-            self._logs.forget_absent(standing)
+            self._logs.retain_only(listed)
         try:
-            self._logs.take(self.number, self._end + BLOCK_HEADER_BYTES, body)
+            self._logs.apply_block(self.number, self._end + BLOCK_HEADER_BYTES, body)
         except StorageError as error:
             raise StorageError(f"{self.path}, block {self.blocks}: {error}") from error
         self._begins.append(self._end)
@@ -291,15 +291,15 @@ class _SegmentReader:
             raise self._damaged("where nothing but a seal may be missing")
         header = read_header(self._content, self._end)
         if header is None:
-            misses = len(rest) < BLOCK_HEADER_BYTES or self._misses_a_sector(self._end + BLOCK_HEADER_BYTES)
+            looks_torn = len(rest) < BLOCK_HEADER_BYTES or self._lacks_a_sector(self._end + BLOCK_HEADER_BYTES)
         else:
             block_end = self._end + BLOCK_EXTRA_BYTES + header.body_bytes
-            misses_its_end = not self._content[block_end - 1 : block_end].strip(b"\0")  # No block ends with a zero.
-            misses = misses_its_end or self._misses_a_sector(block_end)
-        if not misses or shows_durable(self._content, self._end, self.number, self.blocks):
+            lacks_its_end = not self._content[block_end - 1 : block_end].strip(b"\0")  # No block ends with a zero.
+            looks_torn = lacks_its_end or self._lacks_a_sector(block_end)
+        if not looks_torn or shows_durable(self._content, self._end, self.number, self.blocks):
             raise self._damaged("which a crash cannot cause")
 
-    def _misses_a_sector(self, end: int) -> bool:
+    def _lacks_a_sector(self, end: int) -> bool:
         """Returns whether, in some sector, all bytes between the last valid block and offset ``end`` are zeros."""
         at = self._end
         while at < end:

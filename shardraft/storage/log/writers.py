@@ -63,7 +63,7 @@ class ThreadsWriter:
 
     def __init__(self, threads: int) -> None:
         self._event = Waker()
-        self._given: SimpleQueue[_Write | None] = SimpleQueue()
+        self._submitted: SimpleQueue[_Write | None] = SimpleQueue()
         self._in_flight: deque[_Write] = deque()
         self._is_stopped = False
         self._threads = [threading.Thread(target=self._run, name="shardraft-log", daemon=True) for _ in range(threads)]
@@ -78,7 +78,7 @@ class ThreadsWriter:
             raise RuntimeError("the writer was stopped" if self._is_stopped else "too many writes are in flight")
         write = _Write(fd, parts, at)
         self._in_flight.append(write)
-        self._given.put(write)
+        self._submitted.put(write)
 
     def take_finished(self) -> list[int]:
         self._event.clear()  # Clear first: a write that finishes after this point sets the event again.
@@ -91,14 +91,14 @@ class ThreadsWriter:
     def stop(self, seconds: float, /) -> bool:
         self._is_stopped = True
         for _ in self._threads:
-            self._given.put(None)
+            self._submitted.put(None)
         until = time.monotonic() + seconds
         for thread in self._threads:
             thread.join(max(0.0, until - time.monotonic()))
         return not any(thread.is_alive() for thread in self._threads)
 
     def _run(self) -> None:
-        while (write := self._given.get()) is not None:
+        while (write := self._submitted.get()) is not None:
             try:
                 write_all(write.fd, write.parts, write.at)
                 write.error = 0

@@ -86,14 +86,14 @@ class Manifest:
 def encode_manifest(manifest: Manifest) -> bytes:
     fields = _MANIFEST.pack(manifest.shard, manifest.chunks, manifest.keys, manifest.digest, manifest.state_bytes)
     if manifest.state:
-        return _enclose(_MANIFEST_KIND, 0, fields + manifest.state)
-    return _enclose(_SHORT_MANIFEST_KIND, 0, fields + _FOLLOWING.pack(manifest.following_bytes))
+        return _encode_chunk(_MANIFEST_KIND, 0, fields + manifest.state)
+    return _encode_chunk(_SHORT_MANIFEST_KIND, 0, fields + _FOLLOWING.pack(manifest.following_bytes))
 
 
 def decode_manifest(chunk: bytes) -> Manifest:
     """Decode chunk 0 of a snapshot. Raises ``SnapshotRefused``."""
     is_short = chunk[_KIND_AT : _KIND_AT + 1] == bytes([_SHORT_MANIFEST_KIND])
-    payload = _open(chunk, _SHORT_MANIFEST_KIND if is_short else _MANIFEST_KIND, 0)
+    payload = _decode_chunk(chunk, _SHORT_MANIFEST_KIND if is_short else _MANIFEST_KIND, 0)
     if len(payload) < _MANIFEST.size:
         raise SnapshotRefused("the manifest of a snapshot is too short")
     shard, chunks, keys, digest, state_bytes = _MANIFEST.unpack_from(payload)
@@ -108,12 +108,12 @@ def decode_manifest(chunk: bytes) -> Manifest:
 def encode_state(state: bytes, chunk_bytes: int) -> Iterator[bytes]:
     """Split an encoded machine state into chunks, numbered from 1, to follow a short manifest."""
     for number, at in enumerate(range(0, len(state), chunk_bytes), 1):
-        yield _enclose(_STATE_KIND, number, state[at : at + chunk_bytes])
+        yield _encode_chunk(_STATE_KIND, number, state[at : at + chunk_bytes])
 
 
 def decode_state(chunk: bytes, number: int) -> bytes:
     """Return the part of the machine state in chunk ``number``. Raises ``SnapshotRefused``."""
-    return _open(chunk, _STATE_KIND, number)
+    return _decode_chunk(chunk, _STATE_KIND, number)
 
 
 def encode_records(records: Iterable[Record], chunk_bytes: int, number: int = 1) -> Iterator[tuple[bytes, int]]:
@@ -128,12 +128,12 @@ def encode_records(records: Iterable[Record], chunk_bytes: int, number: int = 1)
         size += _RECORD.size + len(key) + len(record)
         count += 1
         if size >= chunk_bytes:
-            yield _enclose(_RECORDS_KIND, number, b"".join(parts)), count
+            yield _encode_chunk(_RECORDS_KIND, number, b"".join(parts)), count
             number += 1
             size = count = 0
             parts = []
     if parts:
-        yield _enclose(_RECORDS_KIND, number, b"".join(parts)), count
+        yield _encode_chunk(_RECORDS_KIND, number, b"".join(parts)), count
 
 
 def encoded_bytes(records: Iterable[Record]) -> int:
@@ -143,7 +143,7 @@ def encoded_bytes(records: Iterable[Record]) -> int:
 
 def decode_records(chunk: bytes, number: int) -> list[Record]:
     """Return the (routing key, record) pairs in chunk ``number``. Raises ``SnapshotRefused``."""
-    payload = _open(chunk, _RECORDS_KIND, number)
+    payload = _decode_chunk(chunk, _RECORDS_KIND, number)
     records = []
     at, end = 0, len(payload)
     while at < end:
@@ -166,12 +166,12 @@ def encode_expiries(expiries: Iterable[Expiry], chunk_bytes: int, number: int) -
         parts += (_EXPIRY.pack(expires_ms, len(key)), key)
         size += _EXPIRY.size + len(key)
         if size >= chunk_bytes:
-            yield _enclose(_EXPIRIES_KIND, number, b"".join(parts))
+            yield _encode_chunk(_EXPIRIES_KIND, number, b"".join(parts))
             number += 1
             size = 0
             parts = []
     if parts:
-        yield _enclose(_EXPIRIES_KIND, number, b"".join(parts))
+        yield _encode_chunk(_EXPIRIES_KIND, number, b"".join(parts))
 
 
 def holds_expiries(chunk: bytes) -> bool:
@@ -180,7 +180,7 @@ def holds_expiries(chunk: bytes) -> bool:
 
 def decode_expiries(chunk: bytes, number: int) -> list[Expiry]:
     """Return the expiry rows in chunk ``number``. Raises ``SnapshotRefused``."""
-    payload = _open(chunk, _EXPIRIES_KIND, number)
+    payload = _decode_chunk(chunk, _EXPIRIES_KIND, number)
     expiries = []
     at = 0
     while at < len(payload):
@@ -207,15 +207,15 @@ def add_to_digest(digest: int, chunk: bytes) -> int:
 
 def check_chunk(chunk: bytes, number: int) -> None:
     """Raise ``SnapshotRefused`` unless the chunk is intact and has the given number."""
-    _open(chunk, None, number)
+    _decode_chunk(chunk, None, number)
 
 
-def _enclose(kind: int, number: int, payload: bytes) -> bytes:
+def _encode_chunk(kind: int, number: int, payload: bytes) -> bytes:
     checked = _CHECKED.pack(FORMAT_VERSION, kind, 0, number)
     return _CHECKSUM.pack(crc32(payload, crc32(checked))) + checked + payload
 
 
-def _open(chunk: bytes, kind: int | None, number: int) -> bytes:
+def _decode_chunk(chunk: bytes, kind: int | None, number: int) -> bytes:
     if len(chunk) < _HEADER.size or crc32(chunk, 0, _CHECKSUM.size) != chunk_checksum(chunk):
         raise SnapshotRefused(f"chunk {number} of a snapshot is damaged: its checksum does not match")
     _, version, its_kind, _, its_number = _HEADER.unpack_from(chunk)
@@ -229,10 +229,10 @@ def _open(chunk: bytes, kind: int | None, number: int) -> bytes:
     return chunk[_HEADER.size :]
 
 
-def no_space(shard: ShardId, size: str, room_bytes: int) -> SnapshotFailed:
+def no_space(shard: ShardId, size: str, space_bytes: int) -> SnapshotFailed:
     """Return the exception to raise for a snapshot that does not fit on the disk."""
     return SnapshotFailed(
-        f"a snapshot of shard {shard} takes {size}, and the disk has {in_mib(room_bytes)} "
+        f"a snapshot of shard {shard} takes {size}, and the disk has {in_mib(space_bytes)} "
         "above what is kept free for the log and the state: free some disk space"
     )
 
@@ -251,7 +251,7 @@ class ChunkFile:
     def __init__(self, path: Path) -> None:
         """Create an empty file. Raises ``SnapshotFailed`` on an I/O error, as do ``write`` and ``read``."""
         self.path = path
-        self._places: dict[int, tuple[int, int]] = {}
+        self._extents: dict[int, tuple[int, int]] = {}
         """The file offset and size of each chunk, by chunk number."""
         self._size = 0
         try:
@@ -262,7 +262,7 @@ class ChunkFile:
             ) from error
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._extents)
 
     @property
     def size(self) -> int:
@@ -278,14 +278,14 @@ class ChunkFile:
                 view, at = view[written:], at + written
         except OSError as error:
             raise SnapshotFailed(f"{self.path} cannot be written ({error.strerror}): check the disk") from error
-        self._places[number] = (self._size, len(chunk))
+        self._extents[number] = (self._size, len(chunk))
         self._size += len(chunk)
 
     def read(self, number: int) -> bytes:
         """Return a chunk without verifying it. Raises ``SnapshotFailed`` if it was never written or cannot be read."""
-        if number not in self._places:
+        if number not in self._extents:
             raise SnapshotFailed(f"{self.path} has no chunk {number}")
-        offset, size = self._places[number]
+        offset, size = self._extents[number]
         try:
             return os.pread(self._file, size, offset)
         except OSError as error:
@@ -293,6 +293,6 @@ class ChunkFile:
 
     def remove(self) -> None:
         """Delete and close the file. Errors are ignored, because the next start deletes any leftover file."""
-        for give_up in (self.path.unlink, partial(os.close, self._file)):
+        for cleanup in (self.path.unlink, partial(os.close, self._file)):
             with suppress(OSError):
-                give_up()
+                cleanup()

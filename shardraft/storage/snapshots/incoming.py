@@ -72,7 +72,7 @@ class CheckedSnapshot:
             raise SnapshotRefused("a snapshot names two shards")
         return state
 
-    def bytes_to_come(self, chunk: bytes, chunk_bytes: int) -> int:
+    def remaining_bytes(self, chunk: bytes, chunk_bytes: int) -> int:
         """Estimate a lower bound for the total size of ``chunk``, which is the next chunk, and all later chunks.
 
         A short manifest states the size. Otherwise the estimate relies on every chunk but the manifest and the last
@@ -125,7 +125,7 @@ class CheckedSnapshot:
         self._keys += len(records)
         return records
 
-    def whole_state(self) -> MachineState:
+    def complete_state(self) -> MachineState:
         """Return the machine state, after checking that the chunk count, digest and key count match the manifest."""
         manifest, state = self._manifest, self._state
         if state is None or self.next_number != manifest.chunks or self._digest != manifest.digest:
@@ -143,7 +143,7 @@ class CheckedSnapshot:
         """Return the machine state, after checking that the snapshot is complete and was taken at ``index``,
         ``term``.
         """
-        state = self.whole_state()
+        state = self.complete_state()
         if (state.last_applied, state.last_applied_term) != (index, term):
             raise SnapshotRefused(
                 f"snapshot of shard {state.shard} is at index {state.last_applied}, term {state.last_applied_term}, "
@@ -152,13 +152,13 @@ class CheckedSnapshot:
         return state
 
 
-class _Arrival(Protocol):
+class _StagedSnapshot(Protocol):
     """A snapshot that is being received, and the storage for the chunks received so far."""
 
-    copy: CheckedSnapshot
-    room_bytes: SpaceBytes
+    snapshot: CheckedSnapshot
+    space_bytes: SpaceBytes
 
-    def needed_bytes(self, to_come: int) -> int:
+    def needed_bytes(self, remaining: int) -> int:
         """Return the disk space still needed to install the snapshot, if ``remaining`` bytes are yet to arrive."""
         ...
 
@@ -166,26 +166,26 @@ class _Arrival(Protocol):
 
     def install(self, index: Index, term: Term, convert: Convert) -> MachineState: ...
 
-    def forget(self) -> None: ...
+    def discard(self) -> None: ...
 
 
-class _InNewNamespace:
+class _StagedInNamespace:
     """Stages a snapshot by writing its records into a new key namespace as they arrive (feature level 1 and above)."""
 
-    def __init__(self, copy: CheckedSnapshot, state: StateEnvironment, room_bytes: SpaceBytes) -> None:
-        self.copy = copy
-        self.room_bytes = room_bytes
+    def __init__(self, snapshot: CheckedSnapshot, state: StateEnvironment, space_bytes: SpaceBytes) -> None:
+        self.snapshot = snapshot
+        self.space_bytes = space_bytes
         self._state = state
         self._namespace = state.begin_namespace()
         self._waiting: list[Record] = []
         self._expiries: list[Expiry] = []
         self._waiting_bytes = 0
 
-    def needed_bytes(self, to_come: int) -> int:
-        return self._waiting_bytes + to_come
+    def needed_bytes(self, remaining: int) -> int:
+        return self._waiting_bytes + remaining
 
     def take(self, number: int, chunk: bytes) -> None:
-        records, expiries = self.copy.take(number, chunk)
+        records, expiries = self.snapshot.take(number, chunk)
         self._waiting += records
         self._expiries += expiries
         self._waiting_bytes += len(chunk)
@@ -197,33 +197,33 @@ class _InNewNamespace:
         self._waiting, self._expiries, self._waiting_bytes = [], [], 0
 
     def install(self, index: Index, term: Term, convert: Convert) -> MachineState:
-        state = convert(self.copy.finish(index, term))
+        state = convert(self.snapshot.finish(index, term))
         self._write()
-        self._state.move_in(state, self._namespace)
+        self._state.switch_namespace(state, self._namespace)
         return state
 
-    def forget(self) -> None:
-        self._state.give_up_namespace(self._namespace)
+    def discard(self) -> None:
+        self._state.release_namespace(self._namespace)
 
 
-class _InFile:
+class _StagedInFile:
     """Stages a snapshot in a file until all its chunks have arrived (feature level 0)."""
 
     def __init__(
-        self, copy: CheckedSnapshot, manifest: bytes, state: StateEnvironment, path: Path, room_bytes: SpaceBytes
+        self, snapshot: CheckedSnapshot, manifest: bytes, state: StateEnvironment, path: Path, space_bytes: SpaceBytes
     ) -> None:
-        self.copy = copy
-        self.room_bytes = room_bytes
+        self.snapshot = snapshot
+        self.space_bytes = space_bytes
         self._state = state
         self._file = ChunkFile(path)
         self._file.write(0, manifest)
 
-    def needed_bytes(self, to_come: int) -> int:
+    def needed_bytes(self, remaining: int) -> int:
         # The remaining chunks are appended to the file, and then the entire snapshot is written to the state.
-        return to_come + self._file.size + to_come
+        return remaining + self._file.size + remaining
 
     def take(self, number: int, chunk: bytes) -> None:
-        _, expiries = self.copy.take(number, chunk)
+        _, expiries = self.snapshot.take(number, chunk)
         if expiries:
             raise SnapshotRefused(
                 "a snapshot has keys that expire: this host is not raised to the feature level that has them"
@@ -231,9 +231,9 @@ class _InFile:
         self._file.write(number, chunk)
 
     def install(self, index: Index, term: Term, convert: Convert) -> MachineState:
-        state = convert(self.copy.finish(index, term))
-        if self._file.size > self.room_bytes():
-            raise no_space(state.shard, f"{in_mib(self._file.size)} more", self.room_bytes())
+        state = convert(self.snapshot.finish(index, term))
+        if self._file.size > self.space_bytes():
+            raise no_space(state.shard, f"{in_mib(self._file.size)} more", self.space_bytes())
         self._state.replace_shard(state, self._records(state.shard))
         return state
 
@@ -243,7 +243,7 @@ class _InFile:
         for number in range(1, again.chunks):
             yield from again.take(number, self._file.read(number))[0]
 
-    def forget(self) -> None:
+    def discard(self) -> None:
         self._file.remove()
 
 
@@ -269,7 +269,7 @@ class IncomingSnapshots:
         self._space_for_state = space_for_state
         self._chunk_bytes = chunk_bytes
         self._chunk_bytes_max = chunk_bytes_max
-        self._arrivals: dict[ShardId, _Arrival] = {}
+        self._staged: dict[ShardId, _StagedSnapshot] = {}
         self._refused: dict[ShardId, SnapshotRefused] = {}
         """For each shard, the first reason why its snapshot was rejected, saved so that ``install`` can report it."""
 
@@ -288,57 +288,57 @@ class IncomingSnapshots:
             else:
                 self._continue(shard, number, data)
         except SnapshotFailed as failed:
-            self.forget(shard)
+            self.discard(shard)
             if isinstance(failed, SnapshotRefused):
                 self._refused.setdefault(shard, failed)
             raise
 
     def _begin(self, shard: ShardId, data: bytes) -> None:
-        self.forget(shard)
+        self.discard(shard)
         self._refused.pop(shard, None)
-        copy = CheckedSnapshot(shard, data)
-        least_bytes = copy.bytes_to_come(data, self._chunk_bytes)
+        snapshot = CheckedSnapshot(shard, data)
+        least_bytes = snapshot.remaining_bytes(data, self._chunk_bytes)
         if self._state.level:
-            self._check_room(shard, least_bytes, self._space_for_state)
-            self._arrivals[shard] = _InNewNamespace(copy, self._state, self._space_for_state)
+            self._check_space(shard, least_bytes, self._space_for_state)
+            self._staged[shard] = _StagedInNamespace(snapshot, self._state, self._space_for_state)
         else:
-            self._check_room(shard, 2 * least_bytes, self._space_for_files)
+            self._check_space(shard, 2 * least_bytes, self._space_for_files)
             path = self._directory / f"incoming-{shard}"
-            self._arrivals[shard] = _InFile(copy, data, self._state, path, self._space_for_files)
+            self._staged[shard] = _StagedInFile(snapshot, data, self._state, path, self._space_for_files)
 
     def _continue(self, shard: ShardId, number: int, data: bytes) -> None:
-        arrival = self._arrivals.get(shard)
-        if arrival is None:
+        staged = self._staged.get(shard)
+        if staged is None:
             raise SnapshotRefused(f"chunk {number} of a snapshot of shard {shard} came where chunk 0 belongs")
-        to_come = arrival.copy.bytes_to_come(data, self._chunk_bytes)
-        self._check_room(shard, arrival.needed_bytes(to_come), arrival.room_bytes)
-        arrival.take(number, data)
+        remaining = staged.snapshot.remaining_bytes(data, self._chunk_bytes)
+        self._check_space(shard, staged.needed_bytes(remaining), staged.space_bytes)
+        staged.take(number, data)
 
-    def _check_room(self, shard: ShardId, least_bytes: int, room_bytes: SpaceBytes) -> None:
+    def _check_space(self, shard: ShardId, least_bytes: int, space_bytes: SpaceBytes) -> None:
         """Raise ``SnapshotFailed`` if ``least_bytes`` do not fit on the disk, even after sweeping unowned rows."""
         sweeps = 0
-        while least_bytes > room_bytes():
+        while least_bytes > space_bytes():
             if sweeps == SWEEPS_MAX or not self._state.sweep():
-                raise no_space(shard, f"{in_mib(least_bytes)} more", room_bytes())
+                raise no_space(shard, f"{in_mib(least_bytes)} more", space_bytes())
             sweeps += 1
 
     def install(self, shard: ShardId, index: Index, term: Term, convert: Convert) -> MachineState:
         """Replace the shard's state with its staged snapshot. On ``SnapshotFailed``, the old state is unchanged."""
-        arrival = self._arrivals.get(shard)
+        staged = self._staged.get(shard)
         refused = self._refused.pop(shard, None)
-        if arrival is None:
+        if staged is None:
             raise SnapshotRefused(str(refused) if refused is not None else f"no snapshot of shard {shard} is staged")
         try:
-            return arrival.install(index, term, convert)
+            return staged.install(index, term, convert)
         finally:
-            self.forget(shard)
+            self.discard(shard)
 
-    def forget(self, shard: ShardId) -> None:
+    def discard(self, shard: ShardId) -> None:
         """Discard the staged snapshot of ``shard``, if there is one."""
-        arrival = self._arrivals.pop(shard, None)
-        if arrival is not None:
-            arrival.forget()
+        staged = self._staged.pop(shard, None)
+        if staged is not None:
+            staged.discard()
 
     def close(self) -> None:
-        for shard in list(self._arrivals):
-            self.forget(shard)
+        for shard in list(self._staged):
+            self.discard(shard)

@@ -54,14 +54,14 @@ class OutgoingSnapshots:
         self,
         directory: Path,
         state: StateReader,
-        room_bytes: SpaceBytes,
+        space_bytes: SpaceBytes,
         chunk_bytes: int,
         frame_bytes_max: int,
     ) -> None:
         self._directory = directory
         self._state = state
         self._pace = LoopPace()
-        self._room_bytes = room_bytes
+        self._space_bytes = space_bytes
         self._chunk_bytes = chunk_bytes
         self._chunk_bytes_max = frame_bytes_max - _ENVELOPE_BYTES_MAX
         self._snapshots: dict[int, ChunkFile] = {}
@@ -113,15 +113,15 @@ class OutgoingSnapshots:
             if found is None:
                 raise SnapshotFailed(f"{self._state.path} holds no shard {shard}, so it cannot be copied")
             state, namespace = found
-            self._check_room(transaction, shard, namespace)
-            self._state.check_namespace(transaction, namespace, self._pace.give_way)
+            self._check_space(transaction, shard, namespace)
+            self._state.check_namespace(transaction, namespace, self._pace.yield_to_loop)
             machine = encode_machine_state(attrs.evolve(state, history=b""))
             state_chunks = list(encode_state(machine, self._chunk_bytes)) if level else []
             records = _checked(self._state.records(transaction, namespace))
             record_chunks = encode_records(records, self._chunk_bytes, 1 + len(state_chunks))
             for number, (chunk, count) in enumerate(chain(zip(state_chunks, repeat(0)), record_chunks), 1):
                 self._write(file, shard, number, chunk)
-                self._pace.give_way()
+                self._pace.yield_to_loop()
                 keys += count
                 digest = add_to_digest(digest, chunk)
             if level:
@@ -142,22 +142,22 @@ class OutgoingSnapshots:
         return state.last_applied, state.last_applied_term, chunks
 
     def _write(self, file: ChunkFile, shard: ShardId, number: int, chunk: bytes) -> None:
-        room_bytes = self._room_bytes()
-        if len(chunk) > room_bytes:
-            raise no_space(shard, f"more than {in_mib(file.size)}", room_bytes)
+        space_bytes = self._space_bytes()
+        if len(chunk) > space_bytes:
+            raise no_space(shard, f"more than {in_mib(file.size)}", space_bytes)
         file.write(number, chunk)
 
-    def _check_room(self, transaction: Transaction, shard: ShardId, namespace: KeyNamespace) -> None:
+    def _check_space(self, transaction: Transaction, shard: ShardId, namespace: KeyNamespace) -> None:
         """Raise ``SnapshotFailed`` before writing anything if the snapshot will not fit on the disk.
 
         Measuring the shard takes an extra scan, so that is done only when disk space is scarce.
         """
-        room_bytes = self._room_bytes()
-        if self._state.used_bytes() <= room_bytes:
+        space_bytes = self._space_bytes()
+        if self._state.used_bytes() <= space_bytes:
             return  # The whole state fits, so this shard does.
         size_bytes = encoded_bytes(self._state.records(transaction, namespace))
-        if size_bytes > room_bytes:
-            raise no_space(shard, in_mib(size_bytes), room_bytes)
+        if size_bytes > space_bytes:
+            raise no_space(shard, in_mib(size_bytes), space_bytes)
 
     def read(self, snapshot_id: int, number: int) -> bytes:
         """Return a verified chunk. Raises ``SnapshotFailed`` if the snapshot or chunk is missing, or it is corrupt."""

@@ -17,9 +17,9 @@ from typing import Final
 from shardraft.errors import StorageError
 from shardraft.octets.functions import digest_rows
 from shardraft.octets.plain import DIGEST_OF_A_ROW
-from shardraft.storage.environment import CHANGED, Cursor, Environment, Transaction
+from shardraft.storage.environment import CORRUPTION_ADVICE, Cursor, Environment, Transaction
 from shardraft.storage.layout import SHARD_KEY, Digests, NamespaceDigests
-from shardraft.storage.state.namespaces import BEHIND_ALL
+from shardraft.storage.state.namespaces import AFTER_ALL_KEYS
 from shardraft.storage.state.runs import Row, put_rows
 
 STEP_ROWS_MAX: Final = 1024
@@ -28,7 +28,7 @@ STEP_BYTES_MAX: Final = 4 << 20
 DELETED_BYTES_MAX: Final = 32 << 20
 """The limit on record bytes per ``DigestedTree.delete``. Deleted records must be read to subtract their checksums."""
 
-_place_of: Final = itemgetter(0)
+_key_of: Final = itemgetter(0)
 _checksum_in: Final = itemgetter(slice(4))
 
 
@@ -68,9 +68,9 @@ class DigestedTree:
         if transaction.stat(self.database)["entries"] < entries + len(rows):
             # Some rows replaced or deleted existing rows. A new read transaction still sees the old records.
             with self._environment.reading(self.name) as before:
-                places = list(map(_place_of, rows))
-                checksums = map(_checksum_in, map(before.cursor().get, places, repeat(b"")))
-                self._count(list(zip(places, checksums, strict=True)), -1)
+                db_keys = list(map(_key_of, rows))
+                checksums = map(_checksum_in, map(before.cursor().get, db_keys, repeat(b"")))
+                self._count(list(zip(db_keys, checksums, strict=True)), -1)
 
     def fill(self, transaction: Transaction, rows: Sequence[Row]) -> None:
         """Insert rows, in ascending order, and update the digests. None of their keys may exist yet."""
@@ -96,7 +96,7 @@ class DigestedTree:
     def _count(self, rows: Sequence[Row], sign: int) -> None:
         _add(self.digests, rows, sign)
         if self.audited_to:
-            _add(self._audited, rows[: bisect_right(rows, self.audited_to, key=_place_of)], sign)
+            _add(self._audited, rows[: bisect_right(rows, self.audited_to, key=_key_of)], sign)
 
     def audit(self, rows: Sequence[Row]) -> None:
         """Add the next rows after ``audited_to`` to the current audit.
@@ -111,7 +111,7 @@ class DigestedTree:
         _compare_namespaces(self.name, found, self.digests)
 
 
-def read_rows(cursor: Cursor, start: bytes, end: bytes = BEHIND_ALL, rows_max: int = STEP_ROWS_MAX) -> list[Row]:
+def read_rows(cursor: Cursor, start: bytes, end: bytes = AFTER_ALL_KEYS, rows_max: int = STEP_ROWS_MAX) -> list[Row]:
     """Return the first rows with database keys in [``start``, ``end``), up to the row and byte limits of one step."""
     return _step(iter(cursor), end, rows_max) if cursor.set_range(start) else []
 
@@ -130,7 +130,7 @@ def _step(following: Iterator[Row], end: bytes, rows_max: int) -> list[Row]:
 
 
 def check_namespace(
-    cursor: Cursor, name: bytes, prefix: bytes, kept: NamespaceDigests, pause: Callable[[], None]
+    cursor: Cursor, name: bytes, prefix: bytes, expected: NamespaceDigests, pause: Callable[[], None]
 ) -> None:
     """Raise ``StorageError`` unless the rows under ``prefix`` in the tree ``name`` match their expected digest.
 
@@ -138,31 +138,35 @@ def check_namespace(
     """
     found = 0
     following = iter(cursor if cursor.set_range(prefix) else ())
-    while rows := _step(following, prefix + BEHIND_ALL, STEP_ROWS_MAX):
+    while rows := _step(following, prefix + AFTER_ALL_KEYS, STEP_ROWS_MAX):
         found += digest_rows(rows)
         pause()
-    _compare_namespaces(name, {prefix: found}, {prefix: kept.get(prefix, 0)})
+    _compare_namespaces(name, {prefix: found}, {prefix: expected.get(prefix, 0)})
 
 
-def compare_digests(found: Digests, kept: Digests) -> None:
+def compare_digests(found: Digests, expected: Digests) -> None:
     """Raise ``StorageError`` unless the digests computed at startup, ``found``, equal the stored ones."""
-    for shard in sorted(found.indexes.keys() | kept.indexes.keys()):
-        index, kept_index = found.indexes.get(shard, "none"), kept.indexes.get(shard, "none")
-        if index != kept_index:
-            raise StorageError(f"shard {shard} is at index {index}, its digests hold up to {kept_index}: {CHANGED}")
-    if list(found.runs.items()) != list(kept.runs.items()):
-        raise StorageError(f"a run of flushed keys is damaged or missing: {CHANGED}")
-    _compare_namespaces(b"keys", found.keys, kept.keys)
-    _compare_namespaces(b"expiries", found.expiries, kept.expiries)
+    for shard in sorted(found.indexes.keys() | expected.indexes.keys()):
+        index, expected_index = found.indexes.get(shard, "none"), expected.indexes.get(shard, "none")
+        if index != expected_index:
+            raise StorageError(
+                f"shard {shard} is at index {index}, its digests hold up to {expected_index}: {CORRUPTION_ADVICE}"
+            )
+    if list(found.runs.items()) != list(expected.runs.items()):
+        raise StorageError(f"a run of flushed keys is damaged or missing: {CORRUPTION_ADVICE}")
+    _compare_namespaces(b"keys", found.keys, expected.keys)
+    _compare_namespaces(b"expiries", found.expiries, expected.expiries)
 
 
-def _compare_namespaces(name: bytes, found: NamespaceDigests, kept: NamespaceDigests) -> None:
-    for prefix in sorted(found.keys() | kept.keys()):
-        digest, kept_digest = found.get(prefix, 0), kept.get(prefix, 0)
-        if digest != kept_digest:
-            rows, kept_rows = digest // DIGEST_OF_A_ROW, kept_digest // DIGEST_OF_A_ROW
-            instead = "not those that were written" if rows == kept_rows else f"should have {kept_rows}"
-            raise StorageError(f"storage prefix {prefix.hex()} has {rows} {name.decode()} and {instead}: {CHANGED}")
+def _compare_namespaces(name: bytes, found: NamespaceDigests, expected: NamespaceDigests) -> None:
+    for prefix in sorted(found.keys() | expected.keys()):
+        digest, expected_digest = found.get(prefix, 0), expected.get(prefix, 0)
+        if digest != expected_digest:
+            rows, expected_rows = digest // DIGEST_OF_A_ROW, expected_digest // DIGEST_OF_A_ROW
+            instead = "not those that were written" if rows == expected_rows else f"should have {expected_rows}"
+            raise StorageError(
+                f"storage prefix {prefix.hex()} has {rows} {name.decode()} and {instead}: {CORRUPTION_ADVICE}"
+            )
 
 
 def _add(digests: NamespaceDigests, rows: Sequence[Row], sign: int) -> None:
@@ -173,7 +177,7 @@ def _add(digests: NamespaceDigests, rows: Sequence[Row], sign: int) -> None:
     start = 0
     while start < len(rows):
         prefix = rows[start][0][: SHARD_KEY.size]
-        end = bisect_left(rows, prefix + BEHIND_ALL, start + 1, key=_place_of)
+        end = bisect_left(rows, prefix + AFTER_ALL_KEYS, start + 1, key=_key_of)
         digests[prefix] = digests.get(prefix, 0) + sign * digest_rows(rows[start:end])
         if not digests[prefix]:
             del digests[prefix]

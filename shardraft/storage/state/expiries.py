@@ -21,8 +21,8 @@ from shardraft.storage.state.runs import DELETED, Row
 
 def expiry_rows(namespace: int, expiries: Mapping[Expiry, bool]) -> list[Row]:
     """Return the rows to write for ``expiries``, in ascending order: a checksum for True, and a deletion for False."""
-    places = [(EXPIRY_KEY.pack(namespace, expires_ms) + key, is_new) for (expires_ms, key), is_new in expiries.items()]
-    return sorted((place, _checksum_of(place) if is_new else DELETED) for place, is_new in places)
+    db_keys = [(EXPIRY_KEY.pack(namespace, expires_ms) + key, is_new) for (expires_ms, key), is_new in expiries.items()]
+    return sorted((db_key, _checksum_of(db_key) if is_new else DELETED) for db_key, is_new in db_keys)
 
 
 def expiries_of(cursor: Cursor, namespace: KeyNamespace, after: Expiry = FIRST_EXPIRY) -> Iterator[Expiry]:
@@ -34,16 +34,16 @@ def expiries_of(cursor: Cursor, namespace: KeyNamespace, after: Expiry = FIRST_E
     if not cursor.set_range(start):
         return
     renewals = namespace.prefix + RENEWAL_MARK
-    for place, checksum in cursor:
-        if not place.startswith(namespace.prefix) or place.startswith(renewals):
+    for db_key, checksum in cursor:
+        if not db_key.startswith(namespace.prefix) or db_key.startswith(renewals):
             return
-        if checksum != _checksum_of(place):
+        if checksum != _checksum_of(db_key):
             raise StorageError(
-                f"a row of a key that expires, {place[EXPIRY_KEY.size :][:64]!r}, is damaged: the disk changed it; "
+                f"a row of a key that expires, {db_key[EXPIRY_KEY.size :][:64]!r}, is damaged: the disk changed it; "
                 "replace this host under a new id and check the disk"
             )
-        if place != start:
-            yield EXPIRY_KEY.unpack_from(place)[1], place[EXPIRY_KEY.size :]
+        if db_key != start:
+            yield EXPIRY_KEY.unpack_from(db_key)[1], db_key[EXPIRY_KEY.size :]
 
 
 def unowned_rows(rows: Sequence[Row], owners: Sequence[KeyNamespace]) -> list[Row]:
@@ -58,8 +58,8 @@ def unowned_rows(rows: Sequence[Row], owners: Sequence[KeyNamespace]) -> list[Ro
         after = bisect_right(starts, ordered[0].prefix + key)
         return after > 0 and ordered[after - 1].holds(key)
 
-    return [(place, DELETED) for place, _ in rows if not is_owned(place[EXPIRY_KEY.size :])]
+    return [(db_key, DELETED) for db_key, _ in rows if not is_owned(db_key[EXPIRY_KEY.size :])]
 
 
-def _checksum_of(place: bytes) -> bytes:
-    return crc32(place).to_bytes(4, "little")
+def _checksum_of(db_key: bytes) -> bytes:
+    return crc32(db_key).to_bytes(4, "little")

@@ -24,7 +24,7 @@ from shardraft.types import ReplicaId, ShardId
 
 FIRST_NAMESPACE: Final = 1 << 31
 """The first allocated namespace number. It is far above any shard id, so it cannot collide with a level 0 namespace."""
-BEHIND_ALL: Final = b"\xff" * 512
+AFTER_ALL_KEYS: Final = b"\xff" * 512
 """Sorts after every database key, since LMDB keys have at most 511 bytes."""
 
 _start_of = attrgetter("start")
@@ -44,7 +44,7 @@ class KeyNamespace:
     def of(cls, number: int, key_range: KeyRange) -> KeyNamespace:
         """Return the part of namespace ``number`` that a shard with this key range owns."""
         prefix = SHARD_KEY.pack(number)
-        end = prefix + key_range.end if key_range.end else behind(number)
+        end = prefix + key_range.end if key_range.end else namespace_end(number)
         return cls(number, prefix, prefix + key_range.start, end)
 
     def holds(self, key: bytes) -> bool:
@@ -71,22 +71,22 @@ class KeyNamespaces(dict[ShardId, KeyNamespace]):
 
 def gaps(namespaces: Iterable[KeyNamespace]) -> Iterator[tuple[bytes, bytes]]:
     """Yield the ranges [start, end) of database keys that none of ``namespaces`` covers, in ascending order."""
-    place = b""
+    db_key = b""
     for namespace in sorted(namespaces, key=_start_of):
-        if place < namespace.start:
-            yield place, namespace.start
-        place = max(place, namespace.end)
-    if place < BEHIND_ALL:
-        yield place, BEHIND_ALL
+        if db_key < namespace.start:
+            yield db_key, namespace.start
+        db_key = max(db_key, namespace.end)
+    if db_key < AFTER_ALL_KEYS:
+        yield db_key, AFTER_ALL_KEYS
 
 
-def behind(number: int) -> bytes:
+def namespace_end(number: int) -> bytes:
     """Return the exclusive upper bound of the database keys in namespace ``number``."""
-    return SHARD_KEY.pack(number + 1) if number < 0xFFFF_FFFF else BEHIND_ALL
+    return SHARD_KEY.pack(number + 1) if number < 0xFFFF_FFFF else AFTER_ALL_KEYS
 
 
 @attrs.frozen(slots=True)
-class KeptReplica:
+class ReplicaRecord:
     """This host's persistent record of its replica of one shard."""
 
     replica: ReplicaId
@@ -101,26 +101,26 @@ def put_replica(
     transaction.put(REPLICA_PREFIX + shard_key(shard), encode_replica(replica, is_removed=is_removed), db=meta)
 
 
-def read_replica(transaction: Transaction, meta: Database, shard: ShardId) -> KeptReplica | None:
+def read_replica(transaction: Transaction, meta: Database, shard: ShardId) -> ReplicaRecord | None:
     """Return the replica record of ``shard``. Raises ``StorageError`` if it is corrupt.
 
     Returns None if there is no record, as on a learner or for a shard that an older version created.
     """
     record = transaction.get(REPLICA_PREFIX + shard_key(shard), db=meta)
-    return None if record is None else KeptReplica(*decode_replica(record))
+    return None if record is None else ReplicaRecord(*decode_replica(record))
 
 
-def read_replicas(transaction: Transaction, meta: Database) -> dict[ShardId, KeptReplica]:
+def read_replicas(transaction: Transaction, meta: Database) -> dict[ShardId, ReplicaRecord]:
     """Return this host's replica ids and tombstones, by shard. Raises ``StorageError``.
 
     The id of a removed replica is never reused (docs/protocol.md, "Members"), so its record becomes a tombstone. A
     tombstone also covers all lower ids, because a host has one replica of a shard at a time and ids only increase.
     """
-    found: dict[ShardId, KeptReplica] = {}
+    found: dict[ShardId, ReplicaRecord] = {}
     cursor = transaction.cursor(meta)
     is_there = cursor.set_range(REPLICA_PREFIX)
     while is_there and cursor.key().startswith(REPLICA_PREFIX):
         shard = SHARD_KEY.unpack(cursor.key()[len(REPLICA_PREFIX) :])[0]
-        found[shard] = KeptReplica(*decode_replica(cursor.value()))
+        found[shard] = ReplicaRecord(*decode_replica(cursor.value()))
         is_there = cursor.next()
     return found

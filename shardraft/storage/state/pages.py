@@ -24,7 +24,7 @@ from typing import Final
 from shardraft.errors import StorageError
 from shardraft.octets.functions import digest_page, digest_rows
 from shardraft.octets.plain import DIGEST_OF_A_ROW
-from shardraft.storage.environment import CHANGED
+from shardraft.storage.environment import CORRUPTION_ADVICE
 from shardraft.storage.layout import SHARD_KEY, NamespaceDigests
 
 _META: Final = struct.Struct("<40x48s48sQQ")  # free-page tree, main database, last page number, transaction id
@@ -55,7 +55,7 @@ def check_pages(environment: Path, digested: Collection[bytes] = ()) -> dict[byt
         ) from error
     except (ValueError, struct.error) as error:
         reason = error if isinstance(error, ValueError) else "a page points beyond its end"
-        raise StorageError(f"{path} is damaged ({reason}): {CHANGED}") from error
+        raise StorageError(f"{path} is damaged ({reason}): {CORRUPTION_ADVICE}") from error
 
 
 class _PageWalk:

@@ -35,9 +35,9 @@ from shardraft.storage.layout import (
 from shardraft.storage.state.digests import check_namespace
 from shardraft.storage.state.expiries import expiries_of
 from shardraft.storage.state.namespaces import (
-    KeptReplica,
     KeyNamespace,
     KeyNamespaces,
+    ReplicaRecord,
     read_replicas,
 )
 from shardraft.storage.state.renewals import StoredRenewals
@@ -70,7 +70,7 @@ class StateReader(Environment):
     """The read side of the state. A read searches the runs, newest first, and then the main tree."""
 
     def __init__(self, path: Path, map_bytes: int, *, create: bool = False) -> None:
-        super().__init__(path, b"state", DATABASES, map_bytes, create=create, made_at_need=(*RUN_NAMES, EXPIRIES))
+        super().__init__(path, b"state", DATABASES, map_bytes, create=create, optional_databases=(*RUN_NAMES, EXPIRIES))
         self._machines: Database = self.database(MACHINES)
         self._keys: Database = self.database(KEYS)
         self._expiries: Database = self.database(EXPIRIES)
@@ -93,7 +93,7 @@ class StateReader(Environment):
         self.namespaces = KeyNamespaces(self._read_namespace)
 
     def _read_namespace(self, shard: ShardId) -> KeyNamespace | None:
-        with self.reading(MACHINES) as transaction, self.naming(f"shard {shard}"):
+        with self.reading(MACHINES) as transaction, self.error_context(f"shard {shard}"):
             stored = transaction.get(shard_key(shard))
             return None if stored is None else KeyNamespace.of(*decode_namespace(stored))
 
@@ -117,17 +117,17 @@ class StateReader(Environment):
                 get = transaction.get
                 runs = [transaction.cursor(database) for database in databases]
                 for key in keys:  # The lookup is inlined, because a function call per key would add 50 %.
-                    place = prefix + key
+                    db_key = prefix + key
                     record = None
                     for run in runs:
-                        if run.set_range(place):
-                            record = find_row(run.value(), place)
+                        if run.set_range(db_key):
+                            record = find_row(run.value(), db_key)
                             if record is not None:
                                 break
                     else:
-                        record = get(place)
+                        record = get(db_key)
                         if record is None:
-                            check_absent(transaction.cursor(), place)
+                            check_absent(transaction.cursor(), db_key)
                         elif runs:
                             record = bytes(record)
                     stored = decode_record(key, record) if record else None
@@ -141,9 +141,9 @@ class StateReader(Environment):
             finally:
                 transaction.abort()
         except lmdb.Error as error:
-            raise self.unreadable(error) from error
+            raise self.read_error(error) from error
         except ValueError as error:
-            raise damaged_leaf(place) from error
+            raise damaged_leaf(db_key) from error
         return found
 
     def _renewals(self, transaction: Transaction, prefix: bytes) -> StoredRenewals:
@@ -151,9 +151,9 @@ class StateReader(Environment):
 
     @staticmethod
     def _apply_renewals(renewals: StoredRenewals, keys: Sequence[bytes], found: list[Stored | None]) -> None:
-        for place, stored in enumerate(found):
+        for position, stored in enumerate(found):
             if stored is not None and len(stored.value) > REWRITTEN_VALUE_BYTES_MAX:
-                found[place] = renewed(stored, renewals.find(keys[place]))
+                found[position] = renewed(stored, renewals.find(keys[position]))
 
     def _begin_get(self) -> tuple[Transaction, Sequence[Database]]:
         # Reading the list of runs from the database would cost as much as the get itself, so use the cached list. A
@@ -191,15 +191,17 @@ class StateReader(Environment):
         Each takes a start key, and iterates over the shard's rows in that source up to ``end``. Runs also yield
         deletions.
         """
-        with self.naming("runs"):
+        with self.error_context("runs"):
             runs = decode_runs(transaction.get(RUNS_KEY, db=self.database(META)))
         beyond = min(namespace.end, namespace.prefix + end) if end else namespace.end
         renewals = self._renewals(transaction, namespace.prefix) if namespace.prefix in self._renewed_prefixes else None
 
         def read(cursor: Cursor, is_run: bool, start: bytes) -> Iterator[Row]:
-            place = max(namespace.start, namespace.prefix + start)
+            db_key = max(namespace.start, namespace.prefix + start)
             # Bound each source separately, or it could read any number of deletions beyond the end of the range.
-            rows = _records_in(rows_of_run(cursor, place) if is_run else cursor if seek(cursor, place) else (), beyond)
+            rows = _records_in(
+                rows_of_run(cursor, db_key) if is_run else cursor if seek(cursor, db_key) else (), beyond
+            )
             return rows if renewals is None else renewals.apply_to(rows)
 
         in_runs = [partial(read, transaction.cursor(self._run_databases[run]), True) for run in runs]
@@ -225,20 +227,20 @@ class StateReader(Environment):
 
         Checks from the last ``CACHED_SECONDS`` are reused, but a shard never uses the same namespace check twice.
         """
-        with self.naming("digests"):
-            kept = decode_digests(transaction.get(DIGESTS_KEY, b"", db=self.database(META)))
+        with self.error_context("digests"):
+            stored = decode_digests(transaction.get(DIGESTS_KEY, b"", db=self.database(META)))
             since = time.monotonic() - CACHED_SECONDS
             self._namespaces_checked_for_snapshots = {
                 prefix: each for prefix, each in self._namespaces_checked_for_snapshots.items() if each[0] > since
             }
             checked = self._namespaces_checked_for_snapshots.pop(namespace.prefix, None)
             if checked is None or namespace.start in checked[1]:
-                for name, digests in ((KEYS, kept.keys), (EXPIRIES, kept.expiries)):
+                for name, digests in ((KEYS, stored.keys), (EXPIRIES, stored.expiries)):
                     check_namespace(transaction.cursor(self.database(name)), name, namespace.prefix, digests, pause)
                 checked = time.monotonic(), set()
             checked[1].add(namespace.start)
             self._namespaces_checked_for_snapshots[namespace.prefix] = checked
-            for run, expected in kept.runs.items():
+            for run, expected in stored.runs.items():
                 if (
                     run not in self._runs_checked_for_snapshots
                     or time.monotonic() - self._runs_checked_for_snapshots[run] > CACHED_SECONDS
@@ -252,23 +254,23 @@ class StateReader(Environment):
         stored = transaction.get(shard_key(shard), db=self._machines)
         if stored is None:
             return None
-        with self.naming(f"shard {shard}"):
+        with self.error_context(f"shard {shard}"):
             return decode_machine_state(stored), KeyNamespace.of(*decode_namespace(stored))
 
-    def recover(self) -> tuple[ShardMap | None, dict[ShardId, MachineState], dict[ShardId, KeptReplica]]:
+    def recover(self) -> tuple[ShardMap | None, dict[ShardId, MachineState], dict[ShardId, ReplicaRecord]]:
         """Return the shard map, all machine states, and the replica ids and tombstones. Raises ``StorageError``."""
         with self.reading(META) as transaction:
             stored = transaction.get(SHARD_MAP_KEY)
-            with self.naming("shard map"):
+            with self.error_context("shard map"):
                 shard_map = None if stored is None else decode_shard_map(stored)
             states = {state.shard: state for state in self._machine_states(transaction)}
-            with self.naming("replicas"):
+            with self.error_context("replicas"):
                 replicas = read_replicas(transaction, self.database(META))
         return shard_map, states, replicas
 
     def _machine_states(self, transaction: Transaction) -> Iterator[MachineState]:
         for key, value in transaction.cursor(self._machines):
-            with self.naming(f"machine state {key.hex()}"):
+            with self.error_context(f"machine state {key.hex()}"):
                 state = decode_machine_state(value)
                 if shard_key(state.shard) != key:
                     raise StorageError(f"it is the state of shard {state.shard}")
@@ -277,7 +279,7 @@ class StateReader(Environment):
 
 def _records_in(rows: Iterable[Row], beyond: bytes) -> Iterator[Row]:
     """Yield ascending ``rows`` up to, but excluding, the database key ``beyond``, without their namespace prefix."""
-    for place, record in rows:
-        if place >= beyond:
+    for db_key, record in rows:
+        if db_key >= beyond:
             return
-        yield place[SHARD_KEY.size :], record
+        yield db_key[SHARD_KEY.size :], record

@@ -30,10 +30,10 @@ from shardraft.errors import StorageError
 from shardraft.kv.records import Record
 from shardraft.octets.functions import crc32, merge_leaves, pack_leaves, sort_places
 from shardraft.octets.plain import first_row
-from shardraft.storage.environment import CHANGED, META, PUT_RECORDS_MAX, Cursor, Database, Environment
+from shardraft.storage.environment import CORRUPTION_ADVICE, META, PUT_RECORDS_MAX, Cursor, Database, Environment
 from shardraft.storage.layout import EMPTY_SUM, RUNS_KEY, RunSum, encode_runs
 
-BorrowingTransaction: TypeAlias = "lmdb.Transaction[memoryview]"
+BufferTransaction: TypeAlias = "lmdb.Transaction[memoryview]"
 """A read transaction opened with ``buffers=True``. Its keys and records are views that are valid only until it ends."""
 Row: TypeAlias = tuple[bytes, Record]
 Leaf: TypeAlias = tuple[bytes, bytes]
@@ -71,10 +71,10 @@ def leaves_of(prefix: bytes, changes: Mapping[bytes, Record | None], bytes_max: 
     Yields the leaves in ascending order, in lists of about ``bytes_max`` bytes.
     """
     keys, records = tuple(changes), tuple(changes.values())
-    places = sort_places(keys)
+    order = sort_places(keys)
     start = 0
     while start < len(keys):
-        start, leaves = pack_leaves(prefix, keys, records, places, start, LEAF_BYTES_MAX, bytes_max)
+        start, leaves = pack_leaves(prefix, keys, records, order, start, LEAF_BYTES_MAX, bytes_max)
         yield leaves
 
 
@@ -92,7 +92,7 @@ def leaves_of_rows(prefix: bytes, rows: Iterator[Row], bytes_max: int) -> Iterat
         yield from leaves_of(prefix, changes, bytes_max)
 
 
-def replacing(keys: Iterator[bytes], rows: Iterator[Row]) -> Iterator[Row]:
+def with_deletions(keys: Iterator[bytes], rows: Iterator[Row]) -> Iterator[Row]:
     """Yield ``rows``, merged with a deletion for each of ``keys`` that has no row. Both inputs must be ascending."""
     deletions = ((key, DELETED) for key in keys)
     last = None
@@ -137,7 +137,7 @@ def check_run(transaction: lmdb.Transaction[Any], run: Database, expected: RunSu
     cursor = transaction.cursor(run)
     found = add_to_sum(EMPTY_SUM, cursor)
     if expected not in (None, found) or not all(map(cursor.set_key, list(cursor.iternext(keys=True, values=False)))):
-        raise StorageError(f"a run of flushed keys is damaged ({found[0]} leaves are there): {CHANGED}")
+        raise StorageError(f"a run of flushed keys is damaged ({found[0]} leaves are there): {CORRUPTION_ADVICE}")
     return found
 
 
@@ -155,7 +155,7 @@ def newest_rows(sources: Sequence[Iterable[Row]]) -> Iterator[Row]:
 
 
 def next_rows(
-    lending: BorrowingTransaction, runs: Sequence[Database], after: bytes, rows_max: int, bytes_max: int
+    reader: BufferTransaction, runs: Sequence[Database], after: bytes, rows_max: int, bytes_max: int
 ) -> list[Row]:
     """Return the next merged rows of ``runs`` after the key ``after``, in ascending order, including deletions.
 
@@ -166,7 +166,7 @@ def next_rows(
     parts: list[tuple[memoryview, ...]] = []
     ends: list[bytes] = []
     for run in runs:
-        cursor = lending.cursor(run)
+        cursor = reader.cursor(run)
         leaves = list(islice(cursor, _LEAVES_AT_ONCE)) if cursor.set_range(after + b"\0") else []
         parts.append(tuple([leaf for _, leaf in leaves]))
         if len(leaves) == _LEAVES_AT_ONCE:
@@ -185,7 +185,7 @@ def _merged(
 
 def damaged_leaf(key: bytes) -> StorageError:
     """Return the exception to raise for a malformed leaf near ``key``."""
-    return StorageError(f"a leaf of a run near key {key[:64]!r} is damaged: {CHANGED}")
+    return StorageError(f"a leaf of a run near key {key[:64]!r} is damaged: {CORRUPTION_ADVICE}")
 
 
 def put_rows(cursor: Cursor, rows: Sequence[Row]) -> None:
@@ -199,7 +199,7 @@ def put_rows(cursor: Cursor, rows: Sequence[Row]) -> None:
                     cursor.delete()
 
 
-def take_over_runs(environment: Environment, runs: Sequence[Database], keys: Database) -> None:
+def migrate_legacy_runs(environment: Environment, runs: Sequence[Database], keys: Database) -> None:
     """Merge legacy runs into the main tree when an environment is opened. Raises ``StorageError``.
 
     Early builds of 0.1.0 stored single rows in runs instead of leaves. ``runs`` must be newest first. The merge takes

@@ -29,7 +29,7 @@ _remembered: set[tuple[bytes, bytes]] = set()
 """The (database key, record header) pairs of large records whose checksums have been verified."""
 
 
-def check_absent(cursor: Any, place: bytes) -> None:
+def check_absent(cursor: Any, db_key: bytes) -> None:
     """Confirm that the main tree has no row at ``db_key`` after a lookup missed it. Raises ``StorageError`` otherwise.
 
     A record has a checksum, but the LMDB pages and separator keys that lead to it have none. A flipped bit there
@@ -40,29 +40,29 @@ def check_absent(cursor: Any, place: bytes) -> None:
 
     This does not detect a page that lost its last rows or was replaced by another page. The digests detect those.
     """
-    if _is_at(cursor, place):
-        raise misled(place)
+    if _is_at(cursor, db_key):
+        raise misdirected_lookup(db_key)
 
 
-def seek(cursor: Any, place: bytes) -> bool:
+def seek(cursor: Any, db_key: bytes) -> bool:
     """Move the cursor to the first row at or after ``db_key``. Returns whether there is such a row.
 
     Raises ``StorageError`` if the neighboring rows show that the lookup was misdirected.
     """
-    _is_at(cursor, place)
-    found: bool = cursor.set_range(place)
+    _is_at(cursor, db_key)
+    found: bool = cursor.set_range(db_key)
     return found
 
 
-def _is_at(cursor: Any, place: bytes) -> bool:
+def _is_at(cursor: Any, db_key: bytes) -> bool:
     """Returns whether a row exists at ``db_key``, after verifying the rows on both sides of the lookup's position."""
-    found = cursor.set_range(place)
-    behind = _checked_key(cursor) if found else b""
-    if found and behind < place:
-        raise misled(place)
-    if (cursor.prev() if found else cursor.last()) and _checked_key(cursor) >= place:
-        raise misled(place)
-    return behind == place
+    found = cursor.set_range(db_key)
+    next_key = _checked_key(cursor) if found else b""
+    if found and next_key < db_key:
+        raise misdirected_lookup(db_key)
+    if (cursor.prev() if found else cursor.last()) and _checked_key(cursor) >= db_key:
+        raise misdirected_lookup(db_key)
+    return next_key == db_key
 
 
 def _checked_key(cursor: Any) -> bytes:
@@ -79,10 +79,10 @@ def _checked_key(cursor: Any) -> bytes:
     return key
 
 
-def misled(place: bytes) -> StorageError:
+def misdirected_lookup(db_key: bytes) -> StorageError:
     """Return the exception to raise when corruption has misdirected a lookup of ``db_key``."""
     return StorageError(
-        f"the keys around {place[SHARD_KEY.size :][:64]!r} are damaged, so lookups fail: the disk "
+        f"the keys around {db_key[SHARD_KEY.size :][:64]!r} are damaged, so lookups fail: the disk "
         "changed them; replace this host under a new id and check the disk"
     )
 
@@ -123,14 +123,14 @@ class Scrubbing:
         return False
 
     def _audit(self, tree: DigestedTree) -> bool:
-        with self._environment.reading(tree.name) as transaction, self._environment.naming(tree.name.decode()):
+        with self._environment.reading(tree.name) as transaction, self._environment.error_context(tree.name.decode()):
             cursor, last = transaction.cursor(), tree.audited_to
             rows = read_rows(cursor, last + b"\0")
-            for place, record in rows:
+            for db_key, record in rows:
                 if tree is self._keys:
-                    check_record(place[SHARD_KEY.size :], record)
-                if place <= last or not cursor.set_key(place):
-                    raise misled(place)
-                last = place
+                    check_record(db_key[SHARD_KEY.size :], record)
+                if db_key <= last or not cursor.set_key(db_key):
+                    raise misdirected_lookup(db_key)
+                last = db_key
             tree.audit(rows)
         return bool(rows)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from shardraft.errors import SnapshotFailed
-from shardraft.host.ports import first_state, shards_kept_on
+from shardraft.host.ports import first_state, shards_created_on
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiry
 from shardraft.kv.machine import MachineImage, MachineState
@@ -39,7 +39,7 @@ from shardraft.storage.layout import (
     Digests,
     NamespaceDigests,
     RunSum,
-    are_former_runs,
+    are_legacy_runs,
     decode_digests,
     decode_level_hold,
     decode_next_namespace,
@@ -56,11 +56,11 @@ from shardraft.storage.pacing import Pace
 from shardraft.storage.state.digests import DigestedTree, compare_digests, read_rows
 from shardraft.storage.state.expiries import expiry_rows, unowned_rows
 from shardraft.storage.state.namespaces import (
-    BEHIND_ALL,
+    AFTER_ALL_KEYS,
     FIRST_NAMESPACE,
     KeyNamespace,
-    behind,
     gaps,
+    namespace_end,
     put_replica,
     read_replica,
 )
@@ -79,10 +79,10 @@ from shardraft.storage.state.runs import (
     check_run,
     leaves_of,
     leaves_of_rows,
+    migrate_legacy_runs,
     next_rows,
-    replacing,
     rows_of_run,
-    take_over_runs,
+    with_deletions,
 )
 from shardraft.storage.state.scrubbing import Scrubbing
 from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, HostId, Identity, ReplicaId, ShardId
@@ -143,7 +143,7 @@ class StateEnvironment(StateReader):
         except BaseException:
             self.close()
             raise
-        self._note_runs()
+        self._refresh_runs()
         self._key_tree = DigestedTree(self, KEYS, self._digests.keys)
         self._expiry_tree = DigestedTree(self, EXPIRIES, self._digests.expiries)
         self._may_be_unowned = True
@@ -174,18 +174,18 @@ class StateEnvironment(StateReader):
         """
         with self.reading(META) as transaction:
             listed, stored = transaction.get(RUNS_KEY), transaction.get(DIGESTS_KEY)
-            start = crc32(transaction.get(IDENTITY_KEY, b""))
+            identity_crc = crc32(transaction.get(IDENTITY_KEY, b""))
             indexes = {state.shard: state.last_applied for state in self._machine_states(transaction)}
-        with self.naming("runs"):
+        with self.error_context("runs"):
             runs, known = decode_runs(listed), decode_run_sums(listed)
-        if runs and are_former_runs(listed):
-            take_over_runs(self, [self._run_databases[run] for run in runs], self.database(KEYS))
+        if runs and are_legacy_runs(listed):
+            migrate_legacy_runs(self, [self._run_databases[run] for run in runs], self.database(KEYS))
             runs, namespaces = (), check_pages(self.path, namespaces)
         sums = {run: self._check_run(run, known.get(run)) for run in runs}
-        found = Digests(start, indexes, sums, namespaces[KEYS], namespaces[EXPIRIES])
-        with self.naming("digests"):
-            if stored is not None and (kept := decode_digests(stored)).start == start:
-                compare_digests(found, kept)
+        found = Digests(identity_crc, indexes, sums, namespaces[KEYS], namespaces[EXPIRIES])
+        with self.error_context("digests"):
+            if stored is not None and (expected := decode_digests(stored)).identity_crc == identity_crc:
+                compare_digests(found, expected)
         return found
 
     @contextmanager
@@ -198,14 +198,14 @@ class StateEnvironment(StateReader):
     def write_identity(self, identity: Identity) -> None:
         with self._changing() as transaction:
             transaction.put(IDENTITY_KEY, record := encode_identity(identity), db=self.database(META))
-            self._digests.start = crc32(record)
+            self._digests.identity_crc = crc32(record)
 
     def _check_run(self, run: int, expected: RunSum | None) -> RunSum:
         """Verify an entire run, in about 50 ms, and return its sum. A lost row would expose an older value."""
-        with self.lmdb.begin(buffers=True) as lending, self.naming("runs"):
-            return check_run(lending, self._run_databases[run], expected)
+        with self.lmdb.begin(buffers=True) as reader, self.error_context("runs"):
+            return check_run(reader, self._run_databases[run], expected)
 
-    def _check_one_of(self, runs: Iterable[int]) -> bool:
+    def _check_next_run(self, runs: Iterable[int]) -> bool:
         """Verify the first of ``runs`` that is not yet verified. Returns False if all of them already are.
 
         Call this before a run's rows are merged or rewritten: they then get new digests, which would hide corruption.
@@ -233,7 +233,7 @@ class StateEnvironment(StateReader):
 
     def level_hold(self) -> int:
         """Return the feature level at which an operator holds this host, or ``LEVEL_NOT_HELD``."""
-        with self.reading(META) as transaction, self.naming("hold of the feature level"):
+        with self.reading(META) as transaction, self.error_context("hold of the feature level"):
             record = transaction.get(LEVEL_HOLD_KEY)
             return LEVEL_NOT_HELD if record is None else decode_level_hold(record)
 
@@ -259,16 +259,16 @@ class StateEnvironment(StateReader):
                     self._key_tree.put(transaction, _rows_of(image, self.namespaces[image.state.shard].prefix))
                     self._put_all_but_keys(transaction, image)
         for image in images:
-            self._note_range(image.state)
+            self._update_range(image.state)
         budget = records + records // 4
-        while budget > 0 and self._has_to_merge():
+        while budget > 0 and self._start_merge_if_due():
             self._pace.begin_transaction()
             cached_since = time.monotonic() - CACHED_SECONDS
-            if not self._check_one_of(run for run in self._merging if self._filled_at.get(run, 0) < cached_since):
-                budget -= self._merge(MERGED_UNDER_PRESSURE if self._pace.is_pressed else 1)
+            if not self._check_next_run(run for run in self._merging if self._filled_at.get(run, 0) < cached_since):
+                budget -= self._merge(MERGED_UNDER_PRESSURE if self._pace.is_saturated else 1)
         self.sweep()
 
-    def _note_range(self, state: MachineState) -> None:
+    def _update_range(self, state: MachineState) -> None:
         """Update the cached key range of a shard after ``state`` is persisted.
 
         If a split has narrowed the range, the keys outside it may have no owner on this host, so schedule a sweep.
@@ -276,9 +276,9 @@ class StateEnvironment(StateReader):
         namespace = KeyNamespace.of(self.namespaces[state.shard].number, state.key_range)
         if namespace != self.namespaces[state.shard]:
             self.namespaces[state.shard] = namespace
-            self._note_narrowed(namespace)
+            self._schedule_sweep(namespace)
 
-    def _note_narrowed(self, namespace: KeyNamespace) -> None:
+    def _schedule_sweep(self, namespace: KeyNamespace) -> None:
         """Schedule a sweep of ``namespace``, because some or all of its rows may no longer belong to a shard."""
         self._may_be_unowned = True
         if namespace.prefix in self._digests.expiries:
@@ -303,7 +303,7 @@ class StateEnvironment(StateReader):
         others = self._runs
         is_small = is_small and self._bytes_of(others[:1]) <= TRANSACTION_BYTES_MAX
         if is_small and others and others[0] not in self._merging:
-            self._check_one_of(others[:1])
+            self._check_next_run(others[:1])
             changes = self._joined(others[0], changes)
             # Leave the replaced run's data in place until its database is refilled, because a concurrent reader may
             # still use it.
@@ -338,7 +338,7 @@ class StateEnvironment(StateReader):
             for image in images:
                 self._put_all_but_keys(transaction, image)
             self._put_runs(transaction, {run: filled}, others)
-        self._note_runs()
+        self._refresh_runs()
 
     def _put_all_but_keys(self, transaction: Transaction, image: MachineImage) -> None:
         self._put_machine(transaction, image.state)
@@ -365,8 +365,8 @@ class StateEnvironment(StateReader):
         """Return the rows of ``run``, overlaid with ``changes``."""
         joined: dict[bytes, dict[bytes, Record | None]] = {prefix: {} for prefix in changes}
         with self.reading(META) as transaction:
-            for place, record in rows_of_run(transaction.cursor(self._run_databases[run]), b""):
-                joined.setdefault(place[: SHARD_KEY.size], {})[place[SHARD_KEY.size :]] = record
+            for db_key, record in rows_of_run(transaction.cursor(self._run_databases[run]), b""):
+                joined.setdefault(db_key[: SHARD_KEY.size], {})[db_key[SHARD_KEY.size :]] = record
         for prefix, later in changes.items():
             joined[prefix].update(later)
         return joined
@@ -404,7 +404,7 @@ class StateEnvironment(StateReader):
     def _run_to_fill(self) -> int:
         """Return the number of a run that is not visible. If all are in use, merge until one is dropped."""
         while len(self._runs) == RUNS_MAX:
-            self._has_to_merge()
+            self._start_merge_if_due()
             self._merge()
         return min(set(range(RUNS_MAX)) - set(self._runs))
 
@@ -414,7 +414,7 @@ class StateEnvironment(StateReader):
         This is meant for an idle host. Once all runs are merged, a read searches only the main tree.
         """
         if not self._merging:
-            if self._check_one_of(self._runs):
+            if self._check_next_run(self._runs):
                 return True
             self._merging, self._merged_to = self._runs, b""
         if self._merging:
@@ -434,7 +434,7 @@ class StateEnvironment(StateReader):
             each = [transaction.stat(self._run_databases[run]) for run in runs]
         return sum(run["psize"] * (run["leaf_pages"] + run["overflow_pages"]) for run in each)
 
-    def _has_to_merge(self) -> bool:
+    def _start_merge_if_due(self) -> bool:
         """Start a merge if there are at least ``MERGED_RUNS`` runs. Returns whether a merge is in progress."""
         if not self._merging and len(self._runs) >= MERGED_RUNS:
             self._merging, self._merged_to = self._runs, b""
@@ -447,9 +447,9 @@ class StateEnvironment(StateReader):
         """
         merging = [self._run_databases[number] for number in self._merging]
         merged = 0
-        with self._changing() as transaction, self.lmdb.begin(buffers=True) as lending:
+        with self._changing() as transaction, self.lmdb.begin(buffers=True) as reader:
             for _ in range(times):
-                rows = next_rows(lending, merging, self._merged_to, MERGE_RECORDS_MAX, TRANSACTION_BYTES_MAX)
+                rows = next_rows(reader, merging, self._merged_to, MERGE_RECORDS_MAX, TRANSACTION_BYTES_MAX)
                 if not rows:
                     break
                 self._key_tree.put(transaction, rows)
@@ -461,12 +461,12 @@ class StateEnvironment(StateReader):
                 transaction.drop(merging[-1], delete=False)
                 self._put_runs(transaction, {}, self._runs[:-1])
         if not merged:
-            self._note_runs()
+            self._refresh_runs()
             self._merging = self._merging[:-1]
             self._may_be_unowned = True  # The merge may have copied rows of a removed shard into the main tree.
         return merged
 
-    def _note_runs(self) -> None:
+    def _refresh_runs(self) -> None:
         """Publish the list of runs to readers. Call this after committing a transaction that changed the list."""
         self._runs: RunNumbers = tuple(self._digests.runs)
         """The visible runs, newest first."""
@@ -476,7 +476,7 @@ class StateEnvironment(StateReader):
         """Persist the shard map, and create empty states for its shards that belong on ``host`` and do not exist."""
         with self._changing() as transaction:
             transaction.put(SHARD_MAP_KEY, encode_shard_map(shard_map), db=self.database(META))
-            for shard in shards_kept_on(shard_map, host):
+            for shard in shards_created_on(shard_map, host):
                 self._create_shard(transaction, shard, shard.membership.replica_on(host), shard_map)
 
     def _create_shard(self, transaction: Transaction, shard: Shard, replica: ReplicaId, shard_map: ShardMap) -> None:
@@ -503,7 +503,7 @@ class StateEnvironment(StateReader):
         Its keys then have no owner, and ``sweep`` deletes them later. At feature level 0, a new replica of the shard
         would reuse the namespace and see them, so they are all deleted in this transaction.
         """
-        self._note_narrowed(self.namespaces[shard])
+        self._schedule_sweep(self.namespaces[shard])
         with self._changing() as transaction:
             put_replica(transaction, self.database(META), shard, replica, is_removed=True)
             if not self.level:
@@ -536,18 +536,18 @@ class StateEnvironment(StateReader):
             self._expiry_tree.put(transaction, expiry_rows(namespace, dict.fromkeys(expiries, True)))
         self.sweep()
 
-    def move_in(self, state: MachineState, namespace: int) -> None:
+    def switch_namespace(self, state: MachineState, namespace: int) -> None:
         """Atomically replace a shard's state with ``state`` and the keys in ``namespace``. Its old rows are swept
         later.
         """
-        self._note_narrowed(self.namespaces[state.shard])
+        self._schedule_sweep(self.namespaces[state.shard])
         with self._changing() as transaction:
             self._put_machine(transaction, state, namespace)
         self.namespaces[state.shard] = KeyNamespace.of(namespace, state.key_range)
         if state.lineage and state.epoch > FIRST_EPOCH:  # A forced recovery may keep only a part of a snapshot.
-            self._note_narrowed(self.namespaces[state.shard])
+            self._schedule_sweep(self.namespaces[state.shard])
 
-    def give_up_namespace(self, namespace: int) -> None:
+    def release_namespace(self, namespace: int) -> None:
         """Stop protecting ``namespace`` from sweeps. Its rows are deleted unless a shard has switched to it."""
         self._being_filled.discard(namespace)
         self._may_be_unowned = True
@@ -561,7 +561,7 @@ class StateEnvironment(StateReader):
         """
         namespace = self.namespaces[state.shard]
         run = self._run_to_fill()
-        rows = replacing(self._keys_at(namespace), records)
+        rows = with_deletions(self._keys_in(namespace), records)
         try:
             filled = self._fill(run, leaves_of_rows(namespace.prefix, rows, _SLICE_BYTES))
         except SnapshotFailed:
@@ -571,12 +571,12 @@ class StateEnvironment(StateReader):
         with self._changing() as transaction:
             self._put_machine(transaction, state)
             self._put_runs(transaction, {run: filled}, self._runs)
-        self._note_runs()
+        self._refresh_runs()
         self.namespaces[state.shard] = KeyNamespace.of(namespace.number, state.key_range)
         while self.merge_when_idle():
             pass
 
-    def _keys_at(self, namespace: KeyNamespace) -> Iterator[bytes]:
+    def _keys_in(self, namespace: KeyNamespace) -> Iterator[bytes]:
         """Yield all routing keys of a shard, using short read transactions: a long one would block page reuse."""
         start = b""
         while True:
@@ -590,7 +590,7 @@ class StateEnvironment(StateReader):
     def _delete_keys(self, transaction: Transaction, shard: ShardId) -> None:
         """Delete all keys of a shard from the main tree and from every run. Only for feature level 0."""
         prefix = shard_key(shard)
-        while self._key_tree.delete(transaction, prefix, prefix + BEHIND_ALL, SWEPT_ROWS_MAX):
+        while self._key_tree.delete(transaction, prefix, prefix + AFTER_ALL_KEYS, SWEPT_ROWS_MAX):
             pass
         for run in self._runs:
             self._check_run(run, self._digests.runs[run])
@@ -621,7 +621,7 @@ class StateEnvironment(StateReader):
         """Allocate a namespace number that was never used on this host."""
         meta = self.database(META)
         record = transaction.get(NEXT_NAMESPACE_KEY, db=meta)
-        with self.naming("homes"):
+        with self.error_context("homes"):
             number = FIRST_NAMESPACE if record is None else decode_next_namespace(record)
         transaction.put(NEXT_NAMESPACE_KEY, encode_next_namespace(number + 1), db=meta)
         return number
@@ -632,10 +632,10 @@ class StateEnvironment(StateReader):
             return False
         namespaces = self._owned()
         # Expiry rows are sorted by time, not by key, so gaps reveal only the rows of namespaces without any shard.
-        whole = [KeyNamespace.of(namespace.number, KeyRange()) for namespace in namespaces]
+        full_ranges = [KeyNamespace.of(namespace.number, KeyRange()) for namespace in namespaces]
         self._may_be_unowned = (
             self._sweep(self._key_tree, namespaces)
-            or self._sweep(self._expiry_tree, whole)
+            or self._sweep(self._expiry_tree, full_ranges)
             or self._sweep_narrowed(namespaces)
         )
         return self._may_be_unowned
@@ -649,7 +649,7 @@ class StateEnvironment(StateReader):
             number, start = next(iter(self._narrowed_namespaces.items()))
             owners = [namespace for namespace in namespaces if namespace.number == number]
             with self.reading(EXPIRIES) as transaction:
-                rows = read_rows(transaction.cursor(), start or SHARD_KEY.pack(number), behind(number))
+                rows = read_rows(transaction.cursor(), start or SHARD_KEY.pack(number), namespace_end(number))
             if rows and owners:
                 self._narrowed_namespaces[number] = rows[-1][0] + b"\0"
                 if unowned := unowned_rows(rows, owners):
@@ -664,7 +664,7 @@ class StateEnvironment(StateReader):
         namespaces = [KeyNamespace.of(namespace, KeyRange()) for namespace in self._being_filled]
         with self.reading(MACHINES) as transaction:
             for key, stored in transaction.cursor():
-                with self.naming(f"machine state {key.hex()}"):
+                with self.error_context(f"machine state {key.hex()}"):
                     namespaces.append(KeyNamespace.of(*decode_namespace(stored)))
         return namespaces
 

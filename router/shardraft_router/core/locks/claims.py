@@ -28,9 +28,9 @@ from shardraft_router.core.writes import WriteLane
 
 __all__ = ["Claim", "Contender", "Locks", "QueueCall"]
 
-_RENEWALS: Final = 3
+_RENEWALS_PER_TTL: Final = 3
 """The number of times that a claim renews its key within one TTL."""
-_NAP_US_MAX: Final = 1_000_000
+_SLEEP_US_MAX: Final = 1_000_000
 """The longest sleep of a claim before it reads the clock again. Event loop timers stop while a machine is suspended."""
 _NOT_INDEXED: Final[tuple[type[ShardraftError], ...]] = (Overloaded, *FINAL_ERRORS)
 """Errors of a lock query after which the claim falls back to scanning the lock's queue itself."""
@@ -143,14 +143,14 @@ class Locks:
 
     def _confirm_holder(self, lock: bytes, call: QueueCall, fencing: Revision) -> Steps:
         timeout = self.tasks.sleep(call.deadline_us - self.tasks.now_us)
-        query = self.ask_leader(lock, b"", 0, False, lambda: self.exchange.complete(timeout))
+        query = self.query_leader(lock, b"", 0, False, lambda: self.exchange.complete(timeout))
         if not query.is_done:
             yield timeout
         timeout.done = True
         if query.reply is not None and query.reply.holder_revision == fencing:
             call.contenders.append(Contender(b"", fencing, self._prefix(lock) + query.reply.holder))
 
-    def ask_leader(
+    def query_leader(
         self, lock: bytes, claim_id: bytes, fencing: Revision, until_first: bool, on_done: Callable[[], object]
     ) -> LockQuery:
         """Send a ``LockRequest`` to the presumed leader. Without a connection to it, the query has already failed."""
@@ -167,7 +167,7 @@ class Locks:
         )
         exchange.send(link, query, request, self.tasks.now_us)
         query.host = link.host
-        query.left_us += 1000 * hold_ms
+        query.timeout_from_us += 1000 * hold_ms
         return query
 
     def leader_of(self, key: bytes) -> HostId:
@@ -242,12 +242,12 @@ class Locks:
 
         Returns False on timeout.
         """
-        nap_us = 500
+        sleep_us = 500
         while session.answered_below < below:
             if self.tasks.now_us >= deadline_us:
                 return False
-            nap_us = min(2 * nap_us, 1000 * self.exchange.limits.back_off_ms_max)
-            yield self.tasks.sleep(nap_us)
+            sleep_us = min(2 * sleep_us, 1000 * self.exchange.limits.back_off_ms_max)
+            yield self.tasks.sleep(sleep_us)
         return True
 
     def close(self) -> None:
@@ -302,9 +302,9 @@ class Claim:
         rho_ppm = locks.exchange.limits.rho_ppm
         self._lease_us = 1000 * ttl_ms * (_MILLION - rho_ppm) // (_MILLION + rho_ppm)
         self._awaited: dict[Call, None] = {}
-        self._nap = Call(0)
-        self._nap.done = True
-        self._renewal_nap = self._nap
+        self._sleep = Call(0)
+        self._sleep.done = True
+        self._renewal_sleep = self._sleep
 
     # --- used by the client API
 
@@ -315,7 +315,7 @@ class Claim:
     @property
     def renewal_due_us(self) -> int:
         """The time at which the next renewal must be sent. It is in the past while a renewal is unanswered."""
-        return self.until_us - self._lease_us + 1000 * self._ttl_ms // _RENEWALS
+        return self.until_us - self._lease_us + 1000 * self._ttl_ms // _RENEWALS_PER_TTL
 
     def write(self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int) -> AtomicCall:
         """Start an atomic batch that applies only while this claim holds the lock.
@@ -399,7 +399,7 @@ class Claim:
         value = with_ttl(self._ttl_ms, self._name)
         put = locks.write(PUT_EXPIRING, self.key, value, ANY_REVISION, sent_us + self._timeout_us)
         # Sent together with the put, so that a free lock takes one round trip.
-        self._early_query = self._ask() if waiters.count == 1 or not self._may_wait else None
+        self._early_query = self._query_leader() if waiters.count == 1 or not self._may_wait else None
         yield from self._await(put)
         if self.is_ended:
             return
@@ -409,29 +409,29 @@ class Claim:
         elif is_first:
             self._fail(put.error)  # Fail at once: retrying a cluster that has never replied would hide a wrong address.
         else:
-            yield from self._bear(put.error)
+            yield from self._back_off_or_fail(put.error)
 
     def _wait_in_queue(self, waiters: LocalWaiters) -> Steps:
         fencing = self.fencing
         waiters.add(fencing, self._wake)
         while self._is_waiting:
             if self._may_wait and not waiters.is_first(fencing):
-                yield self._nap_until(min(self._give_up_us, self._tasks.now_us + self._timeout_us))
+                yield self._sleep_until(min(self._give_up_us, self._tasks.now_us + self._timeout_us))
             else:
                 yield from self._check_position()
         waiters.remove(fencing)
 
-    def _ask(self) -> LockQuery:
-        return self._locks.ask_leader(self.lock, self.key[-CLAIM_ID_BYTES:], self.fencing, self._may_wait, self._wake)
+    def _query_leader(self) -> LockQuery:
+        return self._locks.query_leader(self.lock, self.key[-CLAIM_ID_BYTES:], self.fencing, self._may_wait, self._wake)
 
     def _check_position(self) -> Steps:
         query, self._early_query = self._early_query, None
         if query is None or query.host != self._locks.leader_of(self.key):
-            query = self._ask()
+            query = self._query_leader()
         is_held = query.sent_us < self._give_up_us
         deadline_us = self._give_up_us if is_held else self._tasks.now_us + self._timeout_us
         while self._is_waiting and not query.is_done and self._tasks.now_us < deadline_us:
-            yield self._nap_until(min(deadline_us, self._tasks.now_us + _NAP_US_MAX))
+            yield self._sleep_until(min(deadline_us, self._tasks.now_us + _SLEEP_US_MAX))
         if not self._is_waiting:
             return
         if query.reply is not None:
@@ -448,7 +448,7 @@ class Claim:
         read = self._locks.core.read(self.key, Consistency.LINEARIZABLE, self._tasks.now_us + self._timeout_us)
         yield from self._await(read)
         if read.error is not None and not self.is_ended:
-            yield from self._bear(read.error)
+            yield from self._back_off_or_fail(read.error)
 
     def _scan_queue(self) -> Steps:
         """Read the lock's whole queue, and watch the claim ahead of this one.
@@ -460,7 +460,7 @@ class Claim:
         if not self._is_waiting:
             return
         if queue.error is not None:
-            yield from self._bear(queue.error)
+            yield from self._back_off_or_fail(queue.error)
             return
         reply = reply_from_scan(queue.contenders, self.key, queue.revision)
         if reply.claim_revision == self.fencing and reply.previous and self._may_wait:
@@ -485,7 +485,9 @@ class Claim:
             self.is_acquired = True
             self._on_change()
         else:
-            yield from self._bear(Unavailable("the lock is free, but answers take longer than its ttl_seconds"))
+            yield from self._back_off_or_fail(
+                Unavailable("the lock is free, but answers take longer than its ttl_seconds")
+            )
 
     def _withdraw(self, reply: LockReply) -> Steps:
         """Delete this claim's key and fail with ``LockHeld``, on the condition that another claim is still ahead.
@@ -508,22 +510,22 @@ class Claim:
             text = f"the lock {self.lock.decode(errors='backslashreplace')} is held by {holder}"
             self._fail(LockHeld(text, found_revision=reply.holder_revision))
 
-    def _nap_until(self, until_us: int) -> Call:
+    def _sleep_until(self, until_us: int) -> Call:
         """Return a timer for ``until_us`` that ``_wake`` can end early."""
-        self._nap = self._tasks.sleep(until_us - self._tasks.now_us)
-        return self._nap
+        self._sleep = self._tasks.sleep(until_us - self._tasks.now_us)
+        return self._sleep
 
     def _wait_behind(self, key: bytes, after: Revision) -> Steps:
         watcher = self._locks.watches.open(KeyRange(key, key + b"\0"), self._wake, after=after)
         while self.fencing and self._tasks.now_us < self._give_up_us:
             if self.is_ended or watcher.backlog or watcher.error is not None:
                 break
-            yield self._nap_until(min(self._give_up_us, self._tasks.now_us + _NAP_US_MAX))
+            yield self._sleep_until(min(self._give_up_us, self._tasks.now_us + _SLEEP_US_MAX))
         watcher.close()
         if watcher.error is not None:
-            yield from self._bear(watcher.error)
+            yield from self._back_off_or_fail(watcher.error)
 
-    def _bear(self, error: ShardraftError) -> Steps:
+    def _back_off_or_fail(self, error: ShardraftError) -> Steps:
         """Back off before the next attempt, or fail the claim if ``error`` is final or the time to wait is over."""
         if isinstance(error, FINAL_ERRORS) or self._tasks.now_us >= self._give_up_us:
             self._fail(error)
@@ -531,20 +533,20 @@ class Claim:
             yield self._tasks.sleep(1000 * self._locks.exchange.limits.back_off_ms_max)
 
     def _wake(self) -> None:
-        self._locks.exchange.complete(self._nap)
+        self._locks.exchange.complete(self._sleep)
 
     # --- the lease
 
     def _renew(self, fencing: Revision, sent_us: int) -> Steps:
-        tasks, every_us = self._tasks, 1000 * self._ttl_ms // _RENEWALS
-        while self._is_in_line(fencing):
+        tasks, every_us = self._tasks, 1000 * self._ttl_ms // _RENEWALS_PER_TTL
+        while self._should_renew(fencing):
             now_us = tasks.now_us
             if now_us >= sent_us + every_us:
                 sent_us = now_us
                 tasks.spawn(self._keep(fencing))  # Do not wait for the previous renewal, which may be stuck.
             ends_us = self.until_us if now_us < self.until_us else NEVER_US
-            self._renewal_nap = tasks.sleep(min(sent_us + every_us, ends_us, now_us + _NAP_US_MAX) - now_us)
-            yield self._renewal_nap
+            self._renewal_sleep = tasks.sleep(min(sent_us + every_us, ends_us, now_us + _SLEEP_US_MAX) - now_us)
+            yield self._renewal_sleep
 
     def _keep(self, fencing: Revision) -> Steps:
         # A retried keep is answered from the session table and does not extend the TTL, so the lease starts at the
@@ -553,14 +555,14 @@ class Claim:
         timeout_us = 1000 * min(self._ttl_ms, self._locks.exchange.limits.timeout_ms_max)
         keep = self._locks.write(KEEP, self.key, with_ttl(self._ttl_ms), fencing, sent_us + timeout_us)
         yield from self._await(keep)
-        if not self._is_in_line(fencing):
+        if not self._should_renew(fencing):
             return
         if keep.error is None:
             self.until_us = max(self.until_us, sent_us + self._lease_us)
         elif isinstance(keep.error, Conflict):
             self.key_is_gone()
 
-    def _is_in_line(self, fencing: Revision) -> bool:
+    def _should_renew(self, fencing: Revision) -> bool:
         """Returns whether the key with revision ``fencing`` should still be renewed.
 
         Fails the claim if it holds the lock and its lease has expired, because an expired lease is never extended.
@@ -585,7 +587,7 @@ class Claim:
     def _end(self) -> None:
         self.is_ended = True
         self._wake()
-        self._locks.exchange.complete(self._renewal_nap)
+        self._locks.exchange.complete(self._renewal_sleep)
         for call in self._awaited:
             self._locks.exchange.fail(call, Unavailable("the claim has ended", applied="unknown"))
 

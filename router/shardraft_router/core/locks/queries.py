@@ -28,7 +28,7 @@ class LockQuery:
 
     def __init__(self, on_done: Callable[[], object]) -> None:
         self.host: HostId = NO_HOST
-        self.sent_us = self.left_us = 0
+        self.sent_us = self.timeout_from_us = 0
         self.reply: LockReply | None = None
         self.error: ShardraftError | None = None
         self._on_done = on_done

@@ -21,21 +21,21 @@ from shardraft_router.core.routing.links import Link, Links, LinkState
 
 _LEVEL_REFRESH_US: Final = 250_000
 """How often to request the feature level from hosts again while callers need a higher level."""
-_TIMEOUT_US: Final = 5_000_000
+_BACK_OFF_RESET_US: Final = 5_000_000
 """The backoff between map refreshes is reset if no refresh was needed for this long."""
 
 
 class HostAttempt:
     """The request of a ``HostCall``, while it is in flight."""
 
-    __slots__ = ("_call", "_exchange", "_kind", "_maps", "_probed_us", "left_us", "sent_us")
+    __slots__ = ("_call", "_exchange", "_kind", "_maps", "_probed_us", "sent_us", "timeout_from_us")
 
     def __init__(self, call: HostCall, kind: RequestKind, exchange: Exchange, maps: MapSource) -> None:
         self._maps = maps
         self._kind = kind
         self._call = call
         self._exchange = exchange
-        self.sent_us = self.left_us = self._probed_us = 0
+        self.sent_us = self.timeout_from_us = self._probed_us = 0
 
     @property
     def is_long_running(self) -> bool:
@@ -43,7 +43,7 @@ class HostAttempt:
 
     def check_alive(self, link: Link, now_us: int) -> bool:
         """Probe a host that is silent during a long-running request. Returns False if a probe has timed out."""
-        exchange, quiet_since_us = self._exchange, max(self.left_us, link.heard_us)
+        exchange, quiet_since_us = self._exchange, max(self.timeout_from_us, link.last_received_us)
         interval_us = exchange.limits.silence_ms_max * 1000
         exchange.wake_at(now_us + interval_us)
         if self._probed_us > quiet_since_us:
@@ -61,7 +61,7 @@ class HostAttempt:
             self._call.reply = reply
             self._exchange.complete(self._call)
             if isinstance(reply, MapReply):
-                self._maps.heard(link, reply, now_us)
+                self._maps.on_map(link, reply, now_us)
         else:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, f"{type(reply).__name__} cannot be the reply to a question")
 
@@ -77,17 +77,17 @@ class HostCalls:
         self._links = links
         self._exchange = exchange
         self.waiting: list[HostCall] = []
-        self._asked: list[HostCall] = []
+        self._sent: list[HostCall] = []
         self.pinned: list[str] = []
         """Endpoints that stay connected between calls."""
 
     def submit(self, call: HostCall) -> None:
-        self._links.revive(call.endpoint)
+        self._links.reactivate(call.endpoint)
         self.waiting.append(call)
 
     def links(self) -> list[Link]:
         """Return the links that must stay connected for unfinished calls and pinned endpoints."""
-        endpoints = [call.endpoint for call in [*self.waiting, *self._asked] if not call.done]
+        endpoints = [call.endpoint for call in [*self.waiting, *self._sent] if not call.done]
         return [self._links.at(endpoint) for endpoint in endpoints + self.pinned]
 
     def flush(self, now_us: int) -> None:
@@ -98,20 +98,20 @@ class HostCalls:
                 continue
             if link.up:
                 call.sent = True
-                self._asked.append(call)
-                request = call.question(self._exchange.take_request_id())
+                self._sent.append(call)
+                request = call.make_request(self._exchange.take_request_id())
                 attempt = HostAttempt(call, kind_of(request), self._exchange, self._maps)
                 self._exchange.send(link, attempt, request, now_us)
             elif link.state is LinkState.DOWN:
                 self._fail(call, Unavailable(f"{link.endpoint}: {link.reason}"))
             else:
                 self.waiting.append(call)
-        self._asked = [call for call in self._asked if not call.done]
+        self._sent = [call for call in self._sent if not call.done]
 
     def expire(self, now_us: int) -> int:
         """Fail the calls whose deadline has passed, and return the earliest remaining deadline."""
         earliest = NEVER_US
-        for call in [*self.waiting, *self._asked]:
+        for call in [*self.waiting, *self._sent]:
             if not call.done and call.deadline_us <= now_us:
                 certainty: Certainty = "unknown" if call.changes and call.sent else "no"
                 self._fail(call, deadline_exceeded(certainty, None, None))
@@ -125,25 +125,25 @@ class HostCalls:
 
     def sweep(self) -> None:
         self.waiting = [call for call in self.waiting if not call.done]
-        self._asked = [call for call in self._asked if not call.done]
+        self._sent = [call for call in self._sent if not call.done]
         self._links.changed = True
 
 
 class MapAttempt:
     """One request for the shard map, while it is in flight."""
 
-    __slots__ = ("left_us", "sent_us", "source")
+    __slots__ = ("sent_us", "source", "timeout_from_us")
 
     def __init__(self, source: MapSource) -> None:
         self.source = source
-        self.sent_us = self.left_us = 0
+        self.sent_us = self.timeout_from_us = 0
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
         self.source.ended()
         if isinstance(reply, MapReply):
             link.feature_level = reply.feature_level
-            self.source.is_fresh(now_us)
-            self.source.heard(link, reply, now_us)
+            self.source.mark_fresh(now_us)
+            self.source.on_map(link, reply, now_us)
         elif not isinstance(reply, ErrorReply):
             raise ProtocolError(
                 ErrorCode.INVALID_ARGUMENT, f"{type(reply).__name__} cannot be the reply to a map request"
@@ -162,21 +162,21 @@ class MapSource:
     """
 
     __slots__ = (
-        "_asked_learners_us",
-        "_asked_level_us",
         "_due_us",
         "_exchange",
         "_failures",
         "_in_flight",
+        "_learners_requested_us",
+        "_level_requested_us",
         "_links",
         "_prefer",
         "_resume_us",
         "_unhelpful",
-        "heard",
+        "on_map",
     )
 
-    def __init__(self, links: Links, exchange: Exchange, heard: Callable[[Link, MapReply, int], None]) -> None:
-        self.heard = heard
+    def __init__(self, links: Links, exchange: Exchange, on_map: Callable[[Link, MapReply, int], None]) -> None:
+        self.on_map = on_map
         self._links = links
         self._exchange = exchange
         self._prefer: Link | None = None
@@ -186,21 +186,21 @@ class MapSource:
         self._failures = 0
         self._resume_us = 0
         self._in_flight = 0
-        self._asked_learners_us = 0
-        self._asked_level_us = -_LEVEL_REFRESH_US
+        self._learners_requested_us = 0
+        self._level_requested_us = -_LEVEL_REFRESH_US
         self._due_us = NEVER_US
         """The time of the next periodic refresh."""
 
-    def ask(self, link: Link, now_us: int) -> None:
+    def request_map(self, link: Link, now_us: int) -> None:
         self._in_flight += 1
         self._exchange.send(link, MapAttempt(self), MapRequest(self._exchange.take_request_id()), now_us)
 
     def ended(self) -> None:
         self._in_flight -= 1
 
-    def is_fresh(self, now_us: int) -> None:
+    def mark_fresh(self, now_us: int) -> None:
         """Record that a map was received. If it is still outdated, the next failure sets ``map_is_stale`` again."""
-        self._exchange.map_is_old = False
+        self._exchange.map_is_stale = False
         self._due_us = now_us + self._exchange.limits.map_refresh_ms * 1000
 
     def is_wanted(self, now_us: int) -> bool:
@@ -208,7 +208,7 @@ class MapSource:
         due.
         """
         exchange = self._exchange
-        return bool(exchange.strays or exchange.map_is_old or (exchange.requests and now_us >= self._due_us))
+        return bool(exchange.unrouted or exchange.map_is_stale or (exchange.requests and now_us >= self._due_us))
 
     def prefer(self, link: Link) -> None:
         """Use ``link`` for the next refresh.
@@ -246,9 +246,9 @@ class MapSource:
         chosen = self._prefer if self._prefer in ready else self._exchange.random.choice(ready)
         assert chosen is not None
         self._prefer = None
-        self._failures = 1 if now_us > self._resume_us + _TIMEOUT_US else self._failures + 1
+        self._failures = 1 if now_us > self._resume_us + _BACK_OFF_RESET_US else self._failures + 1
         self._resume_us = now_us + self._exchange.back_off_us(self._failures)
-        self.ask(chosen, now_us)
+        self.request_map(chosen, now_us)
 
     def level_in_use(self, level: int, now_us: int) -> bool:
         """Implement ``RouterCore.level_in_use``.
@@ -257,10 +257,10 @@ class MapSource:
         """
         reported = [link for link in self._links.up_voters() if link.feature_level is not None]
         lower = [link for link in reported if (link.feature_level or 0) < level]
-        if lower and now_us >= self._asked_level_us + _LEVEL_REFRESH_US:
-            self._asked_level_us = now_us
+        if lower and now_us >= self._level_requested_us + _LEVEL_REFRESH_US:
+            self._level_requested_us = now_us
             for link in lower:
-                self.ask(link, now_us)
+                self.request_map(link, now_us)
         return bool(reported) and not lower
 
     def refresh_learners(self, now_us: int) -> None:
@@ -268,7 +268,7 @@ class MapSource:
 
         Each host knows only those below it.
         """
-        if now_us >= self._asked_learners_us + self._exchange.limits.learners_refresh_ms * 1000:
-            self._asked_learners_us = now_us
+        if now_us >= self._learners_requested_us + self._exchange.limits.learners_refresh_ms * 1000:
+            self._learners_requested_us = now_us
             for link in self._links.up_voters():
-                self.ask(link, now_us)
+                self.request_map(link, now_us)

@@ -18,7 +18,7 @@ class Attempt(Protocol):
     """One request in flight on a link, and the handler for its reply or loss."""
 
     sent_us: int
-    left_us: int
+    timeout_from_us: int
     """The time from which the request's timeouts are measured.
 
     It starts as ``sent_us``, and is postponed by delays in the send buffer and by any time that the host may hold the
@@ -46,8 +46,17 @@ class Link:
     """The connection to one endpoint."""
 
     __slots__ = (
-        "answered_us", "endpoint", "feature_level", "heard_us", "host", "parts_us", "pending", "reason", "state",
-        "surveyed", "tier",
+        "answered_us",
+        "endpoint",
+        "feature_level",
+        "has_reported",
+        "host",
+        "last_received_us",
+        "partial_reply_us",
+        "pending",
+        "reason",
+        "state",
+        "tier",
     )  # fmt: skip
 
     def __init__(self, endpoint: str) -> None:
@@ -61,13 +70,13 @@ class Link:
         self.state = LinkState.CONNECTING
         self.pending: dict[int, Attempt] = {}
         """The unanswered requests by request id, oldest first."""
-        self.heard_us = 0
+        self.last_received_us = 0
         """When anything was last received from the host."""
         self.answered_us = 0
         """The latest ``timeout_from_us`` of any answered request, excluding long polls."""
-        self.parts_us = 0
+        self.partial_reply_us = 0
         """When part of an incomplete reply last arrived."""
-        self.surveyed = False
+        self.has_reported = False
         """Whether the host has reported its learners at least once, or has turned out to be unreachable."""
         self.reason = ""
         """The reason why the connection is down; empty while it is up."""
@@ -91,7 +100,7 @@ class Links:
         self._wanted: dict[str, None] = {}
         self._listed: dict[str, set[HostId]] = {}
         """For each endpoint, the hosts in the last shard map that was received from it."""
-        self._places: dict[HostId, Link] = {}
+        self._advertised: dict[HostId, Link] = {}
         """For each voter host, the link to the endpoint that the shard map advertises."""
 
     def at(self, endpoint: str) -> Link:
@@ -112,7 +121,7 @@ class Links:
         """Return the connected links to voter hosts, in order of host id."""
         return [link for host in self.voters if (link := self.of(host)) is not None and link.up]
 
-    def revive(self, endpoint: str) -> None:
+    def reactivate(self, endpoint: str) -> None:
         """Prepare ``endpoint`` for use again.
 
         If it was not wanted, forget its earlier failure, which may be outdated.
@@ -126,7 +135,7 @@ class Links:
         link = self.at(endpoint)
         assert not link.pending, f"requests outlived the former connection to {endpoint}"
         link.host, link.tier = host, tier
-        link.state, link.reason, link.heard_us = LinkState.UP, "", now_us
+        link.state, link.reason, link.last_received_us = LinkState.UP, "", now_us
         best = self.of(host)
         # An endpoint given by the user and the one in the map may be the same host under two names.
         # A URL is only used for discovery, because the next connection to it may reach another host.
@@ -136,14 +145,14 @@ class Links:
         return link
 
     def disconnected(self, link: Link, reason: str) -> None:
-        link.state, link.reason, link.surveyed = LinkState.DOWN, reason, True
+        link.state, link.reason, link.has_reported = LinkState.DOWN, reason, True
         self.changed = True
         if self.by_host.get(link.host) is link:
             addressed = [other for other in self.by_endpoint.values() if not is_url(other.endpoint)]
             twins = (other for other in addressed if other.host == link.host and other.up)
-            self.by_host[link.host] = next(twins, self._places.get(link.host, link))
+            self.by_host[link.host] = next(twins, self._advertised.get(link.host, link))
 
-    def obstacle(self) -> Unavailable | None:
+    def connectivity_error(self) -> Unavailable | None:
         """Return an error that explains why the cluster is unreachable, or None if enough hosts are connected.
 
         The cluster is unreachable if most voter hosts are or, before the shard map is known, if all seeds are.
@@ -170,7 +179,7 @@ class Links:
         """
         # A learner keeps answering while all voters are down, so it proves nothing about their addresses.
         answering = next((seed for seed in self.seeds if seed.up and not seed.tier), None)
-        advertised = [self._places[host] for host in self.voters]
+        advertised = [self._advertised[host] for host in self.voters]
         if answering is None or len(self.up_voters()) == len(self.voters) or any(link.up for link in advertised):
             return None
         reasons = "; ".join(f"{link.endpoint}: {link.reason or 'not connected yet'}" for link in advertised)
@@ -187,24 +196,26 @@ class Links:
             "--http-tunnel and use its URL as the endpoint (docs/tunnel.md)"
         )
 
-    def merge(self, known: ShardMap, source: Link, told: ShardMap) -> ShardMap:
+    def merge(self, known: ShardMap, source: Link, received: ShardMap) -> ShardMap:
         """Return ``known`` updated with the map that ``source`` sent; the same object if nothing changes.
 
         Addresses have no version, so an address that works is kept, and any other is replaced by the one just received.
         An unreachable host is removed once it holds no replica and no connected process lists it.
         """
-        addresses = {place.host: place for place in told.hosts}
+        addresses = {address.host: address for address in received.hosts}
         self._listed[source.endpoint] = set(addresses)
-        joined = known.joined_with(told)
+        joined = known.joined_with(received)
         hosts = []
-        for place in joined.hosts:
-            link, latest = self.at(place.endpoint), addresses.get(place.host)
-            if link.up and link.host == place.host:
-                hosts.append(place)
+        for address in joined.hosts:
+            link, latest = self.at(address.endpoint), addresses.get(address.host)
+            if link.up and link.host == address.host:
+                hosts.append(address)
             elif latest is not None and is_endpoint(latest.endpoint):
                 hosts.append(latest)
-            elif self._is_listed(place.host) or any(each.membership.replica_on(place.host) for each in joined.shards):
-                hosts.append(place)
+            elif self._is_listed(address.host) or any(
+                each.membership.replica_on(address.host) for each in joined.shards
+            ):
+                hosts.append(address)
         return joined if tuple(hosts) == joined.hosts else attrs.evolve(joined, hosts=tuple(hosts))
 
     def _is_listed(self, host: HostId) -> bool:
@@ -212,14 +223,14 @@ class Links:
 
     def adopt(self, shard_map: ShardMap) -> None:
         """Set the voter hosts and their links from ``shard_map``."""
-        for place in shard_map.hosts:
-            link = self._places[place.host] = self.at(place.endpoint)
+        for address in shard_map.hosts:
+            link = self._advertised[address.host] = self.at(address.endpoint)
             if not link.up:
-                link.host = place.host
-            best = self.of(place.host)
+                link.host = address.host
+            best = self.of(address.host)
             if best is None or not best.up:
-                self.by_host[place.host] = link
-        self.voters = tuple(sorted(place.host for place in shard_map.hosts))
+                self.by_host[address.host] = link
+        self.voters = tuple(sorted(address.host for address in shard_map.hosts))
         self.changed = True
 
     def wanted(self, others: Iterable[Link]) -> tuple[str, ...]:
@@ -231,7 +242,7 @@ class Links:
         if any(link.reason for link in links):
             # Also try the advertised address of a host that is reached by another name. That distinguishes dead hosts
             # from addresses that are unreachable from here.
-            links += [self._places[host] for host in self.voters]
+            links += [self._advertised[host] for host in self.voters]
         links += [seed for seed in self.seeds if self._seed_is_wanted(seed, has_voter)]
         links += others
         # A link that is no longer needed stays connected until its requests are answered.

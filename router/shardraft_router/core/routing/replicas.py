@@ -36,8 +36,8 @@ class Replicas:
         self._links = links
         self._exchange = exchange
         self._reports: dict[str, tuple[LearnerAddress, ...]] = {}
-        self._lots: dict[str, float] = {}
-        self._turn = 0
+        self._tiebreakers: dict[str, float] = {}
+        self._rotation = 0
         self.needed = False
         """Whether the router has made a read that does not need the leader. Until then it connects to no learner."""
         self.chosen: list[Link] = []
@@ -56,33 +56,33 @@ class Replicas:
         """Replace the list of learners that are below the host of ``reporter`` in the read tree."""
         self._reports[reporter.endpoint] = tuple(learners)
         self._drop_superseded(learners)
-        reporter.surveyed = True
+        reporter.has_reported = True
         self._slow.clear()  # Slow replicas get no reads, so only a reset can reveal that they are fast again.
-        for place in learners:
-            link = self._links.at(place.endpoint)
+        for address in learners:
+            link = self._links.at(address.endpoint)
             if not link.up:
-                link.host = place.host
-            if link.host == place.host:
-                link.tier = place.tier
+                link.host = address.host
+            if link.host == address.host:
+                link.tier = address.tier
         self.choose()
 
     def _drop_superseded(self, learners: Sequence[LearnerAddress]) -> None:
         """Remove learners that have moved or been replaced from the reports of dead hosts, which never correct them."""
-        addresses = {place.host: place.endpoint for place in learners}
+        addresses = {address.host: address.endpoint for address in learners}
         taken = set(addresses.values())
         for source, report in self._reports.items():
             if not self._links.at(source).up:
                 kept = [
-                    place
-                    for place in report
-                    if addresses.get(place.host) == (place.endpoint if place.endpoint in taken else None)
+                    address
+                    for address in report
+                    if addresses.get(address.host) == (address.endpoint if address.endpoint in taken else None)
                 ]
                 self._reports[source] = tuple(kept)
 
     def known(self) -> tuple[LearnerAddress, ...]:
         """Return all learners that any host has reported, without duplicates, sorted by tier and host id."""
-        places = {place.host: place for report in self._reports.values() for place in report}
-        return tuple(sorted(places.values(), key=lambda place: (place.tier, place.host)))
+        addresses = {address.host: address for report in self._reports.values() for address in report}
+        return tuple(sorted(addresses.values(), key=lambda address: (address.tier, address.host)))
 
     def need(self) -> None:
         """Start connecting to learners, because the router has made a read that does not need the leader."""
@@ -94,10 +94,10 @@ class Replicas:
         """Recompute ``chosen`` after a change of the links or a new report of learners."""
         if not self.needed:
             return
-        learners = [self._links.at(place.endpoint) for place in self.known()]
+        learners = [self._links.at(address.endpoint) for address in self.known()]
         learners += [seed for seed in self._links.seeds if seed.up and seed.tier > 0]
         for link in learners:
-            self._lots.setdefault(link.endpoint, self._exchange.random.random())
+            self._tiebreakers.setdefault(link.endpoint, self._exchange.random.random())
         ranked = sorted(dict.fromkeys(learners), key=self._rank)[: self._exchange.limits.learners_max]
         if self._parents:
             ranked += [link for link in dict.fromkeys(learners) if link.host in self._parents and link not in ranked]
@@ -106,19 +106,19 @@ class Replicas:
                 if link not in self.chosen:
                     # The link may just have been dropped. Mark it as connecting at once, so that a read waits for it
                     # even before the driver has been notified.
-                    self._links.revive(link.endpoint)
+                    self._links.reactivate(link.endpoint)
             self.chosen = ranked
             self._links.changed = True
 
     def _rank(self, link: Link) -> tuple[bool, int, float]:
-        return link.state is LinkState.DOWN, -link.tier, self._lots[link.endpoint]
+        return link.state is LinkState.DOWN, -link.tier, self._tiebreakers[link.endpoint]
 
     def prefer(self, endpoint: str | None) -> None:
         """Try the host or learner at ``endpoint`` before all others. None removes the preference."""
         self.preferred = [] if endpoint is None else [self._links.at(endpoint)]
         self._links.changed = True
         if endpoint is not None:
-            self._links.revive(endpoint)
+            self._links.reactivate(endpoint)
 
     def next_link(self, tried: set[str], holders: Sequence[HostId] = ()) -> Link | None:
         """Return the link for the next read, excluding ``tried``; None if the read should wait, or no link is left.
@@ -128,18 +128,18 @@ class Replicas:
         learners.
         """
         if self.preferred and self.preferred[0].endpoint not in tried and self.preferred_among(holders):
-            return self.in_turn(self.preferred)
-        if not self._is_surveyed():
+            return self.round_robin(self.preferred)
+        if not self._have_voters_reported():
             return None
         left = [link for link in self.chosen if link.endpoint not in tried and link.state is not LinkState.DOWN]
         if len(left) == 1:
             return left[0] if left[0].up else None
         if left:
             tier = max([link.tier for link in left])
-            return self.in_turn([link for link in left if link.tier == tier])
-        return self.in_turn([link for link in self.voters(holders) if link.endpoint not in tried])
+            return self.round_robin([link for link in left if link.tier == tier])
+        return self.round_robin([link for link in self.voters(holders) if link.endpoint not in tried])
 
-    def in_turn(self, links: list[Link]) -> Link | None:
+    def round_robin(self, links: list[Link]) -> Link | None:
         """Return the next of ``links`` in rotation, skipping those that are not up or are much slower than the
         fastest.
         """
@@ -149,8 +149,8 @@ class Replicas:
         if self._slow:
             nearest_us = min([self._round_trip_us(link) for link in ready])
             ready = [link for link in ready if self._round_trip_us(link) <= 2 * nearest_us]
-        self._turn += 1
-        return ready[self._turn % len(ready)]
+        self._rotation += 1
+        return ready[self._rotation % len(ready)]
 
     def _round_trip_us(self, link: Link) -> int:
         answers, least_us = self._slow.get(link.endpoint, (0, 0))
@@ -173,12 +173,12 @@ class Replicas:
         """
         limits = self._exchange.limits
         avoided = self._avoided.setdefault(shard, {})
-        is_news = link.endpoint not in avoided
+        is_new = link.endpoint not in avoided
         avoided[link.endpoint] = now_us + limits.replica_avoid_ms * 1000
-        if is_news and link.tier > 1:
-            for place in self.known():
-                if place.host == link.host and place.parent not in self._parents:
-                    self._parents = [*self._parents, place.parent][-limits.learners_max :]
+        if is_new and link.tier > 1:
+            for address in self.known():
+                if address.host == link.host and address.parent not in self._parents:
+                    self._parents = [*self._parents, address.parent][-limits.learners_max :]
                     self.choose()
 
     def avoided(self, shard: ShardId, now_us: int) -> set[str]:
@@ -213,10 +213,10 @@ class Replicas:
         """Returns whether a read at ``link`` is a fallback: it goes to a voter host although learners are available."""
         return link.tier == 0 and link not in self.preferred and bool(self.learners())
 
-    def _is_surveyed(self) -> bool:
+    def _have_voters_reported(self) -> bool:
         voters = (self._links.of(host) for host in self._links.voters)
         # A host without a link has lost its address to another process, and will never answer.
-        return all(link is None or link.surveyed for link in voters)
+        return all(link is None or link.has_reported for link in voters)
 
 
 class FallbackBudget:
@@ -268,14 +268,14 @@ class DemandTarget:
         self._replicas = replicas
         self._exchange = exchange
         self._tried: set[str] = set()
-        self._older: set[str] = set()
+        self._old_endpoints: set[str] = set()
         """Endpoints whose version does not support demands. They get a linearizable read, which satisfies any demand.
 
         That read succeeds only if the host is the leader.
         """
         self._failures = 0
         named = demand.indexes.get(route.shard.shard, 0)
-        self._same_recovery_epoch = 0 if named == UNKNOWN_INDEX else named
+        self._same_recovery_index = 0 if named == UNKNOWN_INDEX else named
         """The highest index that is known to be in the same recovery epoch as the token's; 0 if the token has
         no index.
         """
@@ -295,10 +295,10 @@ class DemandTarget:
         if not self._tried and not avoided:
             return replicas.next_link(self._tried, self._route.voters)
         ranks = self._ranks(now_us)
-        for passed_over in (self._tried | avoided, self._tried):
+        for skipped in (self._tried | avoided, self._tried):
             for rank in ranks:
-                left = [link for link in rank if link.endpoint not in passed_over]
-                link = replicas.in_turn(left)
+                left = [link for link in rank if link.endpoint not in skipped]
+                link = replicas.round_robin(left)
                 if link is not None:
                     return link
                 if left and now_us < self._refused_us + _CONNECTING_US:
@@ -330,23 +330,23 @@ class DemandTarget:
             return max(1, self._replicas.budget.left(now_us))
         return self._exchange.limits.read_keys_max
 
-    def terms(self, link: Link, calls: int) -> tuple[Consistency, int, Index]:
+    def read_options(self, link: Link, calls: int) -> tuple[Consistency, int, Index]:
         """Return the consistency, maximum age and minimum index for a request of ``calls`` calls to ``link``.
 
         A fallback to a voter is charged to the budget.
         """
         if self._replicas.is_fallback(link):
             self._replicas.budget.spend(calls)
-        if link.endpoint in self._older:
+        if link.endpoint in self._old_endpoints:
             return Consistency.LINEARIZABLE, 0, 0
         frontier = self._exchange.frontier
         index = frontier.with_seen(self._index, self._route.shard.shard) if self._demand.is_causal else self._index
         if index == UNKNOWN_INDEX:
-            return Consistency.BOUNDED, 0, self._same_recovery_epoch
-        if self._same_recovery_epoch and index >= max(NUMBERS_GAP, self._same_recovery_epoch + NUMBERS_PER_SECOND):
+            return Consistency.BOUNDED, 0, self._same_recovery_index
+        if self._same_recovery_index and index >= max(NUMBERS_GAP, self._same_recovery_index + NUMBERS_PER_SECOND):
             # A forced recovery may have happened between the token's index and the index that the router has seen. The
             # replica can detect that from the lower index, and a linearizable read covers the higher one.
-            return Consistency.BOUNDED, 0, self._same_recovery_epoch
+            return Consistency.BOUNDED, 0, self._same_recovery_index
         age_us_max = self._demand.age_us_max
         if age_us_max is not None:
             return Consistency.BOUNDED, age_us_max, index
@@ -354,8 +354,8 @@ class DemandTarget:
 
     def met_at(self, index: Index) -> None:
         """Record that a replica with applied index ``index`` satisfied the demand."""
-        if self._same_recovery_epoch:
-            self._same_recovery_epoch = max(self._same_recovery_epoch, index)
+        if self._same_recovery_index:
+            self._same_recovery_index = max(self._same_recovery_index, index)
 
     def reached(self, link: Link) -> None:
         self._tried.clear()
@@ -364,14 +364,14 @@ class DemandTarget:
             self.refusal = None
 
     def refused(self, link: Link, error: ShardraftError, now_us: int) -> None:
-        if isinstance(error, Unimplemented) and link.tier == 0 and link.endpoint not in self._older:
-            self._older.add(link.endpoint)
+        if isinstance(error, Unimplemented) and link.tier == 0 and link.endpoint not in self._old_endpoints:
+            self._old_endpoints.add(link.endpoint)
             return
-        self._older.discard(link.endpoint)  # The host may have been upgraded.
+        self._old_endpoints.discard(link.endpoint)  # The host may have been upgraded.
         self._tried.add(link.endpoint)
         self._refused_us = now_us
         self._replicas.avoid(self._route.shard.shard, link, now_us)
         if isinstance(error, (TooStale, NotYet)):
             self.refusal = error
         elif isinstance(error, NotLeader):
-            self._exchange.map_is_old = True  # The replica may have moved to another host.
+            self._exchange.map_is_stale = True  # The replica may have moved to another host.

@@ -87,7 +87,7 @@ class ShardRoute:
             others = [other for other in map(self._links.of, self.voters) if other is not None and other.up]
             if not others:
                 if self._links.up_voters() or any(seed.up for seed in self._links.seeds):
-                    self._exchange.map_is_old = True  # The shard may have moved to the hosts that are reachable.
+                    self._exchange.map_is_stale = True  # The shard may have moved to the hosts that are reachable.
                 return None
             link = self._exchange.random.choice(others)
             self.leader = link.host
@@ -108,17 +108,17 @@ class ShardRoute:
         if isinstance(error, NotLeader) and self._is_known(error.leader) and error.leader != link.host:
             self.leader = error.leader
             if error.leader not in self.voters or self._may_have_moved(error.leader, now_us):
-                self._exchange.map_is_old = True
+                self._exchange.map_is_stale = True
             self.redirects += 1
             if self.redirects > self._exchange.limits.redirects_max:
                 self._fail(now_us)
         else:
             if isinstance(error, NotLeader) and error.leader != NO_HOST and not self._is_known(error.leader):
-                self._exchange.map_is_old = True
+                self._exchange.map_is_stale = True
             self._try_next(link.host)
             self._fail(now_us)
 
-    def doubt(self, link: Link) -> None:
+    def try_another_host(self, link: Link) -> None:
         """Send the next request to another voter, because leadership may move to a host that accepts what ``link``
         refused.
         """
@@ -128,8 +128,8 @@ class ShardRoute:
 
     def _try_next(self, host: HostId) -> None:
         # A host that the map does not name as a voter may have become one since.
-        place = self.voters.index(host) if host in self.voters else -1
-        self.leader = self.voters[(place + 1) % len(self.voters)]
+        position = self.voters.index(host) if host in self.voters else -1
+        self.leader = self.voters[(position + 1) % len(self.voters)]
 
     def _is_known(self, host: HostId) -> bool:
         """Returns whether the router has an address for ``host``.
@@ -140,7 +140,7 @@ class ShardRoute:
 
     def _may_have_moved(self, host: HostId, now_us: int) -> bool:
         link = self._links.of(host)
-        return link is not None and link.state is LinkState.DOWN and now_us > link.heard_us + _MOVED_AFTER_US
+        return link is not None and link.state is LinkState.DOWN and now_us > link.last_received_us + _MOVED_AFTER_US
 
     def _fail(self, now_us: int) -> None:
         self.failures += 1
@@ -183,6 +183,6 @@ class LeaderTarget:
             self._resume_us = max(self._resume_us, now_us + wait_us)
             self._exchange.wake_at(self._resume_us)
             if error.retry_after_ms >= LONG_WAIT_MS:
-                self._route.doubt(link)
+                self._route.try_another_host(link)
         else:
             self._route.refused(link, error, now_us)

@@ -48,17 +48,17 @@ class TransactionLane(WriteLane):
         sessions: SessionSource,
         exchange: Exchange,
         slot_bytes: int,
-        note_seen: Callable[[Sequence[bytes], int], None],
+        record_seen: Callable[[Sequence[bytes], int], None],
     ) -> None:
         super().__init__(route, sessions, exchange, Pace(Pacing.FREE, exchange.limits), slot_bytes)
         self._in_flight_max = exchange.limits.transactions_in_flight_max
-        self._note_seen = note_seen
+        self._record_seen = record_seen
 
     def batch_answered(self, batch: FrozenBatch, link: Link, reply: ClientReply, now_us: int) -> None:
         call = batch.calls[0]
         assert isinstance(call, AtomicCall)
         if isinstance(reply, WriteReply):
-            self._note_seen(call.keys, now_us)
+            self._record_seen(call.keys, now_us)
         super().batch_answered(batch, link, reply, now_us)
 
     def _refused(self, batch: FrozenBatch, link: Link, error: ShardraftError, now_us: int) -> None:
@@ -76,11 +76,11 @@ class SnapshotReadLane(ReadLane):
     """The lane for snapshot reads that one shard coordinates. It sends one read per request, and never divides it."""
 
     def __init__(
-        self, route: ShardRoute, exchange: Exchange, note_seen: Callable[[Sequence[bytes], int], None]
+        self, route: ShardRoute, exchange: Exchange, record_seen: Callable[[Sequence[bytes], int], None]
     ) -> None:
         target, pace = LeaderTarget(route, exchange), Pace(Pacing.FREE, exchange.limits)
         super().__init__(route, Consistency.SNAPSHOT, target, exchange, pace)
-        self._note_seen = note_seen
+        self._record_seen = record_seen
 
     def _calls_max(self, link: Link, now_us: int) -> int:
         return 1
@@ -94,7 +94,7 @@ class SnapshotReadLane(ReadLane):
         return call.extra_us
 
     def wave_answered(self, wave: ReadWave, link: Link, reply: ReadReply, now_us: int) -> None:
-        self._note_seen(wave.calls[0].keys, now_us)
+        self._record_seen(wave.calls[0].keys, now_us)
         super().wave_answered(wave, link, reply, now_us)
 
     def refused(

@@ -47,7 +47,7 @@ class ReserveAttempt:
     """
 
     def __init__(self, on_done: Callable[[], object] | None) -> None:
-        self.sent_us = self.left_us = 0
+        self.sent_us = self.timeout_from_us = 0
         self.is_done = False
         self.reply: ReserveReply | None = None
         self._on_done = on_done
@@ -102,7 +102,7 @@ class Reservation:
         self._ticket = self._ticket or self._exchange.take_request_id()
         for keys in self._keys_by_shard(shard_map):
             while True:
-                attempt = self._ask(keys, duration_us, only_if_contended and not self.is_granted, blocks)
+                attempt = self._send_request(keys, duration_us, only_if_contended and not self.is_granted, blocks)
                 while not attempt.is_done and self._clock() < self._deadline_us:
                     yield Pause(self._deadline_us)
                 reply = attempt.reply
@@ -144,7 +144,9 @@ class Reservation:
         left_us = self._deadline_us - min(third_us, _MARGIN_US_MAX) - self._clock()
         return max(0, min(left_us, third_us, _HOLD_US_MAX)) // 1000
 
-    def _ask(self, keys: dict[bytes, int], duration_us: int, only_if_contended: bool, blocks: bool) -> ReserveAttempt:
+    def _send_request(
+        self, keys: dict[bytes, int], duration_us: int, only_if_contended: bool, blocks: bool
+    ) -> ReserveAttempt:
         attempt, now_us = ReserveAttempt(self._wake), self._clock()
         route = self._core.write_lane(next(iter(keys))).route
         link = route.link(now_us)
@@ -165,5 +167,5 @@ class Reservation:
         )
         self._links[request.shard] = link
         self._exchange.send(link, attempt, request, now_us)
-        attempt.left_us += 1000 * request.hold_ms
+        attempt.timeout_from_us += 1000 * request.hold_ms
         return attempt

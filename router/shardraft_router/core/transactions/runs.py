@@ -139,7 +139,7 @@ class TransactionRun:
         self._is_contended |= group.contended
         found = group.found()
         for key, revision in zip(keys, group.revisions(), strict=True):
-            workspace.note_read(key, found.get(key), revision)
+            workspace.record_read(key, found.get(key), revision)
 
     def commit(self, guards_other_reads: bool = False) -> Steps:
         """Try to commit the attempt. Unless this raises or sets ``committed``, nothing was written, and a retry is
@@ -292,7 +292,7 @@ class TransactionRun:
         call = self._shared.core.read_snapshot(keys, self.deadline_us)
         yield call
         if call.error is None:
-            self._snapshot = {key: (call.values[place], call.revisions[place]) for place, key in enumerate(keys)}
+            self._snapshot = {key: (call.values[offset], call.revisions[offset]) for offset, key in enumerate(keys)}
         elif not isinstance(call.error, TooLarge):
             raise call.error
 

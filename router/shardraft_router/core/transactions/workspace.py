@@ -51,7 +51,7 @@ class Workspace:
     def is_within_snapshot(self) -> bool:
         return all(key in self.snapshot for key in self.reads)
 
-    def note_read(self, key: bytes, value: bytes | None, revision: Revision) -> None:
+    def record_read(self, key: bytes, value: bytes | None, revision: Revision) -> None:
         self.reads.setdefault(key, (value, revision))
 
     def put(self, key: bytes, value: bytes, ttl_ms: int) -> None:

@@ -96,7 +96,7 @@ class Watcher:
     """
 
     def __init__(
-        self, home: WatcherOwner, keys: KeyRange, on_ready: Callable[[], object], follows: bool, outage_us_max: int
+        self, owner: WatcherOwner, keys: KeyRange, on_ready: Callable[[], object], follows: bool, outage_us_max: int
     ) -> None:
         self.keys = keys
         self.on_ready = on_ready
@@ -116,7 +116,7 @@ class Watcher:
         self.is_ended = False
         self.backlog: deque[Change] = deque()
         self.backlog_bytes = 0
-        self._owner = home
+        self._owner = owner
 
     @property
     def token(self) -> str:
@@ -179,13 +179,13 @@ class CohortCursor:
         """The id of the poll in flight for this shard; 0 if there is none."""
         self.is_current = False
         """Whether the last reply showed, with a freshness proof, that the cohort has caught up."""
-        self.lacking: set[str] = set()
+        self.without_history: set[str] = set()
         """The endpoints that could not supply the changes that follow ``after``."""
-        self.first = UNWATCHED
+        self.history_start = UNWATCHED
         """The lowest revision at which the history of any endpoint in ``without_history`` begins."""
         self.give_up_us = 0
         """When to stop waiting for another replica that might still have the missing changes."""
-        self.silent_holds = 0
+        self.unproved_holds = 0
         """The number of poll periods since any replica replied with a freshness proof.
 
         Periods are counted rather than timed, so that a pause of this process is not mistaken for an outage.

@@ -55,14 +55,14 @@ _RECOVERED: Final = "the shard was recovered or restored since this watch's posi
 class PollAttempt:
     """One long poll in flight. The host may delay its reply until ``timeout_from_us``."""
 
-    __slots__ = ("cohort", "cursors", "left_us", "poller", "request_id", "sent_us")
+    __slots__ = ("cohort", "cursors", "poller", "request_id", "sent_us", "timeout_from_us")
 
     def __init__(self, poller: Poller, request_id: int, cohort: Cohort, cursors: list[CohortCursor]) -> None:
         self.poller = poller
         self.request_id = request_id
         self.cohort = cohort
         self.cursors = cursors
-        self.sent_us = self.left_us = 0
+        self.sent_us = self.timeout_from_us = 0
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
         if isinstance(reply, ErrorReply):
@@ -104,7 +104,7 @@ class Poller:
         """The cohorts that have a cursor without a poll in flight."""
         self._joining: dict[Watcher, None] = {}
         self._sources: dict[ShardId, ChangeSource] = {}
-        self._favourite: Link | None = None
+        self._last_chosen: Link | None = None
         self._ended: dict[str, list[int]] = {}
         """For each endpoint, the subscriptions of dissolved cohorts, which the next poll to it cancels."""
         self._shard_map: ShardMap | None = None
@@ -195,12 +195,12 @@ class Poller:
             link = self._link_for(cursor, now_us)
             if link is not None:
                 by_link.setdefault(link, []).append(cursor)
-            elif cursor.lacking and now_us >= cursor.give_up_us:
+            elif cursor.without_history and now_us >= cursor.give_up_us:
                 self._give_up(cohort, cursor, _TOO_OLD)
                 return
             else:
                 self._unsent[cohort] = None
-                self._exchange.wake_at(cursor.give_up_us if cursor.lacking else NEVER_US)
+                self._exchange.wake_at(cursor.give_up_us if cursor.without_history else NEVER_US)
         for link, cursors in by_link.items():
             self._send(cohort, cursors, link, now_us)
 
@@ -230,7 +230,7 @@ class Poller:
         )
         attempt = PollAttempt(self, request_id, cohort, cursors)
         exchange.send(link, attempt, request, now_us)
-        attempt.left_us += request.hold_ms * 1000
+        attempt.timeout_from_us += request.hold_ms * 1000
 
     def _source(self, shard: ShardId) -> ChangeSource:
         if shard not in self._sources:
@@ -238,8 +238,8 @@ class Poller:
         return self._sources[shard]
 
     def _link_for(self, cursor: CohortCursor, now_us: int) -> Link | None:
-        if cursor.lacking:
-            return self._choose(cursor.lacking)
+        if cursor.without_history:
+            return self._choose(cursor.without_history)
         source = self._source(cursor.shard)
         if source.link is not None and source.link.up:
             return source.link
@@ -258,12 +258,12 @@ class Poller:
 
         The last choice is reused if it is in the best tier, so that one request can poll all shards.
         """
-        link, last = self._replicas.next_link(tried), self._favourite
+        link, last = self._replicas.next_link(tried), self._last_chosen
         if link is None or link in self._replicas.preferred:
             return link
         if last is not None and last.up and last.tier == link.tier and last.endpoint not in tried:
             return last
-        self._favourite = link
+        self._last_chosen = link
         return link
 
     # --- replies and failures
@@ -275,31 +275,34 @@ class Poller:
                 continue
             cursor.is_current = page.status is ChangesStatus.CURRENT and page.is_proved
             if page.status <= ChangesStatus.BEHIND:
-                self._judge(cursor, page, link, now_us)
+                self._check_freshness(cursor, page, link, now_us)
                 self._received(attempt, cursor, page, link, now_us)
             elif page.status is ChangesStatus.TOO_OLD:
-                cursor.lacking.add(link.endpoint)
-                cursor.first, cursor.give_up_us = min(cursor.first, page.revision), now_us + self._hold_us
+                cursor.without_history.add(link.endpoint)
+                cursor.history_start, cursor.give_up_us = (
+                    min(cursor.history_start, page.revision),
+                    now_us + self._hold_us,
+                )
             elif page.status is ChangesStatus.RECOVERED:
-                cursor.first = cursor.after + 1
+                cursor.history_start = cursor.after + 1
                 self._give_up(cohort, cursor, _RECOVERED)
             else:
-                self._exchange.map_is_old |= page.status is ChangesStatus.WRONG_SHARD
-                self._pass_over(cursor, link, f"{link.endpoint} does not serve its keys")
+                self._exchange.map_is_stale |= page.status is ChangesStatus.WRONG_SHARD
+                self._fail_over(cursor, link, f"{link.endpoint} does not serve its keys")
 
     def refused(self, attempt: PollAttempt, link: Link, error: ShardraftError, now_us: int) -> None:
         if isinstance(error, PermissionDenied) and attempt.cohort in self._cohorts:
-            self._single_out(self._dissolve(attempt.cohort), error)
+            self._isolate_denied(self._dissolve(attempt.cohort), error)
         for cursor in attempt.cursors:
             if not self._settle(attempt, cursor):
                 continue
             attempt.cohort.polls.pop(link.endpoint, None)
             if not isinstance(error, Conflict):  # ``Conflict`` only means that the host needs the bounds again.
-                self._pass_over(cursor, link, str(error))
+                self._fail_over(cursor, link, str(error))
             if isinstance(error, Overloaded):
                 self._source(cursor.shard).resume_us = now_us + error.retry_after_ms * 1000
 
-    def _single_out(self, watchers: list[Watcher], error: PermissionDenied) -> None:
+    def _isolate_denied(self, watchers: list[Watcher], error: PermissionDenied) -> None:
         """Bisect a cohort to find the watcher whose keys the certificate does not permit, so that only that watcher
         fails.
         """
@@ -317,7 +320,7 @@ class Poller:
         self._unsent[attempt.cohort] = None
         return True
 
-    def _judge(self, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int) -> None:
+    def _check_freshness(self, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int) -> None:
         """Update the failover state from a page, and switch away from a replica that cannot prove that it is up to
         date.
 
@@ -325,24 +328,24 @@ class Poller:
         """
         source = self._source(cursor.shard)
         if page.is_proved:
-            cursor.silent_holds = 0
-        if cursor.lacking:
-            if page.revision >= cursor.first:
-                cursor.lacking.clear()
-                cursor.first = UNWATCHED
+            cursor.unproved_holds = 0
+        if cursor.without_history:
+            if page.revision >= cursor.history_start:
+                cursor.without_history.clear()
+                cursor.history_start = UNWATCHED
             elif page.status is ChangesStatus.CURRENT and not page.is_proved:
-                cursor.lacking.add(link.endpoint)
+                cursor.without_history.add(link.endpoint)
         elif link is source.link and page.is_proved:
             source.trusted_us, source.failures = now_us, 0
             source.tried.clear()
         elif now_us - source.trusted_us >= self._hold_us // 2:
-            self._pass_over(cursor, link, f"{link.endpoint} cannot prove that it is up to date")
+            self._fail_over(cursor, link, f"{link.endpoint} cannot prove that it is up to date")
 
-    def _pass_over(self, cursor: CohortCursor, link: Link, cause: str) -> None:
+    def _fail_over(self, cursor: CohortCursor, link: Link, cause: str) -> None:
         source = self._source(cursor.shard)
         cursor.cause, cursor.is_current = cause, False
-        if cursor.lacking:
-            cursor.lacking.add(link.endpoint)
+        if cursor.without_history:
+            cursor.without_history.add(link.endpoint)
         elif link is source.link:
             source.link = None
             source.tried.add(link.endpoint)
@@ -364,7 +367,7 @@ class Poller:
         Members whose own position is past the gap continue. The others are passed to ``on_gap``.
         """
         for watcher in self._dissolve(cohort):
-            if watcher.floor.lowest(cursor.key_range) < cursor.first:
+            if watcher.floor.lowest(cursor.key_range) < cursor.history_start:
                 self._on_gap(watcher, Compacted(f"{why}: read the keys again, or use follow", shard=cursor.shard))
             else:
                 self.join(watcher)
@@ -388,15 +391,15 @@ class Poller:
         for cohort in list(self._cohorts):
             for cursor in cohort.cursors:
                 self._check_outage(cohort, cursor)
-                cursor.silent_holds += 1
+                cursor.unproved_holds += 1
 
     def _is_better(self, link: Link, than: Link) -> bool:
         return link is not than and (link.tier > than.tier or link in self._replicas.preferred)
 
     def _check_outage(self, cohort: Cohort, cursor: CohortCursor) -> None:
-        if cursor.silent_holds < PROOF_HOLDS:
+        if cursor.unproved_holds < PROOF_HOLDS:
             return
-        outage_us = cursor.silent_holds * self._hold_us
+        outage_us = cursor.unproved_holds * self._hold_us
         message = (
             f"the watch has had no up-to-date replica of shard {cursor.shard} for {outage_us / 1e6:g} s "
             f"({cursor.cause})"

@@ -22,7 +22,7 @@ from shardraft_router.core.watches.cohorts import Change, Watcher
 from shardraft_router.core.watches.polling import Poller
 from shardraft_router.core.watches.positions import UNWATCHED, WatchPosition, decode_token, position_of
 
-_PRESENT: Final = Demand(age_us_max=0)
+_CURRENT: Final = Demand(age_us_max=0)
 """Makes listings linearizable at any replica, so they are never behind a watcher and need not be served by leaders."""
 _TIMEOUT_US: Final = 10_000_000
 _RELIST_HOLDS: Final = 2
@@ -205,17 +205,17 @@ class Watches:
                 pages.append(self._page(listing, page.next_start, page.end))
         position = position_of(listing.reached, UNWATCHED)
         for watcher in listing.watchers:
-            self._tell_differences(watcher, listing, position)
+            self._push_differences(watcher, listing, position)
             self._start(watcher, position)
 
     def _page(self, listing: Listing, start: bytes, end: bytes) -> PageCall:
         deadline_us = self._tasks.now_us + listing.timeout_us
-        page = PageCall(start, end, self._core.limits.page_entries_max, False, _PRESENT, deadline_us)
+        page = PageCall(start, end, self._core.limits.page_entries_max, False, _CURRENT, deadline_us)
         page.within = listing.within
         self._core.submit_page(page)
         return page
 
-    def _tell_differences(self, watcher: Watcher, listing: Listing, position: WatchPosition) -> None:
+    def _push_differences(self, watcher: Watcher, listing: Listing, position: WatchPosition) -> None:
         """For ``follow``, queue a change for each key in which ``listing`` differs from what ``watcher`` has seen."""
         known, found = watcher.known, listing.found
         if known is None:
