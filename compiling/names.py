@@ -136,10 +136,10 @@ def _local_names_of(node: ast.AST) -> Iterator[str]:
 
 
 def _use(node: ast.expr, text: str) -> _Use:
-    assert node.end_col_offset is not None, "parsed text has places"
+    assert node.end_col_offset is not None, "a parsed node must have an end position"
     return _Use(node.lineno, node.col_offset, node.end_col_offset, text)
 
 
 def _last_line(node: ast.stmt) -> int:
-    assert node.end_lineno is not None, "parsed text has places"
+    assert node.end_lineno is not None, "a parsed node must have an end position"
     return node.end_lineno

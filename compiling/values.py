@@ -219,5 +219,5 @@ def _field(part: ast.AnnAssign, name: str, annotation: str, kw_only: bool) -> Fi
 
 
 def _last_line(node: ast.stmt | ast.expr) -> int:
-    assert node.end_lineno is not None, "parsed text has places"
+    assert node.end_lineno is not None, "a parsed node must have an end position"
     return node.end_lineno

@@ -374,5 +374,5 @@ class Admin:
         if call.error is not None:
             raise call.error
         shard_map = driver.core.shard_map
-        assert shard_map is not None, "the map was awaited"
+        assert shard_map is not None, "the shard map must be known after await_map succeeds"
         return shard_map

@@ -586,7 +586,7 @@ def _status_of(call: HostCall) -> StatusReply | HostUnreachable:
 
 
 def _error_of(call: Call) -> ShardraftError:
-    assert call.error is not None, "a question was neither answered nor refused"
+    assert call.error is not None, "a call without a result must have an error"
     return call.error
 
 
@@ -600,7 +600,7 @@ def _partial_write(group: WriteGroup) -> PartialWrite:
             written[key] = outcome
             continue
         error = outcome or group.error
-        assert error is not None, "a group is done when the outcome of every key is known"
+        assert error is not None, "a completed group must have an outcome for every key"
         (not_applied if error.applied == "no" else unknown)[key] = error
     partial = PartialWrite(written, not_applied, unknown)
     partial.__cause__ = next(iter([*unknown.values(), *not_applied.values()]))

@@ -251,7 +251,7 @@ def _recover_shard(
         yield from report(on_progress, size_bytes=len(chunk))
 
     if source is not None and source.host == NO_HOST:
-        assert backup is not None, "only a backup has no host"
+        assert backup is not None, "a source without a host must be a backup"
         chunks, number = backup.read_shard(shard), 0
         while chunk := (yield from invoke(lambda: next(chunks, b""))):
             yield from upload(number, chunk)

@@ -216,7 +216,7 @@ class Clients:
                 request = attrs.evolve(request, consistency=Consistency.BOUNDED, age_us_max=0)
             self._proofs.read(replica, pending, request, now_us)
             return
-        assert isinstance(replica, Voter), "a linearizable read at a learner was refused"
+        assert isinstance(replica, Voter), "a linearizable read must be rejected earlier on a learner"
         if self._reservations.queues and isinstance(request, ReadRequest):
             pending.contended = self._reservations.is_contended(request.keys)
         replica.read(pending)
@@ -227,7 +227,7 @@ class Clients:
         return shard_map is not None and (shard_map.epoch > FIRST_EPOCH or shard_map.is_reshaping)
 
     def _read_snapshot(self, replica: Replica, pending: Pending, now_us: int) -> None:
-        assert isinstance(pending.request, ReadRequest), "a snapshot scan was refused"
+        assert isinstance(pending.request, ReadRequest), "a scan with snapshot consistency must be rejected earlier"
         if not isinstance(replica, Voter):
             self._pending.fail(pending, NotLeader("a learner coordinates no transactions", shard=replica.shard))
         elif self._levels.in_use < TRANSACTIONS_LEVEL:

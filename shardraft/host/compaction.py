@@ -180,7 +180,7 @@ def compaction_at(replica: Replica, cut: Index) -> tuple[ShardId, Index, Term] |
 
     ``cut`` must not exceed the flushed index.
     """
-    assert cut <= replica.machine.flushed_index, "compaction never passes the flushed last_applied"
+    assert cut <= replica.machine.flushed_index, "compaction must not pass the flushed index"
     if cut < replica.log.first_index:
         return None
     term = replica.log.term_at(cut)

@@ -116,7 +116,7 @@ class Flusher:
     def flushed(self, number: int) -> tuple[Replica, ...]:
         """Complete the submitted flush, which is durable. Returns the replicas whose ``flushed_index`` advanced."""
         flush = self._submitted
-        assert flush is not None, "a flush that nobody submitted finished"
+        assert flush is not None, "a flush finished, but none was submitted"
         assert flush.number == number, "flushes finish in the order they were submitted"
         self._submitted = None
         for replica in flush.replicas:

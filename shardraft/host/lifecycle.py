@@ -144,13 +144,13 @@ class ReplicaLifecycle:
         self._tombstones = {tombstone.shard: tombstone.replica for tombstone in recovered.tombstones}
         for stored in recovered.shards:
             shard = self._shard_of(stored.shard)
-            assert shard is not None, "a host holds shards of its map only"
+            assert shard is not None, "every stored shard must be in the host's shard map"
             if stored.replica or shard.membership.replica_on(self.host):
                 self._register(self._maker.voter(shard, stored, now_us, self._slot_bytes))
 
     @property
     def _slot_bytes(self) -> int:
-        assert self._addresses.shard_map is not None, "a voter host starts from a shard map"
+        assert self._addresses.shard_map is not None, "a voter host must have a shard map"
         return self._addresses.shard_map.partitioning.slot_bytes
 
     def _shard_of(self, shard: ShardId) -> Shard | None:
@@ -220,7 +220,7 @@ class ReplicaLifecycle:
     def create(self, shard: ShardId, replica: ReplicaId) -> None:
         """Have the store create an empty replica of a shard in the map, unless one exists or ``_may_create`` fails."""
         if shard not in self._voters and self._may_create(shard, replica):
-            assert self._addresses.shard_map is not None, "the shard is in the map"
+            assert self._addresses.shard_map is not None, "creating a replica requires a shard map"
             self._creating[shard] = command = CreateReplica(replica, empty_state(self._addresses.shard_map, shard))
             self._commands.append(command)
 
@@ -228,7 +228,7 @@ class ReplicaLifecycle:
         """Start a new replica, which is now durable. It learns its group's configuration from the leader."""
         command = self._creating.pop(event.shard)
         shard = self._shard_of(event.shard)
-        assert shard is not None, "a shard leaves no map"
+        assert shard is not None, "a shard must never disappear from the shard map"
         self._tombstones.pop(event.shard, None)
         stored = RecoveredShard(event.shard, HardState(), LogSummary(), command.state, command.replica)
         voter = self._maker.voter(shard, stored, event.now_us, self._slot_bytes)
@@ -264,7 +264,7 @@ class ReplicaLifecycle:
     def resume(self, stored: RecoveredShard, now_us: int) -> None:
         """Restart a withdrawn shard from ``stored``, its current data in the store."""
         shard = self._shard_of(stored.shard)
-        assert shard is not None, "a shard leaves no map"
+        assert shard is not None, "a shard must never disappear from the shard map"
         self._withdrawn.remove(stored.shard)
         self._tombstones.pop(stored.shard, None)
         self._register(self._maker.voter(shard, stored, now_us, self._slot_bytes))

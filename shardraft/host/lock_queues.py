@@ -152,7 +152,7 @@ class _ShardIndex:
     def load_page(self, queue: _Queue, machine: ShardStateMachine, bytes_max: int) -> int:
         """Continue the initial scan of ``queue``. Returns its cost in bytes."""
         assert queue.load_from is not None
-        assert self.revision == machine.revision, "an older change would overwrite what the scan finds"
+        assert self.revision == machine.revision, "the index must be at the shard's revision before a scan"
         page = machine.scan(queue.load_from, prefix_range(queue.prefix).end, 1 + bytes_max // ROW_BYTES, bytes_max)
         for key, stored in page.rows:
             if key[:-CLAIM_ID_BYTES] == queue.prefix:  # A longer key belongs to a lock with a longer name.

@@ -477,7 +477,7 @@ class LearnerReplica(Replica):
 
     def accept(self, entries: tuple[Entry, ...], commit_index: Index) -> None:
         """Append committed entries that continue the log. The next turn writes them."""
-        assert not self.installing, "a shard whose state is being replaced takes no entries"
+        assert not self.installing, "a replica must not append entries while it installs a snapshot"
         self.log.append(entries)
 
     def take_write(self) -> LogWrite | None:

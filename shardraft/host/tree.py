@@ -58,7 +58,7 @@ class Tree:
 
     def announce_map(self, shard_map: ShardMap) -> None:
         """Announce a voter host's new shard map to its children."""
-        assert self.learner is None, "a learner is told its map by its parent"
+        assert self.learner is None, "only a voter host announces its own shard map"
         self.feed.set_hello(ParentHello(self._host, 0, (self._host,), shard_map, self._level))
 
     def add_fed(self, replica: Replica) -> None:
@@ -156,7 +156,7 @@ class Tree:
 
     def ask(self, shard: ShardId, number: int, ask: LinkMessage, now_us: int) -> None:
         """Send or retransmit a learner's newest proof request to its parent."""
-        assert self.learner is not None, "a voter asks its leader"
+        assert self.learner is not None, "only a learner sends proof requests to a parent"
         self._asks[shard] = ask
         self.learner.proof_requested(shard, number, now_us)
 

@@ -154,7 +154,7 @@ class WriteBuffer:
 
     def begin_flush(self) -> Mapping[bytes, Record | None]:
         """Freeze the active layer for a flush, and return its changes. Later writes go to a new layer."""
-        assert self._flushing is None, "one flush at a time: a second would hide the first from reads"
+        assert self._flushing is None, "only one flush at a time: a second would hide the first one's writes from reads"
         self._flushing = self._active
         self._active = Layer()
         return self._flushing.changes

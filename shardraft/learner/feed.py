@@ -97,7 +97,7 @@ class Feed:
 
         A learner's log has only committed entries, so on a learner ``commit_index`` is the last index.
         """
-        assert shard not in self._shards, "a shard is fed from one log"
+        assert shard not in self._shards, "the shard is already in the feed"
         self._shards[shard] = ShardFeed(shard, log, commit_index, hash_at, self._limits)
 
     def holds(self, shard: ShardId) -> bool:

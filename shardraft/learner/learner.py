@@ -103,7 +103,7 @@ class Learner:
 
     def add_shard(self, replica: LearnerShard, from_us: int = 0) -> None:
         """Start following a shard from the end of its log. No ``Attach`` is sent before the time ``from_us``."""
-        assert replica.shard not in self._shards, "a shard is followed once"
+        assert replica.shard not in self._shards, "the learner already follows this shard"
         self._shards[replica.shard] = FollowedShard(replica, persisted_index=replica.last_index, waits_until_us=from_us)
         self._sources.due_us = 0
 

@@ -251,7 +251,7 @@ class ShardFeed:
 
     def _build_message(self, low: Index) -> tuple[FeedEntries, int]:
         entries = self._log.entries(low, self.commit_index + 1, self._limits.feed_message_bytes_max)
-        assert entries[0].index == low, "a log answers with the entries it was asked for"
+        assert entries[0].index == low, "the log must return entries from the requested index"
         assert entries[-1].index <= self.commit_index, "only committed entries are sent"
         return FeedEntries(self.shard, self.commit_index, entries), sum([len(entry.encoded) for entry in entries])
 

@@ -533,7 +533,7 @@ class Sources:
             self._drop_candidate(followed, trial)
             return
         left = followed.source
-        assert left is not None, "a trial ends with its source"
+        assert left is not None, "a trial must end when the shard loses its source"
         self.log_event(reply.shard, link, f"left host {left.host}, which {trial.reason.value}")
         self._detach(followed, left)
         followed.source, followed.acknowledged_index, followed.trial = link, trial.attached_index, None

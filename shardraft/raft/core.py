@@ -136,7 +136,7 @@ class Raft(Group):
         ``uncommitted_bytes_max`` and during a leadership transfer. Nothing is appended in those cases.
         """
         self.advance(now_us)
-        assert kind != EntryKind.MEMBERSHIP, "the membership is changed by propose_membership"
+        assert kind != EntryKind.MEMBERSHIP, "membership changes must use propose_membership"
         entry = self._lead().propose(kind, payload)
         self.has_ready = True
         return entry
@@ -370,9 +370,9 @@ class Raft(Group):
         ``index`` becomes the commit index. ``membership`` and ``time_us`` are the snapshot's configuration and log
         time.
         """
-        assert self.leading is None, "a leader needs no snapshot"
-        assert index > self.commit_index, "begin_restore refuses a snapshot of what is committed here"
-        assert self.log.term_at(index) != term, "begin_restore refuses a snapshot of what is held here"
+        assert self.leading is None, "a leader must not install a snapshot"
+        assert index > self.commit_index, "the snapshot's index must be above the commit index"
+        assert self.log.term_at(index) != term, "the snapshot's last entry must not be in the log already"
         self.restoring = None
         self.time_floor_us = max(self.time_floor_us, time_us)
         self.clock.restart(self.now_us)
@@ -391,7 +391,7 @@ class Raft(Group):
 
     def become_follower(self, term: Term, leader: ReplicaId, reason: str) -> None:
         """Become a follower of ``leader`` in ``term`` (section 5.1). ``leader`` is ``NO_REPLICA`` if it is unknown."""
-        assert term >= self.term, "terms never go back"
+        assert term >= self.term, "the current term must never decrease"
         if self.leading is not None:
             self.leading.step_down()
         if term > self.term:
@@ -423,8 +423,8 @@ class Raft(Group):
     def become_leader(self) -> None:
         """Become the leader of the current term, and append an empty entry (section 8)."""
         assert self.role is Role.CANDIDATE, "only a candidate is elected"
-        assert self.term_is_persisted, "nobody leads in a term it has not persisted"
-        assert self.membership.voters, "nobody leads a group that it does not know"
+        assert self.term_is_persisted, "a candidate must persist its term before it becomes leader"
+        assert self.membership.voters, "a candidate must know the voters before it becomes leader"
         self.leader = self.replica
         state = Leader(self)
         self._enter(state)

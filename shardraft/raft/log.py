@@ -127,7 +127,7 @@ class RaftLog:
         self._reader = reader
         self._terms = Terms(summary.first_index, summary.terms)
         self._sizes = array("Q", summary.sizes)
-        assert len(summary.terms) == len(self._sizes), "a log summary names one size for each term"
+        assert len(summary.terms) == len(self._sizes), "a log summary must have one term and one size per entry"
         self._previous_term = summary.previous_term
         """The term at ``first_index - 1``, or 0 if that index is 0."""
         self.first_index = summary.first_index
@@ -212,7 +212,7 @@ class RaftLog:
         """
         if low >= high_exclusive:
             return ()
-        assert high_exclusive <= self.last_index + 1, "entries beyond the end of the log"
+        assert high_exclusive <= self.last_index + 1, "the requested entries extend beyond the end of the log"
         if low < self.first_index:
             raise Compacted(first_index=self.first_index, shard=self.shard)
         high = self._high_for_bytes(low, high_exclusive, bytes_max)
@@ -250,8 +250,8 @@ class RaftLog:
 
     def add(self, entry: Entry) -> None:
         """Append the entry at ``last_index + 1``. It stays in memory at least until it is persisted."""
-        assert entry.index == self.last_index + 1, "an entry that does not follow the log"
-        assert entry.term >= self.last_term, "terms never fall along a log"
+        assert entry.index == self.last_index + 1, "an appended entry must directly follow the last entry"
+        assert entry.term >= self.last_term, "entry terms must never decrease along the log"
         size = len(entry.encoded)
         self._terms.append(entry.index, entry.term)
         self._sizes.append(size)
@@ -265,7 +265,7 @@ class RaftLog:
 
     def truncate_from(self, index: Index) -> None:
         """Delete the conflicting entries from ``index`` on, and increment the generation (section 5.3)."""
-        assert self.first_index <= index <= self.last_index, "a truncation outside the log"
+        assert self.first_index <= index <= self.last_index, "the truncation index must be within the log"
         offset = index - self.first_index
         self.log_bytes -= sum(self._sizes[offset:])
         self._terms.truncate_from(index)
@@ -444,7 +444,7 @@ class Configurations:
 
     def append(self, index: Index, membership: Membership) -> None:
         """Add the configuration of the entry at ``index``."""
-        assert index > self.index, "configurations come in the order of the log"
+        assert index > self.index, "configurations must be appended in log order"
         self._kept.append((index, membership))
 
     def truncate_from(self, index: Index) -> bool:

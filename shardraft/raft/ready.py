@@ -278,7 +278,7 @@ class ReadyBuilder:
 
         Returns whether any messages are waiting to be sent.
         """
-        assert self._in_flight_us, "a write was reported as persisted that was never taken"
+        assert self._in_flight_us, "a write was reported as persisted, but none is in flight"
         self._in_flight_us.pop(0)
         self._writes_persisted += 1
         held = self._held

@@ -168,7 +168,7 @@ class AddressChecks:
 
     def begin(self, request: AddressRequest, connection: int, refuse: Refuse) -> None:
         """Start checking the address in the background. ``refuse`` sends the error reply if the check fails."""
-        assert self._nursery is not None, "clients are served once checks can run"
+        assert self._nursery is not None, "address checks must be running before clients are served"
         if self._in_flight == CHECKS_AT_ONCE_MAX:
             refuse(
                 request.request_id, Overloaded(f"{CHECKS_AT_ONCE_MAX} addresses are already being checked: try again")

@@ -49,7 +49,7 @@ class Poller:
 
     def add(self, fd: int, read: Callable[[], None], events: int = READABLE) -> None:
         """Call ``read`` whenever socket ``fd`` is readable or closed. With ``ON_CLOSE``, only when it is closed."""
-        assert fd not in self._readers, "a socket has one reader"
+        assert fd not in self._readers, "the socket already has a reader"
         self._epoll.register(fd, events)
         self._readers[fd] = read
 

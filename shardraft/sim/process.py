@@ -163,7 +163,7 @@ class Process:
 
     def start(self) -> None:
         """Recover the host from the disk, and schedule its first turn."""
-        assert self.host is None, "the process is running"
+        assert self.host is None, "the process must not be running"
         self.boot += 1
         self.stopped.clear()
         store = self.disk.open_store()
@@ -184,7 +184,7 @@ class Process:
 
     def crash(self) -> None:
         """Stop immediately, as after kill -9 or a power failure. The world closes the process's streams."""
-        assert self.host is not None, "the process is not running"
+        assert self.host is not None, "the process must be running"
         self.host = None
         self.crash_point = None
         self.boot += 1
@@ -197,13 +197,13 @@ class Process:
 
     def put_disk(self, store: SimStore) -> None:
         """Replace the disk with ``store``. The newest disk is set aside until ``put_back_disk``."""
-        assert self.host is None, "the process is running"
+        assert self.host is None, "the process must not be running"
         self.disk.store = store
         self.impersonates = True
 
     def put_back_disk(self) -> None:
         """Switch back to the host's newest disk."""
-        assert self.host is None, "the process is running"
+        assert self.host is None, "the process must not be running"
         self.disk.store = self.newest_disk
         self.impersonates = False
 

@@ -63,12 +63,12 @@ class StoredLog:
     def write(self, write: LogWrite) -> None:
         """Apply a log write: truncate the log, append the entries, then store the hard state."""
         if write.truncate_from is not None and write.truncate_from <= self.last_index:
-            assert write.truncate_from >= self.first_index, "a truncation of what is compacted"
+            assert write.truncate_from >= self.first_index, "compacted entries must not be truncated"
             keep = write.truncate_from - self.first_index
             del self.encoded[keep:], self.terms[keep:]
         following = self.last_index + 1
         for entry in write.entries:
-            assert entry.index == following, "a gap in the stored log"
+            assert entry.index == following, "appended entries must follow the log without a gap"
             self.encoded.append(entry.encoded)
             self.terms.append(entry.term)
             following += 1
@@ -79,7 +79,7 @@ class StoredLog:
         """Discard the entries up to and including ``index``."""
         if index < self.first_index:
             return
-        assert self.term_at(index) == term, "a compaction names another entry than the stored one"
+        assert self.term_at(index) == term, "the compaction's term must match the stored entry's term"
         drop = index + 1 - self.first_index
         del self.encoded[:drop], self.terms[:drop]
         self.first_index, self.previous_term = index + 1, term
@@ -256,7 +256,7 @@ class SimStore:
         incarnation = before.incarnation + 1
         self.identity = Identity(before.cluster_id, before.host, incarnation, self._first_nonce + incarnation)
         for shard in [shard for shard in self.logs if shard not in self.states]:
-            assert shard in self.tombstones, "a log without a state is what a crash leaves of a removal"
+            assert shard in self.tombstones, "a log without a state must belong to a removed replica"
             del self.logs[shard]
         for shard in sorted(self.states):
             state = self.states[shard].state
@@ -302,8 +302,8 @@ class SimStore:
 
     def create_replica(self, replica: ReplicaId, state: MachineState) -> None:
         """Persist the id and the initial state of a new replica."""
-        assert state.shard not in self.states, "a host holds one replica of a shard at most"
-        assert self.tombstones.pop(state.shard, NO_REPLICA) < replica, "replica numbers are never used again"
+        assert state.shard not in self.states, "the host already has a replica of this shard"
+        assert self.tombstones.pop(state.shard, NO_REPLICA) < replica, "replica ids must never be reused"
         self._create(state.shard, replica, state)
 
     def remove_replica(self, shard: ShardId, replica: ReplicaId) -> None:
@@ -486,8 +486,8 @@ class SimStore:
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
         """Divide the parent's keys between the parent and the child. This is the first step of installing a split."""
         unsplit = self.states[parent.shard]
-        assert unsplit.state.last_applied == parent.last_applied - 1, "the parent is flushed up to the split"
-        assert not self.states[child.shard].state.last_applied, "a child is filled once"
+        assert unsplit.state.last_applied == parent.last_applied - 1, "the parent must be flushed up to the split"
+        assert not self.states[child.shard].state.last_applied, "a child shard must be filled only once"
         self.states[parent.shard], self.states[child.shard] = unsplit.part(parent), unsplit.part(child)
 
     def close(self) -> None:

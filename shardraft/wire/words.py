@@ -45,7 +45,7 @@ def layout_of(schema: Any) -> Layout:
     """Return the layout of a struct, which must consist of pointers only."""
     fields = schema.schema.fields
     node = schema.schema.node.struct
-    assert node.dataWordCount == 0, "a struct with numbers in it is not written word by word"
+    assert node.dataWordCount == 0, "a struct that is written word by word must have only pointer fields"
     kinds = bytearray([OF_OTHERS]) * node.pointerCount
     pointer_indexes = {}
     for name in sorted(fields):

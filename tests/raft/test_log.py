@@ -276,9 +276,9 @@ def test_the_last_index_of_a_term_at_most_is_found(term: Term, limit: Index, ind
 
 def test_entries_must_follow_the_log() -> None:
     log, _ = stored_log((1, 3))
-    with pytest.raises(AssertionError, match="does not follow"):
+    with pytest.raises(AssertionError, match="must directly follow"):
         log.append([entry(4, 3)])
-    with pytest.raises(AssertionError, match="never fall"):
+    with pytest.raises(AssertionError, match="never decrease"):
         log.append([entry(3, 2)])
 
 

@@ -216,7 +216,7 @@ def test_a_follower_whose_write_hangs_does_not_campaign() -> None:
 
 
 def test_reporting_a_write_that_was_never_taken_is_a_bug() -> None:
-    with pytest.raises(AssertionError, match="never taken"):
+    with pytest.raises(AssertionError, match="none is in flight"):
         Cluster().raft(1).persisted(LogWrite(SHARD, 0))
 
 

@@ -231,9 +231,9 @@ def test_restoring_a_snapshot_that_begin_restore_rejects_fails_an_assertion() ->
     cluster = Cluster()
     cluster.elect(1)
     raft = cluster.raft(2)
-    with pytest.raises(AssertionError, match="committed here"):
+    with pytest.raises(AssertionError, match="above the commit index"):
         raft.restore(1, 1, cluster.membership)
-    with pytest.raises(AssertionError, match="no snapshot"):
+    with pytest.raises(AssertionError, match="a leader must not install"):
         cluster.raft(1).restore(9, 1, cluster.membership)
 
 

@@ -309,7 +309,7 @@ def test_an_oversized_block_fails_an_assertion_and_writes_nothing(
     commit(log, write_of(1, 1, b"x" * 100))
     with monkeypatch.context() as patch:
         patch.setattr("shardraft.storage.log.blocks.BODY_BYTES_MAX", 1000)
-        with pytest.raises(AssertionError, match="no larger than what may wait"):
+        with pytest.raises(AssertionError, match="must not exceed BODY_BYTES_MAX"):
             commit(log, write_of(1, 2, b"x" * 1000))
     commit(log, write_of(1, 2, b"x" * 1000))
     assert found_terms(log.path) == 2

@@ -176,7 +176,7 @@ def test_each_block_in_flight_uses_a_separately_opened_file(
         os.lseek(block.fd, number, os.SEEK_SET)
     positions = {os.lseek(block.fd, 0, os.SEEK_CUR) for block in placed}
     assert len(positions) == len(placed), "opened each, not duplicated: those would share their position and the error"
-    with pytest.raises(AssertionError, match="an open file of its own"):
+    with pytest.raises(AssertionError, match="its own file descriptor"):
         store.begin_commit([LogBatch((LogWrite(1, 0, None, (entry(1, 67, 3, b"x"),), None),))])
 
 

@@ -238,7 +238,7 @@ def test_a_list_above_the_item_limit_is_left_to_the_library() -> None:
 
 
 def test_layout_of_rejects_a_struct_with_a_data_section() -> None:
-    with pytest.raises(AssertionError, match="numbers"):
+    with pytest.raises(AssertionError, match="only pointer fields"):
         layout_of(load("client").Request)
 
 

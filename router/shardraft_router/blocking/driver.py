@@ -475,7 +475,7 @@ class BlockingDriver(Driver):
         return self.block(waiter, deadline_us)
 
     def _connect(self, endpoint: str) -> PolledConnection:
-        assert self._waker is not None, "a closed router connects to nobody"
+        assert self._waker is not None, "a closed router must not open connections"
         return PolledConnection(endpoint, self, self._waker.wake)
 
     def _tick_sooner(self) -> None:

@@ -255,7 +255,7 @@ class Group(Call):
 
     def adopt(self, parts: Sequence[Call]) -> None:
         """Set the parts that this group waits for. The ``group`` of each must be this group."""
-        assert parts, "a group of nothing would never be done"
+        assert parts, "a group must have at least one part, or it would never complete"
         self.parts = list(parts)
         self.remaining = len(parts)
 
@@ -306,7 +306,7 @@ class WriteGroup(Group):
                 outcomes[offset] = revision if part.error is None else _copy_error(part.error)
                 revision += 1
         else:
-            assert isinstance(part, WriteCall), "only puts are parts of such a group"
+            assert isinstance(part, WriteCall), "each part of a WriteGroup must be a PutsCall or a WriteCall"
             outcomes[part.offset] = part.revision if part.error is None else part.error
         return super().part_done(part)
 
@@ -384,7 +384,7 @@ class ReadGroup(Group):
 
     def part_done(self, part: Call) -> bool:
         if part.error is None:
-            assert isinstance(part, ReadCall), "only reads are parts of such a group"
+            assert isinstance(part, ReadCall), "each part of a ReadGroup must be a ReadCall"
             values = self._values
             for offset, value in zip(part.offsets, part.values, strict=True):
                 values[offset] = value

@@ -220,7 +220,7 @@ class Lanes:
                 self.read_lane(owner, call.consistency).submit(call)
             return
         group = call.group
-        assert isinstance(group, ReadGroup), "a read of several keys is part of a group"
+        assert isinstance(group, ReadGroup), "a read of several keys must belong to a ReadGroup"
         parts = group.divide(call, by_owner.values())
         self._exchange.complete(call)
         for part in parts:

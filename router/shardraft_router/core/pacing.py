@@ -148,4 +148,4 @@ class Pace:
     def ended(self, operations: int) -> None:
         """Record that a request with this many ``operations`` was answered or lost."""
         self.in_flight -= operations
-        assert self.in_flight >= 0, "more was answered than sent"
+        assert self.in_flight >= 0, "more operations ended than were sent"

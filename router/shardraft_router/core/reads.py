@@ -434,7 +434,7 @@ class ReadLane:
         left = range(len(call.values), len(call.keys))
         if len(left) == 1:
             return [call]
-        assert isinstance(call.group, ReadGroup), "a read of several keys is part of a group"
+        assert isinstance(call.group, ReadGroup), "a read of several keys must belong to a ReadGroup"
         middle = len(left) // 2
         halves = call.group.divide(call, (left[:middle], left[middle:]))
         self._exchange.complete(call)

@@ -377,7 +377,7 @@ class MergedScan(Scan):
         while self._needing_page and len(self._in_flight) < pages_max and not self._is_limit_reached():
             number = self._needing_page.popleft()
             stream = self._streams[number]
-            assert stream.next_start is not None, "a stream that has ended is not hungry"
+            assert stream.next_start is not None, "a finished stream must not need another page"
             stream.page_keys = self._page_keys if stream.page_keys else min(self._page_keys, self._first_keys)
             page = PageCall(stream.next_start, stream.end, stream.page_keys, True, self._consistency, deadline_us)
             stream.next_start = None

@@ -132,7 +132,7 @@ class AddressBook:
         Returns False if the map is rejected.
         """
         stored, pushed = self._map, request.shard_map
-        assert stored is not None, "only voter hosts are told"
+        assert stored is not None, "only a voter host merges shard maps, and it must have one"
         try:
             if pushed.cluster_id != stored.cluster_id:
                 raise ValueError("it belongs to another cluster")
@@ -156,7 +156,7 @@ class AddressBook:
 
         The child shard gets the configuration ``membership`` at ``index``, if all hosts in it are known.
         """
-        assert self._map is not None, "a voter host has a map"
+        assert self._map is not None, "a voter host must have a shard map"
         shard_map, child = _with_ranges_of(present, self._map, present), present.splits[-1].child
         if all(self.knows(member.host) for member in membership.members):
             shards = [
@@ -207,7 +207,7 @@ class AddressBook:
             self._put(HostAddress(host, endpoint))
 
     def _forget(self, host: HostId) -> None:
-        assert self._map is not None, "checked before"
+        assert self._map is not None, "the shard map must be known before a host is removed"
         if host == self._host:
             raise Conflict(f"host {host} is asked to forget itself")
         for shard in self.present_shards():
@@ -227,12 +227,12 @@ class AddressBook:
         """Return the stored shards, with each configuration that includes ``host`` replaced by the present one without
         it.
         """
-        assert self._map is not None, "checked before"
+        assert self._map is not None, "the shard map must be known before a host is removed"
         present = {shard.shard: shard.without(host) for shard in self.present_shards()}
         return tuple(present[each.shard] if each.membership.replica_on(host) else each for each in self._map.shards)
 
     def _put(self, address: HostAddress) -> None:
-        assert self._map is not None, "nobody is met before the map is known"
+        assert self._map is not None, "the shard map must be known before an address is stored"
         others = [other for other in self._map.hosts if other.host != address.host]
         hosts = tuple(sorted([*others, address], key=lambda each: each.host))
         self._adopt(attrs.evolve(self._map, hosts=hosts))
@@ -243,7 +243,7 @@ class AddressBook:
         self.has_changed = True
         self._present = ((), None)
         present = self.present
-        assert present is not None, "a map is known"
+        assert present is not None, "the present map must exist once a shard map is stored"
         self._on_change(present)
 
     # Outputs.
@@ -290,7 +290,7 @@ class AddressBook:
         ``now_us``.
         """
         present = self.present
-        assert present is not None, "a voter host has a map"
+        assert present is not None, "a voter host must have a shard map"
         return attrs.evolve(present, marks=self._marks(present, now_us)) if present.marks else present
 
     def _marks(self, stored: ShardMap, now_us: int) -> tuple[Mark, ...]:

@@ -354,7 +354,7 @@ def move(voter: Voter, request: MoveRequest, now_us: int) -> None:
 def _propose(voter: Voter, add: tuple[HostId, ...], remove: tuple[HostId, ...], now_us: int) -> None:
     raft = voter.raft
     leading = raft.leading
-    assert leading is not None, "only a leader is asked"
+    assert leading is not None, "only a leader may propose a membership change"
     if not leading.committed_own_term or raft.transferee != NO_REPLICA:
         raise Overloaded("the leader has just been elected, or is transferring leadership", retry_after_ms=_RETRY_MS)
     change = _change(voter, add, remove)

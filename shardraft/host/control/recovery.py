@@ -236,7 +236,7 @@ class Recovery:
     def _write(self, request: ForceRecoverRequest, former: _Withdrawn) -> None:
         shard, voter = request.shard, former.voter
         empty = self._lifecycle.empty_state(shard)
-        assert empty is not None, "a shard leaves no map"
+        assert empty is not None, "a shard must never disappear from the shard map"
         if former.image is None:
             former.image = MachineImage(empty, {})
             if voter is not None:
@@ -276,7 +276,7 @@ class Recovery:
             return False
         former = self.withdrawn[event.shard]
         request, former.request = former.request, None
-        assert request is not None, "the store does what it was asked"
+        assert request is not None, "a recovery install must have a pending request"
         if isinstance(event, SnapshotRejected):
             self._answer(former.connection, request, Conflict(event.reason))
             return True

@@ -311,7 +311,7 @@ class SnapshotService:
         """Suspend ``replica`` and queue its install. Until the install ends, it appends, applies and serves nothing."""
         if isinstance(replica, Voter):
             allowed = replica.raft.begin_restore(command.index, command.term)
-            assert allowed, "a copy of what is held or committed here was refused at its first chunk"
+            assert allowed, "a snapshot that the replica does not need must be rejected at its first chunk"
         else:
             assert isinstance(replica, LearnerReplica)
         replica.installing = True

@@ -180,7 +180,7 @@ class SnapshotSender:
 
     def begin(self, spooled: SnapshotSpooled) -> None:
         """Start sending the snapshot, which the store has finished spooling."""
-        assert self.state is SenderState.WAITING, "a sender sends one copy"
+        assert self.state is SenderState.WAITING, "a sender must be started only once"
         assert spooled.chunks > 0, "a snapshot has at least one chunk"
         self._spooled = spooled
         self.state = SenderState.SENDING
@@ -250,7 +250,7 @@ class SnapshotSender:
     def take_chunk(self, now_us: int) -> SnapshotChunk:
         """Return the next chunk and record it as sent. ``has_chunk`` must be true."""
         assert self._spooled is not None
-        assert self.has_chunk, "no chunk may leave"
+        assert self.has_chunk, "no chunk is ready to be sent"
         chunk = self._chunk(self._spooled, self._sent_number)
         self._resend_timeout.sent(self._sent_number, now_us)
         self._sent_number += 1

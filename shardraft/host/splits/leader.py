@@ -119,7 +119,7 @@ class SplitLeader:
         Every replica derives a shard map from the entry, so an invalid intent must never be appended.
         """
         shard_map = self._addresses.shard_map
-        assert shard_map is not None, "a leader has a map"
+        assert shard_map is not None, "a leader's host must have a shard map"
         try:
             splits = decode_splits(intent)
             if not splits:
@@ -161,7 +161,7 @@ class SplitLeader:
 
     def _is_over(self, attempt: _Attempt) -> bool:
         voter, split, shard_map = attempt.voter, attempt.split, self._addresses.shard_map
-        assert shard_map is not None, "a leader has a map"
+        assert shard_map is not None, "a leader's host must have a shard map"
         has_outcome = voter.machine.epoch >= split.epoch
         if not has_outcome and not voter.stopped and voter.raft.leading is not None and voter.raft.term == attempt.term:
             return False
@@ -206,7 +206,7 @@ class SplitLeader:
         Executing such a split would leave keys without a shard.
         """
         shard_map = self._addresses.shard_map
-        assert shard_map is not None, "a leader has a map"
+        assert shard_map is not None, "a leader's host must have a shard map"
         return shard_map.epoch >= split.epoch and split not in shard_map.splits
 
     def _cancel(self, attempt: _Attempt, obstacle: str, now_us: int) -> None:

@@ -117,7 +117,7 @@ class LocalSplits:
     def _shard_map(self) -> ShardMap:
         learner = self._tree.learner
         shard_map = self._addresses.present if learner is None else learner.shard_map
-        assert shard_map is not None, "a host with replicas has a map"
+        assert shard_map is not None, "a host with replicas must have a shard map"
         return shard_map
 
     def _divide(self, parent: Replica, entry: Entry, step: SplitStep, now_us: int) -> None:
@@ -130,7 +130,7 @@ class LocalSplits:
             return
         if isinstance(child, Voter):
             is_allowed = child.raft.begin_restore(entry.index, entry.term)
-            assert is_allowed, "an empty replica holds no entry"
+            assert is_allowed, "the child replica must be empty before a split fills it"
         child.installing = child.is_being_filled = True
         narrowed = attrs.evolve(parent.machine.state(), history=parent.history.save())
         self._outbox.snapshots.append(

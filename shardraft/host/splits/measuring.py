@@ -118,7 +118,7 @@ class Measuring:
 
     def _shard_map(self) -> ShardMap:
         shard_map = self._addresses.shard_map
-        assert shard_map is not None, "a host with voters has a map"
+        assert shard_map is not None, "a host with voters must have a shard map"
         return shard_map
 
     def turn(self, now_us: int) -> None:

@@ -93,7 +93,7 @@ class TransactionLeader:
 
     def _begin(self, client: Pending, batch: Batch, now_us: int, *, is_read: bool) -> None:
         shard_map, shard = self._context.addresses.shard_map, self.voter.shard
-        assert shard_map is not None, "a voter host has a map"
+        assert shard_map is not None, "a voter host must have a shard map"
         if shard_map.shard_of(min(batch.keys)).shard != shard:
             self._fail(client, Status.WRONG_SHARD)
         elif lacks_disk_space(self._context, self.voter, batch):
@@ -150,7 +150,7 @@ class TransactionLeader:
 
     def _answer_begin(self, waiter: Waiter, outcome: StepResult) -> None:
         client = waiter.pending
-        assert client is not None, "a Begin comes from a client"
+        assert client is not None, "a Begin step must have a waiting client"
         if outcome.status is Status.OK:
             if not self.coordinator.attach(outcome.number, client):
                 # The step joined a record that has just ended. The retry gets any result from the session.

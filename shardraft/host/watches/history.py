@@ -242,7 +242,7 @@ class ChangeHistory:
         ``revision`` must be at least ``first_revision()``, and below the shard's current revision.
         """
         number = bisect_right(self._revisions, revision) - 1
-        assert number >= 0, f"revision {revision} is before the history"
+        assert number >= 0, f"revision {revision} is older than the retained history"
         index: Index = self._indexes[number]
         reached: Revision = self._revisions[number]
         entry = self._log.entries(index, index + 1, 1)[0]
@@ -295,7 +295,7 @@ def _transaction_changes(entry: Entry, annotation: bytes, revision: Revision) ->
     recorded = iter(annotation)
     for position in recorded:
         step = steps[position]
-        assert isinstance(step, (Commit, Apply)), "no other step writes"
+        assert isinstance(step, (Commit, Apply)), "only Commit and Apply steps may write keys"
         for kind, key, value in zip(step.batch.kinds, step.batch.keys, step.batch.values, strict=True):
             outcome = next(recorded)
             revision += 1

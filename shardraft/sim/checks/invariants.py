@@ -409,7 +409,7 @@ class Invariants:
         while shard.commit_index < index:
             following = shard.commit_index + 1
             term = log.term_at(following)
-            assert term is not None, "an entry is compacted before anybody knew it to be committed"
+            assert term is not None, "an entry was compacted before it was known to be committed"
             shard.committed.append(term)
             shard.commit_index = following
             entry = shard.written[following, term][2]

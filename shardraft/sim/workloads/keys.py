@@ -282,7 +282,7 @@ class Workload:
         if isinstance(outcome, ShardraftError):
             self._write_done(operation, outcome, 0)
         else:
-            assert outcome is not None, "a group is done when the outcome of every key is known"
+            assert outcome is not None, "a completed group must have an outcome for every key"
             self._write_done(operation, None, outcome)
 
     def _write_done(self, operation: Operation, error: ShardraftError | None, revision: int) -> None:

@@ -98,7 +98,7 @@ class Block:
     def encode(self, segment: int, number: int, in_flight: int = 0) -> tuple[bytes, bytes, bytes]:
         """Return the block's header, body and trailer."""
         body = b"".join(self._parts)
-        assert len(body) <= BODY_BYTES_MAX, "a commit is no larger than what may wait"
+        assert len(body) <= BODY_BYTES_MAX, "a block's body must not exceed BODY_BYTES_MAX"
         checked = _CHECKED_HEADER.pack(_BEGIN, FORMAT_VERSION, in_flight, segment, number, len(body))
         return checked + _CHECKSUM.pack(crc32(checked)), body, _TRAILER.pack(crc32(body), _END)
 

@@ -238,7 +238,7 @@ class LogCommits:
 
     def _run_job(self) -> None:
         job = self._waiting.popleft().job
-        assert job is not None, "who calls has looked"
+        assert job is not None, "the first waiting item must be a job"
         self._run_exclusively(job)
 
     def _run_exclusively(self, job: Job) -> None:

@@ -151,7 +151,7 @@ class SegmentedLog:
         if self._found is None:
             self.inspect()
         found, self._found = self._found, None
-        assert found is not None, "it was inspected just now"
+        assert found is not None, "inspect must have stored its result"
         try:
             segments = Segments(self.path, self.read_identity(), found)
         except OSError as error:
@@ -285,7 +285,7 @@ class SegmentedLog:
         self._write(self._writable(), block)
 
     def _writable(self) -> _OpenLog:
-        assert self._open is not None, "a log is recovered before it is written"
+        assert self._open is not None, "the log must be recovered before it is written"
         if self._failure is not None:
             raise StorageError(self._failure)
         return self._open

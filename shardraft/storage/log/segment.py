@@ -79,7 +79,7 @@ class Spare:
 
         The time since the previous call gives the log's growth rate, which decides whether zeros are written.
         """
-        assert self._wanted_bytes == 0, "the one before was taken or removed"
+        assert self._wanted_bytes == 0, "the previous spare must have been taken or removed"
         seconds, self._begun_at = self._clock() - self._begun_at, self._clock()
         self._wanted_bytes = segment_bytes
         self._writes_zeros = segment_bytes <= seconds * BYTES_PER_SECOND_MAX
@@ -225,7 +225,7 @@ class Segment:
     @classmethod
     def create(cls, directory: Path, number: int, segment_bytes: int) -> Segment:
         """Durably create a preallocated segment that reads as zeros. Raises ``OSError``, for example on a full disk."""
-        assert number <= SEGMENT_NUMBER_MAX, "a segment a second would take a century"
+        assert number <= SEGMENT_NUMBER_MAX, "the segment number must fit in 32 bits"
         path = segment_path(directory, number)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
@@ -254,7 +254,7 @@ class Segment:
 
     def place(self, block: Block, released: tuple[int, ...] = (), head: PlacedBlock | None = None) -> PlacedBlock:
         """Encode a block and assign it the next offset. The caller must call ``mark_durable`` once it is durable."""
-        assert self.in_flight < len(self._fds), "a block under way has an open file of its own"
+        assert self.in_flight < len(self._fds), "each block in flight needs its own file descriptor"
         fd = self._fds[self.blocks % len(self._fds)]
         placed = PlacedBlock(self, fd, self.end, block.encode(self.number, self.blocks, self.in_flight), released, head)
         self.end += block.block_bytes

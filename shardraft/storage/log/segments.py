@@ -150,7 +150,7 @@ class Segments:
             block.add(ItemKind.RELEASE, shard_item(number))
         head = None
         if not has_space:
-            assert not self._newest.in_flight, "what a new segment begins with is durable"
+            assert not self._newest.in_flight, "all blocks must be durable before a new segment is started"
             self.seal()
             self._unsealed = self._newest
             head = self._begin(block.block_bytes, logs)

@@ -362,19 +362,19 @@ class _BlockBuilder:
         index = self._last(write.shard)
         for entry in write.entries:
             index += 1
-            assert entry.index == index, "appended entries follow the log without a gap"
+            assert entry.index == index, "appended entries must follow the log without a gap"
             self._block.add(ItemKind.ENTRY, entry.encoded)
         self._lasts[write.shard] = index
 
     def _truncate(self, shard: ShardId, index: Index) -> None:
-        assert self._base(shard) < index, "what is compacted is committed and never truncated"
+        assert self._base(shard) < index, "compacted entries are committed, and must not be truncated"
         self._block.add(ItemKind.TRUNCATION, truncation_item(shard, index))
         self.only_appends = False
         self._lasts[shard] = min(self._last(shard), index - 1)
 
     def _compact(self, shard: ShardId, index: Index, term: Term) -> None:
         if index > self._base(shard):
-            assert index <= self._last(shard), "only what the log holds is compacted"
+            assert index <= self._last(shard), "compaction must not pass the end of the log"
             self._block.add(ItemKind.BASE, base_item(shard, index, term))
             self.only_appends = False
 

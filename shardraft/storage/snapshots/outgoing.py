@@ -96,7 +96,7 @@ class OutgoingSnapshots:
         space is lacking or the file cannot be written. Raises ``StorageError`` if a record is corrupt or missing, so
         that corruption never spreads to another host.
         """
-        assert snapshot_id not in self._snapshots, "a copy id is used once"
+        assert snapshot_id not in self._snapshots, "a snapshot id must not be reused"
         file = ChunkFile(self._directory / f"outgoing-{snapshot_id}")
         try:
             spooled = self._spool_into(file, shard, snapshot_id, level)

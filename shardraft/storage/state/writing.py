@@ -220,7 +220,7 @@ class StateEnvironment(StateReader):
 
     def raise_level(self, level: int) -> None:
         """Persist the feature level, so that versions that support only lower levels refuse this data directory."""
-        assert level <= FEATURE_LEVEL, "a directory is raised only to what this program understands"
+        assert level <= FEATURE_LEVEL, "the feature level must not exceed what this version supports"
         if level > self.level:
             with self.writing() as transaction:
                 transaction.put(FORMAT_KEY, encode_format(b"state", level), db=self.database(META))
@@ -343,7 +343,7 @@ class StateEnvironment(StateReader):
     def _put_all_but_keys(self, transaction: Transaction, image: MachineImage) -> None:
         self._put_machine(transaction, image.state)
         if image.expiries:
-            assert self.level, "programs that know nothing of keys that expire may still start from here"
+            assert self.level, "the feature level must be raised before expiring keys are stored"
             namespace = self.namespaces[image.state.shard]
             rows = expiry_rows(namespace.number, image.expiries)
             if self.level >= RENEWALS_LEVEL:
@@ -491,9 +491,9 @@ class StateEnvironment(StateReader):
     def create_replica(self, replica: ReplicaId, state: MachineState) -> None:
         """Persist the id and the initial state of a new replica."""
         with self._changing() as transaction:
-            assert self.read_machine(transaction, state.shard) is None, "this host holds one replica of a shard at most"
+            assert self.read_machine(transaction, state.shard) is None, "the host already has a replica of this shard"
             known = read_replica(transaction, self.database(META), state.shard)
-            assert known is None or known.replica < replica, "replica numbers are never used again"
+            assert known is None or known.replica < replica, "replica ids must never be reused"
             put_replica(transaction, self.database(META), state.shard, replica, is_removed=False)
             self._put_machine(transaction, state, self._namespace_for(transaction, state.shard))
 

@@ -192,7 +192,7 @@ class Locks:
     @property
     def _shard_map(self) -> ShardMap:
         shard_map = self.core.shard_map
-        assert shard_map is not None, "a lock waits for the map first"
+        assert shard_map is not None, "the shard map must be known before a lock is used"
         return shard_map
 
     def _prefix(self, lock: bytes) -> bytes:

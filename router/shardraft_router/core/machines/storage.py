@@ -145,7 +145,7 @@ class MachineStorage:
         self, prefix: bytes, keys_only: bool = False, limit: int | None = None
     ) -> Generator[Call, None, list[Row]]:
         shard_map = self._core.shard_map
-        assert shard_map is not None, "the watch has waited for the map"
+        assert shard_map is not None, "the shard map must be known once the watch has started"
         scan = PagedScan(self._core, shard_map, prefix_range(prefix), Consistency.LINEARIZABLE, limit, keys_only)
         rows: list[Row] = []
         while not scan.finished:

@@ -133,7 +133,7 @@ class Links:
 
     def connected(self, endpoint: str, host: HostId, tier: int, now_us: int) -> Link:
         link = self.at(endpoint)
-        assert not link.pending, f"requests outlived the former connection to {endpoint}"
+        assert not link.pending, f"requests from the previous connection to {endpoint} are still pending"
         link.host, link.tier = host, tier
         link.state, link.reason, link.last_received_us = LinkState.UP, "", now_us
         best = self.of(host)

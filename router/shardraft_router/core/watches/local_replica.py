@@ -134,7 +134,7 @@ class LocalReplica:
     @property
     def _shard_map(self) -> ShardMap:
         shard_map = self._core.shard_map
-        assert shard_map is not None, "a replica has no shards before the map is known"
+        assert shard_map is not None, "the shard map must be known before a local replica has shards"
         return shard_map
 
     def close(self, error: ShardraftError | None = None) -> None:
@@ -268,7 +268,7 @@ class LocalReplica:
 
     def apply(self, cursor: CohortCursor, page: ShardChanges, as_of_us: int, tier: int) -> None:
         shard = self.shards[cursor.shard]
-        assert shard.key_range == cursor.key_range, "polls of the former ranges end at a split"
+        assert shard.key_range == cursor.key_range, "polls of a shard's old key range must end at a split"
         slot_bytes = self._shard_map.partitioning.slot_bytes
         for key, value, revision in zip(page.keys, page.values, page.revisions, strict=True):
             self.store.stage(shard, key[slot_bytes:], value, revision)

@@ -130,7 +130,7 @@ class Poller:
                 self._dissolve(cohort)
 
     def _form(self, watchers: Sequence[Watcher]) -> None:
-        assert self._shard_map is not None, "watchers start once the map is known"
+        assert self._shard_map is not None, "the shard map must be known before watchers start"
         for first in range(0, len(watchers), COHORT_WATCHERS_MAX):
             self._exchange.subscriptions += 1
             number = self._exchange.subscriptions

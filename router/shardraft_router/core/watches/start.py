@@ -107,7 +107,7 @@ class Watches:
     @property
     def _shard_map(self) -> ShardMap:
         shard_map = self._core.shard_map
-        assert shard_map is not None, "a watch waits for the map first"
+        assert shard_map is not None, "the shard map must be known before a watch starts"
         return shard_map
 
     def _begin(self, watcher: Watcher, token: str | bytes | None, after: Revision | None, timeout_us: int) -> Steps:
