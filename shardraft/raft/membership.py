@@ -119,7 +119,7 @@ def _edited(membership: Membership, edits: Sequence[Edit]) -> Membership:
     voters, staging = set(membership.voters), set(membership.staging)
     for edit in edits:
         if not NO_REPLICA < edit.replica <= _ID_MAX:
-            raise InvalidArgument(f"{edit.replica} is not a replica number")
+            raise InvalidArgument(f"{edit.replica} is not a replica id")
         voters.discard(edit.replica)
         staging.discard(edit.replica)
         if edit.kind is EditKind.REMOVE:
@@ -198,7 +198,7 @@ def _check_change(membership: Membership, change: MembershipChange, members_max:
     hosts = {member.host for member in membership.members}
     for member in change.add:
         if not NO_REPLICA < member.replica <= _ID_MAX or not NO_HOST < member.host <= _ID_MAX:
-            raise InvalidArgument(f"replica {member.replica} on host {member.host}: invalid replica number or host id")
+            raise InvalidArgument(f"replica {member.replica} on host {member.host}: invalid replica id or host id")
         if member.replica in replicas:
             raise InvalidArgument(f"replica {member.replica} is a member already, or named twice")
         if member.host in hosts:

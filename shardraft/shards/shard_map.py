@@ -269,6 +269,10 @@ class ShardMap:
         """Return the shard that owns a routing key. Every key has one."""
         return self.shards[bisect_right(self._starts, routing) - 1]
 
+    def shard_of_slot(self, slot: int) -> Shard:
+        """Return the shard that owns ``slot``, which must be in [0, ``slots``). Only for hash partitioning."""
+        return self._by_slot[slot]
+
     def locate(self, key: bytes) -> tuple[Shard, bytes]:
         """Return the shard and the routing key of a *user's* key."""
         by_slot = self._by_slot

@@ -261,7 +261,7 @@ def encode_next_namespace(number: int) -> bytes:
 
 def decode_next_namespace(record: bytes) -> int:
     """Return the next namespace number to allocate. Raises ``StorageError``."""
-    _check(record, _NEXT_NAMESPACE.size, _NEXT_NAMESPACE_KIND, "count of storage prefixes")
+    _check(record, _NEXT_NAMESPACE.size, _NEXT_NAMESPACE_KIND, "count of key namespaces")
     number: int = _NEXT_NAMESPACE.unpack(record)[4]
     return number
 

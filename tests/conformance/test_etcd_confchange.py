@@ -67,7 +67,7 @@ EXCEPTIONS = {
     ),
     ("zero", "simple v1 r0 v0 l0"): Deviation(
         "replica 0 means nobody; whoever asks to change it made a mistake, and is told so instead of being ignored",
-        "InvalidArgument: 0 is not a replica number",
+        "InvalidArgument: 0 is not a replica id",
     ),
 }
 

@@ -33,7 +33,7 @@ def test_a_cluster_begins_with_equal_shards_numbered_from_one() -> None:
     shard_map = bootstrap(shards=8)
     assert (shard_map.cluster_id, shard_map.epoch, shard_map.partitioning) == (CLUSTER, 1, HASH)
     assert [shard.shard for shard in shard_map.shards] == [1, 2, 3, 4, 5, 6, 7, 8]
-    assert [sum(shard_map._by_slot[slot] is shard for slot in range(1_024)) for shard in shard_map.shards] == [128] * 8
+    assert [sum(shard_map.shard_of_slot(slot) is shard for slot in range(1_024)) for shard in shard_map.shards] == [128] * 8
 
 
 def test_bootstrap_rotates_the_first_voter_through_the_hosts() -> None:
@@ -109,7 +109,7 @@ def test_every_key_has_exactly_one_shard(key: bytes, shards: int, partitioning: 
     assert shard_map.locate(key) == (owner, routing)
     assert shard_map.routing_key(key) == routing
     if partitioning is HASH:
-        assert shard_map._by_slot[slot_of(key, slots)] is owner
+        assert shard_map.shard_of_slot(slot_of(key, slots)) is owner
 
 
 @pytest.mark.parametrize("routing", [b"", b"\x00", b"\xff\xff\xff", b"\x04\x00", b"\x03"])
@@ -147,7 +147,7 @@ def test_maps_compare_by_value_and_support_evolve() -> None:
     assert hash(shard_map) == hash(bootstrap())
     later = attrs.evolve(shard_map, epoch=2)
     assert later != shard_map
-    assert later._by_slot[5] == shard_map._by_slot[5]
+    assert later.shard_of_slot(5) == shard_map.shard_of_slot(5)
 
 
 # Validation.

@@ -163,7 +163,7 @@ class OutgoingSnapshots:
         """Return a verified chunk. Raises ``SnapshotFailed`` if the snapshot or chunk is missing, or it is corrupt."""
         file = self._snapshots.get(snapshot_id)
         if file is None:
-            raise SnapshotFailed(f"{self._directory} holds no copy {snapshot_id}")
+            raise SnapshotFailed(f"{self._directory} holds no snapshot {snapshot_id}")
         chunk = file.read(number)
         try:
             check_chunk(chunk, number)

@@ -165,7 +165,7 @@ def _compare_namespaces(name: bytes, found: NamespaceDigests, expected: Namespac
             rows, expected_rows = digest // DIGEST_OF_A_ROW, expected_digest // DIGEST_OF_A_ROW
             instead = "not those that were written" if rows == expected_rows else f"should have {expected_rows}"
             raise StorageError(
-                f"storage prefix {prefix.hex()} has {rows} {name.decode()} and {instead}: {CORRUPTION_ADVICE}"
+                f"key namespace {prefix.hex()} has {rows} {name.decode()} and {instead}: {CORRUPTION_ADVICE}"
             )
 
 

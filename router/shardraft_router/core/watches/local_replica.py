@@ -21,7 +21,7 @@ from shardraft_router.core.routing.replicas import Replicas
 from shardraft_router.core.scans import PageReader, span_of
 from shardraft_router.core.tasks import CoreTasks, Steps
 from shardraft_router.core.watches.cohorts import CohortCursor, Watcher
-from shardraft_router.core.watches.polling import PROOF_HOLDS, PollAttempt, Poller
+from shardraft_router.core.watches.polling import PROOF_PERIODS, PollAttempt, Poller
 from shardraft_router.core.watches.positions import UNWATCHED, position_of
 from shardraft_router.core.watches.replica_store import ReplicaShard, ReplicaStore
 
@@ -29,7 +29,7 @@ REPLICA_BYTES_MAX: Final = 64 << 20
 """The default memory limit."""
 REPLICA_AGE_US_MIN: Final = 100_000
 """The lowest age that a replica can be asked to maintain."""
-_HOLDS_PER_AGE: Final = PROOF_HOLDS + 3
+_PERIODS_PER_AGE: Final = PROOF_PERIODS + 3
 """The number of poll periods (holds) that must fit in a replica's maximum age.
 
 Besides the age of its proof, a poll takes one period, and its result must stay fresh during the next. One more period
@@ -73,7 +73,7 @@ class ReplicaPoller(Poller):
         cursor.after = page.revision
         # The reply may have been delayed for any time. It is only certain that the host sent it after the poll was
         # sent.
-        as_of_us = attempt.sent_us - PROOF_HOLDS * self._hold_us - 1
+        as_of_us = attempt.sent_us - PROOF_PERIODS * self._hold_us - 1
         self._replica.apply(cursor, page, as_of_us if page.is_proved else UNPROVED_US, link.tier)
 
 
@@ -120,7 +120,7 @@ class LocalReplica:
         self._tasks = tasks
         self._exchange = exchange
         self._on_change = on_change
-        self._hold_us = 1000 * min(options.age_us_max // _HOLDS_PER_AGE // 1000, exchange.limits.watch_hold_ms)
+        self._hold_us = 1000 * min(options.age_us_max // _PERIODS_PER_AGE // 1000, exchange.limits.watch_hold_ms)
         self._renew_us = 0
         self._must_subscribe = False
         self._poller = ReplicaPoller(self, replicas, exchange, self._hold_us)

@@ -34,18 +34,18 @@ from shardraft_router.core.watches.positions import UNWATCHED
 
 COHORT_WATCHERS_MAX: Final = 4096
 """The most watchers in one cohort, so that the cohort's key ranges fit in a request."""
-PROOF_HOLDS: Final = 3
+PROOF_PERIODS: Final = 3
 """The maximum age of a replica's freshness proof, in poll periods (holds).
 
 Hosts request a new proof at half this age, so that one is available at the end of each period.
 """
 _FEW_COHORTS: Final = 8
-"""With more cohorts than this, cohorts are merged as soon as they have caught up, not only every ``_MERGE_HOLDS``."""
-_MERGE_HOLDS: Final = 4
+"""With more cohorts than this, cohorts are merged as soon as they have caught up, not only every ``_MERGE_PERIODS``."""
+_MERGE_PERIODS: Final = 4
 """The interval, in poll periods, at which cohorts that have caught up are merged."""
 _MERGE_RATIO: Final = 4
 """An early merge skips a cohort that is more than this many times larger than the others, to avoid rebuilding it."""
-_RETURN_HOLDS: Final = 30
+_RETURN_PERIODS: Final = 30
 """The interval, in poll periods, at which watches that fell back to a lower tier try the highest tier again."""
 
 _TOO_OLD: Final = "no replica has the changes since this watch's position any more"
@@ -225,7 +225,7 @@ class Poller:
             tuple([ShardCursor(cursor.shard, cursor.key_range.end, cursor.after) for cursor in cursors]),
             exchange.limits.page_entries_max,
             0 if is_to_be_merged else self._hold_us // 1000,
-            PROOF_HOLDS * self._hold_us // 1000,
+            PROOF_PERIODS * self._hold_us // 1000,
             tuple(self._ended.pop(link.endpoint, [])),
         )
         attempt = PollAttempt(self, request_id, cohort, cursors)
@@ -378,11 +378,11 @@ class Poller:
         self._holds += 1
         shards = {cursor.shard: None for cohort in self._cohorts for cursor in cohort.cursors}
         self._sources = {shard: self._source(shard) for shard in shards}
-        best = None if self._holds % _RETURN_HOLDS else self._replicas.next_link(set())
+        best = None if self._holds % _RETURN_PERIODS else self._replicas.next_link(set())
         for source in self._sources.values():
             if best is not None and source.link is not None and self._is_better(best, source.link):
                 source.link = None
-        if not self._holds % _MERGE_HOLDS:
+        if not self._holds % _MERGE_PERIODS:
             self._merge(COHORT_WATCHERS_MAX)
             # Rebuild cohorts that have lost members, or hosts would keep sending changes that only those members
             # watched.
@@ -397,7 +397,7 @@ class Poller:
         return link is not than and (link.tier > than.tier or link in self._replicas.preferred)
 
     def _check_outage(self, cohort: Cohort, cursor: CohortCursor) -> None:
-        if cursor.unproved_holds < PROOF_HOLDS:
+        if cursor.unproved_holds < PROOF_PERIODS:
             return
         outage_us = cursor.unproved_holds * self._hold_us
         message = (

@@ -25,7 +25,7 @@ from shardraft_router.core.watches.positions import UNWATCHED, WatchPosition, de
 _CURRENT: Final = Demand(age_us_max=0)
 """Makes listings linearizable at any replica, so they are never behind a watcher and need not be served by leaders."""
 _TIMEOUT_US: Final = 10_000_000
-_RELIST_HOLDS: Final = 2
+_RELIST_PERIODS: Final = 2
 """Watchers that lose their position list their keys again after a random delay of up to this many poll periods."""
 
 
@@ -170,7 +170,7 @@ class Watches:
             self._tasks.spawn(self._list_again(watcher))
 
     def _list_again(self, watcher: Watcher) -> Steps:
-        wait_us_max = _RELIST_HOLDS * self._core.limits.watch_hold_ms * 1000
+        wait_us_max = _RELIST_PERIODS * self._core.limits.watch_hold_ms * 1000
         timeout_us, outage_us = min(_TIMEOUT_US, watcher.outage_us_max), 0
         while not watcher.is_ended:
             wait_us = 1 + self._exchange.random.randrange(wait_us_max)
