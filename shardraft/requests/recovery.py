@@ -61,6 +61,11 @@ class ReplicaInfo:
         """
         return not self.end or b"" < key_range.end <= self.end
 
+    @property
+    def is_unfilled(self) -> bool:
+        """The name of ``awaits_split_state`` in 0.2.0. Programs reach it through the result of ``Admin.recover``."""
+        return self.awaits_split_state
+
 
 @attrs.frozen(slots=True)
 class RecoveryRequest(AdminRequest):

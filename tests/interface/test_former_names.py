@@ -10,6 +10,7 @@ import shardraft
 import shardraft_router
 from shardraft.config import FORMER_SETTINGS, HostConfig
 from shardraft.errors import InvalidArgument
+from shardraft.requests.recovery import ReplicaInfo
 from shardraft.server.config_file import read_config
 from shardraft_router import blocking
 
@@ -52,6 +53,11 @@ def test_former_names_of_the_client_are_aliases(client):
     assert (client.LearnerPlace, client.SnapshotReply) == (client.LearnerAddress, client.CompactReply)
     admin = client.Admin
     assert (admin.snapshot, admin.place, admin.places) == (admin.compact, admin.set_address, admin.addresses)
+
+
+def test_the_source_of_a_recovery_keeps_its_former_attribute():
+    required = {field.name: 1 for field in attrs.fields(ReplicaInfo) if field.default is attrs.NOTHING}
+    assert ReplicaInfo(**required, awaits_split_state=True).is_unfilled
 
 
 def test_results_that_0_2_0_pickled_can_be_loaded():

@@ -112,5 +112,5 @@ def test_a_dropped_snapshot_leaves_no_file(store: DiskStore) -> None:
     store.drop_snapshot(1)
     store.drop_snapshot(1)
     assert list((store.directory / "copies").iterdir()) == []
-    with pytest.raises(StorageError, match="holds no copy 1"):
+    with pytest.raises(StorageError, match="holds no snapshot 1"):
         store.read_chunk(1, 0)
