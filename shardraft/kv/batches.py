@@ -25,7 +25,10 @@ def all_written(count: int) -> bytes:
 
 
 def select(batch: Batch, indexes: Sequence[int], atomic: bool = False, groups: Sequence[int] = ()) -> Batch:
-    """Return a batch of the operations at ``indexes``. Each keeps its original position, and so its identity."""
+    """Return a batch of the operations at ``indexes``.
+
+    Each operation retains its position in the original batch, by which the session recognizes a retry of it.
+    """
     return Batch(
         session=batch.session,
         sequence=batch.sequence,

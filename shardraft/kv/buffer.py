@@ -28,7 +28,7 @@ Without it, a buffer of tiny values would use many times its memory limit.
 RUN_KEYS_MAX: Final = 16_384
 """The most keys in one sorted run. Sorting them takes about 5 ms, and a full buffer has about a dozen runs."""
 _RUN_GROWTH: Final = 4
-"""A new run is merged with the previous one, unless that is at least this many times as long.
+"""A new sorted run is merged with the previous run, unless the previous run is at least this many times as long.
 
 So there are few runs, and each key is moved only a few times.
 """

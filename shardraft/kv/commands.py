@@ -130,9 +130,10 @@ class Batch:
     Empty unless the client has *regrouped* that batch: divided it, for example after a change of the shard map.
     """
     groups: Sequence[int] = ()
-    """The sizes of the atomic batches that share this batch, in order. Otherwise empty.
+    """If this batch combines several atomic batches (*groups*), the number of operations in each. Otherwise empty.
 
-    Each group is all or nothing, and sees the groups before it. ``atomic`` must be False if there are groups.
+    The groups are applied in order. Each is all or nothing, and sees the writes of the groups before it. ``atomic``
+    must be False if there are groups.
     """
     cross_shard: bool = False
     """Whether this is an atomic batch whose keys may be in any shards.
@@ -164,10 +165,9 @@ class BatchResult:
     (``kv.counters.encode_total``).
     """
     revisions: tuple[Revision, ...] = ()
-    """The revision of each operation (0: not applied), where they need not be consecutive. Otherwise empty.
+    """The revision of each operation (0: not applied), if the revisions may not be consecutive. Otherwise empty.
 
-    It is set for a transaction across shards, and for a retry of regrouped operations that were first applied at
-    different times.
+    It is set for a transaction across shards, and for a retry whose operations were first applied in different entries.
     """
 
     def revision_of(self, operation: int) -> Revision:
@@ -179,7 +179,7 @@ class Refusal(IntEnum):
     """The reason why an entry applied no operation of its batch. The numbers are never reused."""
 
     SESSION_EXPIRED = 1
-    """The session is unknown and the batch does not open it, or the sequence number is below the session's window.
+    """The session is unknown and the batch does not open it, or the sequence number is below ``answered_below``.
 
     Whether an earlier attempt was applied is unknown.
     """

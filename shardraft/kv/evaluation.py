@@ -31,7 +31,10 @@ Read: TypeAlias = Callable[[bytes], Stored | None]
 
 
 class Effects:
-    """The changes that a batch makes, in the form of ``MachineImage``. Each renewal also has the size of its value."""
+    """The changes that a batch makes to records, expiry rows and renewals. The fields match those of ``MachineImage``.
+
+    Here each renewal is paired with the size of the key's value in bytes.
+    """
 
     __slots__ = ("changes", "expiries", "renewals")
 

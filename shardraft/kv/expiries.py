@@ -21,9 +21,12 @@ from shardraft.types import NEVER_US, Revision, ShardId
 
 NEVER_MS: Final = NEVER_US // 1000
 EXPIRY_BUDGET: Final = struct.Struct("<QQ")
-"""The payload of a key expiry entry: the number of rows, and the bytes of values, after which applying it stops."""
+"""The payload of a log entry that expires keys: a limit on expiry rows, and a limit on the bytes of values read.
+
+Applying the entry stops as soon as either limit is reached.
+"""
 SKIPPED_ROWS_MAX: Final = 1024
-"""A search pauses after skipping about this many rows of other shards, which takes a millisecond or two."""
+"""A search of the expiry index pauses after skipping about this many rows of other shards, which takes 1 to 2 ms."""
 _READ_AHEAD_ROWS: Final = 256
 
 

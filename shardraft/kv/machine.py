@@ -98,7 +98,7 @@ class MachineState:
     history: bytes = attrs.field(default=b"", eq=False, repr=False)
     """This host's recent changes for watchers (``host.watches.history``). It is not replicated, and may differ."""
     founding_id: bytes = b""
-    """Set only in the lowest shard of a cluster that got its founding id in an upgrade."""
+    """The cluster's founding id, if the cluster got it in an upgrade and this is its lowest shard. Otherwise empty."""
     transactions: bytes = b""
     """The encoded ``TransactionTable``; empty if the shard has never taken part in a transaction across shards."""
 
@@ -128,9 +128,9 @@ class ShardStateMachine:
         self._limits = limits
         self._flushing_index: Index = 0
         self.lookups = 0
-        """The total cost of reads so far, in lookups of a small key in the store.
+        """The total cost of all reads so far. The unit is one lookup of a small value in the store.
 
-        It limits how much one turn applies.
+        A replica stops applying entries for the current turn once this has grown by a fixed amount.
         """
         self._hash_check_entries = limits.hash_check_entries
         self.hash_checks: dict[Index, int] = {}
@@ -228,9 +228,9 @@ class ShardStateMachine:
         check_batch(batch, self._limits, self.shard, self.key_range, self.epoch, slot_bytes)
 
     def renews_more_than(self, batch: Batch, bytes_max: int) -> bool:
-        """Returns whether the large values that ``batch`` would renew exceed ``bytes_max``.
+        """Returns whether the large values whose TTL ``batch`` would renew total more than ``bytes_max`` bytes.
 
-        Stops reading once they do.
+        Stops reading values once the total exceeds the limit.
         """
         for index, kind in enumerate(batch.kinds):
             found = self.get(batch.keys[index]) if kind == KEEP and batch.values[index] else None
@@ -241,9 +241,10 @@ class ShardStateMachine:
         return False
 
     def expirable_before(self, now_us: int) -> int | None:
-        """Return the ``before_us`` for a session expiry entry at the log's time ``now_us``, or None if none is due.
+        """Return the cutoff time to propose for session expiry, or None if no session is due to expire.
 
-        Sessions expire sooner once their results take half of ``session_results_bytes_max``.
+        Sessions last used before the cutoff expire. It and ``now_us`` are in the log's time. Sessions expire sooner
+        once their results take half of ``session_results_bytes_max``.
         """
         limits = self._limits
         is_full = self._sessions.size_bytes >= limits.session_results_bytes_max // 2
@@ -291,7 +292,10 @@ class ShardStateMachine:
 
     @property
     def is_in_transaction(self) -> bool:
-        """Whether a transaction has a hold or a record here. Receipts are ignored: they refer to no key or session."""
+        """Whether this shard coordinates an open transaction, or a transaction holds any of its keys.
+
+        The stored results of applied parts (receipts) are ignored, because they refer to no key or session.
+        """
         return bool(self.transactions.holds) or bool(self.transactions.records)
 
     def will_divide(self, step: SplitStep) -> bool:
@@ -305,7 +309,8 @@ class ShardStateMachine:
     def apply_split_step(self, index: Index, term: Term, time_us: int, checksum: int, step: SplitStep) -> None:
         """Apply a split step that does not change the range.
 
-        That includes a ``DIVIDE`` for which ``will_divide`` is False, which uses up its epoch like a ``CANCEL``.
+        That includes a ``DIVIDE`` for which ``will_divide`` is False. Like a ``CANCEL``, it advances the shard's epoch
+        to that of the split, so that the split can no longer take place.
         """
         self._advance(index, term, time_us, checksum)
         if step.action == RECORD:
@@ -382,7 +387,8 @@ class ShardStateMachine:
         self._buffer.install(deleted)
         ended = ExpiredKeys(self.revision + 1, tuple(deleted))
         self.revision += len(deleted)
-        # The entry lists no keys, so its checksum would not reveal a replica that lacks a row. The revision does.
+        # Mix the revision into the hash to detect a replica that expired a different number of keys. The entry lists no
+        # keys, so its checksum would not reveal that.
         self.applied_hash = mix(self.applied_hash, self.revision)
         if index == self.checked_index:
             self._record_hash(index)
@@ -539,7 +545,9 @@ class ShardStateMachine:
             if stored is not None:
                 bytes_max -= len(stored.value)
                 if bytes_max < 0:
-                    break  # The store counts only its own values against the limit, so it cannot have stopped earlier.
+                    # ``flushed`` cannot run out before this point: the store applied the same limit to only some of
+                    # these values.
+                    break
         if self._renewals.size_bytes:
             for index, stored in enumerate(found):
                 if stored is not None:

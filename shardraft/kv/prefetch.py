@@ -16,7 +16,7 @@ from shardraft.kv.counters import parse_counter
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX
 
 PREFETCH_OPERATIONS_MIN: Final = 9
-"""Smaller batches cannot read much, so they are applied without prefetching."""
+"""The fewest operations for which a batch is prefetched. A smaller batch cannot read enough to stall a turn."""
 PREFETCH_TURN_BYTES_MAX: Final = 8 << 20
 """Bytes of values that a shard prefetches in one turn."""
 
@@ -26,7 +26,10 @@ class Prefetch:
 
     def __init__(self) -> None:
         self.found: dict[bytes, Stored | None] = {}
-        """Large values are placeholders here, so this must never answer a client's read."""
+        """The prefetched value of each key, or None if the key is absent.
+
+        Large values are replaced by placeholders, so this must never be used to answer a client's read.
+        """
         self._next = 0
 
     def advance(self, batch: Batch, buffer: WriteBuffer, read: Callable[[bytes], Stored | None]) -> bool:
@@ -44,13 +47,17 @@ class Prefetch:
             bytes_left -= 0 if stored is None else len(stored.value)
             if stored is None or len(stored.value) <= REWRITTEN_VALUE_BYTES_MAX:
                 self.found[key] = stored
-            elif parse_counter(stored.value) is None:  # Only an add to a number uses the content of a large value.
+            # A large value that is a number is not cached: an ``ADD`` needs its content, which a placeholder lacks.
+            elif parse_counter(stored.value) is None:
                 self.found[key] = _with_placeholder(stored)
         return True
 
 
 def _with_placeholder(stored: Stored) -> Stored:
-    """Replace the value by a shared one of about the same size, which renewals use to estimate the cost of a flush."""
+    """Return ``stored`` with its value replaced by a shared buffer of zeros, to save memory.
+
+    The buffer has about the same size as the value, because a renewal uses that size to estimate the cost of a flush.
+    """
     value = _zeros(1 << (len(stored.value) - 1).bit_length())
     if isinstance(stored, Expiring):
         return Expiring(stored.revision, value, stored.expires_ms)

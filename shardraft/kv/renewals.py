@@ -16,9 +16,10 @@ from shardraft.kv.commands import Expiring, Expiry, Stored
 from shardraft.types import Revision
 
 REWRITTEN_VALUE_BYTES_MAX: Final = 1024
-"""``keep`` rewrites values up to this size, so a full batch of keeps writes no more than a full batch of puts.
+"""The largest value, in bytes, whose record is rewritten to renew its TTL. A larger value gets a ``Renewal`` instead.
 
-Part of the storage format: readers look for renewals of larger values only.
+So a full batch of ``KEEP`` operations writes no more than a full batch of puts. This is part of the storage format:
+readers look for renewals of larger values only.
 """
 RENEWALS_LEVEL: Final = 2
 """The feature level from which the store saves renewals as separate rows. Below it, a flush rewrites their values."""
@@ -44,7 +45,10 @@ def renewed(stored: Stored, renewal: Renewal | None) -> Stored:
 
 
 class RenewalBuffer:
-    """The unflushed renewals of one shard, in two layers like the write buffer. ``size_bytes`` is 0 without any."""
+    """The unflushed renewals of one shard, in an active and a flushing layer like the write buffer.
+
+    ``size_bytes`` is 0 if the buffer is empty.
+    """
 
     def __init__(self) -> None:
         self.size_bytes = 0
@@ -66,7 +70,10 @@ class RenewalBuffer:
         return renewed(stored, self._active.get(key) or self._flushing.get(key))
 
     def begin_flush(self, expiries: Mapping[Expiry, bool]) -> Mapping[bytes, Renewal]:
-        """Freeze the renewals for a flush, and return those whose expiry row it adds. The others are obsolete."""
+        """Freeze the buffered renewals for a flush, and return those that the flush must write.
+
+        ``expiries`` has the flush's changes to the expiry index. A renewal whose row is not added there is obsolete.
+        """
         self._flushing = {key: each for key, each in self._active.items() if expiries[each.expires_ms, key]}
         self._active = {}
         self._flushing_bytes = self.size_bytes

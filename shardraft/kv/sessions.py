@@ -30,10 +30,10 @@ class SessionRecord:
     last_used_us: int
     answered_below: int
     results: tuple[tuple[int, tuple[int, ...], BatchResult], ...]
-    """(sequence number, positions or (), result), sorted by sequence number.
+    """The stored results as (sequence number, positions of the operations, result), sorted by sequence number.
 
-    A sequence number has several results if its operations were applied in several entries. They are in the order of
-    those entries.
+    Empty positions mean 0, 1, 2 and so on. A sequence number has several results if its operations were applied in
+    several entries. Those results are in the order of the entries.
     """
 
 
@@ -94,7 +94,8 @@ class Session:
             for sequence in range(self.answered_below, answered_below):
                 self.size_bytes -= _bytes_of(results.pop(sequence, ()))
         else:
-            # The client controls the size of the step, so iterating over its sequence numbers could take forever.
+            # A client can raise ``answered_below`` by any amount, so iterate over the stored results and not over the
+            # skipped sequence numbers.
             self.results = {sequence: results[sequence] for sequence in results if sequence >= answered_below}
             self.size_bytes = _SESSION_BYTES + sum(map(_bytes_of, self.results.values()))
 
@@ -262,7 +263,8 @@ def _bytes_of(groups: Sequence[Group]) -> int:
 def split_result(result: BatchResult) -> list[OperationResult]:
     """Split the result of a batch into one result per operation."""
     found = iter(result.found_revisions)
-    # ABORTED next to WRONG_SHARD means that a whole atomic batch was rejected for its range, so neither is final.
+    # In a result with WRONG_SHARD, ABORTED means that the atomic batch was rejected because a key was outside of the
+    # shard's range. A retry may then apply the operations with either outcome.
     retryable = (Outcome.WRONG_SHARD, Outcome.ABORTED) if Outcome.WRONG_SHARD in result.outcomes else ()
     return [
         OperationResult(

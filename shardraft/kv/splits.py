@@ -11,18 +11,23 @@ from shardraft.shards.splits import Split, decode_splits
 from shardraft.types import Index, ReplicaId, Revision, ShardId
 
 RECORD: Final = 1
-"""Step in the register shard: store the new intent, if the stored intent still has ``previous_epoch``."""
+"""The step that stores a planned split (the *intent*) in ``REGISTER_SHARD``, whose log orders all splits.
+
+It is a compare-and-swap: it takes effect only if the stored intent still has the epoch ``previous_epoch``.
+"""
 FLUSH: Final = 2
 """Step in the parent: all replicas flush, so that little is left to flush while writes wait for the split."""
 DIVIDE: Final = 3
-"""Step in the parent: split the shard if possible. The intent's epoch is used up either way."""
+"""The step that splits the parent shard, if possible. Either way, the shard advances to the split's epoch."""
 CANCEL: Final = 4
-"""Step in the parent: use up the intent's epoch without splitting, so that a late ``DIVIDE`` has no effect."""
+"""The step that advances the parent shard to the split's epoch without splitting, so a late ``DIVIDE`` has no
+effect.
+"""
 
 _STEP: Final = struct.Struct("<BQII")
-"""action | previous epoch | last replica | length of the membership"""
+"""The fixed-size fields of an encoded ``SplitStep``: action | previous_epoch | last_replica | length of membership."""
 _STATE: Final = struct.Struct("<IQIQQ")
-"""parent | first revision | child | split index | intent epoch"""
+"""The fixed-size fields of an encoded ``SplitState``: parent | first_revision | child | split_index | intent_epoch."""
 
 
 @attrs.frozen(slots=True)
@@ -62,14 +67,17 @@ class SplitState:
     parent: ShardId = 0
     """The shard that this one was split from; 0 if there is none."""
     first_revision: Revision = 0
-    """The parent's revision at that split, from which this shard continued."""
+    """The parent's revision when this shard was split from it. This shard's revisions continue from there."""
     child: ShardId = 0
     """The shard that was most recently split off this one; 0 if there is none."""
     split_index: Index = 0
     """The index of the entry that split off ``child``."""
     intent_epoch: int = 0
     intent: bytes = b""
-    """The latest recorded intent, whose epoch is ``intent_epoch``. Only the register shard has one."""
+    """The latest planned split, preceded by all earlier splits, as encoded by ``encode_splits``.
+
+    The planned split has the epoch ``intent_epoch``. Empty in every shard but ``REGISTER_SHARD``.
+    """
 
 
 NEVER_SPLIT: Final = SplitState()

@@ -149,7 +149,8 @@ class ServerProcess:
     async def _open_and_serve(self) -> RejoinPlan | None:
         # Bind the port first, so that a second process for the same host fails before it touches the disk.
         listeners = await self._listen()
-        # The gateway restarts with a rejoining host, whose cluster id changes if the cluster was restored.
+        # A host that rejoins its cluster runs this method again, which also restarts the gateway. That is needed
+        # because the host's cluster id changes if the cluster was restored.
         async with trio.open_nursery() as background:
             if self._options.http is not None:
                 # Start the gateway before log recovery, which may take long: /healthz must respond meanwhile.
@@ -247,7 +248,8 @@ class ServerProcess:
 
     async def _reload_on_hangup(self, hangups: AsyncIterator[int]) -> None:
         async for _ in hangups:
-            if self._running is not None:  # Otherwise the files are read again as soon as it starts serving.
+            # A host that is still starting rereads its certificates anyway when it begins to serve.
+            if self._running is not None:
                 self._running.reload_certificates()
 
     async def _watch_signals(self, signals: AsyncIterator[int]) -> None:

@@ -63,9 +63,9 @@ class Arrivals:
         self.poller.read(self.has_capacity)
 
     def poll_if_busy(self) -> bool:
-        """Read the sockets that are ready, unless other tasks are due to run.
+        """Read the sockets that are ready, unless it is time to yield to the other trio tasks.
 
-        Returns whether there are events for a turn, and False if other tasks are due.
+        Returns True if events are queued for a turn, and False if there are none or the loop must yield.
         """
         if self._clock() >= self.others_due_us:
             return False

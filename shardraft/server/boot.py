@@ -88,7 +88,7 @@ def _moved_peers(options: ServerOptions, shard_map: ShardMap, last: dict[HostId,
     if last is not None:
         return {host: endpoint for host, endpoint in given.items() if endpoint != last.get(host)}
     if DataDirectory(options.data_dir).restored.exists():
-        return given  # The map has the addresses of the cluster that was backed up.
+        return given  # A restored map still has the addresses of the cluster that was backed up.
     own = shard_map.host_by_id(options.host)
     has_moved = own is not None and own.endpoint not in (str(options.address), given.get(options.host))
     return given if has_moved else {}
@@ -170,7 +170,8 @@ def _stored_cluster_id(options: ServerOptions) -> bytes:
         return cluster_id
     record = read_record(options.data_dir)
     if record is not None and record.directory.generation:
-        return cluster_id  # The host has rejoined, and its cluster may be a restored one.
+        # A host that has rejoined may have adopted the id of a restored cluster, which the options do not imply.
+        return cluster_id
     raise StorageError(
         f"{directory.path} belongs to another cluster than these options describe: it was made with other --peer ids, "
         "--shards, --partitioning or --cluster; give those again (addresses may change), or another --data-dir"
@@ -201,11 +202,15 @@ def open_guard(options: ServerOptions, recovered: Recovered, book: PeerBook, ran
 
 
 def prepare_rejoin(options: ServerOptions, plan: RejoinPlan) -> None:
-    """Replace a pending directory with the one of ``plan``. A crash before the last step leaves it pending."""
+    """Replace the data directory of an emptied host with the one that ``plan`` describes, to rejoin the cluster.
+
+    The founding id is written last, so after a crash in between, the host still belongs to no cluster and must rejoin.
+    """
     data_dir, record = options.data_dir, plan.record
     write_record(data_dir, IdentityRecord(directory=record.directory, emptied_from=record.founding_id))
     discard_unused(data_dir)
-    # Opening the store counts as a start, so the host's first real one is generation + 1.
+    # Opening the store below increments the incarnation. Start from generation - 1, so that the host first serves with
+    # the incarnation generation + 1.
     create_data_directory(data_dir, plan.shard_map.cluster_id, options.host, record.directory.generation - 1)
     store = open_store(data_dir, cluster_id=None, host=options.host, limits=options.config.limits)
     try:

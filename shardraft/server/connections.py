@@ -152,7 +152,8 @@ class Connections:
         record = self._guard.record
         if self._book.is_restored or record.founding_id.startswith(RESTORED):
             return True
-        # A host that joined after a restore by version 0.1.0 cannot tell that there was one.
+        # A host that joined after a restore by version 0.1.0 has no record of that restore. So unless the cluster may
+        # be newly founded, accept the probe of any known peer.
         return self._is_in_map(hello) and hello.host in record.peers and not may_match(record.founding_id, FRESH)
 
     def _is_in_map(self, hello: Hello) -> bool:
@@ -269,7 +270,10 @@ class Connections:
         await connection.serve_frames(intake.take, self._inbox)
 
     def fence(self, command: FenceHosts) -> None:
-        """Carry out the host's decision to fence peers. Raises ``StorageError``."""
+        """Fence the hosts in ``command``: persist the decision, close their connections, and notify the local ``Host``.
+
+        Raises ``StorageError`` if the decision cannot be persisted.
+        """
         self._book.fence(command.hosts)
         for host in self._peer_links.keys() & set(command.hosts):
             self._peer_links[host].close()

@@ -21,7 +21,10 @@ from shardraft.storage.log.commits import Job
 STOP_SECONDS_MAX: Final = 5.0
 """How long ``stop`` waits for a thread. A thread that is still running then is assumed to hang in a disk write."""
 IDLE_SECONDS: Final = 60.0
-"""A thread is idle after this long without a job. Longer than applied state stays unflushed (``host.flushing``)."""
+"""A disk thread counts as idle after this many seconds without a job.
+
+This is longer than applied state stays unflushed by default (``flush_age_ms_max``).
+"""
 PAUSES_WHEN_IDLE: Final = 15
 """Ratio of the pause after a step of idle work to the step's duration. The pause leaves the CPU to other work."""
 CallSoon = Callable[[Callable[[], None]], object]

@@ -251,7 +251,8 @@ class Driver:
             event = SnapshotSpooled(now_us(), command.shard, command.snapshot_id, index, term, chunks)
             return lambda: self._inbox.put(event)
 
-        # Spooling needs only a read transaction, so it runs on its own thread and does not delay flushes.
+        # Writing a snapshot out for transfer needs only a read transaction, so it runs on its own thread and does not
+        # delay flushes.
         self._snapshots.submit(job)
 
     def _drop_job(self, command: DropSnapshot) -> Callable[[], Callable[[], None]]:

@@ -1,5 +1,7 @@
-"""Sends the probes and report requests that ``host.identity`` needs, and publishes its decisions to the log and to
-readiness.
+"""Performs the network requests with which a host founds, joins or rejoins a cluster.
+
+``host.identity`` makes the decisions. This module sends the probes and the requests for host reports that they depend
+on, logs the decisions, and updates the process's readiness status.
 """
 
 from __future__ import annotations
@@ -40,8 +42,8 @@ _PROBE_SECONDS_MAX: Final = 1.0
 """The pause between two probes of a peer grows from the minimum to this maximum while nothing changes."""
 _REPORT_SECONDS: Final = 0.25
 _DEFERRED_REPORT_SECONDS: Final = 2.0
-"""Interval between report requests while only other hosts' shards are unconfirmed, which lasts as long as their
-outage.
+"""Seconds between requests for host reports once a rejoined host has replaced its lost replicas, but still waits for
+some shards to have a confirmed leader. The interval is long because that wait lasts as long as those shards are down.
 """
 
 
@@ -104,7 +106,10 @@ class Enrollment:
         self._peer_links.redial(peer)
 
     def poll(self) -> None:
-        """Try to acquire a founding id, age the recorded conflicts, and refresh. Called about once a second."""
+        """Try to acquire a founding id, expire old reports of identity conflicts with peers, and call ``refresh``.
+
+        Called about once a second.
+        """
         if acquire_founding_id(self._host, self._guard, self._context.random, now_us()):
             self._context.inbox.put(Tick(now_us()))
         self._guard.age_conflicts()
@@ -122,7 +127,8 @@ class Enrollment:
             self._peer_links.connect_to(dialed)
         self._report_readiness()
         self._log_changes()
-        # Only the founding id tells a new cluster from an upgraded or restored one: all hosts begin with the same map.
+        # Enable automatic splits by default only in a newly founded cluster. Only the founding id distinguishes that
+        # from an upgraded or restored cluster, because all hosts begin with the same shard map.
         if self._guard.record.founding_id.startswith(FRESH) and self._host.addresses.allow_splits_by_default(now_us()):
             self._context.inbox.put(Tick(now_us()))
 
@@ -237,7 +243,8 @@ class Enrollment:
             if not guard.rejoin_through:
                 continue
             founding_id = guard.expected_founding_id()
-            # The id of a restored cluster does not follow from the command line.
+            # Use the cluster id from a peer's probe reply, because the id of a restored cluster cannot be derived from
+            # the command line.
             replies = await self._collect_reports(
                 attrs.evolve(shard_map, cluster_id=self._cluster_ids[guard.rejoin_through[0]])
             )

@@ -66,7 +66,8 @@ def gateway_arguments(options: ServerOptions) -> list[str]:
         arguments += ["--http-tunnel", *(f"--http-tunnel-allow={entry}" for entry in options.http_tunnel_allowed)]
         own = dict(options.peers).get(options.host, "")
         arguments += [f"--member={address}" for address in (options.announced, own, *others) if address]
-    # Pin the founding id: other hosts may reply first, and may have founded another cluster on emptied volumes.
+    # Restrict the gateway to this host's founding id. Other hosts may reply to it first, and they may have founded a
+    # different cluster after their disks were emptied.
     arguments += [f"--founding-id={_stored_founding_id(options.data_dir).hex()}"]
     if options.dialing is not None:
         arguments += ["--certificates", str(options.http_certificates)]
@@ -96,7 +97,7 @@ class GatewayProcess:
         self._running = trio.Lock()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Supervise the gateway until ``stop`` or cancellation. Reports started once the first child is spawned."""
+        """Supervise the gateway until ``stop`` or cancellation. Calls ``task_status.started`` after the first spawn."""
         async with self._running:
             with self._listener, self._scope:
                 child = await self._spawn()
@@ -121,7 +122,8 @@ class GatewayProcess:
 
     async def _spawn(self) -> trio.Process | None:
         try:
-            # The child exits when its stdin closes, however the parent ended. Its own session shields it from Ctrl-C.
+            # The child exits when its stdin closes, which happens however the parent ends. It runs in its own POSIX
+            # session, so that Ctrl-C in the terminal does not reach it.
             return await trio.lowlevel.open_process(
                 self.command,
                 stdin=subprocess.PIPE,

@@ -15,9 +15,9 @@ from shardraft.types import NEVER_US
 OTHERS_WAIT_US_MAX: Final = 5_000
 """A busy main loop yields to the other tasks about this often. A turn is never interrupted for them."""
 SHORT_WAITS_OF_A_BUSY_LOOP: Final = 8
-"""The loop is busy after this many consecutive waits shorter than ``OTHERS_WAIT_US_MAX``.
+"""The main loop counts as busy after this many consecutive waits shorter than ``OTHERS_WAIT_US_MAX``.
 
-The few frames of a heartbeat round stay below this number.
+The number is high enough that the few frames of a heartbeat round do not make an idle host count as busy.
 """
 
 

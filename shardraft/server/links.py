@@ -50,7 +50,10 @@ class LinkContext:
     telemetry: Telemetry
     credentials: Credentials | None = None
     refusals: dict[str, str] = attrs.Factory(dict)
-    """The reason by endpoint, for endpoints whose latest rejection a retry cannot fix. See ``host.readiness``."""
+    """Maps an endpoint to the reason for its latest rejection of this process, if a retry cannot fix that rejection.
+
+    See ``host.readiness``.
+    """
     via: TunnelUrl | None = None
 
     def _record(self, record: Record, log_event: TransportLogEvent) -> None:

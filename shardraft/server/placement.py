@@ -52,7 +52,9 @@ class PlacementDriver:
         self._due = trio.Event()
         self._work_seconds = 0.0
         self._logged_waits: set[tuple[int, tuple[HostId, ...]]] = set()
-        """The (shard, hosts to remove) of the waiting steps that have already been logged."""
+        """The (shard, hosts to remove) of each planned removal that has to wait and is already logged, to log it only
+        once.
+        """
 
     def poll(self) -> None:
         if self._host.reporter.is_due(now_us()):

@@ -17,13 +17,17 @@ from typing import Final
 from shardraft.platform.polling import PEER_CLOSED, READABLE, Waker, new_epoll
 
 SHORT_SECONDS: Final = 0.002
-"""Shorter waits use ``select``, because epoll rounds up to milliseconds and a log block may be waiting for the
-timeout.
+"""Waits shorter than this many seconds use ``select``.
+
+epoll rounds a timeout up to whole milliseconds, which would delay a log write that is due when the timeout ends.
 """
 ON_CLOSE: Final = PEER_CLOSED
 """Event mask for a socket that wakes the loop only when the peer closes it, not when data arrives."""
 SELECTED_MAX: Final = 1024
-"""``select`` supports only descriptors below this number. The poller is opened early, so its own normally is."""
+"""``select`` supports only file descriptors below this number.
+
+The epoll descriptor is normally below it, because the poller is created early in the life of the process.
+"""
 
 
 class Poller:

@@ -41,11 +41,16 @@ from shardraft.wire.client import CapnpBatchCodec
 from shardraft.wire.hello import Hello, Role
 
 _TRANSFER_SECONDS_MAX: Final = 2.0
-"""Timeout for leadership transfers at shutdown, twice that of one transfer. The remaining shards hold elections."""
+"""How long shutdown waits for all leadership transfers: twice the timeout of a single transfer.
+
+Shards whose leadership has not been transferred by then elect a new leader.
+"""
 _ANSWER_SECONDS_MAX: Final = 2.0
 """How long shutdown waits for requests in flight. The outcome of those that take longer is unknown to their clients."""
 _POLL_SLACK_US: Final = POLL_US // 5
-"""How long the periodic poll may be delayed to share a wake-up with the next heartbeat round between hosts."""
+"""How long the once-a-second checks may be delayed, so that the process wakes only once for them and for the next
+heartbeat round between hosts.
+"""
 
 
 class Running:
@@ -169,7 +174,8 @@ class Running:
             async with trio.open_nursery() as inbound:
                 await inbound.start(self._listener.serve, listeners)
                 self._log_started()
-                # Waiting for a quorum here would keep an operator from starting hosts one by one.
+                # Report readiness to systemd without waiting for a quorum. Otherwise an operator could not start the
+                # hosts one by one.
                 notify("READY=1", self._telemetry)
                 await self._serve_and_stop()
             background.cancel_scope.cancel()

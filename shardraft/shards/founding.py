@@ -19,7 +19,10 @@ UPGRADED: Final = b"\x02"
 RESTORED: Final = b"\x03"
 
 FOUNDERS_MAX: Final = 256
-"""The most founders whose directories a hello lists. Further ones are known only to hosts that connected to them."""
+"""The most founding hosts whose data directory ids a hello lists.
+
+The directory of any further founding host is known only to the hosts that have connected to it.
+"""
 
 
 def is_complete(founding_id: bytes) -> bool:
@@ -50,7 +53,10 @@ class Directory:
 
     id: int = 0
     generation: int = 0
-    """0 unless the directory replaced an emptied one. Its incarnations are counted from this number."""
+    """0 for a host's first directory, and higher for one that replaced an emptied directory when the host rejoined.
+
+    The host's incarnation numbers continue from this value.
+    """
 
 
 @attrs.frozen(slots=True, kw_only=True)

@@ -19,9 +19,11 @@ from shardraft.octets.functions import are_within, tag_crc16
 
 SLOT_BYTES: Final = 2
 SLOTS_MAX: Final = 1 << (8 * SLOT_BYTES)
-"""More slots than this do not fit the two bytes of a routing key."""
+"""The most hash slots in a cluster, because the slot number must fit into the first two bytes of a routing key."""
 LOCKS: Final = b".locks/"
-"""The prefix of lock keys. With range partitioning it comes after the lock's name instead."""
+"""The marker in the keys of locks. It precedes the lock's name with hash partitioning, and follows it with range
+partitioning.
+"""
 
 
 class Partitioning(IntEnum):

@@ -37,7 +37,10 @@ class Mark:
     host: HostId
     """The host that the mark applies to; 0 for a setting of the whole cluster."""
     version: int
-    """Higher than the version of every mark that its author had seen."""
+    """Orders the marks of one setting: the highest version wins.
+
+    A new mark exceeds every version its author has seen.
+    """
     value: int
     """The remaining milliseconds for ``AWAY``, and 1 or ``DRAIN_LOST`` for other kinds. 0 if cleared or expired."""
 
@@ -54,5 +57,8 @@ def newest(marks: Iterable[Mark]) -> tuple[Mark, ...]:
 
 
 def without_remaining_time(marks: Iterable[Mark]) -> list[Mark]:
-    """Return the marks with their values capped at 1, for comparison. Hosts never agree on the remaining time."""
+    """Return the marks with their values capped at 1, so that the marks of different hosts can be compared.
+
+    The value of an ``AWAY`` mark is the remaining maintenance time, which differs from host to host.
+    """
     return [Mark(mark.kind, mark.host, mark.version, min(mark.value, 1)) for mark in marks]

@@ -27,7 +27,10 @@ __all__ = ["HostAddress", "Partitioning", "Shard", "ShardMap", "SLOTS_DEFAULT", 
 
 SLOTS_DEFAULT: Final = 1024
 VOTERS_ALLOWED: Final = (1, 3, 5)
-"""An even number of voters survives no more failures than one voter fewer, and more than five only add latency."""
+"""The allowed numbers of voters per shard.
+
+An even number survives no more failures than the odd number below it, and more than five voters only add latency.
+"""
 _HOST_ID_MAX: Final = 2**32 - 1
 _SHARD_ID_MAX: Final = 2**32 - 1
 
@@ -145,8 +148,8 @@ class ShardMap:
         if not hosts:
             raise ValueError("a cluster needs at least one host")
         voters = max(count for count in VOTERS_ALLOWED if count <= min(len(hosts), voters_max))
-        # Starting each shard's replicas where the previous shard's ended spreads them evenly. That is done only if
-        # replica 1, the first leader, still rotates through all hosts.
+        # To spread replicas evenly, start each shard on the host after the previous shard's last replica. If replica 1,
+        # the first leader, would then never be placed on some hosts, advance by one host per shard instead.
         stride = voters if voters_max == 3 and len(hosts) % voters else 1
         ranges = split_evenly(shards, slots if partitioning is Partitioning.HASH else SLOTS_MAX)
         return cls(
@@ -236,15 +239,17 @@ class ShardMap:
 
     @property
     def next_shard(self) -> ShardId:
-        """The id for the next child. When a forced recovery skips epochs, this skips the ids that lost hosts may have
-        used.
+        """The shard id for the child of the next split.
+
+        One id is skipped for each epoch that a forced recovery skipped, because lost hosts may have used those ids.
         """
         skipped = self.epoch - (self.splits[-1].epoch if self.splits else FIRST_EPOCH)
         return max(self._by_id) + 1 + skipped
 
     def is_undone(self, shard: ShardId) -> bool:
-        """Returns whether a forced recovery skipped this id. A child that lost hosts created with it is permanently
-        gone.
+        """Returns whether a forced recovery skipped the id ``shard``.
+
+        If the lost hosts had created a shard with that id in a split, that shard is permanently gone.
         """
         return shard not in self._by_id and shard < self.next_shard
 

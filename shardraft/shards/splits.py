@@ -21,7 +21,7 @@ BOUNDARY_BYTES_MAX: Final = 500
 """The longest boundary, which is the length of the longest possible key."""
 
 _SPLIT: Final = struct.Struct("<QIIH")
-"""epoch | parent | child | length of the boundary"""
+"""The fixed-size fields of an encoded ``Split``: epoch | parent | child | length of the boundary."""
 
 
 @attrs.frozen(slots=True)

@@ -160,7 +160,7 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int | None) -> Iterato
     elif isinstance(request, requests.LockRequest):
         yield prefix_range(request.prefix[slot_bytes:])
     elif isinstance(request, requests.ChangesRequest) and request.slot_bytes == slot_bytes:
-        # A poll without bounds reuses the bounds that were checked earlier on the same connection.
+        # A watch's long poll without key ranges reuses the ranges that were authorized earlier on the same connection.
         yield from (KeyRange(*request.bounds[start : start + 2]) for start in range(0, len(request.bounds), 2))
     else:
         yield KeyRange()

@@ -128,7 +128,8 @@ class TlsSession:
             raise _plain_answer(data)
         self._handshake_bytes += len(data)
         self._ssl.do_handshake()
-        # From here a server may send an encrypted rejection. A client sends nothing until the checks below pass.
+        # A server counts as established already, so that it can send an encrypted rejection if the checks below fail. A
+        # client sends nothing until they pass.
         self.is_established = self._accepts
         if decoded := self._ssl.getpeercert():
             try:

@@ -128,7 +128,7 @@ class Connection:
         self._peeked = first
 
     def ping(self) -> None:
-        """Keep an idle WebSocket open at proxies."""
+        """Send a WebSocket ping, if the connection uses WebSocket, so that proxies do not close it as idle."""
         if (websocket := self._flow.websocket) is not None:
             websocket.ping()
             self.send(b"")

@@ -95,8 +95,8 @@ class Dialer:
             self._is_up = trio.Event()
             was_reached = await self.run_once()
             with trio.move_on_after(self._wait_seconds()):
-                # Skip the backoff only after an unreachable attempt. Otherwise two hosts that reject each other would
-                # redial in a tight loop.
+                # ``skip_backoff`` ends this wait only if the last attempt could not reach the endpoint. Otherwise two
+                # hosts that reject each other would redial in a tight loop.
                 await (trio.sleep_forever() if was_reached else self._is_up.wait())
 
     def skip_backoff(self) -> None:

@@ -126,7 +126,9 @@ async def shake_hands_as_client(connection: Connection, hello: Hello) -> HelloRe
         raise ProtocolError(reply.error.code, f"refused the hello: {reply.error.text}")
     if not hello.version_min <= reply.version <= hello.version_max:
         raise ProtocolError(ErrorCode.UNIMPLEMENTED, f"answered with protocol version {reply.version}, not offered")
-    if hello.cluster_id and not hello.is_probe:  # A restored cluster answers the probes of its emptied hosts.
+    # Probes are exempt from this check: an emptied host derives its cluster id from its options, and must still accept
+    # the reply of its cluster if that was restored under a new id.
+    if hello.cluster_id and not hello.is_probe:
         check_cluster(reply.cluster_id, hello.cluster_id)
     if len(frames) > 1:
         connection.unread(frames[1:])

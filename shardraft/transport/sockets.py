@@ -139,7 +139,8 @@ def why_not_connected(error: Exception) -> str:
     """Return the operating system's description of why ``connect_tcp`` failed or timed out."""
     cause: BaseException = error
     while (deeper := cause.exceptions[0] if isinstance(cause, BaseExceptionGroup) else cause.__cause__) is not None:
-        cause = deeper  # trio tries each address, and reports the errors as a group that causes its own error.
+        # trio tries each address, and raises an error whose ``__cause__`` groups the errors of those attempts.
+        cause = deeper
     if isinstance(cause, OSError) and cause.errno is not None and cause.errno > 0:
         return os.strerror(cause.errno)
     return str(cause) or "no answer"

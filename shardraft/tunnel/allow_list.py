@@ -10,9 +10,10 @@ from shardraft.types import Endpoint
 
 
 class AllowList:
-    """Entries are ``HOST:PORT`` or ``NETWORK/BITS:PORT``. Raises ``InvalidArgument`` for anything else.
+    """The addresses that a tunnel may connect to, given as ``HOST:PORT`` or ``NETWORK/BITS:PORT``.
 
-    Names are compared as text and never match a network, because their owners can point them anywhere.
+    Raises ``InvalidArgument`` for any other entry. DNS names are compared as text and never match a network, because
+    the owner of a name can point it at any address.
     """
 
     def __init__(self, entries: Iterable[str]) -> None:

@@ -31,10 +31,15 @@ MESSAGE_BYTES_MAX: Final = 0xFFFF
 RECEIVED_MESSAGE_BYTES_MAX: Final = 1 << 20
 HANDSHAKE_BYTES_MAX: Final = 64 << 10
 SLOW_FRAMES_MAX: Final = 256
-"""Limit on the control frames, fragments and tiny frames in one read of a server. A flood would stall a host's loop."""
+"""The most control frames, fragments and tiny frames that a server accepts in one read from the socket.
+
+These frames are slow to process, so a flood of them would stall a host's main loop.
+"""
 PROGRESS_SECONDS: Final = 0.25
-"""While a message arrives slowly, a server sends a pong this often, because the sender sees only the first hop's
-progress.
+"""Seconds between the pongs that a server sends while a message arrives slowly.
+
+The pongs show the sender that its data is reaching the server. By itself it can observe delivery only as far as the
+first proxy.
 """
 BROWSERS_REFUSED: Final = "the tunnel refuses browsers: the request has an Origin header"
 
@@ -177,9 +182,10 @@ class WebSocket:
         return b""
 
     def _take_control(self) -> None:
-        """Queue the library's pending control output.
+        """Queue the control frames that the ``websockets`` library has produced.
 
-        It replaces an unsent ping or pong, as RFC 6455 allows, so that a peer that does not read costs no memory.
+        They replace any unsent ping or pong, as RFC 6455 allows, so that the queue cannot grow if the peer does not
+        read.
         """
         if control := b"".join(self._protocol.data_to_send()):
             self._control, self.has_output = control, True
@@ -191,7 +197,10 @@ class WebSocket:
             self._take_control()
 
     def ping(self) -> None:
-        """Keep proxies from closing an idle connection. No pong is required: an idle blocking client sends none."""
+        """Send a ping, so that proxies do not close an idle connection.
+
+        No pong is required in return, because a blocking client does not respond while it is idle.
+        """
         if self._protocol.state is State.OPEN and not self.has_output:
             self._protocol.send_ping(b"")
             self._take_control()

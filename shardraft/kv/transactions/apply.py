@@ -31,8 +31,9 @@ _FINISHED: Final = StepResult(Status.FINISHED)
 
 
 def prefetch_steps(machine: ShardStateMachine, steps: Sequence[Step]) -> bool:
-    """Read ahead the keys that ``steps`` need. Returns whether they can be applied, like
-    ``ShardStateMachine.prefetch``.
+    """Read ahead the stored keys that applying ``steps`` will need.
+
+    Returns whether the steps can be applied now. If not, the caller must call this again in a later turn.
     """
     keys: list[bytes] = []
     for step in steps:
@@ -48,7 +49,7 @@ def prefetch_steps(machine: ShardStateMachine, steps: Sequence[Step]) -> bool:
 def apply_steps(
     machine: ShardStateMachine, index: Index, term: Term, time_us: int, checksum: int, steps: Sequence[Step]
 ) -> list[StepResult]:
-    """Apply one entry. Returns the result of each step."""
+    """Apply the transaction steps of one committed log entry in order, and return the result of each step."""
     machine.apply_noop(index, term, time_us, checksum)
     results: list[StepResult] = []
     for position, step in enumerate(steps):
@@ -163,7 +164,10 @@ def _is_conditional(batch: Batch, position: int) -> bool:
 
 
 def find_conflict(machine: ShardStateMachine, part: Batch) -> BatchResult | None:
-    """Return the CONFLICT result of ``part``, or None if all its conditions hold. Each operation sees earlier ones."""
+    """Check the conditions of ``part``. Returns a result with CONFLICT for the first that fails, or None if none fails.
+
+    Each condition is checked as if the earlier operations of the part had been applied.
+    """
     written: dict[bytes, Revision] = {}
     for position, key in enumerate(part.keys):
         kind = part.kinds[position]
@@ -178,7 +182,11 @@ def find_conflict(machine: ShardStateMachine, part: Batch) -> BatchResult | None
 
 
 def batch_conflict(of_part: BatchResult, positions: Sequence[int], count: int) -> BatchResult:
-    """Expand the conflict of the part at ``positions`` into the result of the whole batch of ``count`` operations."""
+    """Convert ``of_part``, the CONFLICT result of one shard's part, into the result of the whole transaction.
+
+    The transaction has ``count`` operations, and ``positions`` gives the index among them of each operation of the
+    part. The operation whose condition failed gets CONFLICT, and all others get ABORTED.
+    """
     return _conflict(count, positions[of_part.outcomes.index(Outcome.CONFLICT)], of_part.found_revisions[0])
 
 

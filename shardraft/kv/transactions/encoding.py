@@ -9,17 +9,23 @@ from typing import Any, Final
 from shardraft.kv.commands import Batch, BatchResult
 
 POSITION_BITS: Final = 8
-"""A transaction's number is the index of the entry that began it, followed by its position in that entry."""
+"""The number of low bits of a transaction's number that give the position of its ``Begin`` step in a log entry.
+
+The higher bits are the index of that entry.
+"""
 
 _COUNT: Final = struct.Struct("<I")
 _HEADER: Final = struct.Struct("<BBIQB")
-"""kind | flag | shard | index | position"""
+"""The header of a step, message or stored item: kind | flag | shard id | log index | position in the log entry.
+
+The last two fields together are a transaction's number (see ``POSITION_BITS``).
+"""
 _BATCH: Final = struct.Struct("<16sQQ?")
-"""session | sequence | answered_below | opens_session"""
+"""The fixed-size fields of an encoded ``Batch``: session | sequence | answered_below | opens_session."""
 
 
 class Writer:
-    """Collects encoded fields."""
+    """Encodes fields one after another. ``finish`` returns the resulting bytes."""
 
     def __init__(self) -> None:
         self._pieces: list[bytes] = []
@@ -72,7 +78,7 @@ class Reader:
         return struct.unpack_from(f"<{count}{code}", self._encoded, self._advance(count * width)) if count else ()
 
     def header(self) -> tuple[int, int, int, int]:
-        """Returns the kind, the flag, the shard and the transaction's number."""
+        """Read the header of a step, message or stored item, and return (kind, flag, shard id, transaction number)."""
         kind, flag, shard, index, position = _HEADER.unpack_from(self._encoded, self._advance(_HEADER.size))
         return kind, flag, shard, index << POSITION_BITS | position
 

@@ -1,4 +1,4 @@
-"""The steps of two-phase commit, and their encoding. One log entry holds all steps of a shard's turn."""
+"""The steps of two-phase commit, and their encoding. The steps that a shard proposes in one turn share a log entry."""
 
 from __future__ import annotations
 
@@ -18,22 +18,31 @@ TransactionId: TypeAlias = tuple[ShardId, int]
 """The coordinator's shard id, and the number that it assigned to the transaction."""
 
 LOST_RESULT: Final = BatchResult(0, b"")
-"""Stored in the session when a recovery lost the outcome, so that a retry does not apply the batch again."""
+"""The placeholder result of a transaction whose outcome is unknown because a forced recovery lost some of its state.
+
+The coordinator stores it in the client's session, so that a retry does not apply the batch again.
+"""
 
 
 @attrs.frozen(slots=True)
 class Begin:
-    """Opens a record at the coordinator and prepares its own part. ``shards`` has the shard of each operation."""
+    """The step that starts a transaction: the coordinator stores a ``TransactionRecord`` and prepares its own part.
+
+    ``shards[i]`` is the shard that owns the key of operation ``i`` of ``batch``.
+    """
 
     batch: Batch
     shards: Sequence[ShardId]
     is_read: bool = False
-    """A snapshot read: it has no session, takes only shared holds, and ends without a commit."""
+    """Whether the transaction is a snapshot read, which has no session, takes only shared holds and never commits."""
 
 
 @attrs.frozen(slots=True)
 class Prepare:
-    """Checks a participant's part and holds its keys. ``batch`` has no values to write."""
+    """The step in which a participant checks the conditions of its part, and takes a hold on the part's keys.
+
+    ``batch`` is the part without the values to write, which arrive with ``Apply``.
+    """
 
     coordinator: ShardId
     number: int
@@ -43,9 +52,9 @@ class Prepare:
 
 @attrs.frozen(slots=True)
 class Commit:
-    """Commits the record, if it is still open, and applies the coordinator's own part.
+    """The step in which the coordinator commits a transaction, if it is still open, and applies its own part.
 
-    The part is repeated here because watches read values from the entry that wrote them.
+    ``batch`` is that part. It is repeated from ``Begin`` because watches read values from the entry that wrote them.
     """
 
     number: int
@@ -54,7 +63,10 @@ class Commit:
 
 @attrs.frozen(slots=True)
 class Apply:
-    """Writes a participant's part, and replaces its hold with a receipt."""
+    """The step in which a participant writes its part of a committed transaction, and releases its hold.
+
+    The participant stores the part's result (a *receipt*), so that a repeated ``Apply`` does not write again.
+    """
 
     coordinator: ShardId
     number: int
@@ -63,7 +75,10 @@ class Apply:
 
 @attrs.frozen(slots=True)
 class End:
-    """Drops the record once every part is applied or read, and stores ``result`` in the session."""
+    """The step in which the coordinator deletes a transaction's record, once every part has been applied or read.
+
+    ``result``, if given, is stored in the client's session to answer retries.
+    """
 
     number: int
     result: BatchResult | None = None
@@ -71,7 +86,11 @@ class End:
 
 @attrs.frozen(slots=True)
 class Abort:
-    """Drops the record unless it is committed. Without a ``result``, a retry of the batch begins again."""
+    """The step in which the coordinator aborts a transaction and deletes its record, unless it is already committed.
+
+    ``result``, if given, is stored in the client's session to answer retries. Otherwise a retry of the batch starts a
+    new transaction.
+    """
 
     number: int
     result: BatchResult | None = None
@@ -79,16 +98,18 @@ class Abort:
 
 @attrs.frozen(slots=True)
 class OpenList:
-    """The transactions with a part in the receiving shard that were open when the coordinator had applied ``index``."""
+    """A coordinator's list of its open transactions, from which a participant learns which transactions have finished.
+
+    ``numbers`` has the transactions that involve this participant and were open when the coordinator had applied its
+    log up to ``index``.
+    """
 
     coordinator: ShardId
     index: Index
     numbers: tuple[int, ...]
 
     def is_finished(self, number: int) -> bool:
-        """Returns whether the transaction began at or before ``index`` and is not listed, so it can never be open
-        again.
-        """
+        """Returns whether transaction ``number`` is permanently finished: it began by ``index``, and is not listed."""
         return number >> POSITION_BITS <= self.index and number not in self.numbers
 
 
@@ -96,25 +117,25 @@ Step: TypeAlias = Begin | Prepare | Commit | Apply | End | Abort | OpenList
 
 
 class Status(IntEnum):
-    """The outcome of a step. These numbers are sent and hashed, so they are never reused."""
+    """The outcome of a step. The values are sent between hosts and enter the rolling hash, so they are never reused."""
 
     OK = 1
     APPLIED = 2
-    """The step wrote its part."""
+    """The ``Commit`` or ``Apply`` step wrote this shard's part of the transaction."""
     DUPLICATE = 3
-    """The result is an earlier one, from the session or from a receipt."""
+    """The step repeats one that has already taken effect. ``StepResult.result`` is the stored earlier result."""
     CONFLICT = 4
     KEY_HELD = 5
     WRONG_SHARD = 6
     FULL = 7
-    """The shard is at its limit of records or held keys."""
+    """The shard has reached its limit on open transactions or on held keys, so the step was rejected."""
     FINISHED = 8
-    """The step came too late and had no effect."""
+    """The step had no effect, because the transaction is already finished or, for an ``Abort``, committed."""
     SESSION_REFUSED = 9
     WAITING = 10
-    """Only in replies: the participant's leader has the step, but no outcome yet."""
+    """The participant's leader has received the ``Prepare`` step, which has no outcome yet. Used only in replies."""
     NO_DISK_SPACE = 11
-    """Only in replies: the participant's leader is low on disk space."""
+    """The leader rejected the step because it is low on disk space. Used only in replies, never for an applied step."""
 
 
 @attrs.frozen(slots=True)
@@ -123,21 +144,24 @@ class StepResult:
 
     status: Status
     number: int = 0
-    """For ``Begin``: the transaction's number, or with SESSION_REFUSED the value of the ``Refusal``."""
+    """The number of the transaction that a ``Begin`` step started or joined.
+
+    If ``status`` is SESSION_REFUSED, this is the value of the ``Refusal`` instead.
+    """
     result: BatchResult | None = None
 
 
 def part_to_prepare(batch: Batch, positions: Sequence[int]) -> Batch:
-    """Return the operations at ``positions``, without the values to write.
+    """Return the operations of ``batch`` at the indexes ``positions``, without the values to write.
 
-    A renewal retains its TTL, because that marks the operation as requiring its key to exist.
+    A ``KEEP`` retains its value, because a TTL there means that the key must exist, which preparing has to check.
     """
     values = [batch.values[each] if batch.kinds[each] == KEEP else b"" for each in positions]
     return _part(batch, positions, values, [batch.conditions[each] for each in positions] if batch.conditions else ())
 
 
 def part_to_apply(batch: Batch, positions: Sequence[int]) -> Batch:
-    """Return the operations at ``positions``, without their conditions."""
+    """Return the operations of ``batch`` at the indexes ``positions``, without their already checked conditions."""
     return _part(batch, positions, [batch.values[each] for each in positions], ())
 
 
@@ -147,7 +171,7 @@ def _part(batch: Batch, positions: Sequence[int], values: list[bytes], condition
 
 
 def positions_in(begin: Begin, shard: ShardId) -> list[int]:
-    """Return the positions of the transaction's operations that belong to ``shard``."""
+    """Return the indexes in ``begin.batch`` of the operations whose keys belong to ``shard``."""
     return [position for position, owner in enumerate(begin.shards) if owner == shard]
 
 

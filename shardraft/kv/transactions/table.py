@@ -1,4 +1,8 @@
-"""A shard's transaction state: records as a coordinator; holds, receipts and open lists as a participant."""
+"""The state of the transactions that a shard coordinates or participates in.
+
+A coordinator stores a *record* of each open transaction. A participant stores a *hold* for each prepared part, a
+*receipt* (the result) for each applied part, and each coordinator's latest list of open transactions (``OpenList``).
+"""
 
 from __future__ import annotations
 
@@ -22,10 +26,13 @@ EXPIRY_DELAY_MS: Final = 100
 """The time by which the expiry of a key is postponed while a transaction holds it."""
 
 KeyModes: TypeAlias = dict[bytes, bool]
-"""True for a key that is written, which needs an exclusive hold. False for one that is checked, read or renewed."""
+"""Maps each key of a batch to whether it needs an exclusive hold.
+
+A key that is written does. A key that is only checked, read or renewed needs a shared hold.
+"""
 
 _ITEM_BYTES: Final = 32
-"""The approximate stored overhead of one operation or held key."""
+"""The approximate number of bytes that storing one operation or held key takes, in addition to its key and value."""
 _LAST_STEP: Final = 16
 _RECORD: Final = 17
 _HOLD: Final = 18
@@ -45,7 +52,7 @@ def batch_bytes(batch: Batch) -> int:
 
 
 def records_fit(count: int, size_bytes: int) -> bool:
-    """Returns whether ``count`` records of this total size are within the limits.
+    """Returns whether ``count`` transaction records that total ``size_bytes`` are within a shard's limits.
 
     A single record always fits, whatever batch size the settings allow.
     """
@@ -53,7 +60,7 @@ def records_fit(count: int, size_bytes: int) -> bool:
 
 
 class TransactionRecord:
-    """An open transaction at its coordinator. ``time_us`` is the log's time when it began."""
+    """The coordinator's state for one open transaction. ``time_us`` is the timestamp of the entry that began it."""
 
     def __init__(self, begin: Begin, time_us: int, is_committed: bool = False) -> None:
         self.begin = begin
@@ -63,7 +70,7 @@ class TransactionRecord:
 
 
 class Hold:
-    """The keys that one transaction holds in this shard, since the entry with ``index`` and ``time_us``."""
+    """One transaction's lock on keys of this shard. ``index`` and ``time_us`` are those of the entry that took it."""
 
     def __init__(self, transaction: TransactionId, keys: KeyModes, index: Index, time_us: int) -> None:
         self.transaction = transaction
@@ -76,7 +83,8 @@ class Hold:
     def age_us(self, now_us: int, log_time_us: int) -> int:
         """Return a lower bound of the hold's age, for timeouts and reports only.
 
-        It uses the host's clock too, because the log's time does not advance in an idle shard.
+        The age advances with the host's clock, ``now_us``, because the timestamp of the last applied entry,
+        ``log_time_us``, does not advance in an idle shard.
         """
         if self._local_start_us is None:
             self._local_start_us = now_us - (log_time_us - self.time_us)
@@ -84,28 +92,38 @@ class Hold:
 
 
 class TransactionTable:
-    """The replicated transaction state of one shard. ``encoded`` is a result of ``encode``.
+    """The replicated transaction state of one shard, loaded from ``encoded``, which ``encode`` produced.
 
-    The replicated dictionaries have the same order on all replicas.
+    The replicated dictionaries have the same iteration order on all replicas.
     """
 
     def __init__(self, encoded: bytes = b"") -> None:
         self.records: dict[int, TransactionRecord] = {}
-        """The open transactions that this shard coordinates, by number."""
+        """The open transactions that this shard coordinates, by transaction number."""
         self.holds: dict[TransactionId, Hold] = {}
-        """The parts that are prepared here but not yet applied. A transaction never has both a hold and a receipt."""
+        """The hold of each transaction whose part in this shard is prepared but not yet applied.
+
+        A transaction is never in both ``holds`` and ``receipts``.
+        """
         self.receipts: dict[TransactionId, BatchResult] = {}
         """The results of the parts that were applied here, so that a repeated ``Apply`` does not write again."""
         self.open_lists: dict[ShardId, OpenList] = {}
-        """The latest open list of each coordinator, by which a late ``Prepare`` is rejected."""
+        """The latest list of open transactions from each coordinator.
+
+        It is used to reject a ``Prepare`` that arrives after its transaction has finished.
+        """
         self.last_step_index: Index = 0
-        """The index of the last entry that began a writing transaction or applied a part. Backups compare it."""
+        """The index of the last entry that began a writing transaction or applied a transaction's part; 0 if none has.
+
+        A backup reads this index before and after it takes the shards' snapshots. A change means that a transaction ran
+        meanwhile, so the snapshots might include only some of its parts.
+        """
         self.holders: dict[bytes, list[Hold]] = {}
         """The holds on each key, oldest first: one exclusive hold, or any number of shared ones."""
         self.overdue_keys: dict[bytes, None] = {}
-        """Held keys whose expiry was postponed.
+        """The set of keys whose expiry was postponed because a transaction holds them. It is not replicated.
 
-        Not replicated: the leader drains it, and admits no new hold on them.
+        The leader removes the keys from this set and briefly grants no new hold on them, so that they can expire.
         """
         self._overdue_since_us = 0
         self._numbers: dict[tuple[SessionId, int], int] = {}
@@ -115,18 +133,22 @@ class TransactionTable:
 
     @property
     def is_active(self) -> bool:
-        """Whether there is any record, hold or receipt. A record always has a hold or a receipt for its own part."""
+        """Whether the table has any transaction record, hold or receipt.
+
+        ``records`` need not be checked, because a coordinator with a record also has a hold or receipt for its own
+        part.
+        """
         return bool(self.holds) or bool(self.receipts)
 
     @property
     def open_writes(self) -> int:
-        """The number of records that are not snapshot reads."""
+        """The number of open transactions that this shard coordinates, excluding snapshot reads."""
         return len(self._numbers)
 
-    # Records.
+    # Records of the transactions that this shard coordinates.
 
     def number_of(self, batch: Batch) -> int:
-        """Return the number of the open transaction for ``batch``, or 0 if there is none."""
+        """Return the transaction number of the open transaction that is executing ``batch``, or 0 if there is none."""
         return self._numbers.get((batch.session, batch.sequence), 0)
 
     def can_add_record(self, record: TransactionRecord) -> bool:
@@ -147,7 +169,7 @@ class TransactionTable:
     # Holds.
 
     def blocker(self, keys: KeyModes) -> Hold | None:
-        """Return the oldest hold that conflicts with this use of ``keys``, or None."""
+        """Return the oldest hold that conflicts with holding ``keys`` in the given modes, or None if there is none."""
         oldest: Hold | None = None
         for key, is_exclusive in keys.items():
             holders = self.holders.get(key)
@@ -158,7 +180,7 @@ class TransactionTable:
         return oldest
 
     def blocks(self, batch: Batch) -> bool:
-        """Returns whether ``batch`` must wait for a hold."""
+        """Returns whether ``batch`` must wait because a transaction has a conflicting hold on one of its keys."""
         return not self.holders.keys().isdisjoint(batch.keys) and self.blocker(key_modes(batch)) is not None
 
     def can_add_hold(self, hold: Hold) -> bool:
@@ -171,7 +193,7 @@ class TransactionTable:
             self.holders.setdefault(key, []).append(hold)
 
     def forget(self, transaction: TransactionId) -> None:
-        """Drop the transaction's hold or receipt."""
+        """Release the transaction's hold on its keys, or delete the stored result of its applied part."""
         self.receipts.pop(transaction, None)
         hold = self.holds.pop(transaction, None)
         if hold is None:
@@ -187,30 +209,35 @@ class TransactionTable:
     def record_overdue(self, key: bytes, time_us: int) -> None:
         if time_us - self._overdue_since_us >= 1000 * EXPIRY_DELAY_MS:
             self._overdue_since_us = time_us
-            self.overdue_keys.clear()  # Only a leader drains the keys, so they would accumulate on a follower.
+            # Only a leader consumes ``overdue_keys``, so on a follower it would otherwise grow without bound.
+            self.overdue_keys.clear()
         self.overdue_keys[key] = None
 
-    # Open lists.
+    # The coordinators' lists of open transactions.
 
     def is_finished(self, transaction: TransactionId) -> bool:
         known = self.open_lists.get(transaction[0])
         return known is not None and known.is_finished(transaction[1])
 
     def merge(self, received: OpenList) -> None:
-        """Forget the transactions that ``received`` shows to be finished."""
+        """Store a coordinator's list of open transactions, unless the stored list is at least as recent.
+
+        This drops the holds and receipts of the transactions that the list shows to be finished.
+        """
         coordinator, numbers = received.coordinator, received.numbers
         known = self.open_lists.get(coordinator)
         if known is not None:
             if received.index <= known.index:
                 return
-            # A recovered coordinator may list a finished transaction again, which must not apply twice.
+            # After a forced recovery, the coordinator may list a finished transaction as open again. Treat it as still
+            # finished, so that its part is not applied twice.
             numbers = tuple([number for number in numbers if not known.is_finished(number)])
         self.open_lists[coordinator] = OpenList(coordinator, received.index, numbers)
         for transaction in [*self.holds, *self.receipts]:
             if transaction[0] == coordinator and self.is_finished(transaction):
                 self.forget(transaction)
 
-    # The stored form.
+    # Encoding for flushes and snapshots.
 
     def encode(self) -> bytes:
         """Encode the table. The result is empty for a shard that has never taken part in a transaction."""
