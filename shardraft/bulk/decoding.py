@@ -24,7 +24,9 @@ _MARKS: Final = (
     (codecs.BOM_UTF8, "UTF-8"),
 )
 _BY_ZEROS: Final = {(1, 3): "UTF-16LE", (0, 2): "UTF-16BE", (1, 2, 3): "UTF-32LE", (0, 1, 2): "UTF-32BE"}
-"""Encodings without a byte order mark, by the positions of the zeros among the first four bytes."""
+"""Maps the positions of the zero bytes among a file's first four bytes to its encoding, if it has no byte order
+mark.
+"""
 _NO_TEXT: Final = {
     b"PK\x03\x04": "a workbook or a zip archive: save the sheet as CSV, or unpack it",
     b"\xd0\xcf\x11\xe0": "an Excel workbook: save the sheet as CSV",
@@ -33,10 +35,11 @@ _NO_TEXT: Final = {
     b"\x28\xb5\x2f\xfd": "compressed with zstd: unpack it first",
 }
 
-# Text is accepted as Windows-1252 only if it looks plausible in that encoding. ``_ODD`` matches implausible text.
+# The letters of Western European languages, as the contents of a regex character class. ``_ODD`` uses them to match
+# text that is implausible in Windows-1252. A file with such text is not accepted as Windows-1252.
 _LETTER: Final = "A-Za-zÀ-ÖØ-öø-ÿœ"
 _ODD: Final = re.compile(
-    # Common letters of other code pages (DOS, Mac, Turkish, Czech) decode to these.
+    # Common letters of other code pages (DOS, Mac, Turkish, Czech) become these characters if read as Windows-1252.
     "[\ufffdŠšŽžŸƒ†‡\u02c6\u02dc\u201aðþýÐÞÝ]"
     "|[a-z][À-ÖØ-Þ]"
     f"|[{_LETTER}][^\\x00-\\x7f{_LETTER}\xa0\u2019\u2013\u2014][{_LETTER}]"  # A symbol inside a word.
@@ -46,7 +49,10 @@ _ODD: Final = re.compile(
     r"|aáe|[Gg]roá(e|\b)|[HhWw]eiá"  # DOS ß reads as á: Straße, groß, weiß.
 )
 _ONLY_WESTERN: Final = re.compile(r"£ ?\d|[a-z]à\b|[a-z] à [A-Za-z]|ão\b|ções\b|ñ[aeiou]|[^\Waeiouy]è[cglmrsv]+e")
-"""Western European spellings that would be nonsense in Windows-1250 (Central European), and so rule it out."""
+"""Matches Western European spellings that would be nonsense in Windows-1250 (Central European).
+
+A match shows that a file which could be in either encoding is in Windows-1252.
+"""
 _NON_ASCII_WORD: Final = re.compile(rb"[A-Za-z]{0,20}+[\x80-\xff][A-Za-z\x80-\xff]{0,20}")
 _CANDIDATES: Final = ("cp1252", "mac_roman", "cp850", "cp1250", "cp1257", "cp1251")
 _GUESSED: Final = "warning: guessed the encoding Windows-1252; pass --encoding if these samples look wrong"
@@ -114,7 +120,8 @@ def _is_western(lines: Iterable[bytes], warnings: ImportWarnings) -> bool:
             continue
         if line.decode("utf-8", "ignore").encode() == line:
             return False
-        # Sample one word per distinct non-ASCII byte, so that one wrong letter is visible among many correct ones.
+        # Collect one example word for each distinct non-ASCII byte, so that the warning shows a wrongly decoded letter
+        # even among many correct ones.
         while new := line.translate(None, sampled):
             at = line.index(new[0])
             words = _NON_ASCII_WORD.findall(line, max(0, at - 20), at + 20)

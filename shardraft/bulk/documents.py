@@ -15,8 +15,8 @@ ETCD_HEADER: Final = re.compile(r'\s*\{\s*(?:"count":[ "\d]+,\s*)?"header"\s*:\s
 _ETCD_KEYS: Final = re.compile(r'\s*,\s*"kvs"\s*:\s*(?=\[)')
 _ETCD_END: Final = re.compile(r'(?:\s*,\s*"(?:more|count)"\s*:\s*["\w]+)*\s*\}')
 
-# Metadata members of a record or a list of records. Any other member might be data, so it is dropped only if the user's
-# options allow that.
+# The names of the JSON members that are known to be metadata, and may accompany a record or a list of records. Any
+# other member might be data, so it is dropped only if the command-line options allow that.
 _RECORD_METADATA: Final = MARKER_FIELDS | {"revision", "applied_index", "age_seconds", "served_by", "tier"}
 _PAGING: Final = re.compile(r"(total_?)?count|total|(next_?)?(cursor|page)|next(_?token)?|previous|(has_?)?more|offset")
 _ENVELOPE: Final = re.compile(r"meta(data)?|header|links|version|status|ok|success|limit|(exported|generated)(_?at)?")

@@ -11,9 +11,9 @@ from shardraft.bulk.records import FileReading, Record, record_of
 ETCD: Final = "an etcd dump"
 CONSUL: Final = "a Consul export"
 LEASED_NAMED_MAX: Final = 10_000
-"""How many leased keys a warning lists.
+"""The maximum number of keys listed in the warning about keys that had an etcd lease or a Consul session.
 
-It far exceeds ``NAMED_MAX``, because the operator must decide about each key.
+It far exceeds ``NAMED_MAX``, the limit for other warnings, because the operator must decide about each key.
 """
 
 _ETCD_FIELDS: Final = frozenset({"create_revision", "mod_revision", "version", "lease"})
@@ -26,7 +26,8 @@ MARKER_FIELDS: Final = frozenset({*_ETCD_FIELDS, *_CONSUL_FIELDS, *_BASE64_FLAGS
 def decoded_record(fields: dict[str, str], extras: dict[str, object], reading: FileReading) -> Record:
     """Build a record, decoding its value if ``--values`` or another field of the record marks it as base64.
 
-    ``extras`` holds the other fields by their plain names. A marker field that is used is removed from it.
+    ``extras`` holds the record's other fields, by normalized name. A field that is read as the base64 marker is removed
+    from ``extras``.
     """
     is_base64 = reading.values == "base64" if reading.values else bool(extras) and _take_base64_flag(extras)
     if is_base64 and "value" in fields and "value_base64" not in fields:
@@ -69,7 +70,8 @@ def foreign_record(fields: Mapping[str, str], extras: dict[str, object], reading
     except ValueError:
         if reading.origin:
             raise _mixed(origin) from None
-        reading.has_plain_values = True  # Already decoded, or another program's file with the same field names.
+        # The record is not base64: it was decoded already, or comes from another program with the same field names.
+        reading.has_plain_values = True
         return None
     if value:
         if reading.has_plain_values and not reading.values:

@@ -61,7 +61,9 @@ def _read_quoted(quote: str, line: str, number: int, rest: Iterator[tuple[int, s
             raise UnreadableSource(f"line {number}: a quote is not closed")
         line = following
     if line[found.end() :].strip()[:1] not in ("", "#"):
-        if value.tell():  # This quote probably opens a later value, and the lines in between were assignments.
+        # The value spans lines, and text follows its closing quote. Probably the real closing quote is missing, this
+        # quote opens a later value, and the lines in between are assignments.
+        if value.tell():
             raise UnreadableSource(f"line {number}: a quote is not closed")
         raise ValueError('text follows the closing quote: use double quotes, and write \\" inside them')
     return value.getvalue() + found[1]

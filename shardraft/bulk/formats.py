@@ -40,7 +40,9 @@ def _recognize(text: TextIO, reading: FileReading, name: str) -> Iterator[Record
         return records_of_env(_lines([], text), reading)
     seen: list[str] = []
     titles: dict[int, str] = {}
-    is_env: bool | None = None  # Decided by the first line that is not a comment, unless a table's header follows.
+    # Whether the first line that is not blank or a comment is a ``NAME=value`` assignment; None until that line is
+    # read. A table header further down still makes the file a table.
+    is_env: bool | None = None
     is_named_env = _ENV_NAME.search(name) is not None
     while len(titles) < TITLE_LINES_MAX and (line := _read_ahead(seen, text)):
         is_assignment = ASSIGNMENT.match(line) is not None and not re.fullmatch(r"(?i)sep=.\s*", line)

@@ -28,16 +28,16 @@ UNKNOWN: Final = "unknown"
 
 CHUNK_RECORDS_MAX: Final = 128
 CHUNK_BYTES_MAX: Final = 256 << 10
-"""A chunk is closed once its keys and values reach this size, so its last record may take it over the limit."""
+"""The size of keys and values at which a chunk is full. The last record may take the chunk over this size."""
 CHUNKS_IN_FLIGHT_MAX: Final = 16
 """Reading pauses while this many chunks are in flight, which bounds memory for a source of any size."""
 BYTES_IN_FLIGHT_MAX: Final = CHUNKS_IN_FLIGHT_MAX * CHUNK_BYTES_MAX
 """The limit on the bytes of keys and values in flight, because writes behind a long queue miss their deadline.
 
-A larger chunk is sent when no other chunk is in flight.
+A chunk that exceeds this limit by itself is sent when no other chunk is in flight.
 """
 KEYS_REMEMBERED_MAX: Final = 500_000
-"""A duplicate key is reported only if it is among the first this many distinct keys."""
+"""The number of distinct keys that are remembered to detect duplicates. Duplicates of later keys get no warning."""
 FAILURES_MAX: Final = 100_000
 """The import stops after this many failed records, because the whole source is probably wrong."""
 
@@ -83,7 +83,8 @@ class Import:
 
     async def _work(self, router: Router) -> None:
         while True:
-            # The lock starts chunks in source order, so that the last value of a duplicate key is written last.
+            # The lock ensures that chunks are sent in source order, so that the last value of a duplicate key is
+            # written last.
             async with self._source_lock:
                 chunk = self._take_chunk()
                 size = sum(len(key) + len(value) for key, (value, _) in chunk.items())

@@ -22,9 +22,12 @@ from shardraft.reporting import shown
 RECORD_CHARACTERS_MAX: Final = 32 << 20
 """A longer line or JSON value is rejected: its data would not fit into a batch, however it is encoded."""
 RECORD_PARTS_MAX: Final = 2_000_000
-"""The limit on the elements of one JSON value, or the cells and lines of one row. Each becomes an object in memory."""
+"""The maximum number of elements in one JSON value, or of cells and lines in one table row.
+
+This bounds memory, because parsing creates an object for each element or cell.
+"""
 _KEY_BYTES_REPORTED_MAX: Final = 1024
-"""A longer key is reported by its line number, so that the list of failures stays small."""
+"""The longest key that the list of failures shows. A longer key is reported by line number, to keep the list small."""
 NAMED_MAX: Final = 20
 """The maximum number of items listed for each kind of warning, and for failures. The counts include all items."""
 UNDECODABLE: Final = chr(0xDCFF)  # mypy 2.2 cannot cache a surrogate literal.
@@ -102,7 +105,7 @@ def plain_name(name: str) -> str:
 
 
 def field_roles(key: str = "key", value: str = "value", ttl: str = "ttl_seconds") -> dict[str, str]:
-    """Map the plain name of each field in a file to its role, such as "key", "value_base64" or "ttl_seconds"."""
+    """Map each field's normalized name (see ``plain_name``) to its role: "key", "value_base64", "ttl_seconds", etc."""
     key, value = plain_name(key), plain_name(value)
     encoded = {f"{key}_base64": "key_base64", f"{value}_base64": "value_base64"}
     return {**encoded, plain_name(ttl): "ttl_seconds", key: "key", value: "value"}
@@ -113,7 +116,7 @@ class FileReading:
     """The options for reading one file, and the properties detected while reading it."""
 
     roles: Mapping[str, str] = attrs.field(factory=field_roles)
-    """The role of each field or column, by its plain name; see ``field_roles``."""
+    """The role of each field or column, such as "key" or "value", by normalized name; see ``field_roles``."""
     encoding: str | None = None
     """``--encoding``. Once the file is open, a description of the encoding and compression that were used."""
     quoting: str | None = None

@@ -90,7 +90,9 @@ def records_of_table(
                 _check_quotes(cells, written, header)
                 yield _record(cells, header, reading)
         except csv.Error:
-            if len(written) > 1:  # The lines that follow may be rows, or the rest of this cell.
+            # The malformed row spans lines. Reading must stop, because the lines that follow may be new rows or the
+            # rest of a quoted cell.
+            if len(written) > 1:
                 raise UnreadableSource(f"line {number}: a quote is not closed; see --quoting") from None
             yield BadRecord(number, 'its quotes do not pair up: write "" for one inside a cell, or see --quoting')
         except ValueError as error:

@@ -159,7 +159,8 @@ def _back_up_to_stdout(target: Target, *, stale: bool) -> Backup:
             shutil.copyfileobj(file, output)
         output.flush()
     except OSError as error:
-        # Other commands treat a closed pipe as success. A truncated backup must fail.
+        # Other commands treat a closed pipe as success. Here it means that the backup is truncated, so the command must
+        # fail.
         discard_output()
         raise StorageError(f"cannot write to standard output ({error.strerror}): the backup is incomplete") from error
     return backup

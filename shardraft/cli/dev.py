@@ -224,7 +224,8 @@ async def is_ready(layout: Layout, certificates: Certificates = False) -> bool:
 async def gateway_answers(http: Endpoint, certificates: Certificates) -> bool:
     """Returns whether the gateway answers a health check.
 
-    An open port proves nothing, because this process holds the listening socket.
+    A successful connect is not enough, because this process keeps the listening socket open even while the gateway is
+    down.
     """
     with trio.move_on_after(STATUS_SECONDS_MAX), suppress(OSError, trio.BrokenResourceError):
         async with await trio.open_tcp_stream(http.host, http.port) as tcp:
@@ -360,7 +361,10 @@ class Dev:
         print_line("Ctrl-C stops the cluster and keeps its data.")
 
     def write_ready_file(self) -> None:
-        """Write the ready file once the cluster is ready. Also called after each restart, to update the process ids."""
+        """Write the file named by ``--ready-file``, with the address and pid of each process, if the cluster is ready.
+
+        This is also called after each restart, to update the pids.
+        """
         if not self.ready or self.options.ready_file is None:
             return
         hosts = [

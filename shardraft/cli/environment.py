@@ -9,7 +9,10 @@ from typing import Final
 import click
 
 _ALTERNATIVES: Final = {"--peer": "--join", "--join": "--peer", "--empty": "--peer"}
-"""Mutually exclusive flags. The variable of each key is ignored if the flag that it maps to is on the command line."""
+"""Maps a flag to another flag that excludes it.
+
+The first flag's environment variable is ignored if the second flag is on the command line.
+"""
 
 
 class EnvironmentCommand(click.Command):

@@ -1,6 +1,7 @@
 """Escapes control characters on their way to a terminal, which would execute them. Pipes and files are untouched.
 
-The standard streams are wrapped once, so no command can forget. Only ``terminal.SafeConsole`` bypasses the wrapper.
+The standard streams are wrapped once, so that no command can forget to escape its output. Only ``terminal.SafeConsole``
+bypasses the wrapper.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ from typing import IO, Any, Final, TypeVar, cast
 
 Stream = TypeVar("Stream", bound=IO[Any])
 
-# C0 except tabs and line endings, DEL, C1, and the characters that reorder text.
+# Matches the characters to escape: the C0 controls other than tabs and line endings, DEL, the C1 controls, and the
+# Unicode controls that change the direction of text.
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|\r(?!\n)")
 
 

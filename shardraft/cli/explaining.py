@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from shardraft_router import HostUnreachable, Router
 
 EXPLAIN_AFTER_SECONDS: Final = 0.1
-"""The cluster is diagnosed once a command has waited this long."""
+"""How long a command waits before it requests the status of all hosts, to find the cause of the delay."""
 TIMEOUT_SECONDS_MIN: Final = 0.9
-"""A command with at most this timeout is not diagnosed, because its own error soon gives the reason."""
+"""A command with at most this timeout does not explain why it is waiting, because its error soon gives the reason."""
 POLL_SECONDS_MAX: Final = 0.5
 SECOND_POLL_SECONDS_MAX: Final = 4.0
 """The timeout of the second status request, which is sent if the first one timed out.
@@ -71,7 +71,7 @@ def why_unavailable(view: ClusterView) -> str:
     if not view.processes:
         if any(
             cause in unreachable for cause in ("certificate", "answered HTTP 4", "HTTPS to")
-        ):  # A server did respond.
+        ):  # These errors show that a server did respond, so do not suggest starting a cluster.
             return f"no host can be reached ({unreachable})"
         return f"no host can be reached ({unreachable}): is the cluster running? shardraft dev starts a local one"
     running = {host.host for host in view.hosts}

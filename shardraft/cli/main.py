@@ -77,12 +77,15 @@ SYNONYMS: Final = {
     "keys": "scan",
     "start": "dev",
 }
-"""The names that other tools use for these commands. They are suggested in the error message, but not accepted."""
+"""Maps command names of other tools to the equivalent shardraft command.
+
+These names are not accepted, but the error message suggests the equivalent.
+"""
 
 COMMANDS: Final = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
 POSIX_MODULES: Final = ("dev", "serve", "gateway", "certificates", "backup", "restore", "recover", "shrink")
-"""Command modules that run servers or write their files, and so cannot be imported on Windows."""
+"""Command modules that run servers or write a server's data files, and so cannot be imported on Windows."""
 
 
 class LazyGroup(click.Group):

@@ -101,7 +101,9 @@ class _Printer:
             self.advance = self.advance or self.bar.enter_context(progress("copying", None))
             self.advance(event.size_bytes)
             return
-        self.bar.close()  # An open bar would redirect standard output to the terminal.
+        # End the progress bar before printing, because rich redirects standard output to the terminal while a bar is
+        # shown.
+        self.bar.close()
         self.advance, step = None, event.result
         if not isinstance(step, ShardRecovery):
             self.report.print_progress(event.message)

@@ -30,7 +30,7 @@ Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 DOMAIN_CHARS_MAX = 100
 STOP_SECONDS_MAX = 15.0
-"""After its supervisor has exited, a process has this long to stop gracefully before it exits immediately."""
+"""The time that a process has to stop gracefully once its supervisor has exited. After that, it exits immediately."""
 
 allowed_hosts_option = click.option(
     "--http-allow-host",

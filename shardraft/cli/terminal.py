@@ -42,7 +42,8 @@ def _bar(*columns: ProgressColumn) -> Iterator[Progress]:
 
     is_shared = sys.stdout is not None and sys.stdout.isatty()
     with Progress(*columns, console=SafeConsole(stderr=True), transient=True, redirect_stdout=is_shared) as bar:
-        # To print above the bar, rich installs its own streams, which interpret escape sequences.
+        # To print above the bar, rich replaces the standard streams with its own, which interpret escape sequences.
+        # Wrap those streams too, so that control characters are still escaped.
         before = sys.stdout, sys.stderr
         sys.stdout, sys.stderr = EscapingStream(sys.stdout) if is_shared else sys.stdout, EscapingStream(sys.stderr)
         try:

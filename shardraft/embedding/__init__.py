@@ -1,15 +1,16 @@
 """Hosts that an application starts and stops itself: ``open_local`` and ``open_host`` (docs/embedding.md).
 
-The processes that have a directory open are its *users*. The first user starts a detached supervisor, which runs the
-host, restarts it after a crash, and stops it when no user is left. Supervising from a process instead of a thread keeps
-the application safe to fork, and lets the host outlive the worker that started it.
+Several application processes may have the same directory open. The first process starts a detached supervisor, which
+runs the host, restarts it after a crash, and stops it once no application process has the directory open. Supervising
+from a process instead of a thread keeps the application safe to fork, and lets the host outlive the worker that started
+it.
 
 This module must import nothing, so that the supervisor stays small and starts quickly. Start with ``directory``.
 
-- ``directory``: the lock and status files through which users and the supervisor coordinate.
+- ``directory``: the lock and status files through which application processes and the supervisor coordinate.
 - ``host``: ``open_host`` and ``EmbeddedHost``.
 - ``local``: ``open_local`` and ``LocalStore``.
-- ``attachment``: a user's side of the locking protocol.
+- ``attachment``: the application's side of the locking protocol.
 - ``options``: storing and comparing options, and turning them into a command line.
 - ``supervisor``: the supervisor process.
 - ``host_process``: the supervisor's child, which runs the host.

@@ -45,22 +45,25 @@ class HostFailed(Unavailable):
 
 
 class Attachment:
-    """One handle's use of an embedded host's directory, from ``try_attach`` to ``detach``.
+    """Keeps an embedded host running for one ``EmbeddedHost`` handle, from ``try_attach`` to ``detach``.
 
-    A forked child inherits the attachment, and counts as a user of the host.
+    A forked child inherits the attachment, and so also keeps the host running.
     """
 
     def __init__(self, directory: Directory, options: Options) -> None:
         self._directory = directory
         self._options = options
         self._users: int | None = None
-        """The descriptor that holds ``users.lock`` shared, or None while not attached."""
+        """The descriptor that holds a shared lock on ``users.lock``, which keeps the host running. None if detached."""
         self._is_detached = False
         self._has_joined = False
         self.endpoint = ""
 
     def try_attach(self) -> bool:
-        """Register as a user of the directory, and start the host if needed. Returns whether the host is serving."""
+        """Register this process as using the host, and start the host if needed.
+
+        Returns whether the host is serving.
+        """
         directory = self._directory
         with self._step():
             if self._is_detached:  # The caller was cancelled before its worker thread got here.
@@ -94,13 +97,14 @@ class Attachment:
     def check_in_background(self) -> None:
         """Call ``check`` periodically in a thread until ``detach``.
 
-        If the host and its supervisor are both killed, only a user of the directory can restart them.
+        If the host and its supervisor are both killed, only an application process can restart them.
         """
 
         def run() -> None:
             while not self._is_detached:
                 time.sleep(CHECK_SECONDS)
-                # A failed host stays stopped, and taking the start lock could hide the failure from another check.
+                # Skip the check once the host has failed. The host would not be restarted, and taking ``start.lock``
+                # here could make a concurrent ``check`` return without raising the failure.
                 with suppress(ShardraftError):
                     if self._directory.read_status().state not in ("failed", "invalid"):
                         self.check()
@@ -114,7 +118,7 @@ class Attachment:
                 os.close(users)  # Do not unlock explicitly: that would also release the lock of forked children.
 
     def is_released(self) -> bool:
-        """Returns whether the host has stopped, or keeps running for other users. Call this after ``detach``."""
+        """Returns whether the host has stopped, or keeps running for other handles. Call this after ``detach``."""
         directory = self._directory
         if self._has_joined:
             with _NO_FORK, suppress(OSError), locked(directory.start_lock) as start:
@@ -139,9 +143,9 @@ class Attachment:
         return not can_lock(path) and can_lock(path, shared=True)
 
     def _join(self) -> bool:
-        """Validate the options and acquire ``users.lock`` shared. Returns whether that succeeded.
+        """Validate the options and acquire a shared lock on ``users.lock``. Returns whether the lock was acquired.
 
-        It fails while a host that has lost its last user is still stopping.
+        The result is False while the host is still stopping because its last handle was closed.
         """
         directory, is_in_use = self._directory, self._has_users()
         is_alive = not can_lock(directory.alive_lock)
@@ -159,7 +163,8 @@ class Attachment:
             stored.write(directory)
         self.endpoint = stored.endpoint
         if not is_alive:
-            directory.write_status(Status("stopped"))  # Clear an earlier failure, so that a new user retries the start.
+            # Clear an earlier failure, so that a process that newly opens the directory tries to start the host again.
+            directory.write_status(Status("stopped"))
         return True
 
     def _ensure_supervisor(self) -> Status:

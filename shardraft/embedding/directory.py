@@ -2,9 +2,11 @@
 
 There are three ``flock`` locks, which the kernel releases however their holder exits:
 
-- ``users.lock``: each user holds it shared. The supervisor waits to hold it exclusively, and then stops the host.
+- ``users.lock``: each application process that has the directory open holds it shared. The supervisor waits to hold it
+  exclusively, and then stops the host.
 - ``alive.lock``: held by the supervisor and its host.
-- ``start.lock``: held briefly by any process that probes the other two, so that a probe is never mistaken for a holder.
+- ``start.lock``: held briefly by any process that tests the other two locks by acquiring them, so that no other process
+  mistakes such a test for a real holder.
 """
 
 from __future__ import annotations

@@ -20,7 +20,10 @@ from shardraft.embedding.supervisor import log_line
 from shardraft.storage.directory import rename_file, sync_directory
 
 _CERTIFICATE_DAYS: Final = 36_500
-"""The private keys are stored next to the data that they protect, so expiry would only cause an outage."""
+"""The validity of the certificates of ``open_local``: 100 years.
+
+The private keys are stored next to the data that they protect, so expiry would only cause an outage.
+"""
 
 
 def _create_certificates(folder: Path) -> None:
@@ -57,7 +60,8 @@ def main() -> None:
         _create_certificates(directory.certificates)
     code = _run_command(["learner" if kind == "learner" else "host", *arguments, "--exit-with-parent"])
     if code == 0 and select.select([0], [], [], 0)[0]:
-        # Standard input has ended, so the supervisor was killed. There may still be users, so exec a new supervisor.
+        # Standard input has ended, so the supervisor was killed. Application processes may still need the host, so exec
+        # a new supervisor.
         os.execv(sys.executable, [sys.executable, "-m", SUPERVISOR_MODULE, *sys.argv[1:]])
     sys.exit(code)
 

@@ -72,13 +72,15 @@ class _OpenedWithHost(_Opened):
         if self.is_async:
             raise RuntimeError("this store was opened with `async with`: use the router that it returned")
         if self._at_exit is None:
-            self._host.close()  # An earlier attempt may have been interrupted by an exception or a fork.
-            # Router calls check the host, instead of the thread of ``start``, so that a forking server has no extra
-            # thread.
+            # Reset the handle, because an exception or a fork may have interrupted an earlier attempt to start it.
+            self._host.close()
+            # Avoid ``start``, which would check the host from a background thread. Router calls check the host instead,
+            # so that a forking server has no extra thread.
             self._host._attach()
             credentials = Credentials(Directory(self._host.path).certificates / "admin")
             self.settings = attrs.evolve(self.settings, endpoints=(self._host.endpoint,), credentials=credentials)
-            # Unlike an atexit handler, this is sure to run after the router's own finalizer, which needs the host.
+            # Close the host at exit. Unlike an atexit handler, this finalizer is sure to run after the router's own
+            # finalizer, which needs the host.
             self._at_exit = weakref.finalize(self, self._close_host)
         else:
             self._host.check()

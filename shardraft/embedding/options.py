@@ -63,7 +63,9 @@ class StoredOptions:
         """Raise ``InvalidArgument`` if the directory cannot be opened with ``wanted``."""
         data = DataDirectory(directory.data)
         permanent = self.permanent if data.identity.exists() else {}
-        if data.restored.exists():  # A restored host ignores the other options, so their stored values may be wrong.
+        # A host that was restored from a backup ignores the permanent options other than ``kind`` and ``id``, so their
+        # stored values may be wrong.
+        if data.restored.exists():
             permanent = {name: value for name, value in permanent.items() if name in ("kind", "id")}
         if difference := _difference(permanent, wanted, [name for name in permanent if name in wanted]):
             raise InvalidArgument(
@@ -88,7 +90,8 @@ def command_line(directory: Directory, options: Options, endpoint: str) -> list[
     options = options | {"path": directory.data}
     kind = options.pop("kind")
     if kind == "local":
-        # The private CA and the founding id keep stores apart, so the token can be a constant, which cannot be lost.
+        # The cluster token can be a constant, because each store's private CA and founding id already keep stores
+        # apart. A constant cannot be lost.
         options |= {"id": 1, "listen": endpoint, "peers": [f"1={endpoint}"], "cluster": "shardraft-local"}
         options["certificates"] = directory.certificates / "host"
     words = [kind]

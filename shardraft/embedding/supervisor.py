@@ -1,4 +1,6 @@
-"""The process that keeps an embedded host running while it has users. It needs only the standard library.
+"""The process that keeps an embedded host running while any application process has its directory open.
+
+It needs only the standard library.
 
 Arguments: the directory, the descriptor of the held ``alive.lock``, and the host's command line.
 """
@@ -26,7 +28,10 @@ LOG_BYTES_MAX: Final = 16 << 20
 """At this size, ``host.log`` is rotated to ``host.log.1``."""
 RESTART_SECONDS_MIN: Final = 0.05
 RESTART_SECONDS_MAX: Final = 5.0
-"""The restart delay doubles from ``RESTART_SECONDS_MIN`` up to this, and is reset once a host has run for this long."""
+"""The maximum delay before a crashed host is restarted.
+
+The delay doubles from ``RESTART_SECONDS_MIN``, and is reset once a host has run for longer than this maximum.
+"""
 
 _EXIT_USAGE: Final = 2
 _EVENT: Final = re.compile(r"\S+Z (\w+) +(\S+) ?(.*)")
@@ -60,7 +65,8 @@ class Supervisor:
             outcome = self._keep_running()
         except OSError as error:
             outcome = Status("failed", reason=f"cannot start the host process: {error}")
-        # Users must see the outcome and the release of both locks as one step.
+        # Take ``start.lock``, so that application processes see the final status and the release of ``alive.lock`` and
+        # ``users.lock`` as one atomic step.
         fcntl.flock(self._start, fcntl.LOCK_EX)
         self._publish(outcome)
         fcntl.flock(self._alive, fcntl.LOCK_UN)
@@ -148,12 +154,12 @@ class Supervisor:
 
 
 def main() -> None:
-    # Ignored and blocked signals are inherited from the application.
+    # Reset SIGCHLD and the signal mask, because ignored and blocked signals are inherited from the application.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        # Ignore these: a service manager signals all processes at once, but the application needs its host until it has
-        # finished.
+        # Ignore these signals: a service manager signals all processes at once, but the host must keep running until
+        # the application has finished.
         signal.signal(number, lambda *_: None)
     command = [sys.executable, "-m", "shardraft.embedding.host_process", *sys.argv[1:]]
     supervisor = Supervisor(Directory(Path(sys.argv[1])), int(sys.argv[2]), command)

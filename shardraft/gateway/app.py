@@ -132,7 +132,8 @@ class Gateway:
                 raise tunnel_refusal(403, "the tunnel is disabled: start the gateway with --http-tunnel")
             await self.tunnel.serve(self.router, _path_of(scope), scope, receive, send)
         except Problem as problem:
-            if problem.status != 502:  # The gateway's router reports hosts that are down.
+            # Do not log a 502: it means that a host is down, which the gateway's router already reports.
+            if problem.status != 502:
                 self.policy.refusals.record(scope.get("client"), str(problem))
             await refuse_websocket(scope, send, problem)
 

@@ -15,7 +15,7 @@ from shardraft.gateway.unsupported import check_digests
 from shardraft_router import Delete, Keep, Put
 
 BODY_BYTES_MAX: Final = 2 * CLIENT_BATCH_BYTES_MAX
-"""Large enough for the largest batch encoded in base64."""
+"""The maximum size of a batch request's body. It is large enough for the largest batch encoded in base64."""
 
 _OPTIONS: Final = {
     "if_revision": p.IF_REVISION.syntax,
@@ -29,7 +29,7 @@ _OPERATIONS: Final[dict[str, tuple[type[Put | Delete | Keep], tuple[str, ...], t
     "check": (Keep, ("key",), ("if_revision", "if_absent")),
     "keep": (Keep, ("key",), ("if_revision", "ttl_seconds")),
 }
-"""For each ``op``: its class, its required byte strings, and its options."""
+"""Maps each ``op`` of a batch request to its operation class, its required fields and its optional fields."""
 _TYPES: Final = {"boolean": (bool,), "integer": (int,), "number": (int, float)}
 
 

@@ -142,9 +142,12 @@ class HttpRequest:
         self.arguments: dict[str, Any] = {}
         """The parsed query parameters and headers, by name. Set by ``HttpRoute.bind``."""
         self.authorize: Callable[[Sequence[bytes]], None]
-        """Raises ``PermissionDenied`` unless the caller may use these keys. Set only for ``Touches.BODY``."""
+        """A function that raises ``PermissionDenied`` unless the caller may use the given keys.
+
+        It is set only for routes whose body names the keys (``Touches.BODY``).
+        """
         self.caller: Principal | None = None
-        """Set at admission if the caller has a certificate."""
+        """The identity in the caller's certificate, or None without a certificate. Set by the admission check."""
         self.response_started = False
         self._receive = receive
         self._send = send
@@ -206,9 +209,10 @@ class HttpRequest:
         await self._send({"type": "http.response.start", "status": status, "headers": headers})
 
     async def write(self, data: bytes, *, is_last: bool = False) -> None:
-        """Send ``data`` in pieces.
+        """Send ``data`` as part of the response body, in pieces of ``PIECE_BYTES``.
 
-        Data that a slow caller has not read then stays in this request, where it counts against ``held_bytes_max``.
+        Data that a slow caller has not read then stays in this request instead of the server's write buffer, and so
+        counts against ``held_bytes_max``.
         """
         for start in range(0, len(data) or 1, PIECE_BYTES):
             end = start + PIECE_BYTES

@@ -14,7 +14,7 @@ from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import TlsSession, begins_tls
 
 LOGGED_PER_MINUTE_MAX: Final = 30
-"""Refusals beyond this rate are reported to the caller, but not logged."""
+"""The maximum number of refused callers logged per minute. Further callers still get their error response."""
 
 
 class RefusalLog:

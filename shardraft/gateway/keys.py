@@ -46,7 +46,10 @@ async def get_key(request: HttpRequest) -> HttpResponse:
 
 @asynccontextmanager
 async def listing_slot(request: HttpRequest) -> AsyncIterator[None]:
-    """Acquire a listing slot, to limit how many pages of keys are in memory. Raises ``Overloaded`` on timeout."""
+    """Wait until fewer than ``listings_max`` list requests are running, and count this request during the block.
+
+    This limits how many pages of keys are in memory. Raises ``Overloaded`` on timeout.
+    """
     listings = request.backend.listings
     with anyio.move_on_after(request.timeout_seconds or _SLOT_WAIT_SECONDS_MAX) as waiting:
         await listings.acquire()
@@ -101,7 +104,9 @@ async def delete_key(request: HttpRequest) -> HttpResponse:
     key, condition = request.key, _condition(request)
     revision: int | None = None
     if _is_guarded(request):
-        try:  # A batch returns a revision even for deleting an absent key.
+        # Add an existence check to find out whether the key was deleted, because a batch returns a revision even for
+        # deleting an absent key.
+        try:
             revision = await write_guarded(request, Delete(key, if_revision=condition), _existence_check(key))
         except Conflict as conflict:
             if conflict.found_revision or condition not in (UNCONDITIONAL, 0):

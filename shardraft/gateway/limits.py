@@ -20,14 +20,18 @@ DURATION_BOUNDS_SECONDS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.0
 
 @attrs.frozen(slots=True, kw_only=True)
 class GatewayLimits:
-    """The limits of a gateway. Those from ``connections_max`` on apply only in its own server, not when mounted."""
+    """The limits of a gateway.
+
+    ``connections_max`` and the fields after it apply only in the gateway's own server, and not when the gateway is
+    mounted in another ASGI application.
+    """
 
     requests_max: int = 1024
-    """Requests in flight, not counting probes; further ones get 503."""
+    """The limit on requests in flight, not counting health probes and metrics; further requests get 503."""
     streams_max: int = 4096
-    """Open watches and requests that wait for a lock; further ones get 503."""
+    """The limit on open watches plus requests that wait for a lock; further ones get 503."""
     tunnels_max: int = 2048
-    """Tunnel connections, of which a client needs one for each host or learner that it uses; more get 503."""
+    """The limit on tunnel connections; further ones get 503. A client needs one per host or learner that it uses."""
     held_bytes_max: int = 64 << 20
     """The total size of the large bodies that are being received or sent; a request that would exceed it gets 503."""
     body_silence_ms_max: int = 5_000
@@ -35,14 +39,14 @@ class GatewayLimits:
     body_ms_max: int = 60_000
     """A body that takes longer than this in total gets 408."""
     listings_max: int = 16
-    """Concurrent list requests; further ones wait, and get 503 when their timeout passes."""
+    """The limit on concurrent requests that list keys; further ones wait, and get 503 when their timeout passes."""
     lag_ms_max: int = 1_000
     """A watch whose client has not read for this long is paused until it does."""
     heartbeat_ms: int = 25_000
-    """An idle watch sends its position this often, which also keeps proxies from closing it."""
+    """An idle watch sends its resume token this often, which also keeps proxies from closing it."""
 
     connections_max: int = 8192
-    """Open connections; a further one replaces the connection that has been idle longest."""
+    """The limit on open connections; a further one replaces the connection that has been idle longest."""
     head_bytes_max: int = 32 << 10
     """The size of the request line and headers; a larger request gets 431."""
     head_ms_max: int = 5_000
@@ -91,7 +95,10 @@ class Usage:
             self.durations[bisect_left(DURATION_BOUNDS_SECONDS, seconds)] += 1
 
     def hold(self, more_bytes: int) -> None:
-        """Add ``more_bytes``, which may be negative, to the held bytes. Raises ``Overloaded`` above the limit."""
+        """Add ``more_bytes``, which may be negative, to the total size of the large bodies in memory.
+
+        Raises ``Overloaded`` if the total would exceed ``held_bytes_max``.
+        """
         if self.held_bytes + more_bytes > self._limits.held_bytes_max:
             raise Overloaded("this gateway has reached its memory limit for large values (held_bytes_max): try again")
         self.held_bytes += more_bytes

@@ -15,7 +15,10 @@ from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_
 from shardraft_router import Delete, Keep, Put
 
 _RENEW_AFTER_TTL_SHARE: Final = 0.01
-"""A lock that was acquired within this fraction of its TTL is not renewed: that would only cost a round trip."""
+"""The fraction of its TTL that acquiring a lock may take before the gateway renews the lock for the caller.
+
+After a shorter wait, nearly the whole TTL is left, so a renewal would only cost a round trip.
+"""
 _NOT_HELD: Final = "the lock is not held under this fencing number: it has expired, or was released"
 
 
@@ -32,7 +35,8 @@ async def acquire_lock(request: HttpRequest) -> HttpResponse:
     except LockHeld as error:
         raise Problem(409, "lock_held", str(error)) from None
     if wait and time.monotonic() - started > ttl * _RENEW_AFTER_TTL_SHARE:
-        return await _renew(request, key, fencing, ttl)  # A waiter's last renewal may be a third of the TTL ago.
+        # Renew the lock so that the caller gets the full TTL: a waiter's last renewal may be a third of the TTL ago.
+        return await _renew(request, key, fencing, ttl)
     return json_response({"fencing": fencing, "ttl_seconds": ttl})
 
 
@@ -80,7 +84,8 @@ async def apply_batch(request: HttpRequest, writes: Sequence[Put | Delete | Keep
         guard = Keep(key, if_revision=fencing)
         return (await request.router.batch([guard, *writes], timeout_seconds=request.timeout_seconds))[1:]
     except Conflict:
-        # Raises lease_lost if the guard failed, rather than a write's own condition.
+        # Find out which condition failed. This raises ``lease_lost`` if the lock is no longer held. Otherwise the
+        # conflict came from the condition of one of the writes.
         await _key_of_holder(request, lock)
         raise
 

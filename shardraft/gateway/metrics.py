@@ -140,7 +140,10 @@ class _Scrape(Collector):
 
 
 def _family(name: str, text: str, samples: dict[tuple[int, ...], float | None]) -> Metric:
-    """Build a metric family. The keys of ``samples`` are ``()``, ``(host,)`` or ``(host, shard)``; None is skipped."""
+    """Build a Prometheus metric family from ``samples``, which maps labels to values. None values are skipped.
+
+    The labels are ``()``, ``(host,)`` or ``(host, shard)``.
+    """
     kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
     family = kind(f"shardraft_{name}", text, labels=["host", "shard"])
     for labels, value in samples.items():

@@ -42,7 +42,7 @@ async def readiness(request: HttpRequest) -> HttpResponse:
     if len(reasons) == len(replies):
         raise Problem(503, "unavailable", "; ".join(reasons))
     lines = ["ready"]
-    # A probe of one host must not wait for the others, so it reports the leaders that this host knows.
+    # A gateway that represents one host must not wait for other hosts, so it reports the leaders that its host knows.
     shards = view.shards if request.backend.near is None else [each for host in view.hosts for each in host.shards]
     leaderless = [str(shard.shard) for shard in shards if shard.leader == NO_HOST]
     if leaderless:
@@ -59,7 +59,7 @@ def _name(reply: StatusReply) -> str:
 def _why_not_ready(reply: StatusReply) -> str:
     if reply.readiness.ready is not None:
         return "" if reply.readiness.ready else reply.readiness.reason or reply.readiness.code
-    # Version 0.1.0 does not report readiness, but its shards show the worst cases.
+    # Version 0.1.0 does not report readiness, so infer the most serious problems from the status of its shards.
     if any(shard.role == "stopped" or shard.following == "diverged" for shard in reply.shards):
         return "it has diverged from the cluster"
     is_empty = not min((shard.applied_index for shard in reply.shards), default=0)
@@ -70,7 +70,8 @@ async def metrics(request: HttpRequest) -> HttpResponse:
     backend = request.backend
     own = cluster = await _own_view(backend, prove_ages=True)
     if backend.near is not None and own.hosts:
-        # When all hosts of a shard are down, only the other hosts can raise the alert.
+        # Query all voter hosts too: when all hosts of a shard are down, only the metrics of the other hosts can show
+        # the outage.
         cluster = await backend.router.admin.view(learners=False, timeout_seconds=PROBE_SECONDS_MAX)
     return HttpResponse(200, PROMETHEUS, render(own, cluster, backend))
 

@@ -21,7 +21,7 @@ class Access(Enum):
     """The permission that a route requires."""
 
     PROBE = "probe"
-    """A probe exposes no keys or values, and bypasses the Host check and the load limits.
+    """For health probes and metrics, which expose no keys or values, and bypass the Host check and the load limits.
 
     With TLS, ``/metrics`` still requires the right to read.
     """

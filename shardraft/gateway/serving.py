@@ -40,9 +40,15 @@ _TICKS_PER_PING: Final = 150
 _ROOT: Final = re.compile(rb"(?:/[\w~-][\w.~-]*)+")
 _ACCEPTED_AT_ONCE: Final = 64
 _OTHER_FILES_MAX: Final = 128 + 4 * _ACCEPTED_AT_ONCE
-"""File descriptors reserved for the router's connections, and for accepted connections that are not counted yet."""
+"""The number of file descriptors reserved in addition to those for ``connections_max`` and the tunnels.
+
+They are for the router's connections, and for connections that are accepted but not yet counted against the limit.
+"""
 _HEADER_OVERHEAD_BYTES: Final = 32
-"""Added to the size of each header, as in HTTP/2, because many tiny headers cost memory too."""
+"""The bytes that each header counts against ``head_bytes_max`` in addition to its name and value.
+
+As in HTTP/2, this accounts for the memory that many tiny headers cost.
+"""
 _UNSENT_BYTES_MAX: Final = 64 << 10
 """The limit on unsent data in a socket. The kernel would otherwise buffer megabytes for each stalled reader."""
 
@@ -52,7 +58,11 @@ class _PipelineFull(Exception):
 
 
 class _Lingering:
-    """The transport that uvicorn's response code uses. Its ``close`` calls the protocol's lingering close."""
+    """A transport wrapper through which uvicorn writes responses.
+
+    It replaces ``close`` with ``BoundedProtocol._close``, which discards incoming data for a while before it closes the
+    socket, so that the caller does not lose the response.
+    """
 
     def __init__(self, transport: asyncio.Transport, close: Callable[[], None]) -> None:
         self.write = transport.write
@@ -171,7 +181,8 @@ class BoundedProtocol(HttpToolsProtocol):
         self._head_bytes += len(name) + len(value) + _HEADER_OVERHEAD_BYTES
         self._check_head(self._head_bytes)
         super().on_header(name, value)
-        # A proxy that removes its sub-path also normalizes keys. With this header it can pass the path unchanged.
+        # A proxy that strips its path prefix also normalizes the path, which changes keys such as "a//b". Instead, the
+        # proxy can pass the path unchanged and name its prefix in the Shardraft-Root header.
         if self.headers[-1][0] == b"shardraft-root" and self.scope.get("raw_path") is None:
             if not _ROOT.fullmatch(root := value.rstrip(b"/ ")):
                 raise Problem(400, "malformed", "the Shardraft-Root header must be a path, such as /store")
@@ -189,7 +200,8 @@ class BoundedProtocol(HttpToolsProtocol):
         self._stop_head_timer()
         super().on_headers_complete()
         self.cycle.transport = cast("asyncio.Transport", _Lingering(self.transport, self._close))
-        # Keep-alive is off until the body is complete: after an early response, the rest would have to be read.
+        # Disable keep-alive until the request body is complete. If the response is sent before that, reusing the
+        # connection would require reading the rest of the body.
         self._wants_keep_alive, self.cycle.keep_alive = self.cycle.keep_alive, False
 
     def on_body(self, body: bytes) -> None:
@@ -340,7 +352,8 @@ class GatewayServer(uvicorn.Server):
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
         for listener in sockets or ():
-            # asyncio uses ``backlog`` both for the listen queue and for the accept batch. Enlarge only the queue.
+            # asyncio uses ``backlog`` both as the length of the listen queue and as the number of connections to accept
+            # at once. Enlarge only the queue.
             listener.listen(socket.SOMAXCONN)
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             set_tcp_option(listener, "TCP_NOTSENT_LOWAT", _UNSENT_BYTES_MAX)

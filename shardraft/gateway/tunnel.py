@@ -26,9 +26,12 @@ from shardraft_router.runtime.members import hosts_require_tls, member_addresses
 
 LOOKUP_SECONDS_MAX: Final = 1.0
 DIAL_SECONDS_MAX: Final = 1.5
-"""The lookup and dial timeouts are shorter than a client's own timeout, so that the client receives the error."""
+"""The timeout for connecting to a host or learner.
+
+Like ``LOOKUP_SECONDS_MAX``, it is shorter than a client's own timeout, so that the client receives the error.
+"""
 LOOKUP_INTERVAL_SECONDS: Final = 0.25
-"""Requests for unknown addresses cause at most one query to the cluster in this time."""
+"""The minimum time between queries for the cluster's member list, which a request for an unknown address causes."""
 _CANDIDATES_MAX: Final = 8
 _READ_BYTES: Final = 0xFFFF
 _DISCONNECTED: Final = (OSError, anyio.BrokenResourceError, anyio.ClosedResourceError, anyio.EndOfStream)
@@ -68,9 +71,10 @@ class Tunnel:
         self._lookup_lock: RunVar[anyio.Lock | None] = RunVar("shardraft tunnel", None)
 
     def add_configured(self, endpoints: Iterable[str]) -> None:
-        """Add member addresses that the operator configured. They are implicitly on the allow-list.
+        """Add addresses of hosts or learners that the operator configured. They are implicitly on the allow-list.
 
-        They also replace the member list until a host replies, so that hosts can found a cluster through the tunnel.
+        Until a host has reported the cluster's members, these addresses serve as the member list, so that hosts can
+        found a cluster through the tunnel.
         """
         self._configured = list(dict.fromkeys([*self._configured, *filter(is_endpoint, endpoints)]))
 
@@ -117,7 +121,10 @@ class Tunnel:
         )
 
     async def _look_up_members(self, router: Router) -> None:
-        """Wait for a lookup that began after this call, so that a member that has just joined is found."""
+        """Refresh the list of hosts and learners, so that a member that has just joined is found.
+
+        Concurrent calls share a query, but only if that query began after the call.
+        """
         asked = time.monotonic()
         lock = self._lookup_lock.get() or anyio.Lock()
         self._lookup_lock.set(lock)
@@ -149,7 +156,10 @@ class Tunnel:
             await send({"type": "websocket.close", "code": 1001, "reason": reason})
 
     async def _copy_to_member(self, member: SocketStream, receive: Receive) -> str | None:
-        """Returns the reason to close the WebSocket with, or None if the caller has closed it."""
+        """Copy the caller's WebSocket messages to ``member``, the socket of a host or learner.
+
+        Returns the reason to close the WebSocket with, or None if the caller has closed it.
+        """
         expects_tls = self._requires_tls
         while (message := await receive())["type"] == "websocket.receive":
             data = message.get("bytes")

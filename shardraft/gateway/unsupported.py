@@ -24,7 +24,7 @@ _REMEDIES: Final = {
     b"x-http-method-override": "send the request with that method",
 }
 _BEFORE_ALL_DATA_YEAR: Final = 2020
-"""No cluster is this old, so all data has been modified since any date before this year."""
+"""A year before any cluster existed. An If-Modified-Since date before this year is met by all data."""
 
 
 def check_headers(request: HttpRequest, supported: Container[bytes]) -> None:
@@ -41,13 +41,18 @@ def check_headers(request: HttpRequest, supported: Container[bytes]) -> None:
 
 
 def _selects_full_response(name: bytes, headers: Mapping[bytes, bytes]) -> bool:
-    """Returns whether the header leaves the response to a read unchanged. Browsers and caches send such headers."""
+    """Returns whether a read gets the full response even with the header ``name``, so that ignoring it is correct.
+
+    Browsers and caches send such headers.
+    """
     value = headers[name]
     if name == b"if-modified-since":
-        # If-None-Match takes precedence in HTTP. Scripts send 0 or an ancient date to bypass caches.
+        # HTTP ignores If-Modified-Since when If-None-Match is present. Scripts send 0 or an ancient date to bypass
+        # caches.
         date = parsedate(value.decode("latin-1"))
         return b"if-none-match" in headers or value == b"0" or (date is not None and date[0] < _BEFORE_ALL_DATA_YEAR)
-    # The remaining cases are on routes without an ETag, where no validator matches.
+    # The remaining headers are checked only on routes that send no ETag, so an ETag in If-Range or If-None-Match never
+    # matches.
     if name == b"range":
         return value == b"bytes=0-" or b"if-range" in headers
     return name == b"if-range" or (name == b"if-none-match" and value != b"*")

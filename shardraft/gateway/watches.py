@@ -34,7 +34,8 @@ class _EventStream:
     def __init__(self, request: HttpRequest) -> None:
         self._request = request
         self._limits = request.backend.limits
-        # A reconnecting browser repeats the original URL, so the header is more recent than the query parameter.
+        # Prefer the Last-Event-ID header. A reconnecting browser repeats the original URL, so the token in the query is
+        # older.
         self._token: str | None = request.arguments.get("Last-Event-ID") or request.arguments.get("token")
         self._is_lagging = False
 
@@ -89,7 +90,7 @@ class _EventStream:
             try:
                 change = await watch.next(0) if len(events) < PIECE_BYTES else None
             except ShardraftError:
-                change = None  # The watch raises it again, after these changes are sent.
+                change = None  # Send the changes collected so far. The watch raises the error again at the next call.
         await self._request.write(events)
         self._request.hold(0)
 

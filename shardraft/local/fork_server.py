@@ -36,7 +36,10 @@ _NOT_INHERITED: Final = ("PYTHONOPTIMIZE", "NOTIFY_SOCKET", "SHARDRAFT_HOST_", "
 _NUMBER: Final = struct.Struct("i")
 _DESCRIPTORS_MAX: Final = 8
 _TITLE_BYTES: Final = 1024
-"""Padding in the server's command line, which each fork overwrites with its own. ``ps`` truncates a longer one."""
+"""The bytes of padding in the fork server's command line.
+
+Each forked process overwrites that command line with its own, for ``ps`` to show. A longer command is truncated.
+"""
 
 
 class Fork:
@@ -116,7 +119,8 @@ class ForkServer:
             process.wait()
 
     def _socket(self) -> socket.socket:
-        # In a fork of this process the server is not a child, so ``poll`` reports it as exited.
+        # In a forked child of this process, ``poll`` reports the server as exited because it is not that process's
+        # child. The forked child therefore starts its own server.
         if self._running is None or self._running[0].poll() is not None:
             self.close()
             ours, theirs = socket.socketpair()

@@ -29,7 +29,10 @@ LOOPBACK: Final = "127.0.0.1"
 STATUS_SECONDS_MAX: Final = 2.0
 """The timeout of one status request while waiting for a cluster to become ready."""
 FREE_PORTS: Final = range(20_000, 32_000)
-"""Below the kernel's ephemeral range, where an outgoing connection could occupy a port before the next start."""
+"""The range from which free ports are chosen.
+
+It is below the kernel's ephemeral range, where an outgoing connection could take a stopped cluster's port.
+"""
 
 
 @attrs.frozen(slots=True)

@@ -30,9 +30,9 @@ STOP_SECONDS_MAX: Final = 10.0
 """A child that has not stopped this long after SIGTERM is killed."""
 BACK_OFF_SECONDS: Final = 0.1
 BACK_OFF_SECONDS_MAX: Final = 5.0
-"""The maximum delay before a restart. The delay doubles after each early exit."""
+"""The maximum delay before a restart. The delay doubles each time a child exits within ``STEADY_SECONDS``."""
 STEADY_SECONDS: Final = 10.0
-"""An exit before this much running time is an early exit. A longer run resets the restart delay."""
+"""How long a child must run for its restart delay to be reset. An exit before that counts as an early exit."""
 AFTER_SECONDS_MAX: Final = 5.0
 """The maximum time that a child's start waits for one of its ``ChildCommand.after`` endpoints."""
 LOG_BYTES_MAX: Final = 16 << 20
@@ -112,7 +112,7 @@ class Supervisor:
     def find_failed_child(self) -> Child | None:
         """Return a child that cannot start, or None.
 
-        That is a child with five early exits in a row, or with one if restarts are disabled.
+        Such a child has exited within ``STEADY_SECONDS`` five times in a row, or once if restarts are disabled.
         """
         allowed = 4 if self._restart else 0
         return next((child for child in self.children.values() if child.early_exits > allowed), None)

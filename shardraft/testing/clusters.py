@@ -33,7 +33,10 @@ from shardraft_router.blocking import open_router
 WAIT_SECONDS_MAX: Final = 60.0
 """How long to wait for readiness or for a leader before raising ``Unavailable`` with the end of the logs."""
 _STARTS_MAX: Final = 3
-"""The number of attempts to start a cluster. Another program may bind a chosen port first, so each uses new ports."""
+"""The number of attempts to start a cluster.
+
+Another program may bind a chosen port first, so each attempt uses new ports.
+"""
 _LOGGED_LINES: Final = 10
 
 Tables = Mapping[str, Mapping[str, int]]
@@ -85,7 +88,7 @@ class _Processes:
 
     @property
     def endpoint(self) -> str:
-        """The same addresses as one string, for ``SHARDRAFT_ENDPOINT`` and ``--endpoint``."""
+        """The voter hosts' addresses as one comma-separated string, for ``SHARDRAFT_ENDPOINT`` and ``--endpoint``."""
         return ",".join(self.endpoints)
 
     @property
@@ -295,5 +298,6 @@ def _toml_of(tables: Tables) -> str:
         if isinstance(values, Mapping):
             lines += [f"{table}.{name} = {json.dumps(value)}\n" for name, value in values.items()]
         else:
-            lines.append(f"{table} = {json.dumps(values)}\n")  # Invalid, but ``read_config`` will name the right table.
+            # This is not a valid table. Write it anyway, so that ``read_config`` names it in its error.
+            lines.append(f"{table} = {json.dumps(values)}\n")
     return "".join(lines)

@@ -13,7 +13,10 @@ from shardraft import testing
 from shardraft_router import endpoints
 
 _STARTED = "_shardraft_cluster"
-"""The attribute of a test item that holds its cluster. ``Item.stash`` would break every run of pytest 6."""
+"""The name of the attribute in which a test item stores its cluster.
+
+pytest 6 has no ``Item.stash``, and using it would break every run of that version.
+"""
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -105,6 +108,7 @@ def _routers_using(cluster: testing.BlockingCluster, monkeypatch: pytest.MonkeyP
         monkeypatch.setenv(name, value)
     saved = switch_routers({})
     yield
-    for name, value in previous.items():  # ``monkeypatch`` would restore the variables only after this fixture ends.
+    # Restore the variables now, because ``monkeypatch`` would do so only after this fixture ends.
+    for name, value in previous.items():
         monkeypatch.setenv(name, value)
     switch_routers(saved)

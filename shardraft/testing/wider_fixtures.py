@@ -15,7 +15,10 @@ from shardraft_router import environment
 
 
 class WiderFixtureGuard:
-    """A pytest plugin that blocks the environment's cluster during the setup and teardown of ``definitions``."""
+    """A pytest plugin that keeps the fixtures in ``definitions`` from using the developer's own cluster.
+
+    During their setup and teardown, routers are blocked from using the endpoints that the environment selects.
+    """
 
     def __init__(self, definitions: Set[object]) -> None:
         self._definitions = definitions
@@ -39,7 +42,8 @@ class WiderFixtureGuard:
             self._teardown_guards.pop(fixturedef, None)
             environment.unblock(reason)
 
-        request.addfinalizer(finish)  # Finalizers run in reverse order.
+        # Finalizers run in reverse order, so ``finish`` runs after the fixture's own teardown.
+        request.addfinalizer(finish)
         block()
         yield
         environment.unblock(reason)
@@ -48,6 +52,7 @@ class WiderFixtureGuard:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_teardown(self) -> None:
-        # A factory fixture may have added finalizers during the test, and the block must begin before those too.
+        # A factory fixture may have added finalizers during the test. Register the blocking finalizer again, so that it
+        # runs first and the cluster is also blocked during those finalizers.
         for guard in self._teardown_guards.values():
             guard()

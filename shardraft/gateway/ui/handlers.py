@@ -14,7 +14,8 @@ from shardraft.requests.kinds import Right
 from shardraft.tls.roles import RIGHTS
 
 _MEDIA_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
-# With Trusted Types and no policy, the browser itself refuses to parse any string as markup.
+# The Content-Security-Policy of the status page. It requires Trusted Types but allows no Trusted Types policy, so the
+# browser itself refuses to parse any string as markup.
 _POLICY: Final = (
     b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     b"form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"

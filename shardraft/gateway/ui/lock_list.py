@@ -12,7 +12,10 @@ from shardraft.shards.keyspace import LOCKS, Partitioning
 from shardraft_router import Router, ScanItem, ScanPage
 
 SCANNED_KEYS_MAX: Final = 4096
-"""The key limit of one scan. With range partitioning, claims are stored among ordinary keys, which also count."""
+"""The maximum number of keys that one scan for locks reads.
+
+With range partitioning, lock claims are stored among ordinary keys, which also count against this limit.
+"""
 LOCKS_MAX: Final = 200
 _TIMEOUT_SECONDS: Final = 4.0
 
@@ -38,7 +41,8 @@ async def list_locks(router: Router, partitioning: Partitioning, prefix: bytes) 
         try:
             page = await scan(b"{" + prefix)  # A name without a tag is stored in braces.
         except PermissionDenied:
-            # With range partitioning, this range may be outside the prefix of the gateway's certificate.
+            # With range partitioning, the gateway's certificate may be limited to a key prefix that excludes the names
+            # in braces, so some locks may be missing.
             is_complete = False
         else:
             queues |= _queues(page, partitioning)
@@ -54,7 +58,8 @@ def _queues(page: ScanPage, partitioning: Partitioning) -> dict[bytes, list[Scan
     queues: dict[bytes, list[ScanItem]] = {}
     for item in page.items:
         match = _CLAIM_KEYS[partitioning].fullmatch(item.key)
-        # If the page ends inside a queue, the holder may be on the next page, and a waiter would be shown instead.
+        # Skip a lock whose queue may continue on the next page. Its holder could be on that page, and a waiter would
+        # then be shown as the holder.
         if match and not (page.cursor and page.items[-1].key.startswith(item.key[:-CLAIM_ID_BYTES])):
             queues.setdefault(_ONLY_A_TAG.sub(rb"\1", match[1]), []).append(item)
     return queues

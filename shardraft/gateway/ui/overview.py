@@ -1,4 +1,4 @@
-"""The page's JSON. It only rearranges what the cluster view, the health verdict and the planner have computed."""
+"""Builds the status page's JSON, by rearranging the cluster view, the health verdict and the planner's results."""
 
 from __future__ import annotations
 

@@ -26,10 +26,16 @@ from shardraft_router import Router
 
 INTERVAL_SECONDS_MIN: Final = 2.0
 REPLICAS_PER_SECOND_MAX: Final = 10_000
-"""Large clusters are polled less often, so that decoding their reports leaves the gateway time for its API."""
+"""The maximum number of replica statuses to fetch per second, on average.
+
+Large clusters are therefore polled less often, so that decoding the replies leaves the gateway time for its API.
+"""
 HISTORY_SECONDS_MAX: Final = 300
 GAP_SECONDS_MAX: Final = 75
-"""A longer pause between polls appears as a gap in the charts. Browsers wake a background tab about once a minute."""
+"""How long a poll may be overdue before the charts show a gap.
+
+It exceeds a minute, because browsers wake a background tab about once a minute.
+"""
 _TIMEOUT_MARGIN_SECONDS: Final = 3.0
 
 
@@ -49,8 +55,10 @@ class SharedSurvey:
         self._placement: dict[str, Any] = {}
         self._history: deque[tuple[float, dict[str, object]]] = deque()
         self._learners_seen_at: dict[HostId, float] = {}
-        """When each learner was last seen. The cluster forgets a disconnected learner, so the page would not show a
-        crash.
+        """When each learner was last seen.
+
+        The cluster forgets a disconnected learner, so without this record the page could not show that a learner
+        crashed.
         """
         self._finished_at = float("-inf")
         self._interval_seconds = INTERVAL_SECONDS_MIN
@@ -107,7 +115,8 @@ class SharedSurvey:
 
     async def _refresh_placement(self) -> None:
         self._state = None
-        # Checked here, because every host would log a warning for each denied request.
+        # Check the gateway's role before sending the request, because every host would log a warning for each denied
+        # request.
         if self._credentials and Right.PLAN not in RIGHTS[self._credentials.certificate.principal.role]:
             self._placement = {"error": "the gateway's certificate needs the admin role"}
             return
