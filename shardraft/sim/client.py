@@ -18,14 +18,14 @@ from shardraft_router.core.call_slots import CallSlots, SlotWaiter
 from shardraft_router.core.calls import Call
 
 _QUEUE_POLLS: Final = 8
-"""How many times a client polls its send queues within one ``silence_ms_max``."""
+"""How many times per silence timeout (``silence_ms_max``) a client checks for requests that are still being sent."""
 _RETRY_US: Final = (50_000, 250_000)
 """The wait between two attempts to connect to one endpoint."""
 
 _WAKES_US: Final = 3_000
 """The maximum delay before a woken task runs. Other tasks may run in between."""
 _TIMEOUT_US: Final = 400_000
-"""The maximum timeout of a task that gives up waiting for a call slot."""
+"""The upper limit of the random time for which a task waits for a call slot before it gives up."""
 
 
 class Crowd:
@@ -144,7 +144,7 @@ class SimClient:
         self.crowd: Crowd | None = None
         """Limits how many tasks have a call in flight; None if there is no limit."""
         self.receives_from_us = 0
-        """Replies wait until this world time, as they do in the socket of a paused program."""
+        """The world time until which replies to this client are held back, as in the socket of a paused program."""
         self._is_dead = False
         self.hosts_dropped = 0
         """How many times the core has dropped its connection to a host."""

@@ -83,7 +83,7 @@ class _Thread:
         self._disk = disk
         self._carry_out = carry_out
         self._held = False
-        """Whether the current job would have completed already if the thread did not hang."""
+        """Whether the current job's latency has elapsed, so that only the hang keeps it from completing."""
 
     def submit(self, job: object) -> None:
         self.jobs.append(job)
@@ -158,7 +158,9 @@ class SimDisk:
         self.on_committed: Callable[[tuple[int, ...]], None] = _ignore
         """Called with the numbers of the turns whose log batches have become durable, in order."""
         self.on_event: Callable[..., None] = _ignore
-        """Called for every other completion, with an event class and the fields that follow ``now_us``."""
+        """Called when a job other than a log commit completes, with the class of the host event that reports it, and
+        the event's fields except ``now_us``.
+        """
         self.on_failure: Callable[[StorageError], None] = _ignore
         """Called when a job fails because data is corrupt or the disk is full."""
         self.at_point: Callable[[Point], bool] = _never
@@ -288,7 +290,8 @@ class SimDisk:
         try:
             self.store.stage_chunk(job.shard, job.number, job.data)
         except SnapshotRefused:
-            # The staged chunks are discarded with the bad one, so the install that follows will be rejected.
+            # The store discards the staged chunks together with the bad chunk, so the install that follows will be
+            # rejected.
             if job.is_awaited and not self._is_crashing:
                 self.on_event(ChunkStaged, job.shard, job.receipt)
             return

@@ -146,7 +146,8 @@ class LevelLinks:
     # Checks.
 
     def check_turn(self, process: Process, turn: Turn) -> None:
-        """Check that a host uses a level only after it has announced the level and raised its directory to it.
+        """Check that a host uses a feature level only after it has announced the level and raised its data directory to
+        it.
 
         Also records the level in use as the level of each new entry that the host writes or sends as a leader.
         """

@@ -30,14 +30,20 @@ Direction: TypeAlias = tuple[Node, Node]
 """(source, target)"""
 
 _STREAM_PART_US = 20_000
-"""The interval at which a receiver is notified of partial messages, on a stream with limited ``bandwidths``."""
+"""The interval at which a receiver is notified that a message is still arriving, on a stream whose bandwidth is limited
+by ``Network.bandwidths``.
+"""
 _BREAK_NOTICED_US = (20_000, 1_500_000)
 """The delay before an end of a broken stream detects the break, by a keepalive or a late reset."""
 _FORGOTTEN_US: Final = 60_000_000
-"""The delay before one end of a swallowed stream detects that the other end has closed it."""
+"""The delay before one end of a stream detects that the other end has closed it, if a fault silently discards
+everything that the closing end sends.
+"""
 
 _PART_US: Final = 50_000
-"""The interval at which a receiver is notified of partial messages, on a link of ``NarrowLinks``."""
+"""The interval at which a receiver is notified that a message is still arriving, on a link whose bandwidth is limited
+by ``NarrowLinks``.
+"""
 _HEADER_BYTES: Final = 40
 
 _Direction: TypeAlias = tuple[int, int]
@@ -58,7 +64,8 @@ class LinkQuality:
     """The probability that a frame is delayed by up to ``late_us`` more. This is the main cause of reordering."""
     late_us: int = 20_000
     bytes_per_second: int = attrs.field(default=0, repr=False)
-    """The bandwidth limit, or 0 for none. Applies only to a quality in ``Network.special``.
+    """The bandwidth limit, or 0 for none. It applies only to individual directions (``Network.special``), and not to
+    the network's default quality.
 
     The fault that sets a limit records it in the trace.
     """
@@ -173,7 +180,7 @@ class Network:
     def swallow_streams(self, directions: Iterable[Direction]) -> int:
         """Silently discard all further messages in ``directions`` on the streams that are open. New streams still work.
 
-        Returns the number of open streams that are swallowed, including those that were swallowed earlier.
+        Returns the number of open streams that discard messages, including those that already did before this call.
         """
         swallowed, hit = set(directions), 0
         for stream in self._streams:
@@ -227,11 +234,13 @@ class Stream:
         """For each end, whether all further messages from that end are lost."""
         self._broken = False
         self._swallowed = [False, False]
-        """For each end, whether its messages are silently discarded. Such an end is also severed, and the other end
-        detects its close only after ``_FORGOTTEN_US``.
+        """For each end, whether its messages are silently discarded.
+
+        ``_severed`` is then set too. If such an end closes the stream, the other end detects that only after
+        ``_FORGOTTEN_US``.
         """
         self.swallowed_counts = [0, 0]
-        """For each end, the number of its messages that were swallowed."""
+        """For each end, the number of its messages that were silently discarded."""
         self._arrives_us = [0, 0]
         """For each end, the arrival time of its last message. Later messages never arrive earlier."""
         self._free_us = [0, 0]
@@ -308,7 +317,10 @@ class Stream:
         self.close(end)
 
     def swallow(self, directions: set[Direction]) -> bool:
-        """Discard all further messages in ``directions``. Returns whether either direction is now swallowed."""
+        """Silently discard all further messages in ``directions``.
+
+        Returns whether this stream discards messages in either of its directions afterwards.
+        """
         for end in (0, 1):
             if self._directions[end] in directions:
                 self._severed[end] = self._swallowed[end] = True

@@ -49,7 +49,9 @@ class SimulationOptions:
     kinds: tuple[str, ...] | None = None
     """The kinds of faults to inject, by the names that reports use; None lets the seed choose."""
     config: HostConfig | None = None
-    """None lets the seed choose limits so small that compactions and snapshot transfers happen within seconds."""
+    """The hosts' configuration. None lets the seed choose limits so small that compactions and snapshot transfers
+    happen within seconds.
+    """
     workload: WorkloadOptions | None = None
     """None lets the seed choose the workload."""
     crowded: bool = False
@@ -57,8 +59,8 @@ class SimulationOptions:
     planner: bool = False
     """Whether the placement coordinators run, while spares join and hosts are drained or permanently lost."""
     empty_disks: bool = False
-    """Whether a separate cluster is first founded amid crashes and has disks emptied
-    (``sim.scenarios.empty_disks``).
+    """Whether the run begins with a separate cluster, whose hosts crash while it is founded and then lose the contents
+    of their disks (``sim.scenarios.empty_disks``).
     """
     probes: bool = False
     """Whether an operator compacts logs and probes readiness. The results of the probes are checked."""
@@ -96,16 +98,20 @@ class SimulationOptions:
 
 
 def feature_flags() -> dict[str, bool]:
-    """The options that add a workload or scenario, each with whether it is a switch rather than a count.
+    """Return the names of the options that add a workload or scenario, each mapped to True for a boolean and False for
+    a count.
 
-    These are the fields that default to zero or False, so replay commands and the soak include new ones automatically.
+    These are the fields that default to zero or False, so replay commands and ``make sim-soak`` include new options
+    automatically.
     """
     defaults = attrs.asdict(SimulationOptions(seed=1))
     return {name: value is False for name, value in defaults.items() if value == 0 and name != "spares"}
 
 
 def vary_config(random: Random) -> HostConfig:
-    """Choose host limits so small that flushes, compactions, snapshot transfers and full windows occur in seconds."""
+    """Choose host limits so small that flushes, compactions and snapshot transfers occur within seconds, and that
+    limits on messages in flight are reached.
+    """
     pick = random.choice
     return HostConfig(
         raft=RaftConfig(
@@ -185,7 +191,9 @@ def vary_workload(random: Random) -> WorkloadOptions:
 
 
 def lower_split_limits(config: HostConfig, seed: int) -> HostConfig:
-    """Limits at which the planner splits, and swaps leaders, with the little data and load of a simulated world."""
+    """Return ``config`` with thresholds so low that the planner splits shards and swaps leaders even with the little
+    data and load of a simulation.
+    """
     pick = Random(seed + 4).choice
     planner = config.planner.replace(
         split_bytes=pick((800, 1_500, 1 << 20)),

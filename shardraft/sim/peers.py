@@ -31,7 +31,7 @@ class _Swallowed:
     """A connection that stays open but silently discards everything that is sent on it."""
 
     silence: Silence
-    """The sender's detector of unanswered connections."""
+    """Decides when the sender has had no reply for so long that it closes the connection."""
     sent: int = 0
     """The number of frames discarded."""
 
@@ -42,8 +42,8 @@ class PeerLinks:
     A connecting host presents its incarnation and boot nonce, as in a hello. If the peer knows that the host's disk is
     outdated, ``on_refused`` is called with the host's process and the reason.
 
-    Each host of a pair sends on its own connection, which may be swallowed. Like a real server, the sender detects that
-    from the lack of replies.
+    Each host of a pair sends on its own connection, and a fault may silently discard everything sent on it. Like a real
+    server, the sender detects such a fault from the lack of replies.
     """
 
     def __init__(
@@ -71,7 +71,10 @@ class PeerLinks:
         return (one, other) in self._up
 
     def admits_frame(self, source: HostId, target: HostId) -> bool:
-        """Returns whether a frame from ``source`` to ``target`` enters the network. Counts a swallowed frame."""
+        """Returns whether a frame from ``source`` to ``target`` enters the network.
+
+        If a fault silently discards the connection's frames, the frame is counted as discarded.
+        """
         swallowed = self._swallowed.get((source, target)) if self._swallowed else None
         if swallowed is not None:
             swallowed.sent += 1
@@ -81,7 +84,7 @@ class PeerLinks:
     def swallow(self, source: HostId, target: HostId) -> bool:
         """Silently discard the frames from ``source`` to ``target`` until ``source`` reconnects.
 
-        Returns False if the hosts are not connected, or the connection is already swallowed.
+        Returns False if the hosts are not connected, or these frames are already being discarded.
         """
         if not self.are_connected(source, target) or (source, target) in self._swallowed:
             return False
@@ -215,7 +218,9 @@ class ParentDialer:
         child.on_dial = self._dial
 
     def start_polling(self) -> None:
-        """Start polling the child's connections for silence, so that the child closes any that were swallowed."""
+        """Start polling the learner's connections to its parents, so that it closes any on which its messages are
+        silently discarded.
+        """
         for number in self.edges:
             silence = Silence(self.child.config.transport.unanswered_ms_max)
             self._agenda.after(POLL_US, self._poll_silence, number, silence)

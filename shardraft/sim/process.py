@@ -111,10 +111,10 @@ class Process:
         self.config = config
         self.is_learner = is_learner
         self.host: Host | None = None
-        """None while the process is down."""
+        """The running host; None while the process is down."""
         self.crash_point: CrashPoint | None = None
         self.impersonates = False
-        """Whether the process has a disk other than the host's newest, such as an empty disk or an old copy."""
+        """Whether a fault has replaced the host's own, up-to-date disk with an empty disk or an outdated copy."""
         self.stopped: set[ShardId] = set()
         """Shards whose local replica a fault has stopped. A restart or a new replica removes the shard from the set."""
         self.feature_level = FEATURE_LEVEL
@@ -123,7 +123,9 @@ class Process:
         """The endpoints of the parents that a learner is given at each start."""
         self.on_dial: Callable[[str], None] = lambda endpoint: None
         self.boot = 0
-        """Incremented by each start and each crash, so that callbacks from an earlier run can be ignored."""
+        """A counter that each start and each crash increments, so that callbacks scheduled before them can be
+        ignored.
+        """
         self.turns = 0
         self.streams: dict[int, tuple[Stream, int]] = {}
         """The open connections by number, as (stream, this process's end of the stream)."""
@@ -144,7 +146,11 @@ class Process:
         """The deadline that the scheduled wakeup is for, on the process's own clock."""
         self._next_connection = 1
         self.newest_disk = disk.store
-        """The host's newest disk, even while another disk is in use."""
+        """The host's own, up-to-date disk.
+
+        While a fault has replaced it with an empty disk or an outdated copy, it is kept here so that ``put_back_disk``
+        can restore it.
+        """
         disk.on_committed = partial(self.take, LogCommitted)
         disk.on_event = self.take
         disk.on_failure = self.disk_failed
@@ -196,13 +202,13 @@ class Process:
         self.disk.crash()
 
     def put_disk(self, store: SimStore) -> None:
-        """Replace the disk with ``store``. The newest disk is set aside until ``put_back_disk``."""
+        """Replace the host's own disk with ``store``, an empty disk or an outdated copy, until ``put_back_disk``."""
         assert self.host is None, "the process must not be running"
         self.disk.store = store
         self.impersonates = True
 
     def put_back_disk(self) -> None:
-        """Switch back to the host's newest disk."""
+        """Undo ``put_disk``: switch back to the host's own, up-to-date disk."""
         assert self.host is None, "the process must not be running"
         self.disk.store = self.newest_disk
         self.impersonates = False
@@ -395,7 +401,7 @@ class Process:
     def _received(self, boot: int, number: int, message: Any) -> None:
         """Handle a client request, or a tuple of link messages, that has arrived on connection ``number``.
 
-        An empty tuple only signals that the other end is receiving.
+        An empty tuple carries no message: it reports that the other end has received part of a frame from this host.
         """
         if boot != self.boot or number not in self.streams:
             return

@@ -36,7 +36,9 @@ RECOVERY_ELECTION_TIMEOUTS_MAX: Final = 10
 
 _STEP_US: Final = 100_000
 _SILENCE_SECONDS: Final = 3.0
-"""Long enough for groups to become quiescent while a member is still unreachable."""
+"""How long the run waits without writes before healing, so that groups become quiescent while a member is still
+unreachable.
+"""
 
 Progress = Callable[[float], None]
 
@@ -134,9 +136,10 @@ class Simulation:
                 raise self.world.failure(f"client {client.node} gave up a host that answers it")
 
     def _may_drop_healthy_host(self, client: SimClient) -> bool:
-        """Returns whether ``client`` may legitimately drop a healthy host as silent.
+        """Returns whether ``client`` may legitimately disconnect from a healthy host because the host appears silent.
 
-        A healthy host may hold a watcher's read for longer than the silence timeout of some simulated clients.
+        A healthy host may defer its reply to a watcher's read for longer than the silence timeout of some simulated
+        clients.
         """
         if client.receives_from_us:
             return True  # The workload delayed this client's replies, so hosts did appear silent.

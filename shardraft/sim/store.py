@@ -29,7 +29,9 @@ from shardraft.sim.snapshots import StagedSnapshot, encode_snapshot
 from shardraft.types import INTEGER_MAX, LEVEL_NOT_HELD, NO_REPLICA, Identity, Index, ReplicaId, ShardId, Term
 
 COPY_NONCES: Final = 1 << 32
-"""The offset of the boot nonces of a copied disk, so that no two starts have the same nonce."""
+"""The offset that is added to the boot nonces of a copied disk, so that a start from the copy never has the same nonce
+as a start from the original.
+"""
 _PLENTY_BYTES: Final = 1 << 40
 
 
@@ -167,9 +169,13 @@ class SimStore:
         self._chunk_bytes = chunk_bytes
         self._first_nonce = first_nonce
         self._cached_logs: dict[ShardId, StoredLog] | None = None
-        """The logs as the page cache shows them, if that includes writes that the disk has lost."""
+        """The logs including the writes that are only in the page cache and never reached the disk; None if there are
+        no such writes.
+        """
         self._durable_logs: dict[ShardId, StoredLog] | None = None
-        """The logs as the disk holds them, if the process recovered from the page cache instead."""
+        """The logs that are really on the disk, while the process uses logs that it recovered from the page cache;
+        otherwise None.
+        """
         self._spooled: dict[int, list[bytes]] = {}
         self._pinned: dict[int, tuple[MachineState, list[bytes]]] = {}
         self._staged: dict[ShardId, StagedSnapshot] = {}
@@ -219,7 +225,10 @@ class SimStore:
         return Start(self.identity.incarnation, self.identity.boot_nonce)
 
     def old_copy(self) -> SimStore:
-        """Return a copy of the disk's current contents, to restore later. Starts from the copy have other nonces."""
+        """Return a copy of the disk's current contents, to restore later.
+
+        A process that starts from the copy gets different boot nonces than one that starts from this disk.
+        """
         identity, shard_map = self.identity, self.shard_map
         nonce = self._first_nonce + COPY_NONCES
         copy = SimStore(
@@ -507,7 +516,10 @@ def _flip(data: bytes) -> bytes:
 
 
 def _read_flipped(key: bytes, stored: Stored) -> Stored:
-    """Decode the record of ``stored`` with a flipped bit. Raises ``StorageError`` if decoding verifies the checksum."""
+    """Simulate a corrupt read: encode ``stored``, flip one bit, and decode the result.
+
+    The decoder is expected to detect the wrong checksum and raise ``StorageError``.
+    """
     return decode_record(key, _flip(encode_record(key, stored)))
 
 

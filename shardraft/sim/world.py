@@ -72,7 +72,11 @@ CLIENTS_FROM: Final[Node] = 1001
 """Voter hosts are numbered from 1, learners from ``LEARNERS_FROM``, and clients from ``CLIENTS_FROM``."""
 
 StepFilter: TypeAlias = Callable[[TransactionMessage, Callable[[], None]], bool]
-"""Returns whether the message is sent now. The second argument sends it, at any later time."""
+"""A filter through which a fault drops, delays or repeats a transaction message.
+
+It is called with the message and a function that sends the message, which it may call at any later time. It returns
+whether the message is also sent now.
+"""
 SplitListener: TypeAlias = Callable[[ShardId, ShardId], None]
 """Called with the parent and the child when a split is committed."""
 
@@ -90,7 +94,9 @@ class World:
         self.codec = PlainCodec()
         self.trail: deque[str] = deque(maxlen=TRAIL_LINES)
         self.effect_counts: dict[str, int] = {}
-        """How often each effect has occurred, by name: the ``FAULT_EFFECTS``, splits, upgrades and so on."""
+        """How often each notable event has occurred, by name: the effects of faults (``FAULT_EFFECTS``), splits,
+        upgrades and so on.
+        """
         self.on_elected: Callable[[Process], None] = lambda process: None
         self.step_filters: list[StepFilter] = []
         self.silenced: set[ShardId] = set()
@@ -99,7 +105,9 @@ class World:
         self._voter_statuses = VoterStatuses()
         self.processes: dict[HostId, Process] = {}
         self.reassigned: dict[str, Process] = {}
-        """Endpoints that lead to a different process than the node in their name."""
+        """The process that listens at each reassigned endpoint. Every other endpoint belongs to the node whose number
+        is in its name.
+        """
         self.vacated: set[str] = set()
         """Endpoints at which no process listens any more, because the process has moved."""
         self.leases = Leases(self.processes)
@@ -127,7 +135,8 @@ class World:
         if options.crowded:
             workload = crowd(workload, options.seed)
         if options.transactions and options.workload is None:
-            workload = attrs.evolve(workload, think_ms=5 * workload.think_ms)  # Spend the run's time on transactions.
+            # Slow the basic workload down, so that the run spends its time on transactions.
+            workload = attrs.evolve(workload, think_ms=5 * workload.think_ms)
         self.result_checks = ResultChecks(self.invariants)
         self.workload = Workload(self.agenda, self.random, workload, self.result_checks, self.config.limits)
         self.watchers = WatchWorkload(self) if options.watchers else None
@@ -311,7 +320,7 @@ class World:
             self._stopped(process, error)
 
     def impersonate(self, node: HostId, store: SimStore) -> None:
-        """Kill a voter host, and start it once from ``store``, which is not its newest disk."""
+        """Kill a voter host, and start it once from ``store``, an empty disk or an outdated copy of its own disk."""
         process = self.processes[node]
         if process.is_up:
             self.crash(node)
@@ -319,7 +328,10 @@ class World:
         self._start(process)
 
     def put_back_disk(self, node: HostId) -> None:
-        """Give an impersonating host its newest disk back, and leave it down. Does nothing to any other host."""
+        """Undo ``impersonate``: kill the host if it is up, and give it its own disk back.
+
+        Does nothing if the host's disk was not replaced.
+        """
         process = self.processes[node]
         if process.impersonates:
             if process.is_up:
@@ -329,7 +341,7 @@ class World:
     def refused(self, process: Process, reason: str) -> None:
         """Crash a process that a peer has refused for its outdated disk, and mark that disk as superseded.
 
-        Raises ``SimulationFailure`` if the process was running from its newest disk.
+        Raises ``SimulationFailure`` if the process was running from its own, up-to-date disk.
         """
         if not process.impersonates:
             raise SimulationFailure(f"host {process.node} runs from its newest disk and is refused: {reason}")
@@ -447,7 +459,11 @@ class World:
     # Callbacks of processes (``Surroundings``).
 
     def peer_frame(self, source: HostId, target: HostId, messages: tuple[PeerMessage, ...]) -> None:
-        """Send a frame between voter hosts, subject to the filters. It is dropped if the hosts are not connected."""
+        """Send a frame between voter hosts, without the messages that faults filter out (``step_filters``,
+        ``silenced``).
+
+        The frame is dropped if the hosts are not connected.
+        """
         if (self.step_filters or self.silenced) and messages:
             messages = tuple([message for message in messages if self._passes_filters(source, target, message)])
             if not messages:
@@ -553,7 +569,7 @@ class World:
             self.readers.observer.turn_begun(process.node, turn)
         if self.levels is not None:
             self.levels.check_turn(process, turn)
-        if not process.impersonates:  # Peers refuse an impersonating host, so its messages reach no one.
+        if not process.impersonates:  # Peers refuse a host with an outdated disk, so its messages reach no one.
             self.invariants.check_turn(process, turn)
             if process.disk.is_hung:
                 self.invariants.check_hung(process, turn, self.agenda.now_us)

@@ -53,13 +53,17 @@ class PreVotes:
 
     def __init__(self) -> None:
         self.requests: dict[tuple[ShardId, ReplicaId], bool] = {}
-        """The pre-vote requests of the current turn, by shard and candidate: whether the voter was in contact with its
-        leader. If a request arrives twice in a turn, True means that the voter was in contact both times.
+        """For each (shard, candidate) that requested a pre-vote in the current turn, whether the voter was in contact
+        with its leader when the request arrived.
+
+        If a request arrives twice in a turn, True means that the voter was in contact both times.
         """
 
     def record_frame(self, host: Host, event: PeerFrameReceived) -> None:
         """Record the pre-vote requests in a frame, just before ``host`` handles the frame."""
-        outdated: set[ShardId] = set()  # An earlier message of this frame will make the voter forget its leader.
+        # The shards in which an earlier message of this frame has a higher term, which will make the voter forget its
+        # leader.
+        outdated: set[ShardId] = set()
         for message in event.messages:
             if not isinstance(message, ShardMessage) or message.shard not in host.voters:
                 continue

@@ -34,15 +34,17 @@ class Operation:
     Positions are any integers that grow with time. A call and a return at the same position are concurrent.
     """
     returned: int | None
-    """The position of the return; None if the outcome is unknown."""
+    """The position of the return in the total order of all calls and returns; None if the outcome is unknown."""
     value: bytes | None = None
     """The value that a PUT wrote or a GET saw; None if the key was absent."""
     condition: int = ANY_REVISION
     """The write's condition, as in ``Batch.conditions``."""
     outcome: Outcome | None = None
-    """None for a GET, and for a write whose outcome is unknown."""
+    """The outcome that the client received for a write. None for a GET, and for a write whose outcome is unknown."""
     revision: int = 0
-    """The revision of the write for WRITTEN and DELETED, the revision found for CONFLICT, and the value's for a GET."""
+    """The revision in the result: that of the write for WRITTEN and DELETED, the key's actual revision for CONFLICT,
+    and the revision of the value read for a GET.
+    """
 
 
 class Violation(Exception):
@@ -52,11 +54,13 @@ class Violation(Exception):
 # The checker represents a key's state by its revision. A write's *need* is the state that the write requires. Negative
 # numbers are wildcards.
 HIDDEN: Final = -1
-"""A state: the key is present, written by a write of unknown outcome whose revision no client has seen."""
+"""The state of a key that is present at an unknown revision: a write of unknown outcome set it, and no client has seen
+the revision.
+"""
 ANY: Final = -1
-"""A need that every state satisfies: the write was unconditional."""
+"""The required state of an unconditional write. Every state of the key satisfies it."""
 PRESENT: Final = -2
-"""A need that every present key satisfies: a delete found the key."""
+"""The required state of an unconditional delete that found the key. Every state except absence satisfies it."""
 
 
 @attrs.frozen(slots=True)
@@ -156,7 +160,8 @@ def _read_known(history: KeyHistory, operation: Operation) -> None:
 def _read_unknown(history: KeyHistory, unknown: list[Operation]) -> None:
     """Add the writes of unknown outcome whose effect could be observed. The others can be treated as never applied."""
     needs = {write.need for write in history.writes} | {seen for _, _, seen in history.observations}
-    needs |= {_need(operation) for operation in unknown}  # An unknown write's condition may depend on another one.
+    # The condition of one write of unknown outcome may depend on the effect of another such write.
+    needs |= {_need(operation) for operation in unknown}
     known_revisions = {write.revision for write in history.writes}
     presence_matters = PRESENT in needs or any(need > 0 and need not in known_revisions for need in needs)
     absence_matters = ABSENT in needs

@@ -179,9 +179,10 @@ class Invariants:
         return self._shards[shard].committed[index]
 
     def keys_named_after(self, shard: ShardId, index: Index, codec: BatchCodec) -> set[bytes]:
-        """Return the keys of all batches after ``index`` that were ever persisted, and of all cross-shard transactions.
+        """Return the keys of every batch that was ever persisted after ``index``, and of every cross-shard transaction.
 
-        A recovery may complete a transaction of any age. The order of the result is undefined.
+        Transactions before ``index`` are included because a disaster recovery may complete a transaction of any age.
+        The order of the result is undefined.
         """
         later = [entry for _, _, entry in self._shards[shard].written.values() if entry.index > index]
         batches = [codec.decode_batch(each.payload) for each in later if each.kind == EntryKind.BATCH]
@@ -387,7 +388,9 @@ class Invariants:
         log, shard = process.host.voters[log_event.shard].log, self._shards[log_event.shard]
         index = shard.commit_index
         if shard.committed[index] > log_event.term:
-            return  # The votes arrived late. A leader only needs the entries that were committed in earlier terms.
+            # The votes arrived after a later term had committed entries. A leader only needs the entries that were
+            # committed in earlier terms.
+            return
         if log.first_index <= index + 1 and log.term_at(index) != shard.committed[index]:
             raise SimulationFailure(
                 f"leader completeness: host {process.node} leads shard {log_event.shard} in term {log_event.term}"

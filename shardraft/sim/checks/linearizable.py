@@ -88,7 +88,8 @@ class _Undecided(Exception):
 
 
 _COUNTED: Final = ((True, ANY), (True, ABSENT), (False, ANY))
-"""The kinds of unknown writes that the sweep counts, as (whether the key is left present, state needed).
+"""The kinds of writes of unknown outcome that the checker counts instead of tracking each write, as (whether the write
+leaves the key present, the state that it requires).
 
 Writes of one kind are interchangeable, and only these kinds can apply more than once. A write that needs a specific
 revision can apply at only one moment, because that revision never recurs, so it needs no counter.
@@ -96,8 +97,11 @@ revision can apply at only one moment, because that revision never recurs, so it
 
 
 _Configuration: TypeAlias = tuple[int, int, int, tuple[int, ...], int]
-"""(known writes applied, lower bound of the key's revision, state, unknown writes used by kind, bit set of the pending
-reads that are linearized)
+"""One possible explanation of a key's history so far.
+
+The fields are: the number of known writes that have taken effect, a lower bound of the key's revision, the key's state,
+the number of writes of unknown outcome that have taken effect for each kind in ``_COUNTED``, and a bit set of the
+pending reads that are already linearized.
 """
 
 _WRITE_RETURNS, _READ_RETURNS, _CALLS, _UNKNOWN_CALLS = 3, 2, 0, 1
@@ -111,21 +115,25 @@ class _Sweep:
         self.configurations_max = configurations_max
         self.position = 0
         self.available = [0] * len(_COUNTED)
-        """The number of unknown writes called so far, for each kind in ``_COUNTED``."""
+        """For each kind in ``_COUNTED``, the number of writes of unknown outcome that have been called so far."""
         self.conditional: dict[int, list[int]] = {}
-        """For each revision that unknown writes in flight need, the states they would leave."""
+        """The conditional writes of unknown outcome that have been called so far. Maps each revision that they require
+        to the states in which they would leave the key.
+        """
         self.hidden_needs: list[int] = []
-        """The revisions in ``conditional`` that no known write produced. Only a ``HIDDEN`` state can match them."""
+        """The revisions that writes in ``conditional`` require but that no known write produced. Only a key that is
+        present at an unknown revision (``HIDDEN``) can match them.
+        """
         self.pending_by_state: dict[int, int] = {}
-        """For each state that pending reads saw, the bit set of those reads."""
+        """The reads that have been called but have not returned, as a bit set for each key state that they observed."""
         self.pending_hidden: dict[int, int] = {}
         """The revisions in ``pending_by_state`` that no known write produced, each with its number of pending reads."""
         self.known_revisions = {write.revision for write in history.writes}
         """The revisions of the known writes."""
         self.later: list[int] = [INTEGER_MAX]
-        """A stack whose top is the smallest revision seen by any read that is not called yet.
+        """A stack whose top is the smallest revision returned by any read that is called later in the history.
 
-        Each call pops one item.
+        One item is popped whenever the sweep reaches the call of a read.
         """
         for _, _, seen in sorted(history.observations, reverse=True):
             self.later.append(min(self.later[-1], seen or INTEGER_MAX))
@@ -226,9 +234,10 @@ class _Sweep:
         return self._reduced(kept)
 
     def _advance(self, behind: list[_Configuration], done_min: int, bit: int) -> set[_Configuration]:
-        """Advance the configurations in ``behind`` until they include ``done_min`` writes or the read of ``bit``.
+        """Apply further operations to each candidate linearization in ``behind``, until it includes ``done_min`` known
+        writes or the pending read whose bit is ``bit``.
 
-        Returns every configuration that gets there, without advancing it any further.
+        Returns every configuration that reaches this goal, without advancing it any further.
         """
         reached: set[_Configuration] = set()
         seen: dict[tuple[int, int], list[_Configuration]] = {}
@@ -308,7 +317,11 @@ class _Sweep:
         return reads | self.pending_by_state.get(state, 0)
 
     def _reduced(self, configurations: set[_Configuration]) -> list[_Configuration]:
-        """Drop each configuration that another one dominates, for example by having used fewer unknown writes."""
+        """Return ``configurations`` without the redundant ones.
+
+        A configuration is redundant if another one can explain every continuation of the history that it can, for
+        example because the other has used fewer writes of unknown outcome.
+        """
         if len(configurations) == 1:
             return list(configurations)
         kept: list[_Configuration] = []

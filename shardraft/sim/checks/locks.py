@@ -30,7 +30,9 @@ class LockChecks:
         self._outage_us_min = pause_us_min(config) * 1_010_000 // (1_000_000 - config.rho_ppm)
         self._awake_us = 0
         self._lifetimes: dict[bytes, tuple[int, int]] = {}
-        """For each key: the world time until which it must exist, and an extension for outages, which pause its TTL."""
+        """For each key with a TTL: the world time until which it must exist, and the microseconds that cluster outages
+        add to that time, because TTLs do not run during an outage.
+        """
         self._holders: dict[bytes, tuple[Claim, DriftingClock]] = {}
         self.claims: list[Claim] = []
         self.tenures: dict[bytes, list[tuple[Claim, Revision]]] = {}
@@ -39,8 +41,9 @@ class LockChecks:
     # Keys.
 
     def record_ttl(self, key: bytes, sent_us: int, ttl_ms: int) -> None:
-        """Record that ``key`` must exist for ``ttl_ms`` from ``sent_us``, when its acknowledged put or keep was first
-        sent.
+        """Record that ``key`` must exist for ``ttl_ms`` after ``sent_us``.
+
+        ``sent_us`` is the time when the client first sent the acknowledged ``put`` or ``keep`` that set the TTL.
         """
         self._lifetimes[key] = sent_us + ttl_ms * 1_000_000_000 // (1_000_000 + self._rho_ppm) - 1_000, 0
 
@@ -78,7 +81,8 @@ class LockChecks:
         if self._revision_of(claim.key) != claim.fencing:
             raise SimulationFailure(f"lock {claim.lock!r}: the lease of {claim.fencing} outlasts its key")
         oracle, routing = self._locate(claim.key)
-        # The log's time is at least that of the last entry, and from now on may run as fast as the fastest clock.
+        # The shortest time until the key can expire. Expiry uses the shard's replicated time, which is at least the
+        # last entry's timestamp, and from now on may run as fast as the fastest clock.
         left_us = (1000 * oracle.expires_ms[routing] - oracle.time_us) * 1_000_000 // (1_000_000 + self._rho_ppm)
         if clock.world_us(claim.until_us) > self._agenda.now_us + left_us + 1_000:
             raise SimulationFailure(f"lock {claim.lock!r}: the lease of {claim.fencing} outlasts its key's expiry")
@@ -96,7 +100,7 @@ class LockChecks:
         self.tenures.setdefault(claim.lock, []).append((claim, self._locate(claim.key)[0].revision))
 
     def check_refusals(self) -> None:
-        """Check that no ``LockHeld`` error names a claim that was itself refused."""
+        """Check that whenever a claim failed with ``LockHeld``, the reported holder was not itself a refused claim."""
         refused = {(claim.lock, claim.fencing) for claim in self.claims if claim.is_withdrawn}
         for claim in self.claims:
             if isinstance(claim.error, LockHeld) and (claim.lock, claim.error.found_revision) in refused:

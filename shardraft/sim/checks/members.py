@@ -28,7 +28,7 @@ _Holder: TypeAlias = tuple[ReplicaId, HostId]
 """A replica id and its host. The id alone may be ambiguous (see ``_is_quorum``)."""
 
 _decode = lru_cache(maxsize=256)(decode_membership)
-"""Cached, because every host stores the same few configurations and they are immutable."""
+"""``decode_membership`` with a cache, because every host stores the same few immutable configurations."""
 
 
 @attrs.frozen(slots=True)
@@ -144,7 +144,8 @@ class Members:
 def _durable_log(holder: _Holder, store: SimStore, shard: ShardId, index: Index, term: Term | None) -> _DurableLog:
     """Return the log that a replica would recover from ``store``, and whether it has the entry at ``index``.
 
-    The state covers compacted entries, and also the entries of an installed snapshot whose log is not yet reset.
+    A replica also has an entry if its flushed state includes it: the entry was compacted, or belongs to an installed
+    snapshot after which the log has not been reset yet.
     """
     log, state = store.logs[shard], store.states[shard].state
     if log.term_at(state.last_applied) != state.last_applied_term:
@@ -154,10 +155,11 @@ def _durable_log(holder: _Holder, store: SimStore, shard: ShardId, index: Index,
 
 
 def _is_quorum(membership: Membership, agreed: set[_Holder]) -> bool:
-    """Returns whether ``agreed`` includes a majority of each half. Deliberately shares no quorum code with ``raft``.
+    """Returns whether ``agreed`` includes a majority of the voters, and in a joint configuration also of the old
+    voters.
 
-    Both the replica id and the host must match, because a truncated addition may have left a replica with the same id
-    on another host.
+    Deliberately shares no quorum code with ``raft``. Both the replica id and the host must match: if an entry that
+    added a replica was truncated from the log, another host may still have a replica with the same id.
     """
     agreeing = {member.replica for member in membership.members if (member.replica, member.host) in agreed}
     outgoing = membership.voters_outgoing

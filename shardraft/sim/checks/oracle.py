@@ -42,7 +42,9 @@ from shardraft.types import Index, Revision, SessionId, ShardId
 _ABSENT: Final[tuple[Revision, bytes | None]] = (0, None)
 
 Origin: TypeAlias = tuple[str, ShardId, int]
-"""Identifies the atomic batch or transaction that made a change. It is the same in all shards."""
+"""Identifies the atomic batch or transaction that made a change, as (kind, shard, number). The changes of one
+transaction have the same origin in all shards.
+"""
 
 
 @attrs.define(slots=True)
@@ -50,10 +52,12 @@ class _Session:
     used_us: int
     answered_below: int
     applied: dict[int, set[int]] = attrs.field(factory=dict)
-    """For each sequence the positions whose operations have been applied."""
+    """For each batch of the session, by sequence number, the positions in the batch of the operations that have been
+    applied.
+    """
     misdirected: set[int] = attrs.field(factory=set)
-    """The sequences of batches with a key outside the shard's range. Such an atomic batch may be retried as a
-    transaction.
+    """The sequence numbers of the session's batches that had a key outside the shard's range. The client may retry such
+    an atomic batch as a transaction.
     """
 
     def copy(self) -> _Session:
@@ -276,10 +280,12 @@ class ShardOracle:
         self._written[key, revision] = value
         self.changes.append((key, revision, value))
 
-    # For ``StepOracle``.
+    # The ``ShardData`` interface, through which ``StepOracle`` applies transaction entries.
 
     def is_new(self, batch: Batch) -> bool:
-        """Whether the session accepts the batch and has no result for it."""
+        """Returns whether the client's session admits the sequence number of ``batch``, and has no stored result for
+        it.
+        """
         session = self._admit(batch, self.time_us)
         return session is not None and (
             batch.sequence in session.misdirected or not session.applied.get(batch.sequence)

@@ -42,13 +42,21 @@ class Placement:
         self._config = world.config.planner
         self._domains = domains
         self._frames_us: dict[tuple[HostId, int, HostId], int] = {}
-        """The world time of the last frame received, by (receiver, receiver's ``boot``, sender)."""
+        """The world time of the last frame received, by (receiving host, its restart counter ``boot``, sending
+        host).
+        """
         self._last_seen_us: dict[HostId, int] = {}
         """For each host, the last world time at which any peer saw a frame from it, or saw it connect or disconnect."""
         self._unmoved_us: dict[tuple[HostId, int], dict[str, int]] = {}
-        """Since when each membership change has made no progress, by (coordinator, coordinator's ``boot``)."""
+        """The world time since which each pending membership change has made no progress.
+
+        The outer key is (placement coordinator's host, its restart counter ``boot``), and the inner key describes the
+        change.
+        """
         self._given_up_us: dict[tuple[HostId, int, HostId], int] = {}
-        """When a move to a host was last abandoned, by (coordinator, coordinator's ``boot``, target host)."""
+        """The world time at which a placement coordinator last abandoned a replica move to a host, by (coordinator's
+        host, its restart counter ``boot``, target host).
+        """
 
     def stepped(self, process: Process, event: Any) -> None:
         if type(event) in (PeerFrameReceived, PeerConnected, PeerDisconnected):
@@ -167,9 +175,11 @@ class Placement:
         _must(not is_overdue, f"shard {shard} holds {finder.size} bytes, and has not been split")
 
     def _usable(self) -> list[HostId]:
-        """Return the live hosts, except those that can be drained as requested.
+        """Return the hosts on which replicas may remain: all live hosts, except drained hosts that the cluster can
+        spare.
 
-        Also checks that all live hosts agree on the operators' marks and on the voters of each shard.
+        Also checks that all live hosts agree on the settings that operators made, such as drains, and on the voters of
+        each shard.
         """
         world = self._world
         living = [process for process in world.voters() if process.node not in world.absent]

@@ -45,7 +45,11 @@ def find_cycle(history: Sequence[Transaction]) -> str | None:
 
 
 class _Graph:
-    """Nodes are indexes into the history, followed by points in time."""
+    """The dependency graph of a history.
+
+    The first nodes are the transactions, numbered by their index in the history. The remaining nodes are points in
+    time, which express real-time order.
+    """
 
     def __init__(self, history: Sequence[Transaction]) -> None:
         self._history = history
@@ -82,11 +86,12 @@ class _Graph:
                 self._add(point, node, _REAL_TIME)
 
     def narrow_reads(self) -> bool:
-        """Rule out the versions of ambiguous reads that were overwritten before their reader ran.
+        """For each read that may have seen several versions of a key, rule out the versions that were overwritten
+        before the reading transaction.
 
         Returns whether any version was ruled out. Raises ``CycleError`` if the graph has a cycle.
         """
-        ancestors: dict[int, int] = {}  # Bit sets of transactions.
+        ancestors: dict[int, int] = {}  # For each node, a bit set of the transactions at or before it.
         for node in TopologicalSorter(self._predecessors).static_order():
             bits = 1 << node if node < len(self._history) else 0
             for earlier in self._predecessors[node]:

@@ -1,4 +1,6 @@
-"""Checks that splits match the register's intent, that ranges tile the keys, and that each is durable on a majority."""
+"""Checks shard splits: each was recorded in advance in shard 1, the shards' ranges cover all keys without overlap, and
+each new child shard is durable on a majority.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ class SplitChecks:
         self.shard_map = shard_map
         """The shard map with every committed split."""
         self.recorded: tuple[Split, ...] = ()
-        """The intent that is stored in the register (shard 1): all earlier splits, and the next one."""
+        """The split intent, which shard 1 stores to put all splits in one order: all earlier splits, and the
+        next one.
+        """
         self.young: dict[ShardId, tuple[Split, Entry, Membership]] = {}
         """The child shards that have not committed an entry yet, each with its split, its split entry and its
         members.
@@ -28,14 +32,16 @@ class SplitChecks:
         self._stores = stores
 
     def record_step(self, entry: Entry) -> None:
-        """Update ``recorded`` if the committed split entry stores a new intent."""
+        """Update ``recorded`` if the committed ``entry`` records the next planned split in shard 1."""
         step = decode_split_step(entry.payload)
         if step.action == RECORD and step.previous_epoch == (self.recorded[-1].epoch if self.recorded else 0):
             self.recorded = decode_splits(step.intent)
 
     def check_split(self, entry: Entry, membership: Membership) -> None:
-        """Check that ``entry``, which splits its shard, is the recorded intent and the next split. Then record the
-        split.
+        """Check that the split in ``entry`` was recorded in advance in shard 1, and directly follows the committed
+        splits.
+
+        Then add the split to ``shard_map``.
         """
         intent = decode_splits(decode_split_step(entry.payload).intent)
         if intent != self.recorded or intent[:-1] != self.shard_map.splits:
@@ -44,17 +50,17 @@ class SplitChecks:
         self.young[intent[-1].child] = intent[-1], entry, membership
 
     def check_map(self, host: HostId, shard_map: ShardMap) -> None:
-        """Check that a host's map has exactly the committed splits up to its epoch.
+        """Check that a host's shard map has exactly the committed splits up to its epoch.
 
-        The map validates its own tiling.
+        ``ShardMap`` itself validates that its ranges cover all keys without overlap.
         """
         if shard_map.splits != tuple([each for each in self.shard_map.splits if each.epoch <= shard_map.epoch]):
             raise SimulationFailure(f"splits: the map of epoch {shard_map.epoch} on {host} is not the committed one")
 
     def check_disks(self) -> None:
-        """Check that a majority of disks can rebuild each young child.
+        """Check that a majority of disks can rebuild each child shard that has not committed an entry yet.
 
-        After its first commit, ``members`` checks it.
+        After a child's first commit, ``checks.members`` checks its durability.
         """
         for split, entry, membership in self.young.values():
             hosts = [member.host for member in membership.members]

@@ -39,7 +39,11 @@ class ShardData(Protocol):
 
 
 class StepOracle:
-    """One shard's records and holds. It never forgets an applied part or an open list."""
+    """The oracle's model of one shard's transaction state: the transactions that it coordinates, and the holds on its
+    keys.
+
+    Unlike a real shard, it never discards its record of an applied transaction, or an ``OpenList`` from a coordinator.
+    """
 
     def __init__(self, shard: ShardId, data: ShardData) -> None:
         self.commits = 0

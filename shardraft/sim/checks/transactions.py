@@ -20,7 +20,9 @@ from shardraft.sim.failure import SimulationFailure
 from shardraft.types import INTEGER_MAX, Revision, ShardId
 
 _VALUE_STEP: Final = 1_000_000
-"""Values are multiples of this, so that ``add`` works on them and its results differ from every value that is put."""
+"""Every value that is put is a multiple of this number, so that ``add`` can increment it and the sum differs from every
+value that is put.
+"""
 
 
 @attrs.define(slots=True, eq=False)
@@ -158,9 +160,10 @@ class TransactionHistory:
         return len(history)
 
     def _visible_at(self, writes: dict[bytes, int]) -> int:
-        """Return the position at which the first of ``writes`` was committed.
+        """Return the earliest commit time of any of a transaction's ``writes``, as a position in the history.
 
-        A reader could see that write from then on, so every operation that begins later must see the others too.
+        A reader could see that first write from then on, so every operation that begins later must see the
+        transaction's other writes too.
         """
         return min([self._versions[key][number].committed for key, number in writes.items()], default=INTEGER_MAX)
 
@@ -198,7 +201,11 @@ class TransactionHistory:
         return next(revisions[each] for each in [shard, *self._shard_map.ancestors_of(shard)] if each in revisions)
 
     def check_backup(self, began: int, revisions: Mapping[ShardId, Revision]) -> None:
-        """Check a backup that was started at ``began`` and holds each shard up to one of ``revisions``."""
+        """Check that a backup contains each transaction entirely or not at all, and every one acknowledged before
+        ``began``.
+
+        ``began`` is the start of the backup, and ``revisions`` gives the revision at which it saved each shard.
+        """
         for attempt in self._attempts.values():
             written = self._written_by(attempt)
             saved = [

@@ -228,7 +228,7 @@ class DiskFaults:
             self._impersonate(process, copy, "an old copy of its disk")
 
     def _would_be_detected(self, process: Process, incarnation: int) -> bool:
-        """Returns whether the host's disk may be replaced with one that starts as ``incarnation``.
+        """Returns whether the cluster would detect an outdated disk on ``process`` that starts with ``incarnation``.
 
         All other hosts must have seen that incarnation or a later one, and a majority must keep their own disks.
         """

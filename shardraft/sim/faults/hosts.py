@@ -74,9 +74,11 @@ class HostFaults:
         return self._set_mark(MarkKind.AWAY, process.node, 4_500)
 
     def _set_mark(self, kind: MarkKind, host: HostId, value: int) -> bool:
-        """Set a mark on ``host``, as an operator on a random running host would. Returns False if no host is running.
+        """Change an operator's setting for ``host``, such as a drain or maintenance. Returns False if no host is
+        running.
 
-        The mark is sent to the hosts that reply to that operator's request for host reports.
+        The operator acts from a random running host: it requests host reports, and sends the setting to the hosts that
+        reply.
         """
         running = self._placement.running()
         if running:

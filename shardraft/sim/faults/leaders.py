@@ -13,10 +13,10 @@ from shardraft.sim.process import Process
 from shardraft.types import ShardId
 
 _ISOLATE_AFTER_US_MAX: Final = (300, 2_500)
-"""Two alternative limits on the delay before a new leader is isolated.
+"""Two alternative limits on the delay between a leader's election and its isolation.
 
-Within the first, the leader has reached no follower. Within the second, it may have reached some followers, or
-committed the first entry of its term.
+Within the shorter limit, the leader's messages have reached no follower. Within the longer limit, they may have reached
+some followers, or the leader may have committed the first entry of its term.
 """
 
 
@@ -146,8 +146,8 @@ class LeaderFaults:
     def _silence_leader(self) -> bool:
         """Silently cut a leader off. Its peers detect the dead connections only after they have elected a new leader.
 
-        The new leader has had no reply from the old one in its term, so it replicates to it from the start of the log.
-        Meanwhile the old leader has appended more writes from clients.
+        The new leader has had no reply from the old leader in the new term, so it replicates to the old leader from the
+        start of the log. Meanwhile the old leader has appended more writes from clients.
         """
         leader = self._leader()
         if leader is None or not self._others(leader.node):
@@ -191,9 +191,10 @@ class LeaderFaults:
     # Leaders that reach few followers.
 
     def _bring_back_leader(self) -> bool:
-        """Cut a leader off, then its successor as soon as that is elected, so that the first may lead again (Figure 8).
+        """Isolate a leader, then isolate its successor as soon as it is elected, so that the old leader may be elected
+        again (Figure 8 of the Raft paper).
 
-        By then the first leader has entries of its own, and the successor has the first entry of its term. No other
+        By then the old leader has entries of its own, and the successor has the first entry of its term. No other
         replica has any of these entries.
         """
         leader = self._leader()

@@ -20,7 +20,9 @@ _AT_ONCE_MAX: Final = 2
 """The maximum number of voters that one change adds, and also the maximum number that it removes."""
 _STRANDED_AFTER_US_MAX: Final = 4_000
 _UNREPLICATED_US_MAX: Final = 500
-"""Within this delay, a leader's new entry has reached no follower, or only some."""
+"""The maximum delay before a leader that has just appended a membership change is isolated. It is so short that the
+entry has reached no follower, or only some.
+"""
 _EVEN_AFTER_US: Final = (300_000, 1_000_000)
 _SUCCESSOR_WITHIN_US: Final = 3_000_000
 _INVALID_ADDRESSES: Final = (

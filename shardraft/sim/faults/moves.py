@@ -32,7 +32,10 @@ class MoveFaults:
 
     def __init__(self, schedule: Schedule) -> None:
         self.leaves_silence = False
-        """Whether a host is cut off that must later catch up with quiescent groups, without the help of a write."""
+        """Whether a fault has isolated a host that must catch up after healing while its groups are quiescent.
+
+        If so, the run requires the host to catch up before it sends any write, which would wake the groups.
+        """
         self._schedule = schedule
         self._world = schedule.world
         self._in_flight: set[ShardId] = set()

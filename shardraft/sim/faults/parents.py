@@ -134,10 +134,12 @@ class ParentFaults:
                 self._check_healed(world.processes[node], sources, lost, is_stale=node in stale)
 
     def _must_heal(self) -> bool:
-        """Returns whether the tree is required to heal during a fault in this world.
+        """Returns whether, in this world, learners must find a working parent while a fault of their parent still
+        lasts.
 
-        Other kinds of faults may prevent healing. Upgrades restart processes, and run versions whose tree does not
-        heal. A sole voter has no substitute.
+        They need not if other kinds of faults are injected, which may prevent that; if there are upgrades, which
+        restart processes and run versions that do not replace a failed parent; or if there is only one voter, which has
+        no substitute.
         """
         options = self._world.options
         return all(kind in KINDS for kind in options.kinds or ()) and options.hosts > 1 and not options.upgrades
@@ -150,7 +152,8 @@ class ParentFaults:
             raise SimulationFailure(f"the tree has not healed: learner {learner.node} follows {after}, and is behind")
         for shard, former in before.items():
             parent = self._world.processes[former]
-            # A learner may leave a fallback parent, or a leader with too many children, without any fault.
+            # Switching parents is an error only if the former parent was a permanent choice. Even without a fault, a
+            # learner may leave a fallback parent, or a leader with too many children.
             is_lasting = parent.endpoint in learner.parents and (parent.is_learner or self._has_small_first_tier())
             if after[shard] != former != lost and is_lasting:
                 raise SimulationFailure(f"learner {learner.node} left {former} without need, for {after[shard]}")

@@ -85,7 +85,8 @@ class Faults:
         chosen = self.random.sample(kinds, self.random.randint(_KINDS_MIN, len(kinds)))
         chosen += self._of_transactions() * (len(chosen) // 5)
         chosen += self._of_splits() * (1 + len(chosen) // 12)
-        return chosen + self._of_hosts() * (1 + len(chosen) // 8)  # Nearly every second fault gives the planner work.
+        # Repeat the host faults in the list, so that nearly half of all faults make the planner act.
+        return chosen + self._of_hosts() * (1 + len(chosen) // 8)
 
     def _of_transactions(self) -> list[Fault]:
         return list(TransactionFaults(self).kinds) if self._world.options.transactions else []

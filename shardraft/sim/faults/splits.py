@@ -70,7 +70,9 @@ class SplitFaults:
         self._split(0, inject)
 
     def _stall_at_split(self) -> None:
-        """Slow one replica's disk, so that its child votes, or even receives a snapshot, before the split fills it."""
+        """Slow one host's disk at a split, so that its replica of the child shard votes, or even receives a snapshot,
+        before it has received its keys from the parent.
+        """
         random = self._schedule.random
 
         def inject(parent: ShardId, child: ShardId) -> None:

@@ -1,4 +1,4 @@
-"""Faults that hit the messages of transactions while Raft keeps working, which stretches the phases of a commit."""
+"""Faults that disturb transaction messages while Raft keeps working, so that each phase of a commit lasts longer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Upgrades hosts and learners one at a time during other faults. Also downgrades some, and holds feature levels."""
+"""Upgrades hosts and learners one at a time during other faults. Also downgrades some, and sets level holds."""
 
 from __future__ import annotations
 

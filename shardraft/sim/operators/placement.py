@@ -89,8 +89,8 @@ class SimPlacement:
             world.run_until(self._acted_us + _QUIET_US)
             if self._acted_us > began_us + CONVERGES_WITHIN_US:
                 raise world.failure("the planner does not fall silent")
-        # The planner relies on a leadership transfer to the preferred replica, which happens some seconds after a late
-        # election.
+        # Wait for pending leadership transfers. The planner relies on each leader to transfer leadership to the
+        # preferred replica, which happens only some seconds after a late election.
         deadline_us = world.agenda.now_us + _QUIET_US
         while self._is_transfer_pending() and world.agenda.now_us < deadline_us:
             world.run(0.5)
@@ -114,8 +114,8 @@ class SimPlacement:
         return False
 
     def _unblock_planner(self) -> None:
-        """Remove absent members manually, as the manual advises, until the feature level is high enough for the
-        planner.
+        """Remove members on absent hosts, as the manual advises operators to do, until the feature level is high enough
+        for the planner.
         """
         world = self._world
         deadline_us = world.agenda.now_us + CONVERGES_WITHIN_US

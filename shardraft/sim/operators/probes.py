@@ -31,7 +31,11 @@ class Probes:
         self._random = Random(f"probes {world.options.seed}")
         self._committed: dict[ShardId, Index] = {}
         self._starts: dict[HostId, tuple[Host, dict[ShardId, Index]]] = {}
-        """Each running host, with the commit indexes at the last probe before it started."""
+        """For each host id: the running ``Host``, and each shard's commit index at the last probe before that host
+        started.
+
+        The host must have applied these indexes before it reports that it is ready.
+        """
         self.counts: Counter[str] = Counter()
         self.is_running = True
 
@@ -70,7 +74,8 @@ class Probes:
                 raise SimulationFailure(f"host {reply.host} reports ready although shard {status.shard} has diverged")
             if not status.leader or status.applied_index >= index:
                 continue
-            # A host cannot know that the leader which it caught up with had just been deposed.
+            # Excuse a host that caught up with the leader of an earlier term: it cannot know that this leader had just
+            # been deposed.
             if not 0 < voter.raft.caught_up_term < self._world.invariants.committed_term(status.shard, index):
                 raise SimulationFailure(
                     f"host {reply.host} reports ready at index {status.applied_index} of shard {status.shard}, "

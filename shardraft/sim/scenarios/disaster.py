@@ -186,7 +186,10 @@ class Disaster:
         return [shard.shard for shard in self._world.shard_map.shards]
 
     def _follow_map(self) -> ShardMap:
-        """Update and return the world's shard map from the survivors' disks, since the committed history has ended."""
+        """Update the world's shard map from the survivors' disks, and return it.
+
+        The disks are the only source, because the checks do not track committed entries after the disaster.
+        """
         world = self._world
         for host in self._hosts:
             known = world.processes[host].disk.store.shard_map
@@ -214,7 +217,11 @@ class Disaster:
                 raise world.failure(f"recovery: the id of shard {split.child} is used a second time")
 
     def _start_clients(self) -> None:
-        """Start the recovery clients. Their last writes reach no survivor, and will therefore be lost."""
+        """Start the clients that keep running through the recovery.
+
+        Then briefly cut the hosts that will be lost off from the survivors, so that the clients' last writes reach no
+        survivor and are lost.
+        """
         world = self._world
         self._clients.start([self._key_in(shard, KEY_MARKER) for shard in self._shards()])
         self._clients.await_progress(self._wait)

@@ -78,7 +78,8 @@ class EmptyDisks:
     def _found(self) -> bool:
         """Found or upgrade the cluster.
 
-        Returns False if this is left unfinished, so that disks are emptied during it.
+        Returns False if the founding or upgrade is deliberately left unfinished, so that disks are emptied in the
+        middle of it.
         """
         hosts, kind = self._hosts, self._random.choice(("fresh", "at level 0", "interrupted", "upgraded", "outdated"))
         self._record(f"the first cluster is {kind}")
@@ -237,7 +238,7 @@ class EmptyDisks:
         if isinstance(reply, WriteReply):
             entry = _entry(self._hosts.volumes[leader], shard, reply.index)
             self._protect(shard, reply.index, entry)
-            # Repeat later, for slower followers.
+            # Record the entry again later, when slower followers have stored it too.
             self._hosts.agenda.after(_STEP_US, self._protect, shard, reply.index, entry)
 
     def _protect(self, shard: ShardId, index: Index, entry: bytes) -> None:

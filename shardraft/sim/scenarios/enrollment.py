@@ -236,7 +236,8 @@ class EnrollingHosts:
             self.network.send_frame(source, target, self._deliver, receiver, receiver.boot, source, messages)
 
     def _deliver(self, receiver: Process, boot: int, source: HostId, messages: tuple[PeerMessage, ...]) -> None:
-        if receiver.boot == boot:  # A link ends with the process that admitted it.
+        # Drop the frame if the receiver has crashed since it was sent, because the crash closed the connection.
+        if receiver.boot == boot:
             receiver.take(PeerFrameReceived, source, messages)
 
     def turn_begun(self, process: Process, turn: Turn) -> None:

@@ -123,7 +123,10 @@ class ContentionWorkload:
             run.workspace.put(key, b"%d %d" % (count + 1, number), 0)
 
     def _audit(self, client: SimClient) -> Steps:
-        """Check that a read-only transaction which reads the debits also validates a plain read of the credits."""
+        """Run a read-only transaction that reads the debits, and read the credits with a plain read before it ends.
+
+        Every transfer writes both keys, so the two values must be equal if the transaction succeeds.
+        """
         transaction = SimTransaction(client, self._timeout_us())
         seen: list[bytes | None] = []
         yield from transaction.perform(partial(self._read_guarded, client, seen))
@@ -149,7 +152,10 @@ class ContentionWorkload:
             self._unknown_additions -= 1
 
     def _race(self, client: SimClient, prize: bytes, number: int) -> Steps:
-        """Race other atomic batches, possibly in the same request, to create ``prize``. Only the first may apply."""
+        """Write an atomic batch that creates the key ``prize`` if it is absent, in competition with other tasks.
+
+        The router may send several of these batches in one request. Only the first batch may apply.
+        """
         own = prize + b"/%d" % number
         writes = [(PUT, own, own, ANY_REVISION), (PUT, prize, own, ABSENT)]
         call = client.core.write_atomic(writes, self._deadline_us(client))

@@ -201,7 +201,11 @@ class CrossShardWorkload:
         yield from self._await_batch("atomic_batches", attempt, call, [each[1] for each in operations])
 
     def _race(self, client: SimClient, call: AtomicCall, keys: list[bytes]) -> Steps:
-        """Read the key that a batch writes last, as soon as some shard has committed a transaction."""
+        """Try to observe a partly applied batch.
+
+        Wait until any shard commits a transaction or ``call`` ends, then read the one of ``keys`` that the batch writes
+        last.
+        """
         commits, nap_us = self._commits(), 300
         while not call.done and self._commits() == commits:
             nap_us += nap_us // 8
@@ -374,7 +378,7 @@ class CrossShardWorkload:
         keys, clients = self._keys[: self._size_max], list(self._tasks)
         for client in clients:
             self._spawn(client, self._overwrite(client, keys))
-        self._drain()  # Every router has found the leaders again.
+        self._drain()  # After these writes, every router knows the current leaders.
         aborted = self._aborted()
         for number, client in enumerate(clients * 3):  # Different coordinators compete for the same participants.
             self._spawn(client, self._overwrite(client, keys[number % 2 : 3]))

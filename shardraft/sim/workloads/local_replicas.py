@@ -51,8 +51,9 @@ class ReplicaUser:
         self.indexes: dict[ShardId, Index] = {}
         """For each shard, the log index of the local replica at the last check."""
         self.checked: dict[ShardId, ReplicaShard] = {}
-        """The ``ReplicaShard`` that had the index in ``indexes``. A split replaces the object, and the new object is
-        checked in full.
+        """For each shard, the ``ReplicaShard`` object that was checked last, at the index in ``indexes``.
+
+        A split replaces the object, and the new object is checked in full.
         """
         world.split_listeners.append(self._was_split)
         self.client: SimClient = world.add_client(limits, self._completed)
@@ -100,8 +101,8 @@ class ReplicaWorkload:
         self._check(user)
         if self._world.workload.running and draw < 0.15:
             self._write(self._random.choice(self._users).client)
-            # Reopen now, so that the load races with the write. Only one user reopens, so that the other users'
-            # replicas stay open through the faults.
+            # Reopen a replica now, so that its initial load races with the write. Only one router reopens its replica,
+            # so that the other routers' replicas stay open through the faults.
             if draw < 0.02:
                 self._close(self._users[0])
                 self._users[0].replica = self._users[0].open()
@@ -110,7 +111,9 @@ class ReplicaWorkload:
         self._world.agenda.after(self._random.randrange(self._random.choice((1_000, 20_000))), self._step)
 
     def _pause(self, user: ReplicaUser) -> None:
-        """Delay the replies to ``user``, and check its replica right after they arrive, when they are most outdated."""
+        """Delay the replies to the router of ``user``, and check its replica right after they arrive, when they are
+        most outdated.
+        """
         agenda = self._world.agenda
         if user.client.receives_from_us < agenda.now_us:
             user.client.receives_from_us = agenda.now_us + self._random.randrange(1_200_000)
@@ -173,7 +176,7 @@ class ReplicaWorkload:
         demand = _CAUSAL if source is user else decode_token(source.client.core.token(_CAUSAL, None))
         if user.replica.satisfies(shard, demand, user.client.clock.now_us()):
             revision = self._world.invariants.oracle(shard.shard).revision_at(shard.index)
-            owners = self._world.shard_map.shards_over(shard.span)  # The user may not know of a split yet.
+            owners = self._world.shard_map.shards_over(shard.span)  # The router may not know of a split yet.
             if any(revision < source.seen.get(owner.shard, 0) for owner in owners):
                 raise SimulationFailure(f"a local replica at revision {revision} accepted a later causal token")
             self.counts["local_tokens"] += 1

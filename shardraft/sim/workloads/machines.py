@@ -54,7 +54,10 @@ _DEFINITION: Final = Definition(Tally)
 
 
 class PausableCopy(LocalCopy):
-    """A local copy that can stop following the log, while its entry in flight is committed and covered by snapshots."""
+    """A local copy that can be paused, so that it falls behind the machine's log.
+
+    During a pause, its own entry in flight may be committed and then covered by a snapshot of the machine.
+    """
 
     resume_us = 0
 
@@ -80,7 +83,9 @@ class MachineUser:
         self.local = PausableCopy(client.core, _KEYS, _DEFINITION, writer, timeout_us, repair=False)
         self.writer = LogWriter(self.local, STATE_BYTES_MAX, interval_bytes=300)
         self.seen = 0
-        """Number of commands, counted from the first, whose effects this user has observed."""
+        """The number of commands, counted from the machine's first, whose effects were observed through this local
+        copy.
+        """
 
 
 class MachineWorkload:

@@ -43,7 +43,7 @@ class AgeObserver:
         self._committed_us: dict[ShardId, list[int]] = {shard.shard: [] for shard in world.shard_map.shards}
         """For each shard, the world time at which each entry was first known to be committed.
 
-        Entry 1 is at position 0.
+        The time for log index ``i`` is list element ``i - 1``.
         """
         self._arrived: dict[tuple[HostId, int, int], tuple[ShardId, int]] = {}
         world.split_listeners.append(self._was_split)

@@ -28,11 +28,13 @@ from shardraft_router.core.tasks import Steps
 from shardraft_router.core.watches.cohorts import Watcher
 
 KEY_MARKER: Final = b"across-recovery"
-"""Part of every key that these clients write."""
+"""A substring of every key that the clients in this module write."""
 _TIMEOUT_US: Final = 2_000_000
 _THINK_US_MAX: Final = 200_000
 _LOCK_TTL_MS: Final = 900
-"""Shorter than the outage, so that a lease whose grant was lost has ended before the recovery."""
+"""The TTL of the clients' locks. It is shorter than the outage, so that a lock whose acquisition is lost in the
+disaster has expired before the recovery.
+"""
 
 
 @attrs.frozen(slots=True)
@@ -106,7 +108,7 @@ class RecoveryClients:
             self._successes[name] += 1
 
     def _read(self, key: bytes, client: SimClient, name: str) -> Steps:
-        """Read at any replica, either with the token of any write or linearizably."""
+        """Read ``key`` at a random replica, either with the causal token of a random earlier write, or linearizably."""
         random, writes = self._random, self._writes[key]
         if not writes:
             return

@@ -134,7 +134,8 @@ class Consumer:
     def _check(self, change: Change) -> None:
         key, revision, committed = change.key, change.revision, self._committed
         reported = f"a watcher was told of {key!r} at revision {revision}"
-        # A deletion that a follow detects by listing the keys again carries the revision of that listing.
+        # When ``follow`` finds a key missing after listing the keys again, it reports the deletion at the revision of
+        # that listing, so look up the revision of the actual deletion.
         made = committed.last_at(key, revision) if self._follows and change.value is None else revision
         if not self._keys.holds(key) or committed.values.get((key, made), b"none") != change.value:
             raise SimulationFailure(f"{reported}, which is no committed change that it watches")
@@ -160,7 +161,9 @@ class Consumer:
         return revision > self._known(key)
 
     def _check_position(self) -> None:
-        """Check that the consumer has received every change before the position of the watcher's token."""
+        """Check that the consumer has received every change up to the point from which the watcher's token would
+        resume.
+        """
         shard_map = self._world.shard_map
         position = decode_token(self._watcher.token, shard_map.cluster_id, self._keys)
         for key in filter(self._keys.holds, self._committed.revisions):
