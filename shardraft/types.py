@@ -115,7 +115,7 @@ class Membership:
 
 @attrs.frozen(slots=True)
 class Identity:
-    """The cluster and host that own a data directory, and the start that last used it.
+    """The cluster and host that own a data directory, and which start of that host last used the directory.
 
     The identity is stored in a file, in the log and in the state, and the three must agree (docs/protocol.md, "Host
     identity").
@@ -124,7 +124,7 @@ class Identity:
     cluster_id: bytes
     host: HostId
     incarnation: int
-    """The number of starts from this directory."""
+    """The number of times that the host has started from this data directory."""
     boot_nonce: int
     """A random value for each start.
 
@@ -178,7 +178,10 @@ def is_endpoint(text: str) -> bool:
 
 
 def is_url(text: str) -> bool:
-    """Returns whether a client's endpoint is a tunnel URL. Such a URL may lead to any host."""
+    """Returns whether a client's endpoint is the URL of a tunnel (docs/tunnel.md) instead of ``HOST:PORT``.
+
+    Each connection to such a URL may reach a different host.
+    """
     return "://" in text
 
 
@@ -207,7 +210,7 @@ def _is_name(host: str) -> bool:
     if len(name) > NAME_CHARS_MAX or not all(map(_is_label, labels)):
         return False
     is_ipv4 = len(labels) == 4 and name.replace(".", "").isdecimal()
-    # A leading zero means octal, as in 0377.
+    # A part with a leading zero is octal, as in 0377, so the decimal limit of 255 does not apply to it.
     return not is_ipv4 or all(int(label) < 256 or label.startswith("0") for label in labels)
 
 

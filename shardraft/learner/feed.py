@@ -55,7 +55,7 @@ from shardraft.types import HostId, Index, ShardId
 _IDLE_HEARTBEAT: Final = FeedHeartbeat(())
 _HEARTBEATS_PER_TIMEOUT: Final = 3
 _REFERRED_MAX: Final = 4
-"""The most endpoints in the ``Referral`` to a learner that is rejected because this host has enough children."""
+"""The maximum number of alternative parents listed in the ``Referral`` that rejects a learner for lack of capacity."""
 
 
 class Feed:
@@ -79,7 +79,9 @@ class Feed:
         self._heartbeat_due_us = 0
         self._shards: dict[ShardId, ShardFeed] = {}
         self._links: dict[int, Link] = {}
-        """The links of all children and guests, by connection. A learner has at most one."""
+        """The links by connection, at most one per learner. This includes guests, which connect only for a proof or a
+        snapshot.
+        """
         self._dirty: dict[int, Link] = {}
         """The links whose outbox is not empty."""
         self._pending: dict[ShardId, ShardFeed] = {}
@@ -165,7 +167,10 @@ class Feed:
             self._list_descendants()
 
     def _admit_child(self, link: Link) -> None:
-        """Make a guest a child. If this host has enough children, refer the guest to some of them instead."""
+        """Accept the learner on ``link`` as a child.
+
+        At ``children_max``, refer it to some existing children instead.
+        """
         children = self._children()
         link.is_guest = link.is_rejected = len(children) >= self._limits.children_max
         if not link.is_rejected:
@@ -182,7 +187,8 @@ class Feed:
     def check_capacity(self, child: HostId, level: int = 0) -> None:
         """Raise ``ProtocolError`` if this host cannot accept a connection from ``child``, even to redirect it.
 
-        ``level`` is the child's feature level. Below ``HEALING_LEVEL`` it cannot be redirected.
+        ``level`` is the child's feature level. A child below ``HEALING_LEVEL`` does not support referrals, so it is
+        accepted only if this host can feed it.
         """
         limits = self._limits
         others = [link for link in self._links.values() if link.child != child]
@@ -193,7 +199,10 @@ class Feed:
             raise ProtocolError(ErrorCode.OVERLOADED, text)
 
     def shed_children(self) -> None:
-        """Request that the children beyond ``leader_children_max`` move to another parent, because this host leads."""
+        """Request that the children beyond ``leader_children_max`` move to another parent.
+
+        Called while this host leads most of its shards, to reduce its load.
+        """
         for link in self._children()[self._limits.leader_children_max :]:
             if link.level >= HEALING_LEVEL:
                 link.post(Referral(ReferralReason.LEADS, WHOLE_LINK, ()))
@@ -274,7 +283,7 @@ class Feed:
             feed.can_make_snapshot = True
 
     def detach(self, connection: int) -> None:
-        """Forget the child on a closed connection, and its descendants. Other connections are ignored."""
+        """Forget the child on a closed connection, and its descendants. An unknown connection is ignored."""
         link = self._links.pop(connection, None)
         if link is None:
             return
@@ -295,7 +304,10 @@ class Feed:
         return self._heartbeat_due_us if self._links else None
 
     def tick(self, now_us: int) -> None:
-        """Send heartbeats if they are due. Children without a paused shard all share one message object."""
+        """Send heartbeats to the children if they are due.
+
+        A heartbeat lists the shards that are paused for its child, so all children without any share one empty message.
+        """
         self._now_us = now_us
         if not self._links or now_us < self._heartbeat_due_us:
             return
@@ -310,7 +322,7 @@ class Feed:
     def take_ready(self) -> FeedReady:
         """Return and clear the pending output.
 
-        Sending entries stops after the round that reaches ``feed_turn_bytes_max``, and continues in the next call.
+        Once ``feed_turn_bytes_max`` bytes of entries have been sent, the remaining shards wait for the next call.
         """
         if not (self._pending or self._dirty or self._closes or self._log_events):
             return EMPTY_FEED_READY  # The common case.
@@ -347,7 +359,10 @@ class Feed:
     # Status.
 
     def children(self) -> tuple[ChildStatus, ...]:
-        """Return the status of each child, in the order in which they connected. Guests are excluded."""
+        """Return the status of each child, in the order in which they connected.
+
+        Learners that are connected only for a proof or a snapshot are excluded.
+        """
         return tuple(self._status(link) for link in self._children())
 
     def _status(self, link: Link) -> ChildStatus:

@@ -97,7 +97,7 @@ class Learner:
         self._acks: dict[ShardId, FollowedShard] = {}
         """The shards that may need to send a ``FeedAck`` in this turn."""
         self._new_shard_map: ShardMap | None = None
-        """A map from a parent that the next ``take_ready`` passes to the host, to be persisted."""
+        """A shard map received from a parent. The next ``take_ready`` passes it to the host, which persists it."""
 
     # Local shards and their storage.
 
@@ -124,7 +124,10 @@ class Learner:
             self._acks[shard] = followed
 
     def snapshot_installed(self, shard: ShardId) -> None:
-        """Record that a snapshot has replaced the state and log of ``shard``. The sender continues from its index."""
+        """Record that a snapshot has replaced the state and log of ``shard``.
+
+        The snapshot's sender continues with the entries after the snapshot's index.
+        """
         followed = self._shards[shard]
         followed.acknowledged_index = followed.persisted_index = followed.replica.last_index
         followed.stalled_since_us = None
@@ -138,16 +141,20 @@ class Learner:
         self._sources.snapshot_failed(self._shards[shard], now_us)
 
     def set_descendants(self, descendants: tuple[DescendantAddress, ...]) -> None:
-        """Set the list of all learners below this one, and send it to the parents unless it is the same object."""
+        """Set the list of all learners below this one, and send it to the parents if it has changed.
+
+        The lists are compared by identity, because ``Feed.descendants`` is replaced only when it changes.
+        """
         if descendants is not self._parents.child_hello.descendants:
             self._parents.send_descendants(descendants)
 
     # Freshness proofs.
 
     def proof_requested(self, shard: ShardId, number: int, now_us: int) -> None:
-        """Route the host's proof request with this ``number``.
+        """Choose the hosts to which this learner sends its request for a freshness proof. ``number`` identifies the
+        request.
 
-        ``LearnerReady.proof_requests`` lists where to send it.
+        The next ``LearnerReady.proof_requests`` lists the chosen connections.
         """
         self._sources.proof_requested(self._shards[shard], number, now_us)
 
@@ -276,7 +283,7 @@ class Learner:
         return self._sources.shard_map
 
     def is_linked_by(self, connection: int) -> bool:
-        """Returns whether ``connection`` is one that this learner opened to a parent or as a guest."""
+        """Returns whether this learner opened ``connection``, either to a parent or only for a proof or a snapshot."""
         return connection in self._links
 
     @property
@@ -286,7 +293,7 @@ class Learner:
 
     @property
     def is_following(self) -> bool:
-        """Whether every shard of the map is present, and is streaming or parked."""
+        """Whether every shard of the map is present, and is receiving entries or waiting for its parent to catch up."""
         shard_map = self.shard_map
         current = [followed for followed in self._shards.values() if not self._sources.is_undone(followed)]
         if shard_map is None or len(current) < len(shard_map.shards):
@@ -333,7 +340,7 @@ class Learner:
     def _update_position(self) -> None:
         """Recompute ``parent`` and ``hello`` from the parents that feed shards, or from all parents if none does.
 
-        The path includes the ancestors of all these parents, so that a loop through any of them is detected.
+        ``hello.path`` includes the ancestors of all these parents, so that a loop through any of them is detected.
         """
         fed = {link.connection: 0 for link in self._links.values() if link.hello is not None and not link.is_guest}
         for followed in self._shards.values():
@@ -362,8 +369,8 @@ class Learner:
         link.has_new_map = False
         if received is None:
             return
-        # The list of hosts changes without a new epoch, so a different map of the same epoch is adopted too. If its
-        # list is older than the current one, the next parent corrects it.
+        # A shard map's list of hosts can change without a new epoch, so a different map of the same epoch is adopted
+        # too. If that map has an outdated list, the map from the next parent corrects it.
         if known is None or received.epoch > known.epoch or (received.epoch == known.epoch and received != known):
             self._sources.shard_map = self._new_shard_map = received
             self._sources.due_us = 0

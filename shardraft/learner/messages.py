@@ -16,7 +16,10 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId, Term
 
 HEALING_LEVEL: Final = 1
-"""The feature level that introduced guests, ``Detach``, ``Referral`` and proof requests."""
+"""The feature level that introduced ``Detach``, ``Referral``, proof requests and guest links.
+
+A guest link is only for a proof or a snapshot, and does not make the learner a child.
+"""
 
 
 @attrs.frozen(slots=True)
@@ -126,7 +129,7 @@ class FeedHeartbeat:
     """A keepalive from parent to child. It never advances the child's position in a log."""
 
     commit_indexes: tuple[tuple[ShardId, Index], ...]
-    """The parent's commit index for each shard that is paused by the child's window or waits for a snapshot."""
+    """The parent's commit index for each shard that is paused, by a full flow-control window or a pending snapshot."""
 
 
 @attrs.frozen(slots=True)
@@ -144,7 +147,7 @@ class ReferralReason(IntEnum):
     FULL = 2
     """The parent has no capacity for another child. The endpoints are some of its children, which may have capacity."""
     LEADS = 3
-    """The parent leads most of its shards. The child should move to another of its configured parents if it can."""
+    """The parent leads most of its shards. To reduce that load, the child should move to another configured parent."""
 
 
 @attrs.frozen(slots=True)

@@ -15,7 +15,7 @@ from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId
 
 @attrs.define(slots=True, eq=False)
 class Uplink:
-    """A learner's connection to a parent, or to a host at which it is a guest."""
+    """A learner's connection to a parent, or to a host from which it only needs a proof or a snapshot."""
 
     connection: int
     endpoint: str
@@ -55,7 +55,7 @@ class _Address:
 
 @attrs.frozen(slots=True)
 class Reach:
-    """The result of ``Parents.reach``: a usable link, or else the time at which to call it again."""
+    """The result of ``Parents.reach``: a usable link, or else the time at which to call that method again."""
 
     link: Uplink | None = None
     due_us: int = NEVER_US
@@ -72,7 +72,7 @@ class Parents:
         self.child_hello = child_hello
         """The first message on each link."""
         self.referred: tuple[str, ...] = ()
-        """The endpoints from the last ``FULL`` referral: children of a parent that had no capacity."""
+        """The alternative parents from the last ``FULL`` referral: the children of a host that had no capacity left."""
         self.ancestors: tuple[str, ...] = ()
         """The endpoints of the latest parent's ancestors, nearest first."""
         self.links: dict[int, Uplink] = {}
@@ -192,7 +192,9 @@ class Parents:
         self.has_messages = True
 
     def become_child(self, link: Uplink) -> None:
-        """Request to become a child of the host on ``link``, if this learner is a guest there."""
+        """Request to become a child of the host on ``link``, if the link has so far been only for a proof or a
+        snapshot.
+        """
         if link.is_guest:
             link.is_guest = False
             self._send_hello(link)

@@ -79,7 +79,8 @@ class PeerSnapshots:
                     busy.add(peer.child)
                     link.post(Referral(ReferralReason.SNAPSHOT, shard, (peer.endpoint,)))
                     continue
-                # Limit the wait, so that one sibling with a slow link cannot block all others.
+                # Limit how long a child waits for a free sibling, so that one slow transfer cannot block all other
+                # children.
                 is_overdue = (
                     now_us - need.since_us >= limits.snapshot_queue_ms_max * 1000 and sending < limits.snapshots_max
                 )

@@ -13,10 +13,10 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId, Term
 
 PROBE: Final = 0
-"""The number of a proof request that only tests whether a host can reach the leader. No other request uses it."""
+"""The request number reserved for a probe: a proof request that only tests whether a host can reach the leader."""
 
 WHOLE_LINK: ShardId = 0
-"""The shard id of a log event or referral that concerns the whole link. Shard 0, the meta group, is never fed."""
+"""The shard id of a log event or referral that concerns the whole link. No shard of the map has id 0."""
 
 
 class CommittedLog(Protocol):
@@ -145,7 +145,8 @@ class LearnerReady:
     proof_requests: tuple[tuple[int, ShardId, bool], ...] = ()
     """The (connection, shard, is_probe) of each proof request to send.
 
-    A probe is a request for age 0 with the number ``PROBE``. Otherwise the host sends the shard's newest request.
+    A probe tests whether the other host can reach the leader: it requests a proof of age 0, with the number ``PROBE``.
+    If ``is_probe`` is False, this host sends the shard's newest proof request.
     """
     shard_map: ShardMap | None = None
     """A new map. The host must persist it, create any missing shards, and pass them to ``Learner.add_shard``."""
@@ -179,7 +180,10 @@ class Following(Enum):
 
 @attrs.frozen(slots=True)
 class FollowedShardStatus:
-    """The status of one shard of a learner. ``parent_commit_index`` is the highest that any source has reported."""
+    """The status of one shard of a learner.
+
+    ``parent_commit_index`` is the highest commit index that any parent or sibling has reported for the shard.
+    """
 
     shard: ShardId
     following: Following

@@ -37,7 +37,7 @@ HashAt = Callable[[Index], int | None]
 """Returns this host's rolling hash at an index, or None unless that index is exactly its ``last_applied``."""
 
 _IN_FLIGHT_MAX: Final = 256
-"""The most unacknowledged messages that a cursor tracks separately. Further ones are merged into the last record."""
+"""The maximum length of ``Cursor.in_flight``. Further unacknowledged messages are merged into its last item."""
 
 
 class CursorState(Enum):
@@ -58,7 +58,7 @@ class CursorState(Enum):
 
 @attrs.define(slots=True, eq=False)
 class Link:
-    """A parent's connection to one child or guest."""
+    """A parent's connection to one learner: a child, or a guest that only needs a proof or a snapshot."""
 
     connection: int
     child: HostId
@@ -75,7 +75,7 @@ class Link:
     level: int = 0
     heartbeat_us: int = 0
     is_guest: bool = True
-    """Whether the learner is not a child, because it has not requested that or was rejected."""
+    """Whether the learner is connected without being a child: it needs only a proof or a snapshot, or was rejected."""
     is_rejected: bool = False
     """Whether the learner was refused as a child for lack of capacity. Each ``Attach`` then gets ``UNKNOWN_SHARD``."""
 
@@ -95,9 +95,15 @@ class Cursor:
     acknowledged_index: Index
     """The index up to which the child needs no entries from this host. Always below ``next_index``."""
     child_term: Term
-    """The term of the child's last entry when it attached. 0 skips the comparison with this host's log."""
+    """The term of the child's last entry when it attached, compared with this host's log to detect divergence.
+
+    0 skips the comparison.
+    """
     child_hash: int
-    """The child's rolling hash when it attached. 0 skips the comparison with this host's hash."""
+    """The rolling hash of the child's applied entries when it attached, compared with this host's to detect divergence.
+
+    0 skips the comparison.
+    """
     state: CursorState = CursorState.OPEN
     in_flight_bytes: int = 0
     in_flight: deque[tuple[Index, int]] = attrs.field(factory=deque)
@@ -142,12 +148,15 @@ class ShardFeed:
     def __init__(self, shard: ShardId, log: CommittedLog, commit_index: Index, hash_at: HashAt, limits: Limits) -> None:
         self.shard = shard
         self.commit_index = commit_index
-        """No entry above this index is sent. ``Feed`` sets it, and it never decreases."""
+        """The shard's commit index. No entry above it is sent. ``Feed`` sets it, and it never decreases."""
         self.open: dict[int, Cursor] = {}
         self.parked_index_min: Index = TERM_MAX
-        """The lowest last index of a parked child. Parked cursors are not visited until the commit index reaches it."""
+        """The lowest last index among the parked children, which are those that are ahead of this host's commit index.
+
+        Their cursors need no check until the commit index reaches this value.
+        """
         self.behind = False
-        """Whether an open cursor still had committed entries to send at the end of the last round."""
+        """Whether a child that is not paused still had committed entries to receive after the last ``send_round``."""
         self.snapshots_wanted: dict[int, ShardId] = {}
         self.can_make_snapshot = True
         """Whether this host can create snapshots. If not, a child that needs one gets ``UNKNOWN_SHARD``."""
@@ -194,24 +203,27 @@ class ShardFeed:
         """Resume a cursor whose child has installed a snapshot of this host's stored state at ``index``.
 
         ``index`` may be above ``commit_index``, if this host is itself installing a snapshot that has already reached
-        its store. The child is then parked.
+        its store. The child then waits (PARKED) until the commit index catches up.
         """
         cursor.restart_at(index)
-        # The child's state came from this host, so there is nothing to compare.
+        # The child's state came from this host and cannot have diverged, so skip the term and hash checks.
         cursor.child_term = cursor.child_hash = 0
         self._leave(cursor)
         return self._transition(cursor, self._outcome(cursor))
 
     def reopen(self, cursor: Cursor) -> None:
-        """Reopen a cursor that was paused by a full window.
+        """Resume sending to a child that was paused by a full flow-control window.
 
-        The next round pauses it again if the window is still full.
+        The next ``send_round`` pauses the child again if the window is still full.
         """
         self._leave(cursor)
         self._enter(cursor, CursorState.OPEN)
 
     def send_round(self) -> int:
-        """Send one message to each open cursor that is behind the commit index. Returns the entry bytes sent."""
+        """Send one message of entries to each child that is behind the commit index and not paused.
+
+        Returns the entry bytes sent.
+        """
         if self.commit_index >= self.parked_index_min:
             self._unpark()
         made: dict[Index, tuple[FeedEntries, int]] = {}
@@ -278,7 +290,9 @@ class ShardFeed:
         return AttachOutcome.COPYING if index + 1 < self._log.first_index else AttachOutcome.STREAMING
 
     def _unpark(self) -> None:
-        """Check and resume the parked children whose last index the commit index has reached."""
+        """Resume the children that were ahead of the commit index and no longer are, after checking each for
+        divergence.
+        """
         for cursor in tuple(self._parked.values()):
             if cursor.next_index - 1 <= self.commit_index:
                 self._leave(cursor)

@@ -29,11 +29,14 @@ from shardraft.types import NEVER_US, HostId, Index, ShardId
 _RETRY_US: Final = 20_000
 """The first delay before retrying hosts that lack a shard. It doubles each time, up to ``silence_ms_max``."""
 _UNANSWERED_US_MAX: Final = 10_000_000
-"""The search for a source that answers proof requests stops this long after the last request."""
+"""How long after its last proof request a shard keeps trying to replace a source that has not answered."""
 _DOUBLINGS_MAX: Final = 3
-"""The timeout for a candidate's proof doubles from one candidate to the next, at most this many times."""
+"""The maximum number of times that the timeout for a proof doubles while a shard tries one new source after another."""
 _LINGER_US: Final = 2_000_000
-"""An unused link stays open this long if it may be needed again: as a guest, or while a shard is searching."""
+"""How long an unused link stays open if it may be needed again.
+
+That applies to a link that is only for proofs or snapshots, and to all links while a shard is searching for a source.
+"""
 
 _FOLLOWING: Final = {
     AttachOutcome.STREAMING: Following.STREAMING,
@@ -62,15 +65,18 @@ class Trial:
     tried: set[HostId]
     """The hosts to skip: the current source, and the candidates that have failed."""
     link: Uplink | None = None
-    """The current candidate, if any."""
+    """The link to the host that is being tested as the new source, or None between candidates."""
     due_us: int = 0
-    """The time at which the current step times out."""
+    """When the current wait ends: for the candidate's proof or ``AttachReply``, or for the source's grace period."""
     rounds: int = 0
-    """The number of candidates that were probed because the source does not answer. The timeout doubles with it."""
+    """The number of candidates tested so far to replace a source that does not answer proof requests.
+
+    The timeout for a candidate's proof doubles with each candidate.
+    """
     has_proved: bool = False
-    """Whether the candidate has answered the latest probe, or needs none."""
+    """Whether the candidate has shown that it can reach the leader, by answering a probe, or needs no such test."""
     is_confirming: bool = False
-    """Whether the candidate is being probed a second time.
+    """Whether the candidate must show a second time that it can reach the leader.
 
     One proof is not enough, because a leader that has lost its majority still answers while its lease lasts.
     """
@@ -85,9 +91,10 @@ class PeerSnapshot:
     parent: Uplink
     endpoint: str
     index: Index | None = None
-    """The shard returns once its log reaches this index: the sibling's commit index, or 0 if that link was lost.
+    """The index that the log must reach before the shard switches back from the sibling to its parent.
 
-    None until the snapshot is installed and the sibling has sent its next ``AttachReply``.
+    It is the sibling's commit index, or 0 if the link to the sibling was lost. None until the snapshot is installed and
+    the sibling has sent its next ``AttachReply``.
     """
 
 
@@ -111,25 +118,31 @@ class FollowedShard:
 
     searching_since_us: int | None = None
     lacking: set[HostId] = attrs.field(factory=set)
-    """The hosts that have replied ``UNKNOWN_SHARD`` in this round of the search."""
+    """The hosts that have replied ``UNKNOWN_SHARD``. The search for a source skips them until no other host is left."""
     rounds: int = 0
-    """The number of retry delays since the shard last had a working source. The delay doubles with it."""
+    """The number of times that the search for a source has backed off since the shard last had a working source.
+
+    Each backoff is twice as long as the previous one.
+    """
     waits_until_us: int = 0
     """The shard does not attach or switch sources before this time."""
 
     refused_index: Index = 0
     refused_snapshots: int = 0
-    """The number of snapshots that failed to install while the log ended at ``refused_index``."""
+    """The number of snapshots that failed to install while the log ended at ``refused_index``. It sets the backoff."""
 
     proof_number: int | None = None
     """The number of the newest proof request, or None if there has been none."""
     proof_requested_us: int = 0
     unanswered_since_us: int | None = None
-    """The time since which the source has owed a proof. None if it owes none."""
+    """When the source's timeout for answering a proof request started. None if no request is unanswered."""
     stalled_since_us: int | None = None
-    """The time at which a proof showed that committed entries are missing here. None once entries arrive."""
+    """When a proof from the source first showed a commit index beyond this log. Reset to None when entries arrive.
+
+    If none arrive in time, the shard tries to replace its source.
+    """
     return_us: int | None = None
-    """The time at which a shard with a fallback source next tries the configured parents."""
+    """When the shard next tries to switch back to a configured parent. None unless another host feeds it."""
     returns: int = 0
     """The number of attempts to return to the configured parents since one of them last fed the shard."""
 
@@ -140,7 +153,7 @@ class FollowedShard:
 
     @property
     def is_replicating(self) -> bool:
-        """Whether the shard is streaming from its parent or parked there."""
+        """Whether the shard is receiving entries from its parent, or waiting for the parent to catch up with it."""
         return self.peer_snapshot is None and self.following in (Following.STREAMING, Following.PARKED)
 
 
@@ -164,7 +177,9 @@ class Sources:
         self._next_leave_us = 0
 
     def arrange(self, now_us: int) -> None:
-        """Advance the search or switch of each shard, and close the links that no shard needs."""
+        """Advance each shard's search for a source or switch to a better one, and close the links that no shard
+        needs.
+        """
         self.due_us = NEVER_US
         if not self.shards:
             if self.shard_map is None:
@@ -232,8 +247,9 @@ class Sources:
             if link.hello is not None and not link.is_guest and link.host not in followed.lacking:
                 self._follow(followed, link)
                 return
-        # Operators put learners below other learners to take load off the voter hosts. So voter hosts are tried last,
-        # and below tier 1 only after a delay, or if a parent lacks the shard.
+        # Operators put learners below other learners to take load off the voter hosts, so voter hosts are tried last. A
+        # learner that is not in tier 1 tries them only after a delay, or once a parent has replied that it lacks the
+        # shard.
         widens_us = followed.searching_since_us + self._limits.parent_search_ms_max * 1000
         is_wide = self.tier == 1 or bool(followed.lacking) or self._is_due(widens_us, now_us)
         reach = self._reach(self._candidates(followed, is_wide), followed.lacking, now_us, False)
@@ -281,7 +297,7 @@ class Sources:
             self._parents.post(link, Detach(followed.replica.shard))
 
     def attach_replied(self, followed: FollowedShard, link: Uplink, reply: AttachReply, now_us: int) -> None:
-        """Handle an ``AttachReply`` from the shard's source or from the candidate of its trial."""
+        """Handle an ``AttachReply`` from the shard's source, or from the host that is being tested to replace it."""
         trial = followed.trial
         if trial is not None and link is trial.link:
             self._candidate_answered(followed, trial, link, reply)
@@ -306,8 +322,8 @@ class Sources:
     def _source_lacks_shard(self, followed: FollowedShard, link: Uplink, now_us: int) -> None:
         """Handle ``UNKNOWN_SHARD`` from the source.
 
-        A learner will soon have every shard, so it is retried for ``parent_lacks_ms_max``. A voter host has only some
-        shards, so the search moves on at once.
+        A source that is a learner will soon have every shard, so it is retried for ``parent_lacks_ms_max``. A voter
+        host has only some shards, so the search moves on at once.
         """
         if followed.searching_since_us is None:
             followed.searching_since_us = now_us
@@ -376,7 +392,10 @@ class Sources:
     # Proof requests. A source that does not answer them is replaced.
 
     def proof_requested(self, followed: FollowedShard, number: int, now_us: int) -> None:
-        """Send the shard's newest proof request to its source, and to the candidate if the source is not answering."""
+        """Send the shard's newest proof request to its source.
+
+        If the source has stopped answering, also send it to the host that is being tested as a replacement.
+        """
         followed.proof_number, followed.proof_requested_us = number, now_us
         if followed.unanswered_since_us is None:
             followed.unanswered_since_us = now_us
@@ -392,10 +411,10 @@ class Sources:
             self.proof_requests.append((link.connection, followed.replica.shard, is_probe))
 
     def proof_received(self, followed: FollowedShard, link: Uplink, number: int, index: Index, now_us: int) -> None:
-        """Handle a proof from the source or from the candidate.
+        """Handle a proof from the source, or from a host that is being tested to replace it.
 
-        A candidate qualifies only by answering a probe. It could answer other requests from an earlier proof, without
-        being able to reach the leader.
+        Such a candidate qualifies only by answering a probe, which requires a new proof from the leader. It could
+        answer other requests from an earlier proof, without being able to reach the leader.
         """
         trial = followed.trial
         if link is followed.source:
@@ -410,8 +429,9 @@ class Sources:
         elif trial is not None and link is trial.link and number == PROBE and not trial.has_proved:
             trial.has_proved = True
             if trial.reason is SwitchReason.UNANSWERED:
-                # Give the source a grace period, because all hosts answer in arbitrary order when an election ends. It
-                # grows with the tier, so that a partitioned ancestor switches before its descendants do.
+                # The candidate answered first, but give the source a grace period: hosts answer in arbitrary order when
+                # an election ends. The period grows with the tier, so that a partitioned ancestor switches before its
+                # descendants do.
                 trial.due_us = now_us + self._limits.parent_grace_ms * 1000 * self.tier // 2
                 self._request_proof(followed, followed.source)
             self.due_us = 0
@@ -419,9 +439,10 @@ class Sources:
     # Switching sources.
 
     def leave_leader(self, link: Uplink, now_us: int) -> None:
-        """Handle a ``LEADS`` referral: try to move the shards on ``link`` to another configured parent.
+        """Try to move the shards on ``link`` to another configured parent, because the current one is busy as a leader.
 
-        This is rate-limited, because two leaders could otherwise pass a learner back and forth.
+        This handles a ``LEADS`` referral. It is rate-limited, because two leaders could otherwise pass a learner back
+        and forth.
         """
         if now_us < self._next_leave_us:
             return
@@ -432,7 +453,9 @@ class Sources:
         self.due_us = 0
 
     def _check_source(self, followed: FollowedShard, source: Uplink, now_us: int) -> None:
-        """Start, continue or end the shard's trial, depending on how its source performs."""
+        """Start, continue or end the shard's search for a better source, depending on how the current source
+        performs.
+        """
         trial = followed.trial
         is_unanswered = self._is_unanswered(followed, source, now_us)
         if trial is not None and is_unanswered is not (trial.reason is SwitchReason.UNANSWERED):
@@ -458,7 +481,8 @@ class Sources:
         stalled_us = followed.stalled_since_us
         if stalled_us is not None and self._is_due(stalled_us + self._lacks_us * self.tier, now_us):
             followed.stalled_since_us = None
-            if followed.persisted_index >= followed.replica.last_index:  # Otherwise the local disk is the cause.
+            # If local writes are pending, the local disk explains the missing entries, and the source is not at fault.
+            if followed.persisted_index >= followed.replica.last_index:
                 return SwitchReason.STALLED
         if self._parents.is_configured(source):
             followed.return_us, followed.returns = None, 0
@@ -489,8 +513,8 @@ class Sources:
 
     def _try_next(self, followed: FollowedShard, trial: Trial, source: Uplink, now_us: int) -> None:
         is_unanswered = trial.reason is SwitchReason.UNANSWERED
-        # During an election no learner's proof requests are answered. The delay prevents all of them from connecting to
-        # the voter hosts.
+        # During an election, the proof requests of all learners go unanswered. Deeper tiers wait longer before they try
+        # hosts other than their configured parents, so that they do not all connect to the voter hosts.
         has_lasted = now_us - trial.began_us >= self._lacks_us * (self.tier - 1)
         is_wide = trial.reason is SwitchReason.STALLED or (is_unanswered and has_lasted)
         endpoints = self._candidates(followed, True) if is_wide else list(self._parents.configured)
@@ -517,7 +541,7 @@ class Sources:
                 self._request_proof(followed, link, is_probe=True)
 
     def _candidate_answered(self, followed: FollowedShard, trial: Trial, link: Uplink, reply: AttachReply) -> None:
-        """Handle the candidate's ``AttachReply``, and switch to it if it has caught up with this learner.
+        """Handle the ``AttachReply`` of a candidate source, and switch to that host unless it is behind this learner.
 
         A switch that needs a snapshot is accepted only if the current source is stalled or does not answer.
         """

@@ -73,9 +73,10 @@ class ElectionState(RoleState):
 class PreCandidate(ElectionState):
     """Runs a pre-vote, and increments its term only once a quorum has granted it.
 
-    When a leader's process dies, all followers see its connections close at about the same time, so two may start early
-    pre-votes together. If their logs are equal, the lower replica id has priority. This applies only to early
-    pre-votes; otherwise a replica that cannot win could permanently keep others from winning.
+    When a leader's process dies, all followers see its connections close at about the same time, and start *early*
+    pre-votes without waiting for the election timeout. If two of these compete with equal logs, the lower replica id
+    has priority. Other pre-votes have no such priority, because a replica that cannot win could then permanently keep
+    others from winning.
     """
 
     role: ClassVar[Role] = Role.PRE_CANDIDATE
@@ -98,7 +99,7 @@ class PreCandidate(ElectionState):
         raft.send(RequestPreVote(*about))
 
     def start_early_pre_vote(self, voter: ReplicaId) -> None:
-        """Repeat the request to ``voter``, which may have rejected it before noticing the leader's failure."""
+        """Repeat the pre-vote request to ``voter``, which may have rejected it before noticing the leader's failure."""
         self.votes.pop(voter, None)
         self._request_pre_vote(voter)
 
@@ -110,13 +111,19 @@ class PreCandidate(ElectionState):
         self._decide()
 
     def wins_tie(self, message: RequestPreVote) -> bool:
-        """Returns whether both pre-votes are early, the logs are equal, and this replica has the lower id."""
+        """Returns whether this replica's pre-vote has priority over the competing pre-vote in ``message``.
+
+        It does if a closed connection to the leader started both, the logs are equal, and this replica has the lower
+        id.
+        """
         log = self.raft.log
         equal = (message.last_log_term, message.last_log_index) == (log.last_term, log.last_index)
         return self._hint and message.hint and equal and self.raft.replica < message.from_replica
 
     def granted_pre_vote(self) -> None:
-        """Abandon an early pre-vote in favor of the replica that was just granted one."""
+        """Yield to the replica that was just granted a pre-vote, if a closed leader connection started this
+        pre-vote.
+        """
         if self._hint:
             self.raft.become_follower(self.raft.term, NO_REPLICA, "another asks early too")
 

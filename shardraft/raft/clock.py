@@ -27,9 +27,11 @@ class LogClock:
     def __init__(self, config: RaftConfig, now_us: int) -> None:
         self._pause_us_min = pause_us_min(config)
         self.is_polled = False
-        """Whether the caller reads the leader's time several times a second, even while the group is quiescent.
+        """Whether the host polls the log's time on the leader several times a second, even while the group is
+        quiescent.
 
-        If so, a long gap between two readings means that the process was paused.
+        If so, a long gap between two polls means that the process was paused, and the gap is not added to the log's
+        time.
         """
         self.passed_us = 0
         """The log's time since the last entry.
@@ -46,7 +48,10 @@ class LogClock:
         self.updated_us = now_us
 
     def record_activity(self, now_us: int) -> None:
-        """Record that the leader is active, and add the time since the last update unless the gap was an outage."""
+        """Record that the leader is active, and add the time since the last update to the log's time.
+
+        A gap of more than ``pause_us_min`` is an outage, and is not added.
+        """
         gap_us = now_us - self.updated_us
         if gap_us > 0:
             self.updated_us = now_us

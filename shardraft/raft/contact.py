@@ -16,7 +16,7 @@ from shardraft.types import ReplicaId, ShardId, Term
 
 @attrs.frozen(slots=True)
 class QuiescentGroup:
-    """An item in the list of a host-level round: a quiescent group, its term, its leader and the receiving follower."""
+    """A quiescent group as listed in a host-to-host heartbeat: its shard, term, leader and receiving follower."""
 
     shard: ShardId
     term: Term
@@ -45,11 +45,14 @@ class Contact:
         self.is_open = True
         """Whether the connection to the peer is open. True unless it is known to be closed."""
         self.active_us = 0
-        """When the peer's latest round, or part of a long message from the peer, arrived."""
+        """When the peer's latest host-level heartbeat, or part of a long message from the peer, arrived."""
         self.active_since_us = 0
         """The start of the peer's current period of uninterrupted activity."""
         self.answered_us = 0
-        """When the peer last replied to a host-level round, or to a leader whose group then became quiescent."""
+        """When the peer last replied to a host-level heartbeat, for the check-quorum of quiescent leaders on this host.
+
+        When a group becomes quiescent, the last reply of its follower on the peer counts too.
+        """
         self.peer_sending_us = 0
         """When part of a long message from the peer last arrived.
 
@@ -63,17 +66,22 @@ class Contact:
         self.led_groups: dict[ShardId, QuiescentGroup] = {}
         """The quiescent groups that this host leads and that have a follower on the peer."""
         self.excepted: set[ShardId] = set()
-        """The shards on the peer's list whose local replica is not quiescent. Round replies report them to the peer."""
+        """The shards that the peer lists as quiescent, but whose local replica is not.
+
+        They are reported in the reply to the peer's host-level heartbeat, so that the peer wakes their leaders.
+        """
         self.version = first_version
         """The version of ``led_groups``, incremented by each change."""
         self._changed: dict[ShardId, int] = {}
-        """The version at which each shard was last added or removed, in ascending order of version."""
+        """The ``version`` at which each shard was last added to or removed from ``led_groups``, oldest change first."""
         self._forgotten = first_version
 
     @property
     def silent_since_us(self) -> int:
-        """When the peer last replied to a round, or reported receiving part of a long message that delays the next
-        round.
+        """When the peer last showed that it receives this host's messages.
+
+        That is its last reply to a host-level heartbeat, or its last report of progress on a long message that delays
+        the next heartbeat.
         """
         return max(self.answered_us, self.peer_receiving_us)
 
@@ -92,16 +100,17 @@ class Contact:
         self._change(group.shard)
 
     def remove_group(self, shard: ShardId) -> None:
-        """Remove the group of ``shard`` from the list, if it is listed."""
+        """Remove the group of ``shard`` from ``led_groups``, if it is there."""
         if self.led_groups.pop(shard, None) is not None:
             self._change(shard)
 
     def version_of(self, shard: ShardId) -> int:
-        """Return the list version at which ``shard`` was last added or removed."""
+        """Return the ``version`` at which ``shard`` was last added to or removed from ``led_groups``."""
         return self._changed[shard]
 
     def changes_since(self, version: int, changes_max: int) -> tuple[int, list[ShardId]]:
-        """Return a list version, and the shards that changed after ``version`` up to that version.
+        """Return the changes to ``led_groups`` after ``version``: the version that they lead to, and the changed
+        shards.
 
         At most ``changes_max`` shards are returned, oldest change first.
         """
@@ -114,7 +123,9 @@ class Contact:
         return self._changed[shards[changes_max - 1]], shards[:changes_max]
 
     def forget_until(self, version: int) -> None:
-        """Discard the records of removals up to ``version``, which the peer has acknowledged."""
+        """Forget the shards that were removed from ``led_groups`` up to ``version``, which the peer has
+        acknowledged.
+        """
         if version <= self._forgotten:
             return
         self._forgotten = version

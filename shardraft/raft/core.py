@@ -210,7 +210,7 @@ class Raft(Group):
         """Handle a closed connection to ``host``.
 
         A leader assumes that its messages in flight to that host are lost. A follower whose leader is on that host
-        schedules an early pre-vote.
+        schedules a pre-vote without waiting for the election timeout.
         """
         self.advance(now_us)
         if self.leading is not None:
@@ -219,8 +219,10 @@ class Raft(Group):
             self.state.leader_disconnected()
 
     def peer_connected(self, host: HostId, now_us: int) -> None:
-        """Handle a new connection to ``host``: a leader probes its follower there, and a follower cancels an early
-        pre-vote.
+        """Handle a new connection to ``host``.
+
+        A leader probes its follower there. A follower whose leader is there cancels the pre-vote that it scheduled when
+        the previous connection closed.
         """
         self.advance(now_us)
         if self.leading is not None:
@@ -249,7 +251,8 @@ class Raft(Group):
         self.advance(now_us)
         self.lacks_space = lacks_space
         if self.quiescent_contact is not None:
-            # This wakes the leader, which then gets ``lacks_space`` in a heartbeat reply.
+            # Report this follower as not quiescent. That wakes the leader, which then gets ``lacks_space`` in a
+            # heartbeat reply.
             self.quiescent_contact.excepted.add(self.shard)
         if self.leading is not None:
             self.leading.transfer.expire_space_reports()
@@ -276,8 +279,8 @@ class Raft(Group):
     def _take_write(self) -> LogWrite | None:
         """Return the pending log write, or None if nothing must be persisted.
 
-        A new commit index alone causes no write. It is written with a new term or vote, or with a log change once it
-        has advanced by ``COMMIT_STEP``.
+        A new commit index alone causes no write. It is included when the term or vote changes, or when the log changes
+        and the commit index has advanced by at least ``COMMIT_STEP`` entries.
         """
         taken, hard_state = self.taken_hard_state, None
         changed = self.term != taken.current_term or self.voted_for != taken.voted_for
@@ -403,7 +406,7 @@ class Raft(Group):
         self.log_event(BecameFollower(self.shard, term, leader, reason))
 
     def become_pre_candidate(self, hint: bool) -> None:
-        """Start a pre-vote (thesis 9.6). ``hint`` marks it as an early pre-vote."""
+        """Start a pre-vote (thesis 9.6). ``hint`` means that a closed connection to the leader triggered it."""
         self.leader = NO_REPLICA
         self.log_event(Campaigned(self.shard, self.term, True))
         state = PreCandidate(self, hint)
@@ -433,7 +436,8 @@ class Raft(Group):
 
     def _enter(self, state: Follower | PreCandidate | Candidate | Leader) -> None:
         if self.quiescent_contact is not None:
-            self.quiescent_contact.excepted.add(self.shard)  # The next round reply reports this to the leader's host.
+            # The next host-level heartbeat reply notifies the leader's host that this replica has left quiescence.
+            self.quiescent_contact.excepted.add(self.shard)
             self.quiescent_contact = None
         self.state = state
         self.role = state.role

@@ -45,14 +45,17 @@ class EntryKind(IntEnum):
     KEY_EXPIRY = 5
     """Deletes the keys that are due at this entry's time, up to the limits in the payload (``kv.expiries``).
 
-    Level 1.
+    Requires feature level 1.
     """
     FOUNDING = 6
-    """Proposes the founding id of an upgraded cluster; only the first such entry has an effect. Level 2."""
+    """Proposes the founding id of an upgraded cluster; only the first such entry has an effect.
+
+    Requires feature level 2.
+    """
     TRANSACTION = 7
-    """Steps of transactions across shards (``kv.transactions.steps``). Level 2."""
+    """Steps of transactions across shards (``kv.transactions.steps``). Requires feature level 2."""
     SPLIT = 8
-    """A step of a split (``kv.splits``). Level 2."""
+    """A step of a split (``kv.splits``). Requires feature level 2."""
 
 
 class EntryError(ValueError):

@@ -35,7 +35,9 @@ class Follower(RoleState):
         self._connected = True
         """Whether the connection to the leader is believed to be open."""
         self._hint_us: int | None = None
-        """When to start an early pre-vote, or None if none is scheduled."""
+        """When to start a pre-vote before the election timeout, because the leader seems to have failed; otherwise
+        None.
+        """
         self._election_us = 0
         """When the election timer expires. ``NEVER_US`` for a replica that is not electable."""
         self.restart_timer()
@@ -65,7 +67,8 @@ class Follower(RoleState):
         if not hint and self._wait_for_long_message():
             return
         if raft.lease_blocks_votes:
-            raft.deadline_us = raft.no_vote_until_us  # Campaigning includes a vote for oneself, which a lease forbids.
+            # A campaign includes a vote for oneself, so it must wait until the leader's lease has expired.
+            raft.deadline_us = raft.no_vote_until_us
         elif raft.may_campaign():
             raft.become_pre_candidate(hint=hint)
         else:
@@ -105,13 +108,13 @@ class Follower(RoleState):
         return raft.leader != NO_REPLICA and self._connected and recent
 
     def leader_disconnected(self) -> None:
-        """Record that the connection to the leader has closed, and schedule an early pre-vote."""
+        """Record that the connection to the leader has closed, and schedule a pre-vote before the election timeout."""
         self._update_from_contact()
         self._connected = False
         self.start_early_pre_vote(NO_REPLICA)
 
     def start_early_pre_vote(self, voter: ReplicaId) -> None:
-        """Schedule an early pre-vote, unless one is scheduled.
+        """Schedule a pre-vote before the election timeout, unless one is already scheduled.
 
         A random delay keeps the voters from all starting at once.
         """
@@ -121,7 +124,9 @@ class Follower(RoleState):
             raft.deadline_us = min(self._election_us, self._hint_us)
 
     def leader_connected(self) -> None:
-        """Record that the connection to the leader is open again, and cancel any early pre-vote."""
+        """Record that the connection to the leader is open again, and cancel the pre-vote that its closing
+        scheduled.
+        """
         self._update_from_contact()
         self._connected = True
         self._hint_us = None
@@ -132,7 +137,7 @@ class Follower(RoleState):
         self.restart_timer()
 
     def granted_pre_vote(self) -> None:
-        """Cancel this replica's early pre-vote, to avoid a split vote."""
+        """Cancel this replica's own scheduled pre-vote, which would compete with the one that it has just granted."""
         self._update_from_contact()
         self._hint_us = None
         self.raft.deadline_us = self._election_us
@@ -151,7 +156,8 @@ class Follower(RoleState):
         if not follows or not raft.term_is_persisted or raft.restoring is not None:
             return False
         raft.quiescent_contact = contact
-        raft.record_caught_up(raft.log.last_index)  # Only followers that hold the entire log are made quiescent.
+        # The leader makes a follower quiescent only once it has the entire log.
+        raft.record_caught_up(raft.log.last_index)
         raft.clock.record_activity(raft.now_us)
         self._leader_active_us = raft.now_us
         self._connected = True
@@ -256,7 +262,8 @@ class Follower(RoleState):
         )
 
     def _merge(self, message: AppendEntries) -> bool:
-        """Merge entries that overlap the log: skip those that it has, and overwrite it from the first conflict.
+        """Merge entries that overlap the log: skip those already present, and overwrite the log from the first
+        conflict.
 
         Returns False, and logs ``Refused``, if the message contradicts a committed entry. No correct leader sends such
         a message.

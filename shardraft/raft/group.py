@@ -132,7 +132,7 @@ class Group:
         self.preferred = preferred
         """The replica that should lead whenever it can, or ``NO_REPLICA``."""
         self.keeps_leadership = False
-        """Whether this replica was chosen to lead, and so does not transfer the leadership to ``preferred``.
+        """Whether this replica was explicitly chosen to lead, and so does not pass the leadership on to ``preferred``.
 
         It is cleared when the replica follows another leader (docs/protocol.md, "Handing over leadership").
         """
@@ -147,12 +147,18 @@ class Group:
         self.feeds = False
         """Whether learners follow this replica. The host sets it."""
         self.caught_up_index: Index = 0
-        """The commit index at which this log first contained everything that the leader had committed."""
+        """The leader's commit index at the time when this replica's log first caught up with it.
+
+        The host does not report itself ready until it has applied this index, or a grace period has passed.
+        """
         self.caught_up_term: Term = 0
-        """The term in which ``caught_up_index`` was recorded, or 0 until then. Both are used only for readiness."""
+        """The term in which ``caught_up_index`` was recorded, or 0 until then.
+
+        Both serve the host's readiness check.
+        """
         self.lease_us = config.lease_ms * 1000
-        # Before a restart, this replica may have acknowledged a round that still supports a lease (docs/protocol.md,
-        # "Leases").
+        # Before a restart, this replica may have acknowledged a heartbeat on which the leader's lease still depends. So
+        # it withholds its vote for one lease period after starting (docs/protocol.md, "Leases").
         self.no_vote_until_us = now_us + self.lease_us if self.lease_us else 0
         """Until this time the replica grants no new vote and does not campaign, except in a leadership transfer.
 
@@ -168,7 +174,9 @@ class Group:
         return self.host_of(self.leader) if self.leader else NO_HOST
 
     def record_caught_up(self, index: Index) -> None:
-        """Record, the first time only, that the log reaches ``index``, the commit index of this term's leader."""
+        """Record that the log has caught up with ``index``, the leader's commit index, unless that is already
+        recorded.
+        """
         if not self.caught_up_term:
             self.caught_up_index, self.caught_up_term = index, self.term
 

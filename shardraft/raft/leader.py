@@ -50,10 +50,12 @@ class HeartbeatTimer:
         self.due_us = NEVER_US
         """When ``fire`` must be called next."""
         self.round_wanted = False
-        """Whether the next ``Ready`` must include a round."""
+        """Whether the next ``Ready`` must include a round of heartbeats."""
 
     def fire(self) -> None:
-        """Request a round, unless every follower was sent a heartbeat or its equivalent within the last interval."""
+        """Request a heartbeat round, unless every follower was sent a heartbeat or AppendEntries within the last
+        interval.
+        """
         raft = self._leader.raft
         append_sent_us = self._all_sent_since_us()
         if raft.now_us - append_sent_us >= raft.heartbeat_us:
@@ -67,7 +69,7 @@ class HeartbeatTimer:
         leader.raft.deadline_us = min(self.due_us, leader.push.due_us)
 
     def round_sent(self) -> None:
-        """Record that a round is sent, whether for this timer or for a read."""
+        """Record that a heartbeat round is being sent, whether this timer or a read requested it."""
         self.round_wanted = False
         self._round_sent_us = self._leader.raft.now_us
 
@@ -101,7 +103,10 @@ class CommitPush:
         self.due_us = NEVER_US
         """When to send the commit index on its own. ``NEVER_US`` if no notification is pending."""
         self.feeder_match_index: Index = 0
-        """The highest ``match_index`` of any follower that feeds learners. Commits up to it are sent without delay."""
+        """The highest ``match_index`` of any follower that feeds learners.
+
+        Followers are notified without delay of commits up to this index, because those learners are waiting for them.
+        """
 
     @property
     def is_pending(self) -> bool:
@@ -193,7 +198,7 @@ class Quiescence:
         They must be probed, since no new connection will signal their return.
         """
         self._settled_index = 0
-        """The last index at which the entire log was found to be committed and persisted."""
+        """The log's last index when the entire log was last found to be committed and persisted."""
         self._settled_round = 0
         """The round that every live follower must have acknowledged before the group may become quiescent."""
         self.is_quiescent = False
@@ -219,7 +224,9 @@ class Quiescence:
         raft.deadline_us = raft.now_us + raft.election_timeout_us_max if self._left_out else NEVER_US
 
     def probe_left_out(self) -> None:
-        """Send a heartbeat to each follower that was left out, to detect its return."""
+        """Send a heartbeat to each follower that was unresponsive when the group became quiescent, to detect its
+        return.
+        """
         leader, raft = self._leader, self._leader.raft
         for progress in self._left_out:
             commit_index = min(raft.commit_index, progress.match_index)
@@ -227,7 +234,9 @@ class Quiescence:
         self._wait()
 
     def answered(self, progress: Progress) -> None:
-        """Handle a reply during quiescence: wake the group if it comes from a follower that was left out."""
+        """Handle a reply during quiescence: wake the group if the follower had been unresponsive when
+        quiescence began.
+        """
         if progress not in self._contacts:
             self._leader.wake()
 
@@ -278,10 +287,11 @@ class Quiescence:
         return raft.now_us - preferred.active_us > raft.election_timeout_us_max
 
     def _is_settled(self) -> bool:
-        """Returns whether the entire log is committed and persisted, and already was at an earlier call.
+        """Returns whether the entire log is committed and persisted, and has not grown since an earlier call found
+        that.
 
-        The first such call records the next round in ``_settled_round``, because that round carries the final commit
-        index.
+        The call that first finds it returns False, and sets ``_settled_round`` to the next heartbeat round, which
+        carries the final commit index to the followers.
         """
         raft, last_index = self._leader.raft, self._leader.raft.log.last_index
         if raft.commit_index != last_index or raft.log.persisted_index != last_index:
@@ -375,7 +385,10 @@ class Leader(RoleState):
         is_transferring = self.transfer.target != NO_REPLICA
         takes_proposals = self.raft.is_voter and not is_transferring
         self._uncommitted_bytes_max = self.raft.config.uncommitted_bytes_max if takes_proposals else -1
-        """The limit for proposals. -1 rejects all of them, during a transfer or this leader's own removal."""
+        """The limit on uncommitted bytes, above which proposals are rejected.
+
+        It is -1, which rejects all proposals, during a leadership transfer or this leader's own removal.
+        """
         self.change_in_progress = is_transferring or self.reconfiguration.in_progress
 
     def has_live_leader(self) -> bool:
@@ -633,7 +646,10 @@ class Leader(RoleState):
     # Timers and check-quorum
 
     def on_deadline(self) -> None:
-        """Handle a due commit notification or heartbeat. During quiescence, probe the followers that were left out."""
+        """Handle a due commit notification or heartbeat.
+
+        During quiescence, probe the unresponsive followers instead.
+        """
         raft = self.raft
         self.update_clock()
         if self.quiescence.is_quiescent:
@@ -682,8 +698,8 @@ class Leader(RoleState):
     def membership_changed(self) -> None:
         """Update the followers and the quorum for a new configuration, and reset the lease (section 6).
 
-        The new quorum may allow a higher commit index. That is checked at the latest when the configuration's entry is
-        durable here.
+        The new quorum may allow a higher commit index. The commit rule runs again at the latest when the
+        configuration's entry is durable on this leader.
         """
         self.reconfiguration.update_followers()
         self.lease.reset()
@@ -691,9 +707,9 @@ class Leader(RoleState):
         self._count_rounds()
 
     def pre_vote_requested(self, replica: ReplicaId) -> None:
-        """Wake the group, since ``replica`` is missing heartbeats.
+        """Wake the group, because a pre-vote request shows that ``replica`` is not receiving heartbeats.
 
-        If it was removed, send it the log so that it finds out.
+        If that replica was removed, send it the log so that it learns of its removal.
         """
         self.wake()
         self.reconfiguration.notify_if_removed(replica)

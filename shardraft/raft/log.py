@@ -143,11 +143,15 @@ class RaftLog:
         self.log_bytes = sum(self._sizes)
         """The total encoded size of the entries from ``first_index`` to ``last_index``."""
         self.generation = 0
-        """The number of truncations and resets so far. Each ``LogWrite`` carries the value at which it was taken."""
-        self._overwritten: list[tuple[int, Index]] = []
-        """The generation and first overwritten index of the truncations and resets that may affect a write in flight.
+        """The number of truncations and resets so far.
 
-        Both values ascend, because a truncation replaces the items at or above its index.
+        Each ``LogWrite`` carries the generation in which it was created, so that a write of entries that were
+        overwritten meanwhile cannot mark their replacements as persisted.
+        """
+        self._overwritten: list[tuple[int, Index]] = []
+        """The (generation, first overwritten index) of each truncation or reset that may affect a write in flight.
+
+        The list ascends in both values, because a new truncation replaces the items at or above its index.
         """
         self._taken_index = self.last_index
         """The last index that ``take_write`` has handed out."""
@@ -347,7 +351,8 @@ class RaftLog:
             return
         index = write.entries[-1].index
         if self._overwritten:
-            # The first item has the lowest index that was overwritten since this write was taken.
+            # Do not mark entries as persisted if they were overwritten while this write was in flight.
+            # ``_overwritten[0]`` has the lowest such index.
             index = min(index, self._overwritten[0][1] - 1)
         if index > self.persisted_index:
             self.persisted_index = index

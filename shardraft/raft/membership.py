@@ -283,9 +283,10 @@ class VoteResult(Enum):
 
 
 def majority_index(voters: tuple[ReplicaId, ...], reached: dict[ReplicaId, int]) -> int:
-    """Return the highest value that a majority of ``voters`` has reached. A voter missing from ``reached`` is at 0.
+    """Return the highest value in ``reached``, such as a match index, that a majority of ``voters`` has reached.
 
-    Without voters the result is ``INTEGER_MAX``, so that an empty half never limits a joint quorum.
+    A voter missing from ``reached`` is at 0. Without voters the result is ``INTEGER_MAX``, so that an empty voter set
+    never limits a joint quorum.
     """
     if not voters:
         return INTEGER_MAX
@@ -313,7 +314,8 @@ def quorum_index(
 def majority_vote(voters: tuple[ReplicaId, ...], votes: Mapping[ReplicaId, bool]) -> VoteResult:
     """Return the outcome of ``votes`` among ``voters``.
 
-    Without voters the result is ``WON``, so that an empty half never blocks a joint quorum (section 6; thesis 4.3).
+    Without voters the result is ``WON``, so that an empty voter set never blocks a joint quorum (section 6; thesis
+    4.3).
     """
     if not voters:
         return VoteResult.WON
@@ -331,7 +333,11 @@ def majority_vote(voters: tuple[ReplicaId, ...], votes: Mapping[ReplicaId, bool]
 def quorum_vote(
     voters: tuple[ReplicaId, ...], voters_outgoing: tuple[ReplicaId, ...], votes: Mapping[ReplicaId, bool]
 ) -> VoteResult:
-    """Return the outcome of ``votes``: won if both halves grant it, and lost if either half rejects it (section 6)."""
+    """Return the outcome of ``votes`` in a configuration that may be joint (section 6).
+
+    The vote is won if both the new and the outgoing voters grant it by a majority, and lost if it is lost in either
+    set.
+    """
     halves = (majority_vote(voters, votes), majority_vote(voters_outgoing, votes))
     if VoteResult.LOST in halves:
         return VoteResult.LOST

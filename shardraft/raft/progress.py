@@ -67,7 +67,7 @@ class Progress:
         self.round = 0
         """The latest heartbeat round that the follower has acknowledged, or 0."""
         self.lacks_space = False
-        """Whether the follower's host was low on disk space, according to its reply to ``round``."""
+        """Whether the follower's host was low on disk space, according to its latest heartbeat reply."""
         self.active_us = now_us
         """When the follower last replied, for check-quorum. It starts at the creation time, as a grace period."""
         self._messages_max = config.in_flight_messages_max
@@ -90,9 +90,9 @@ class Progress:
 
     @property
     def has_answered(self) -> bool:
-        """Whether the follower has acknowledged an entry or a round in this term.
+        """Whether the follower has acknowledged an entry or a heartbeat in this term.
 
-        ``active_us`` is set even before that.
+        ``active_us`` cannot show this, because it has a value before the first reply.
         """
         return bool(self.match_index or self.round)
 
@@ -175,8 +175,8 @@ class Progress:
     def heartbeat_answered(self, last_index: Index, quiet_us: int, now_us: int) -> bool:
         """Handle a heartbeat reply. Returns whether an AppendEntries should be sent because an earlier one may be lost.
 
-        That is the case if the follower is in PROBE or lacks entries, and was sent no AppendEntries for ``quiet_us``.
-        The loss of the last message in a sequence is not revealed by the rejection of a later one.
+        That is the case if the follower is in PROBE or lacks entries, and was sent no AppendEntries for ``quiet_us``. A
+        loss normally shows when the follower rejects the next message, but the last message has no successor.
         """
         if now_us - self._sent_us < quiet_us:
             return False
@@ -219,7 +219,8 @@ class Progress:
         """
         if self.state is ProgressState.REPLICATE:
             self.become_probe()
-        # A probe keeps its ``next_index``, because ``match_index`` may still be 0.
+        # A follower that was already in PROBE keeps its ``next_index``: ``match_index`` may still be 0, so restarting
+        # from there could resend the entire log.
         if self.state is ProgressState.PROBE:
             self._pause_probing(now_us)
 

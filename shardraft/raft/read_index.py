@@ -27,7 +27,7 @@ class ReadIndex:
         self.count = 0
         """The total number of pending reads. The leader limits it to ``read_indexes_max``."""
         self._waiting: list[int] = []
-        """The contexts of the reads that wait for the term's first commit."""
+        """The request ids (``context``) of the reads that are deferred until an entry of this term is committed."""
         self._forming: list[ReadState] = []
         """The reads that will join the next round."""
         self._rounds: deque[tuple[int, list[ReadState]]] = deque()
@@ -123,8 +123,8 @@ class LeaderLease:
     def reset(self) -> None:
         """Invalidate the lease until a quorum acknowledges a round that is sent after this call.
 
-        A configuration change requires this: the quorum that granted the lease need not overlap the quorums of the
-        configuration after the next.
+        Each configuration change requires this: after two changes, a new quorum need not overlap the quorum that
+        granted the lease.
         """
         self._rounds.clear()
         self._expires_us = 0

@@ -24,7 +24,7 @@ class Role(Enum):
 
 
 COMMIT_STEP: Final = 32
-"""The commit index is persisted again, along with entries, once it has advanced by this many entries.
+"""The number of entries by which the commit index must advance before a log write persists it again.
 
 The stored value only lets a restarted replica apply entries before it finds a leader; safety does not depend on it.
 Writing it with every entry would cost about as much as the entry itself.
@@ -41,7 +41,11 @@ class HardState:
     current_term: Term = 0
     voted_for: ReplicaId = NO_REPLICA
     commit_index: Index = 0
-    """A lower bound on the commit index. It is written only along with other changes, and not with each of them."""
+    """A lower bound on the commit index, which lets a restarted replica apply entries before it finds a leader.
+
+    It may lag, because it is persisted only with a new term or vote, or with a log write once it has advanced by
+    ``COMMIT_STEP`` entries.
+    """
 
 
 @attrs.frozen(slots=True)
@@ -53,7 +57,11 @@ class LogWrite:
 
     shard: ShardId
     generation: int
-    """The log's generation when this write was taken (docs/protocol.md, "Log generations")."""
+    """The log's count of truncations and resets when this write was created.
+
+    It reveals whether the write's entries were overwritten while it was in flight (docs/protocol.md, "Log
+    generations").
+    """
     truncate_from: Index | None = None
     """If not None, the stored entries from this index on are deleted before ``entries`` are appended."""
     entries: tuple[Entry, ...] = ()
@@ -225,8 +233,8 @@ class ReadyBuilder:
     """Collects a replica's output for the next ``Ready``, and tracks its writes in flight.
 
     The roles append to the public lists, and ``take`` empties them. Messages in ``after_persist`` are returned together
-    with the next write. If there is nothing to write, they may still depend on an *earlier* write, so they are held
-    here until all writes then in flight are durable.
+    with the next write. If there is nothing to write, they may still depend on an *earlier* write, so they are deferred
+    until all writes then in flight are durable.
     """
 
     __slots__ = (
@@ -250,7 +258,9 @@ class ReadyBuilder:
         self.snapshots_wanted: list[ReplicaId] = []
         self.log_events: list[RaftLogEvent] = []
         self._held: list[tuple[int, ShardMessage]] = []
-        """The held messages, each with the value that ``_writes_persisted`` must reach before it is sent."""
+        """The messages that wait for writes in flight, each with the value that ``_writes_persisted`` must
+        reach first.
+        """
         self._in_flight_us: list[int] = []
         """The start time of each write in flight, oldest first."""
         self._writes_taken = 0
@@ -274,9 +284,9 @@ class ReadyBuilder:
         )
 
     def write_persisted(self) -> bool:
-        """Record that the oldest write in flight is durable, and release the messages held for it.
+        """Record that the oldest write in flight is durable, and release the messages that were waiting for it.
 
-        Returns whether any messages are waiting to be sent.
+        Returns whether any messages are ready to be sent.
         """
         assert self._in_flight_us, "a write was reported as persisted, but none is in flight"
         self._in_flight_us.pop(0)
@@ -291,7 +301,7 @@ class ReadyBuilder:
         return bool(self._in_flight_us) and now_us - self._in_flight_us[0] > stall_us_max
 
     def _release_or_hold(self) -> None:
-        """Hold the ``after_persist`` messages until the writes in flight are durable, or release them if there are
+        """Defer the ``after_persist`` messages until the writes in flight are durable, or release them if there are
         none.
         """
         if self._in_flight_us:

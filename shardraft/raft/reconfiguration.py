@@ -41,7 +41,9 @@ class CatchUp:
             self._began_us = now_us
 
     def done(self, match_index: Index, last_index: Index, now_us: int, round_us_max: int) -> bool:
-        """Returns whether the replica has the entire log, or neither the last nor the current round exceeded
+        """Returns whether the staging replica has caught up enough to be promoted.
+
+        It has if it has the entire log, or if neither the last nor the current catch-up round exceeded
         ``round_us_max``.
         """
         return match_index >= last_index or (self._fast and now_us - self._began_us <= round_us_max)
@@ -64,7 +66,10 @@ class Reconfiguration:
 
     @property
     def in_progress(self) -> bool:
-        """Whether a reply or a commit may enable another step of a membership change. This is rarely true."""
+        """Whether a membership change has work left, so that replies and commits must be checked for its next step.
+
+        This includes notifying removed replicas, and stepping down after this leader's own removal. It is rarely true.
+        """
         raft = self._leader.raft
         return bool(self._departed) or not raft.membership_settled or not raft.is_voter
 
@@ -141,7 +146,10 @@ class Reconfiguration:
         return replica in self._departed
 
     def round_sent(self, number: int) -> None:
-        """Record round ``number`` for each removed replica that learns from it that its removal is committed."""
+        """Record which removed replicas learn from heartbeat round ``number`` that their removal is committed.
+
+        The leader stops sending to such a replica once it acknowledges that round.
+        """
         raft = self._leader.raft
         removal_index = raft.membership_index
         if raft.commit_index < removal_index:

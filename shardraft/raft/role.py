@@ -63,7 +63,7 @@ class RoleState:
         """React to a pre-vote request from ``replica``, whether or not it is granted."""
 
     def wins_tie(self, message: RequestPreVote) -> bool:
-        """Returns whether this replica runs a competing early pre-vote that has priority over ``message``."""
+        """Returns whether this replica's own pre-vote has priority over the competing pre-vote in ``message``."""
         return False
 
     def granted_vote(self) -> None:
@@ -93,8 +93,10 @@ class RoleState:
             self.start_early_pre_vote(message.from_replica)
 
     def start_early_pre_vote(self, voter: ReplicaId) -> None:
-        """Start an early pre-vote, or repeat the request to ``voter``, whose own early pre-vote lost to this
-        replica.
+        """Start a pre-vote before the election timeout, because this replica is a better candidate than ``voter``.
+
+        ``voter`` has just requested a pre-vote after losing its connection to the leader. A pre-candidate repeats its
+        own request to ``voter`` instead.
         """
 
     def granted_pre_vote(self) -> None:

@@ -48,16 +48,19 @@ class LeadershipTransfer:
         self._keep = False
         self._timeout_now_sent = False
         self._committed_before = self._committed_lately = raft.commit_index
-        """The commit index at the second-last and the last heartbeat.
+        """The commit index at the second-last heartbeat, and at the last heartbeat.
 
-        A follower that has reached the former is keeping up.
+        A follower whose ``match_index`` has reached ``_committed_before`` is keeping up, and so may be a transfer
+        target.
         """
         self._space_transfer_us = raft.now_us
         """The earliest time for a transfer because of low disk space. A failed transfer postpones it."""
         self._space_round = 1
-        """The first round whose replies count as current reports of disk space."""
+        """The first heartbeat round whose replies are recent enough to show which followers have disk space."""
         self._preferred_since_us = raft.now_us
-        """Since when the preferred replica has kept up without interruption."""
+        """Since when the preferred replica has been responsive, up to date and not low on disk space, without
+        interruption.
+        """
         self._preferred_wait_us = raft.config.preferred_after_ms * 1000
 
     def begin(self, replica: ReplicaId | None, keep: bool) -> None:
@@ -123,7 +126,7 @@ class LeadershipTransfer:
     def _is_eligible(self, progress: Progress) -> bool:
         """Returns whether the follower, as far as is known, has disk space and is keeping up with the commit index.
 
-        Its log position is checked only once it has acknowledged ``_space_round``.
+        A follower that has not yet acknowledged the heartbeat round ``_space_round`` is assumed to be keeping up.
         """
         report_is_pending = progress.round < self._space_round
         return not progress.lacks_space and (report_is_pending or progress.match_index >= self._committed_before)
