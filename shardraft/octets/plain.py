@@ -18,15 +18,18 @@ from typing import Any, Final
 
 IN_BYTES: Final = 2
 OF_POINTERS: Final = 6
-"""Cap'n Proto's element types of a list: bytes (``Data``), and pointers, here to bytes (``List(Data)``)."""
+"""Cap'n Proto's element types of a list: ``IN_BYTES`` for ``Data``, and ``OF_POINTERS`` for ``List(Data)``."""
 OF_OTHERS: Final = 0
-"""The kind of a field that is neither ``Data`` nor ``List(Data)``."""
+"""The kind, for ``take_columns``, of a field that is neither ``Data`` nor ``List(Data)``. It is not decoded."""
 ITEMS_MAX: Final = 65_535
 """The most items in one list or column of operations, because an operation's index is stored in 16 bits."""
 RECORD_HEADER_BYTES: Final = 12
-"""The size of the header before a record's value: checksum u32 and number u64."""
+"""The size of the header before a record's value: a u32 checksum and a u64 number (the key's revision)."""
 DIGEST_OF_A_ROW: Final = 1 << 64
-"""Each row adds this and its checksum to a digest, so one integer holds both the row count and the checksum sum."""
+"""The amount that each row adds to a digest, in addition to its checksum.
+
+The bits from 64 up therefore count the rows, and the lower bits are the sum of their checksums.
+"""
 _TABLE: Final = struct.Struct("<2I 2I")
 """The start of a single-segment message: the segment table and the root pointer."""
 _POINTER: Final = struct.Struct("<iI")

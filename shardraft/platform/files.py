@@ -11,7 +11,10 @@ from pathlib import Path
 from typing import Final
 
 _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
-"""On macOS ``fsync`` and ``O_DSYNC`` stop at the drive's cache. Only this command flushes it."""
+"""The macOS ``fcntl`` command that flushes the drive's cache, or None on other systems.
+
+On macOS, ``fsync`` and ``O_DSYNC`` leave the data in that cache.
+"""
 _MACOS_OPEN_MAX: Final = 10_240
 
 
@@ -22,12 +25,16 @@ def sync(descriptor: int) -> None:
 
 
 def flush_drive_cache(descriptor: int) -> None:
-    """Complete an ``fsync`` or an ``O_DSYNC`` write. Does nothing on Linux, where those flush the cache themselves."""
+    """Flush the drive's cache on macOS, so that an earlier ``fsync`` or ``O_DSYNC`` write is durable.
+
+    Does nothing on Linux, where ``fsync`` and ``O_DSYNC`` already flush that cache.
+    """
     if _FULL_SYNC is not None:
         try:
             fcntl.fcntl(descriptor, _FULL_SYNC)
         except OSError as error:
-            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):  # Network file systems lack it.
+            # Network file systems do not support F_FULLFSYNC.
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
                 raise
 
 

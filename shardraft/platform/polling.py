@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol
 READABLE: Final[int] = getattr(select, "POLLIN", 1)
 WRITABLE: Final[int] = getattr(select, "POLLOUT", 4)
 PEER_CLOSED: Final[int] = getattr(select, "EPOLLRDHUP", READABLE)
-"""For ``new_epoll``: report only the end of a connection. Without epoll, incoming data is reported too."""
+"""The ``new_epoll`` event for a connection that the peer has closed. Without epoll, incoming data triggers it too."""
 
 
 class Waker:
@@ -41,7 +41,7 @@ class Waker:
             try:
                 self._pair[1].send(b"\0")
             except BlockingIOError:
-                pass  # The buffer is full, so it is readable already.
+                pass  # The socket buffer is full, so the descriptor is already readable.
         elif sys.platform == "linux":
             os.eventfd_write(self.descriptor, 1)
 
@@ -88,10 +88,10 @@ class _SelectPoll:
 
     def poll(self, milliseconds: float | None, /) -> list[tuple[int, int]]:
         if not self._readers and not self._writers:
-            return []  # Windows rejects three empty lists.
+            return []  # On Windows, select() fails if it has no descriptor to wait for.
         seconds = None if milliseconds is None else milliseconds / 1000
         try:
-            # Windows reports a failed connect only in the third list.
+            # Windows reports a failed connect only in select()'s list of exceptional conditions.
             readable, writable, failed = select.select(self._readers, self._writers, self._writers, seconds)
         except OSError as error:
             if error.errno in (errno.EBADF, errno.ENOTSOCK):

@@ -12,7 +12,10 @@ from typing import Final
 
 _FORWARDED: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGWINCH")
 _WATCHDOG: Final = 'read group && { read finished || kill -s KILL -- "-$group"; }'
-"""A shell script that kills the group if its input ends early, as it does when this process is killed."""
+"""A shell script that reads a process group id, and kills that group if its input ends before a second line.
+
+That happens when this process is killed, because it holds the other end of the pipe.
+"""
 
 
 class ProcessGroup:
@@ -95,7 +98,9 @@ def _watchdog() -> Iterator[Callable[[], object]]:
             yield lambda: os.write(pipe, b"%d\n" % os.getpid())
         finally:
             with suppress(BrokenPipeError):  # A service manager may have stopped the watchdog.
-                os.write(pipe, b"\n\n")  # Two lines, in case no command started.
+                # Send the line that lets the watchdog exit without killing the group. If no command started, the
+                # watchdog still expects the line with the group id, so send two lines.
+                os.write(pipe, b"\n\n")
 
 
 def _forward_signals(forward: Callable[[int], object], stack: ExitStack) -> None:

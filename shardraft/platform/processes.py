@@ -53,6 +53,6 @@ def child_environment() -> dict[str, str]:
 def _resolved(entries: list[str]) -> list[str]:
     resolved = []
     for entry in entries:
-        with suppress(OSError):  # A relative path, while the working directory is deleted.
+        with suppress(OSError):  # Resolving a relative path fails if the working directory was deleted.
             resolved.append(os.path.realpath(entry))
     return resolved

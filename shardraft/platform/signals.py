@@ -11,10 +11,13 @@ STANDARD_SIGNALS: Final = tuple(
     int(number) for number in signal.valid_signals() if number < getattr(signal, "SIGRTMIN", signal.NSIG)
 )
 _SIGNAL: Final[Any] = sys.modules.get("_signal") or signal
-"""CPython's private module if it exists: the public one is slow, because it tries to make an enum of each handler."""
+"""CPython's private ``_signal`` module if it exists, and otherwise ``signal``.
+
+The public module is slower, because it tries to convert each handler to an enum member.
+"""
 _SIGACTION: Final = None if sys.platform == "win32" else ctypes.PyDLL(None).sigaction
 _SAVED_ACTION: Final = ctypes.create_string_buffer(512)
-"""An opaque ``struct sigaction``."""
+"""The buffer in which ``replace_handler`` saves a signal's ``struct sigaction``, to restore it afterwards."""
 _FLAGS_OFFSET: Final = ctypes.sizeof(ctypes.c_void_p) + 128
 _STANDARD_ACTIONS: Final[list[bytes]] = []
 """The ``_signature`` of the ``struct sigaction`` that Python installs for every handler; empty until it is known."""
@@ -24,9 +27,11 @@ set_handler: Final = _SIGNAL.signal
 
 
 def replace_handler(number: int, handler: object) -> bool:
-    """Replace a signal's Python handler, but preserve its ``sigaction``: ``siginterrupt`` (gunicorn) and C handlers.
+    """Replace a signal's Python handler, but preserve its ``sigaction``.
 
-    Returns whether the signal has Python's standard action, in which case the cheaper ``set_handler`` is equivalent.
+    ``signal.signal`` alone would overwrite a handler that C code installed, and undo ``siginterrupt``, which gunicorn
+    calls. Returns whether the signal has the ``sigaction`` that Python itself installs, in which case the cheaper
+    ``set_handler`` is equivalent.
     """
     if _SIGACTION is None:
         set_handler(number, handler)

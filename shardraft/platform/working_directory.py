@@ -35,7 +35,8 @@ def _call(function: Callable[[], object]) -> None:
         try:
             original = os.open(".", os.O_RDONLY)
         except OSError:
-            _call_in_thread(function)  # After leaving this directory we could not return to it.
+            # The working directory cannot be opened, so a chdir() away from it could not be undone.
+            _call_in_thread(function)
             return
         try:
             try:

@@ -91,7 +91,7 @@ class Backup:
 
     @property
     def holdings(self) -> list[ReplicaInfo]:
-        """The snapshots, described so that recovery can compare them with surviving replicas."""
+        """A ``ReplicaInfo`` for each snapshot, so that a forced recovery can compare it with surviving replicas."""
         holdings = []
         for state in (saved.state for saved in self.shards):
             lineage, term, index = int.from_bytes(state.lineage, "big"), state.last_applied_term, state.last_applied

@@ -41,8 +41,9 @@ class DataDirectory:
 
     @property
     def creating(self) -> Path:
-        """A marker file that exists while the directory is being created. No host has voted or acknowledged from it
-        yet.
+        """A marker file that exists while the directory is being created.
+
+        While it exists, no host has used the directory to vote or to acknowledge an entry.
         """
         return self.path / CREATING_NAME
 
@@ -70,7 +71,10 @@ class DataDirectory:
 
     @property
     def restored(self) -> Path:
-        """A marker file: a restore generated the cluster id, so the id is not derived from the command line."""
+        """A marker file that exists if the directory was restored from a backup.
+
+        The restore generated the cluster id, so the host must not derive the id from its command line.
+        """
         return self.path / RESTORED_NAME
 
     def free_bytes(self) -> int:

@@ -235,7 +235,10 @@ def begin_incarnation(
 def check_holders(
     directory: DataDirectory, expected: tuple[Identity, ...], holders: tuple[IdentitySource, ...]
 ) -> None:
-    """Raise ``StorageError`` unless each holder stores one of the ``expected`` identities, which are oldest first."""
+    """Raise ``StorageError`` unless each of ``holders`` (the log and the state) stores an identity in ``expected``.
+
+    ``expected`` is ordered oldest first.
+    """
     if any((its.cluster_id, its.host) != (expected[0].cluster_id, expected[0].host) for its in expected):
         raise StorageError(f"{directory.starting} belongs to another host than {directory.identity}: {REPLACE_HOST}")
     for holder in holders:

@@ -55,9 +55,9 @@ _PAGE_BYTES_MIN: Final = 256
 _PAGE_BYTES_MAX: Final = 32_768
 
 _LOCK_FILES: Final = frozenset({LOCK_NAME, "lock.mdb"})
-"""Files that ``drop_cached`` skips.
+"""The lock files, which ``drop_cached`` skips.
 
-Locks matter only to running processes, so a failed write must not block a start.
+Their content matters only to running processes, so a failure to sync them must not prevent a start.
 """
 
 _FS_IOC_FIEMAP: Final = 0xC020660B

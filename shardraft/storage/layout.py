@@ -46,15 +46,24 @@ REPLICA_PREFIX: Final = b"replica"
 
 SHARD_KEY: Final = struct.Struct(">I")
 ROUTING_KEY_BYTES_MAX: Final = 511 - SHARD_KEY.size
-"""LMDB keys have 1 to 511 bytes. The longest routing key has 482 by default, so the namespace prefix fits."""
+"""The longest routing key that fits in an LMDB key (at most 511 bytes) after the namespace prefix.
+
+With the default limits, a routing key has at most 482 bytes.
+"""
 
 EXPIRY_KEY: Final = struct.Struct(">IQ")
 RENEWAL_MARK: Final = b"\xff" * 8
-"""In place of the expiry time, marks a renewal. These rows sort after all expiry rows."""
+"""Replaces the expiry time in the database key of a renewal (``state.renewals``).
+
+Renewals therefore sort after all expiry rows of their namespace.
+"""
 
 _CHECKSUM: Final = struct.Struct("<I")
 _VERSION_MAX: Final = 255
-"""The state's format record is decoded at any version, so that the error for a newer one can name its feature level."""
+"""The highest format version that is decoded in the state's format record.
+
+Every version is decoded, so that the error for a directory that is too new can name its feature level.
+"""
 
 # Records begin with checksum u32 | format u8 | kind u8 | reserved u16, as in wire.stored, but with different kinds.
 _BASE_KIND: Final = 16
@@ -74,7 +83,10 @@ _RUNS_AT: Final = _CHECKSUM.size + _RUNS_HEAD.size
 _RUNS_FORMAT: Final = 3
 """The format in which the list of runs is written. Formats 1 and 2 list legacy runs (``runs.migrate_legacy_runs``)."""
 _SUMMED_RUNS_FORMAT: Final = 4
-"""A format that is read but never written: the run numbers are followed by each run's sum, which is in ``Digests``."""
+"""A format of the list of runs that is read but never written.
+
+In it, the run numbers are followed by each run's digest. This version stores those digests in ``Digests``.
+"""
 _RUN_SUM: Final = struct.Struct("<II")
 _LEGACY_RUNS_BYTES_MIN: Final = 8
 """In formats 1 and 2, the run numbers are padded to at least this length."""
@@ -85,7 +97,11 @@ _LEVEL_HOLD: Final = struct.Struct("<IBBH")
 _NEXT_NAMESPACE_BODY: Final = struct.Struct("<BBHI")
 _NEXT_NAMESPACE: Final = struct.Struct("<IBBHI")
 _DIGESTS_HEAD: Final = struct.Struct("<BBHIIII")
-"""Format, kind, number of runs, identity CRC, number of shards, and numbers of namespaces with keys and expiries."""
+"""The header of the digests record.
+
+Its fields are the format, the kind, the number of runs, the identity's CRC, the number of shards, the number of
+namespaces that have keys, and the number of namespaces that have expiry rows.
+"""
 _DIGESTED_RUN: Final = struct.Struct("<BII")
 _DIGESTED_SHARD: Final = struct.Struct("<IQ")
 _DIGESTED_NAMESPACE: Final = struct.Struct("<4s16s")
@@ -161,7 +177,10 @@ def decode_runs(record: bytes | None) -> tuple[int, ...]:
 
 
 def decode_run_sums(record: bytes | None) -> dict[int, RunSum]:
-    """Return the sums stored in a list of runs, by run number. Only format 4 has sums, and it may lack some."""
+    """Return the digest of each run, by run number, from an encoded list of runs.
+
+    Only format 4 stores these digests, and it may lack some.
+    """
     if record is None or record[4] != _SUMMED_RUNS_FORMAT:
         return {}
     runs = decode_runs(record)
@@ -187,7 +206,7 @@ class Digests:
     indexes: dict[ShardId, Index]
     """For each shard, the ``last_applied`` index that these digests describe."""
     runs: dict[int, RunSum]
-    """The sum of each visible run, by run number, newest run first."""
+    """The digest of each run that reads use, by run number, newest run first."""
     keys: NamespaceDigests
     expiries: NamespaceDigests
 
@@ -241,7 +260,7 @@ def decode_replica(record: bytes) -> tuple[ReplicaId, bool]:
 
 
 def encode_level_hold(level: int) -> bytes:
-    """Encode the feature level at which an operator holds this host, or ``LEVEL_NOT_HELD``."""
+    """Encode this host's level hold: the operator's upper limit on the feature level, or ``LEVEL_NOT_HELD``."""
     body = _LEVEL_HOLD_BODY.pack(FORMAT_VERSION, _LEVEL_HOLD_KIND, level)
     return _CHECKSUM.pack(crc32(body)) + body
 

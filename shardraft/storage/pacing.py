@@ -1,5 +1,6 @@
-"""Throttling of the disk threads: a flush pauses so that the log can sync, and snapshot work so that the loop
-can run.
+"""Throttling of the disk threads.
+
+A flush pauses so that the log's syncs can use the disk. Snapshot work pauses so that the main loop can take the GIL.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ SHARE_OF_IDLE_TIME: Final = 0.5
 SNAPSHOT_PAUSE_SECONDS_MAX: Final = 0.05
 """The longest single pause in snapshot work."""
 SNAPSHOT_PAUSES_PER_WORK: Final = 6
-"""While the main loop is busy, snapshot work pauses for this multiple of the CPU time that it has just used."""
+"""The ratio of a pause in snapshot work to the CPU time of the work before it, while the main loop is busy."""
 
 
 class Pace:

@@ -32,7 +32,7 @@ from shardraft.storage.store import DiskStore, open_store
 from shardraft.types import FEATURE_LEVEL, HostId, Index
 
 TICKET_SECONDS_MAX: Final = 24 * 3600
-"""The maximum age of a ticket.
+"""How long a restore ticket is valid. The first host's restore prints the ticket for the other hosts.
 
 A ticket that is reused, say from a script, would give a second cluster the id, indexes and revisions of the first.
 """
@@ -50,16 +50,19 @@ class Restore:
     hosts: tuple[HostAddress, ...]
     cluster_id: bytes
     created_us: int
-    """The wall-clock time when the restore was generated. It determines the first index and revision (``start``)."""
+    """The wall-clock time when the restore of the first host began.
+
+    It determines the first index and revision (``start``).
+    """
 
     @classmethod
     def generate(cls, backup: Backup, hosts: Sequence[HostAddress], wall_us: int) -> Restore:
-        """Begin the restore of a new cluster, with a random cluster id."""
+        """Choose the parameters of a new restore, including a random cluster id. Only the first host does this."""
         return cls(backup, tuple(hosts), secrets.token_bytes(16), wall_us)
 
     @classmethod
     def from_ticket(cls, backup: Backup, hosts: Sequence[HostAddress], ticket: str, wall_us: int) -> Restore:
-        """Reconstruct from its ticket a restore that was generated on another machine.
+        """Return the restore that the first host generated, given the ``ticket`` that it printed.
 
         Raises ``InvalidArgument`` if the ticket is malformed or expired, or is for another backup or other host ids.
         """
@@ -78,19 +81,22 @@ class Restore:
 
     @property
     def ticket(self) -> str:
-        """The cluster id and creation time as a string, with a hash that ties them to this backup and these
-        host ids.
+        """The restore ticket: a string that the operator passes to the other hosts, so that they use the same values.
+
+        It encodes the cluster id and the creation time, with a hash that ties them to this backup and these host ids.
         """
         payload = _TICKET.pack(self.cluster_id, self.created_us)
         hosts = ",".join(str(address.host) for address in self.hosts).encode()
         if self.placed_hosts != self.hosts:
-            hosts += b" partly placed"  # Older versions would place shards differently, so they must reject the ticket.
+            # Older versions would also place replicas on the skipped hosts. Change the hash, so that those versions
+            # reject the ticket.
+            hosts += b" partly placed"
         ticket_hash = hashlib.blake2b(payload + self.backup.digest + hosts, digest_size=_TICKET_HASH_BYTES).digest()
         return base64.b32encode(payload + ticket_hash).decode().lower()
 
     @property
     def founding_id(self) -> bytes:
-        """The new cluster's founding id. It is derived from the ticket, so all hosts agree on it without a vote."""
+        """The new cluster's founding id. Each host derives it from the restore ticket, so all agree without a vote."""
         return RESTORED + hashlib.blake2b(self.ticket.encode(), digest_size=FOUNDING_ID_BYTES - 1).digest()
 
     @property
@@ -103,8 +109,9 @@ class Restore:
     def placed_hosts(self) -> tuple[HostAddress, ...]:
         """The hosts that get replicas.
 
-        A shard map keeps dead hosts until an operator removes them. So if the host ids are those of the backup, skip
-        the hosts that voted in no shard or were declared lost. The planner fills any of them that do start.
+        A shard map lists dead hosts until an operator removes them. So if the host ids are those of the backup, skip
+        the hosts that were not a voter of any shard or were declared lost. If a skipped host does start, the planner
+        moves replicas to it.
         """
         old = self.backup.shard_map
         if {each.host for each in self.hosts} != {each.host for each in old.hosts}:

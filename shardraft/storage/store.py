@@ -44,16 +44,19 @@ The file grows only as it is filled. It needs headroom because its free pages ma
 writes that were accepted before the state became full must still be flushed.
 """
 MAP_BYTES_MIN: Final = 1 << 30
-"""The smallest map size. A small state needs the same headroom, because its write buffer is no smaller."""
-SMALL_DISK_BYTES: Final = 1 << 30
-"""On a disk below this size, snapshots and merges reserve at most a quarter of the disk.
+"""The smallest LMDB map size.
 
-The full ``disk_free_bytes_min`` might leave them no space at all.
+A small ``state_bytes_max`` does not shrink the write buffer, so the map still needs the headroom to flush that buffer.
+"""
+SMALL_DISK_BYTES: Final = 1 << 30
+"""The disk size below which the free space that snapshots and merges must leave is capped at a quarter of the disk.
+
+Leaving all of ``disk_free_bytes_min`` free might give them no space at all.
 """
 MERGE_FREE_BYTES_MIN: Final = 32 << 20
-"""A merge that runs to free disk space stops when free space is within this margin of ``delete_free_bytes_min``.
+"""The free disk space, beyond ``delete_free_bytes_min``, that is needed to merge runs in order to reclaim space.
 
-Merging consumes disk space before it frees any.
+The margin is necessary because merging consumes disk space before it frees any.
 """
 
 
@@ -306,10 +309,12 @@ class DiskStore:
         return self._state.sweep()
 
     def merge_when_idle(self) -> bool:
-        """Do one step of idle work: sweep unowned rows, merge runs or scrub. Returns whether more work remains.
+        """Do one step of idle work: delete rows that no shard owns, merge runs, or check rows for corruption.
 
-        Call on the state thread. Merging and scrubbing are skipped unless twice the size of the runs is free beyond the
-        reserve: until a merge ends its rows are stored twice, at worst in half-full pages.
+        Returns whether more work remains. Call on the state thread.
+
+        Merging and checking are skipped unless the free space exceeds the reserve (``_disk_free_bytes_min``) by twice
+        the size of the runs: until a merge ends its rows are stored twice, at worst in half-full pages.
         """
         if self._state.sweep():
             return True

@@ -52,7 +52,10 @@ BLOCK_EXTRA_BYTES: Final = BLOCK_HEADER_BYTES + _TRAILER.size
 """The size of a block's header and trailer together."""
 ITEM_HEADER_BYTES: Final = _ITEM.size
 BODY_BYTES_MAX: Final = 1 << 30
-"""Exceeding this is a bug in the caller: a host limits its pending writes, so a turn's batch is much smaller."""
+"""The maximum size of a block's body.
+
+Exceeding it is a bug in the caller: a host limits its pending writes, so a turn's batch is much smaller.
+"""
 
 
 class ItemKind(IntEnum):

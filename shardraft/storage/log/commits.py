@@ -28,10 +28,10 @@ SPACING_US: Final = 500
 A disk that syncs faster than this has only one block in flight at a time.
 """
 LEARNER_LINGER_US: Final = 3_000
-"""How long a learner delays a batch, to join it with later ones.
+"""How long a learner delays writing a batch to its log, so that later batches can share the write.
 
-No reply depends on a learner's log being durable, and an immediate sync would compete with the reads and the children
-that are waiting for the new entries.
+No reply to a client depends on a learner's log being durable; the ``FeedAck`` to its parent does wait. An immediate
+sync would compete with serving the reads and the child learners that are waiting for the new entries.
 """
 
 Job = Callable[[], Callable[[], None]]
@@ -114,7 +114,10 @@ class LogCommits:
         flight.
         """
         self._is_preparing = False
-        """Whether a step of ``prepare_log`` is running on the log thread. Unlike a job, it may overlap with blocks."""
+        """Whether the log thread is sealing a segment or preallocating the next segment (``prepare_log``).
+
+        Unlike an exclusive job, this work may run while blocks are in flight.
+        """
         self._has_failed = False
 
     def commit(self, number: int, batch: LogBatch) -> None:
@@ -151,8 +154,8 @@ class LogCommits:
                 self._begin()
         is_idle = not self._in_flight and not self._is_job_running and not self._has_failed
         if is_idle and self._store.has_unneeded_log():
-            # An unneeded segment is deleted only after a block has released it, and an idle host may write no block for
-            # a long time. So write one for the purpose.
+            # A segment that is no longer needed may be deleted only after a block has recorded its release. An idle
+            # host may write no block for a long time, so write a block that contains only the releases.
             self._begin_block([], [])
 
     def _may_overlap(self) -> bool:
@@ -213,7 +216,7 @@ class LogCommits:
             self._waiting.popleft()
 
     def _report_empty(self, numbers: list[int]) -> None:
-        """Report turns that wrote nothing. To keep the order, they wait for the blocks that are already in flight."""
+        """Report turns that wrote nothing as committed, but only after the blocks in flight, to keep turns in order."""
         if self._in_flight:
             self._in_flight[-1].numbers += numbers
         else:

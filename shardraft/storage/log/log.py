@@ -193,8 +193,8 @@ class SegmentedLog:
     def end_commit(self, placed: PlacedBlock) -> Callable[[], None] | None:
         """Record that a block from ``begin_commit`` is durable.
 
-        Returns a function for the log thread that deletes the segments which the block released, or None if there are
-        none.
+        If the block released segments (recorded that they may be deleted), returns a function that deletes them, to be
+        run on the log thread. Otherwise returns None.
         """
         released = self._mark_durable(self._writable(), placed)
         if not released:
@@ -216,8 +216,8 @@ class SegmentedLog:
     def prepare(self) -> Callable[[], None] | None:
         """Return the next background step for the log thread, or None if there is none.
 
-        A step seals the previous segment or writes a piece of the spare segment, and takes a few milliseconds. It may
-        run while blocks are in flight. Call this method again after each step.
+        A step writes the final block (the seal) of the previous segment, or preallocates a piece of the next segment.
+        It takes a few milliseconds, and may run while blocks are in flight. Call this method again after each step.
         """
         if self._open is None or self._failure is not None:
             return None
@@ -297,7 +297,8 @@ class SegmentedLog:
         try:
             placed = opened.segments.place(block, opened.logs)
             opened.segments.write(placed, opened.logs)
-            # Update the index only after the write: another thread may read a moved entry at any time.
+            # Update the in-memory index only after the write. The block may move entries out of old segments, and
+            # another thread may read those entries at any time.
             self._apply_block(opened, placed)
             for one in self._mark_durable(opened, placed):
                 one.remove()
@@ -351,7 +352,7 @@ class SegmentedLog:
 
     @property
     def held_bytes(self) -> int:
-        """The total size of the log's segments on disk."""
+        """The total size of the log's segments on disk, excluding the preallocated spare segment."""
         return 0 if self._open is None else self._open.segments.held_bytes
 
     def _unreadable(self, error: OSError) -> StorageError:

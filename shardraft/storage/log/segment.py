@@ -23,10 +23,16 @@ from shardraft.storage.log.shard_logs import shard_item
 _NAME: Final = re.compile(r"segment-(\d{8,10})")
 SEGMENT_NUMBER_MAX: Final = 2**32 - 1
 BLOCKS_IN_FLIGHT_MAX: Final = 16
-"""The most blocks of a segment that may be placed but not yet durable. Further batches wait, and share a block."""
+"""The most blocks that may have an offset in a segment but not be durable yet.
+
+At this limit, further batches wait and are then written as one block.
+"""
 
 PIECE_BYTES: Final = 1 << 20
-"""How many zeros one step writes to the spare segment and syncs. That occupies the disk for a few milliseconds."""
+"""How many bytes of zeros are written and synced in one step of preallocating the next segment (``Spare``).
+
+A step occupies the disk for a few milliseconds.
+"""
 WRITE_BYTES: Final = 32 << 10
 """How many zeros one system call writes.
 
@@ -168,7 +174,7 @@ class PlacedBlock:
 
     segment: Segment
     fd: int
-    """The descriptor to write it with. No other block in flight uses the same one."""
+    """The file descriptor through which to write the block. No other block in flight uses the same descriptor."""
     at: int
     """The offset of the block in the segment."""
     parts: tuple[bytes, bytes, bytes]
@@ -176,7 +182,7 @@ class PlacedBlock:
     released: tuple[int, ...] = ()
     """The numbers of the segments that this block releases. They may be deleted only once it is durable."""
     head: PlacedBlock | None = None
-    """The head block, if this block starts a new segment. Both are written with one call."""
+    """The segment's first block (its head), if this block starts a new segment. Both are written with one call."""
 
     @property
     def begin(self) -> int:
@@ -209,7 +215,7 @@ class Segment:
         self.blocks = blocks
         """The number of blocks placed so far, which is also the next block's number."""
         self.in_flight = 0
-        """How many of the last blocks are placed but not yet marked durable; at most one per open file."""
+        """How many blocks have an offset but are not yet marked durable. Each needs its own descriptor in ``_fds``."""
         self._fds = [self._open()]
         self.segment_bytes = os.fstat(self._fds[0]).st_size
 
@@ -249,7 +255,7 @@ class Segment:
 
     @property
     def free_bytes(self) -> int:
-        """How many bytes of blocks fit before the seal."""
+        """How many more bytes of blocks fit, leaving space for the seal block that ends the segment."""
         return self.segment_bytes - self.end - SEAL_BYTES
 
     def place(self, block: Block, released: tuple[int, ...] = (), head: PlacedBlock | None = None) -> PlacedBlock:

@@ -25,9 +25,16 @@ SEGMENT_BYTES_MIN: Final = 1 << 20
 SEGMENT_BYTES_MAX: Final = 64 << 20
 """The maximum size of a segment, except that a larger block gets a segment that is just large enough for it."""
 SEGMENT_BYTES_DIVISOR: Final = 8
-"""A new segment's size is the live entry bytes divided by this, within the limits above, so a small log stays small."""
+"""A new segment's size is the size of the log's live entries divided by this, so that a small log stays small.
+
+The result is clamped between ``SEGMENT_BYTES_MIN`` and ``SEGMENT_BYTES_MAX``.
+"""
 HELD_BYTES_FACTOR: Final = 2
-"""Entries are moved while the segments exceed this multiple of the live entry bytes, plus ``HELD_BYTES_SPARE``."""
+"""The allowed ratio of the segments' total size to the size of the live entries.
+
+While the total exceeds that bound by more than ``HELD_BYTES_SPARE``, commits move live entries out of old segments, so
+that those segments can be deleted.
+"""
 HELD_BYTES_SPARE: Final = 8 << 20
 READ_OPEN_MAX: Final = 8
 """How many older segments stay open for reading.
@@ -39,16 +46,16 @@ _FIRST_WRITE_BLOCKS: Final = 2
 """The number of blocks in a segment's first write: the head, and the block that needed the new segment."""
 
 MOVED_BYTES_MAX: Final = 256 << 10
-"""How many bytes of entries one commit may move, or a quarter of the commit's own size if that is more.
+"""How many bytes of entries one commit may move out of old segments.
 
-The last moved entry may exceed the limit.
+A large commit may move more (``MOVED_BYTES_DIVISOR``). The last moved entry may exceed the limit.
 """
 MOVED_ENTRIES_MAX: Final = 256
-"""How many entries one commit may move. That takes about half a millisecond."""
+"""How many entries one commit may move out of old segments. That takes about half a millisecond."""
 MOVED_BYTES_DIVISOR: Final = 4
-"""A large commit may move its own size divided by this."""
+"""A commit may move entries of up to its own size divided by this, if that is more than ``MOVED_BYTES_MAX``."""
 SEGMENTS_EMPTIED_MAX: Final = 8
-"""How many segments one commit may empty. This limit matters when each has few live entries."""
+"""How many old segments one commit may empty by moving their live entries. Matters when each segment has few."""
 
 EntryId = tuple[ShardId, Index]
 
@@ -70,11 +77,11 @@ class Segments:
         """The total size of the segments on disk, without the spare."""
         self.spare = Spare(directory)
         self._unneeded: list[int] = []
-        """The segments that the next block will release. Never includes the newest."""
+        """The segments without live entries, whose release the next block will record. Never includes the newest."""
         self._releasing: set[int] = set()
-        """The segments that blocks in flight release. Their files must stay until those blocks are durable."""
+        """The segments whose release is recorded in a block in flight. They must not be deleted until it is durable."""
         self._unsealed: Segment | None = None
-        """The segment before the newest, until its seal is written."""
+        """The segment before the newest while it lacks its final block (the seal); otherwise None."""
         self._reading = threading.Lock()
         """Held while a segment is read, and while a segment that readers can reach is closed or dropped."""
         self._recently_read: dict[int, None] = {}
@@ -163,7 +170,9 @@ class Segments:
         """Write a placed block, which is durable on return. No earlier block may be in flight."""
         placed.segment.write(placed)
         if placed.head is not None:
-            logs.has_freed = True  # The previous segment may be unneeded, and was kept only for being the newest.
+            # The newest segment is never deleted. The previous segment is no longer the newest, so check whether it is
+            # needed.
+            logs.has_freed = True
 
     @property
     def needs_seal(self) -> bool:
@@ -242,7 +251,7 @@ class Segments:
         return min(candidates) if candidates and held_bytes > bound_bytes else None
 
     def may_be_emptied(self, number: int) -> bool:
-        """Returns whether a segment exists, and is neither unneeded nor released."""
+        """Returns whether a segment exists, and is not already scheduled for deletion."""
         return number in self._segments and number not in self._unneeded and number not in self._releasing
 
     def read(self, number: int, offset: int, size: int) -> bytes:
@@ -298,7 +307,7 @@ class Mover:
 
     @property
     def is_due(self) -> bool:
-        """Whether the next commit must call ``add_moves``."""
+        """Whether the next commit must call ``add_moves``, because old segments are being emptied or should be."""
         if self._number or self._emptied:
             return True
         return self._segments.next_to_empty(self._logs.live_bytes, []) is not None
@@ -348,7 +357,10 @@ class Mover:
         return len(encoded)
 
     def finish_moves(self) -> None:
-        """Record that the block from ``add_moves`` is durable and applied, so the emptied segments are unneeded."""
+        """Record that the block from ``add_moves`` is durable and applied.
+
+        The segments whose last live entries it moved can then be released for deletion.
+        """
         self._has_added = False
         for number in self._emptied:
             self._logs.forget_segment(number)

@@ -107,7 +107,8 @@ class ShardLog:
     def set_bounds(self, index: Index, term: Term, last: Index) -> None:
         """Apply a ``BOUNDS`` item of a segment's head: the base is (``index``, ``term``), and the log ends at ``last``.
 
-        Entries in that range that have not been read yet get position 0.
+        Entries in that range that recovery has not read yet get 0 in ``positions``, which means that their location on
+        disk is unknown.
         """
         if index < self.base:
             self.reset(index, term)
@@ -199,7 +200,7 @@ class ShardLogs:
 
     def _apply_other(self, kind: int, segment: int, begin: int, body: bytes, start: int, end: int) -> None:
         if kind in _SEGMENT_KINDS:
-            return  # These describe segments and not shards; ``log.start`` handles them.
+            return  # These item kinds describe segments and not shards; ``log.start`` handles them.
         if kind == ItemKind.MOVED_ENTRY:
             self._apply_moved(segment, begin + start, body, start, end)
         elif kind in _SHARD_KINDS:
@@ -263,7 +264,7 @@ class ShardLogs:
             ranges.append([first, last])
 
     def rebuild_ranges(self) -> None:
-        """Rebuild the ranges from the live entries, after recovery.
+        """Rebuild ``_ranges``, the index ranges that each segment stores, from the live entries after recovery.
 
         The blocks that recovery applied also recorded ranges for entries that were later dropped or moved.
         """

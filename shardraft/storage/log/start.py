@@ -116,8 +116,8 @@ def read_log(directory: Path, cluster_id: bytes, host: int) -> FoundLog:
         leftovers.append(segment_path(directory, numbers.pop()))
     if not numbers:
         raise StorageError(f"{directory} holds no segment of a log, its contents were lost: {REPLACE_HOST}")
-    # The newest segment is read twice. The first pass finds which other segments belong to the log, because released
-    # ones need not be intact and must not be read.
+    # The newest segment is read twice. The first pass finds which other segments belong to the log. A segment that was
+    # released for deletion may still exist, but need not be intact and must not be read.
     newest = _SegmentReader(directory, numbers[-1], ShardLogs(), newest=numbers[-1])
     newest.read()
     present = _check_present(directory, newest, numbers)

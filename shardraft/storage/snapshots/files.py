@@ -78,9 +78,12 @@ class Manifest:
     """The CRC-32 of the checksums of all other chunks, in order."""
     state_bytes: int
     state: bytes = b""
-    """The encoded machine state. Empty in a short manifest, where its ``state_bytes`` follow in separate chunks."""
+    """The encoded machine state. Empty from feature level 1 on, where the state follows in separate chunks."""
     following_bytes: int = 0
-    """The total size of all other chunks. Only a short manifest transmits it; otherwise it is decoded as 0."""
+    """The total size of all other chunks.
+
+    Only manifests of feature level 1 or above transmit it; others decode as 0.
+    """
 
 
 def encode_manifest(manifest: Manifest) -> bytes:

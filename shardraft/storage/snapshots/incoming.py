@@ -39,9 +39,9 @@ from shardraft.types import Index, ShardId, Term
 from shardraft.wire.stored import decode_machine_state
 
 SWEEPS_MAX: Final = 64
-"""The most sweeps of unowned rows that are run to free space before a snapshot is rejected.
+"""The most ``sweep`` calls that try to free disk space before a snapshot is rejected.
 
-They take up to a second.
+Each call deletes a batch of rows that no shard owns. Together they take up to a second.
 """
 
 
@@ -315,7 +315,10 @@ class IncomingSnapshots:
         staged.take(number, data)
 
     def _check_space(self, shard: ShardId, least_bytes: int, space_bytes: SpaceBytes) -> None:
-        """Raise ``SnapshotFailed`` if ``least_bytes`` do not fit on the disk, even after sweeping unowned rows."""
+        """Raise ``SnapshotFailed`` unless ``least_bytes`` fit on the disk.
+
+        If they do not fit at first, rows that no shard owns are deleted to free space.
+        """
         sweeps = 0
         while least_bytes > space_bytes():
             if sweeps == SWEEPS_MAX or not self._state.sweep():

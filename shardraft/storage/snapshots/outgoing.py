@@ -43,10 +43,11 @@ _ENVELOPE_BYTES_MAX: Final = 64 << 10
 
 
 class OutgoingSnapshots:
-    """Spooled snapshots, by id. ``spool`` and ``drop`` must share one thread; ``pin`` and ``read`` run on the main
-    loop.
+    """The files of outgoing snapshots, by snapshot id.
 
-    Below feature level 1, a shard has no snapshot if its machine state does not fit into one message of
+    ``spool`` and ``drop`` must be called on the same thread. ``pin`` and ``read`` run on the main loop.
+
+    Below feature level 1, creating a snapshot fails if the shard's machine state does not fit into one message of
     ``frame_bytes_max``.
     """
 

@@ -23,7 +23,7 @@ from shardraft.storage.state.namespaces import AFTER_ALL_KEYS
 from shardraft.storage.state.runs import Row, put_rows
 
 STEP_ROWS_MAX: Final = 1024
-"""The most rows read in one step, which takes a few milliseconds. A step also ends at ``STEP_BYTES_MAX`` bytes."""
+"""The most rows that one ``read_rows`` call returns, which takes a few milliseconds. See also ``STEP_BYTES_MAX``."""
 STEP_BYTES_MAX: Final = 4 << 20
 DELETED_BYTES_MAX: Final = 32 << 20
 """The limit on record bytes per ``DigestedTree.delete``. Deleted records must be read to subtract their checksums."""
@@ -49,11 +49,14 @@ class DigestedTree:
         transaction.
         """
         self.audited_to = b""
-        """The last database key that the current audit has read, or empty if no audit is in progress."""
-        self._audited: NamespaceDigests = {}
-        """The digests of the rows up to ``audited_to``.
+        """The last database key that the current audit has read, or empty if no audit is in progress.
 
-        Writes in that range update them, so an audit never restarts.
+        An audit recomputes the digests from the stored rows, in steps, and compares them with ``digests``.
+        """
+        self._audited: NamespaceDigests = {}
+        """The digests that the current audit has computed from the rows up to ``audited_to``.
+
+        Writes in that range update these digests too, so an audit never has to restart.
         """
 
     def put(self, transaction: Transaction, rows: Sequence[Row]) -> None:

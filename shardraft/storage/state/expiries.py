@@ -20,7 +20,11 @@ from shardraft.storage.state.runs import DELETED, Row
 
 
 def expiry_rows(namespace: int, expiries: Mapping[Expiry, bool]) -> list[Row]:
-    """Return the rows to write for ``expiries``, in ascending order: a checksum for True, and a deletion for False."""
+    """Return the rows of the expiry index to write for ``expiries``, in ascending order.
+
+    An expiry that maps to True is added, with the checksum of its database key as the record. One that maps to False is
+    deleted.
+    """
     db_keys = [(EXPIRY_KEY.pack(namespace, expires_ms) + key, is_new) for (expires_ms, key), is_new in expiries.items()]
     return sorted((db_key, _checksum_of(db_key) if is_new else DELETED) for db_key, is_new in db_keys)
 

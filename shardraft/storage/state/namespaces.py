@@ -1,9 +1,9 @@
 """Key namespaces, which separate the keys of a host's shards, and the stored ids of the host's replicas.
 
-A shard's *key namespace* (its "storage prefix" in the manual) is the number that prefixes its database keys. It is
-stored with the shard's machine state. A shard that was created below feature level 1 uses its shard id. From level 1
-on, each new replica and each incoming snapshot gets a number that was never used on this host. So a snapshot can be
-written beside the state that it will replace, and a shard that is removed and added again cannot see its old rows.
+A shard's *key namespace* is the number that prefixes its database keys. It is stored with the shard's machine state. A
+shard that was created below feature level 1 uses its shard id. From level 1 on, each new replica and each incoming
+snapshot gets a number that was never used on this host. So a snapshot can be written beside the state that it will
+replace, and a shard that is removed and added again cannot see its old rows.
 
 Shards with disjoint key ranges, such as the halves of a split, may share a namespace. A shard therefore owns only the
 rows that are in both its namespace and its range. Rows that no shard owns (see ``gaps``) are deleted in small batches.
@@ -62,9 +62,8 @@ class KeyNamespaces(dict[ShardId, KeyNamespace]):
     def __missing__(self, shard: ShardId) -> KeyNamespace:
         namespace = self._read(shard)
         if namespace is None:
-            return KeyNamespace.of(
-                shard, KeyRange(b"", b"")
-            )  # This host does not store the shard. The caller must handle that case.
+            # This host does not store the shard, so return an uncached placeholder. The caller must handle that case.
+            return KeyNamespace.of(shard, KeyRange(b"", b""))
         self[shard] = namespace
         return namespace
 

@@ -161,7 +161,7 @@ class _PageWalk:
     def _rows(self, number: int, page: bytes, wanted_bytes: int | None) -> list[tuple[bytes, bytes]]:
         """Check the layout of a leaf page, and return its rows.
 
-        Of a record on overflow pages, only the first ``wanted_bytes`` are read. None is for LMDB's internal trees,
+        If a record is on overflow pages, only its first ``wanted_bytes`` are read. Pass None for LMDB's internal trees,
         whose records are read in full and may describe other trees.
         """
         end, offsets = _offsets_of(page)

@@ -89,7 +89,10 @@ class StateReader(Environment):
         Shards are identified by their start keys. Each may use a check only once, so its next snapshot verifies again.
         """
         self._renewed_prefixes: set[bytes] = set()
-        """The storage prefixes that may have renewals; reads of the others skip that lookup."""
+        """The prefixes of the key namespaces that may contain renewals (expiry times stored apart from large values).
+
+        Reads in other namespaces skip the lookup of renewals.
+        """
         self.namespaces = KeyNamespaces(self._read_namespace)
 
     def _read_namespace(self, shard: ShardId) -> KeyNamespace | None:
@@ -198,7 +201,8 @@ class StateReader(Environment):
 
         def read(cursor: Cursor, is_run: bool, start: bytes) -> Iterator[Row]:
             db_key = max(namespace.start, namespace.prefix + start)
-            # Bound each source separately, or it could read any number of deletions beyond the end of the range.
+            # Stop each run and the main tree at the end of the range. Otherwise a scan could read any number of
+            # deletions beyond the end while it searches for the next key.
             rows = _records_in(
                 rows_of_run(cursor, db_key) if is_run else cursor if seek(cursor, db_key) else (), beyond
             )
@@ -225,7 +229,8 @@ class StateReader(Environment):
     def check_namespace(self, transaction: Transaction, namespace: KeyNamespace, pause: Callable[[], None]) -> None:
         """Before a snapshot, verify a namespace and all runs against their digests. Raises ``StorageError``.
 
-        Checks from the last ``CACHED_SECONDS`` are reused, but a shard never uses the same namespace check twice.
+        A verification from the last ``CACHED_SECONDS`` is not repeated, so that the snapshots of several shards share
+        it. But a second snapshot of the same shard always verifies the namespace again.
         """
         with self.error_context("digests"):
             stored = decode_digests(transaction.get(DIGESTS_KEY, b"", db=self.database(META)))

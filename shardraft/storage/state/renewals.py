@@ -1,8 +1,9 @@
-"""Renewals (``kv.renewals``) on disk, from feature level 2 on.
+"""The storage of renewals, from feature level 2 on.
 
-They are rows of the expiries database under a time that no key can have, so digests, scrubbing and sweeping cover them.
-A row's value is the key's record without its value. Readers fold renewals into the records they return, so snapshots
-and backups contain none.
+A *renewal* is a new expiry time for a large value, stored without rewriting the value (``kv.renewals``). It is a row of
+the expiries database, under an expiry time that no key can have, so the digests, the daily scrub and the deletion of
+unowned rows cover renewals too. The row contains the key's record with an empty value. Readers apply renewals to the
+records that they return, so snapshots and backups contain no separate renewals.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from shardraft.storage.state.runs import DELETED, Row
 
 
 class StoredRenewals:
-    """The renewals under one storage prefix, read through a cursor on the expiries database."""
+    """The renewals (new expiry times of large values) in one key namespace.
+
+    They are read through a cursor on the expiries database.
+    """
 
     def __init__(self, cursor: Any, prefix: bytes) -> None:
         self._cursor = cursor
@@ -45,7 +49,10 @@ class StoredRenewals:
             yield key, renewed_record(key, record, self.find(key)) if is_large else record
 
     def changes(self, image: MachineImage) -> list[Row]:
-        """The rows that flushing ``image`` writes, ascending. A renewal is deleted together with its expiry row."""
+        """Return the renewal rows to write or delete when ``image`` is flushed, in ascending order.
+
+        A renewal is deleted when the row of the expiry index with the same key and time is deleted.
+        """
         rows: dict[bytes, Record] = {}
         if self.exist():
             for (expires_ms, key), is_new in image.expiries.items():
@@ -57,5 +64,8 @@ class StoredRenewals:
 
 
 def renewed_record(key: bytes, record: Record, renewal: Renewal | None) -> Record:
-    """``record`` with the expiry time of ``renewal``. It is verified first: a new checksum must not hide corruption."""
+    """Return ``record`` with the expiry time of ``renewal``, if there is one.
+
+    The record is verified before it is encoded again, so that its new checksum cannot hide corruption.
+    """
     return record if renewal is None else encode_record(key, renewed(decode_record(key, record), renewal))

@@ -49,8 +49,9 @@ With more runs, each dirtied page of the main tree would receive more records, b
 to search more runs.
 """
 CACHED_SECONDS: Final = 60.0
-"""How long data is assumed to stay in the page cache after a write or read. Verifying it sooner would not test the
-disk.
+"""How long data is assumed to stay in the page cache after a write or read.
+
+Verifying the data within this time would read only the cache, and so could not detect corruption on the disk.
 """
 LEAF_BYTES_MAX: Final = 4_080
 """The size of a 4 KiB page without its header. A larger row gets a leaf of its own."""
@@ -107,7 +108,8 @@ def rows_of_run(run: Cursor, start: bytes) -> Iterator[Row]:
     if not run.set_range(start):
         return
     try:
-        # Most seeks of a skip scan need only this row, so unpack the rest lazily.
+        # ``kv.scan.skip_scan`` seeks about once per slot and usually needs only the first row, so unpack the rest of
+        # the leaf lazily.
         first = first_row(run.value(), start)
     except ValueError as error:
         raise damaged_leaf(start) from error
@@ -121,7 +123,7 @@ def rows_of_run(run: Cursor, start: bytes) -> Iterator[Row]:
 
 
 def add_to_sum(found: RunSum, leaves: Iterable[tuple[bytes | memoryview, bytes | memoryview]]) -> RunSum:
-    """Return the run sum ``found``, extended by the (key, leaf) pairs in ``leaves``."""
+    """Return a run's digest so far, ``found``, extended by the (key, leaf) pairs in ``leaves``."""
     count, digest = found
     for key, leaf in leaves:
         digest = crc32(leaf, crc32(key, digest))
@@ -130,9 +132,10 @@ def add_to_sum(found: RunSum, leaves: Iterable[tuple[bytes | memoryview, bytes |
 
 
 def check_run(transaction: lmdb.Transaction[Any], run: Database, expected: RunSum | None) -> RunSum:
-    """Read an entire run and return its sum.
+    """Read an entire run and return its digest.
 
-    Raises ``StorageError`` if the sum differs from ``expected`` (unless that is None), or a lookup misses a leaf.
+    Raises ``StorageError`` if the digest differs from ``expected`` (unless that is None), or if a stored leaf cannot be
+    found by its key.
     """
     cursor = transaction.cursor(run)
     found = add_to_sum(EMPTY_SUM, cursor)

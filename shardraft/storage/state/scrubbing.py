@@ -1,7 +1,8 @@
-"""Detects corruption that would hide keys: next to each key that is not found, and in all rows once a day while idle.
+"""Detects corruption that would make stored keys appear absent.
 
-The daily scrub checks that each record of the main tree matches its checksum, that each row sorts after the previous
-one and is found by a lookup, and that all rows together match the digests.
+When a lookup finds no key, the rows on both sides of its position are verified. In addition, an idle host *scrubs* all
+rows once a day. The scrub checks that each record of the main tree matches its checksum, that each row sorts after the
+previous one and is found by a lookup, and that all rows together match the digests.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from shardraft.storage.state.digests import DigestedTree, read_rows
 SECONDS_BETWEEN: Final = 86_400.0
 
 CHECKED_BYTES_MAX: Final = 64 << 10
-"""A larger record is verified only once as the neighbor of an absent key, because that costs as much as a dozen
-reads.
+"""The largest record that ``check_absent`` verifies every time it is next to a missing key.
+
+Verifying a larger record costs as much as a dozen reads, so it is done once and recorded in ``_remembered``.
 """
 REMEMBERED_MAX: Final = 1024
 """The capacity of ``_remembered``, which is cleared when it is full."""

@@ -101,14 +101,17 @@ It bounds the memory for dirty pages, which LMDB never releases, and the time th
 MERGE_RECORDS_MAX: Final = 1024
 """The most records merged in one step. They dirty 4 MiB if each is on a different page."""
 MERGED_UNDER_PRESSURE: Final = 4
-"""The merge steps per transaction while flushes saturate the thread. Most of a transaction's time is its sync."""
+"""How many batches of rows one merge transaction writes while the state thread is saturated with flushes.
+
+Most of a transaction's time is its sync, so larger transactions merge faster.
+"""
 SMALL_FLUSH_RECORDS_MAX: Final = 4096
 """A flush of at most this many records is written directly to the main tree if there are no runs.
 
 Otherwise it is combined with the newest run, if that run is small.
 """
 SWEPT_ROWS_MAX: Final = 4096
-"""The most unowned rows deleted in one transaction. They are adjacent, so they occupy few pages."""
+"""The most rows without an owning shard that one transaction deletes. They are adjacent, so they occupy few pages."""
 _SLICE_BYTES: Final = 128 << 10
 """The size of the leaves packed in one call, which takes about 50 us."""
 
@@ -137,8 +140,9 @@ class StateEnvironment(StateReader):
                 self._renewed_prefixes.update(each for each in prefixes if self._renewals(transaction, each).exist())
                 split = [state.shard for state in self._machine_states(transaction) if state.epoch > FIRST_EPOCH]
             self._narrowed_namespaces = {self.namespaces[shard].number: b"" for shard in split}
-            """The namespaces that may have unowned expiry rows, each with the database key at which the sweep
-            resumes.
+            """The namespaces that may have expiry rows for keys outside the range of every shard, as after a split.
+
+            Maps each namespace number to the database key at which ``sweep`` resumes deleting those rows.
             """
         except BaseException:
             self.close()
@@ -167,10 +171,11 @@ class StateEnvironment(StateReader):
     # Digests
 
     def _checked_digests(self, namespaces: dict[bytes, NamespaceDigests]) -> Digests:
-        """Compute the digests of the stored state, given those of both trees, and compare them with the stored digests.
+        """Compute the digests of the stored state, compare them with the stored digests, and return them.
 
-        The comparison is skipped if no digests are stored, or if a version without digests has run since they were
-        written. Legacy runs are migrated first. Raises ``StorageError`` on a mismatch.
+        ``namespaces`` has the digests that ``check_pages`` computed for the main tree and the expiry index. The
+        comparison is skipped if no digests are stored, or if a version without digests has run since they were written.
+        Legacy runs are migrated first. Raises ``StorageError`` on a mismatch.
         """
         with self.reading(META) as transaction:
             listed, stored = transaction.get(RUNS_KEY), transaction.get(DIGESTS_KEY)
@@ -201,7 +206,10 @@ class StateEnvironment(StateReader):
             self._digests.identity_crc = crc32(record)
 
     def _check_run(self, run: int, expected: RunSum | None) -> RunSum:
-        """Verify an entire run, in about 50 ms, and return its sum. A lost row would expose an older value."""
+        """Verify an entire run, which takes about 50 ms, and return its digest.
+
+        If the run had lost a row unnoticed, reads would return an older value of that key.
+        """
         with self.lmdb.begin(buffers=True) as reader, self.error_context("runs"):
             return check_run(reader, self._run_databases[run], expected)
 
@@ -227,12 +235,12 @@ class StateEnvironment(StateReader):
             self.level = level
 
     def hold_level(self, level: int) -> None:
-        """Persist the feature level at which an operator holds this host."""
+        """Persist this host's level hold: the operator's upper limit on the feature level."""
         with self.writing() as transaction:
             transaction.put(LEVEL_HOLD_KEY, encode_level_hold(level), db=self.database(META))
 
     def level_hold(self) -> int:
-        """Return the feature level at which an operator holds this host, or ``LEVEL_NOT_HELD``."""
+        """Return the operator's upper limit on this host's feature level, or ``LEVEL_NOT_HELD``."""
         with self.reading(META) as transaction, self.error_context("hold of the feature level"):
             record = transaction.get(LEVEL_HOLD_KEY)
             return LEVEL_NOT_HELD if record is None else decode_level_hold(record)
@@ -240,10 +248,11 @@ class StateEnvironment(StateReader):
     # Writing
 
     def commit(self, batch: StateBatch) -> None:
-        """Flush all images of ``batch`` atomically, then do a share of the pending merging and sweeping.
+        """Flush the changes of all shards in ``batch`` atomically, then do part of the pending background work.
 
-        A flush merges 25 % more records than it writes. So merging keeps up with flushing, and no flush takes so long
-        that applying entries has to wait for it. Raises ``StorageError``.
+        That work is merging runs into the main tree, and deleting rows that no shard owns. A flush merges 25 % more
+        records than it writes. So merging keeps up with flushing, and no flush takes so long that applying entries has
+        to wait for it. Raises ``StorageError``.
         """
         self._pace.begin_flush()
         images = sorted(batch.images, key=_shard_of)
@@ -279,7 +288,7 @@ class StateEnvironment(StateReader):
             self._schedule_sweep(namespace)
 
     def _schedule_sweep(self, namespace: KeyNamespace) -> None:
-        """Schedule a sweep of ``namespace``, because some or all of its rows may no longer belong to a shard."""
+        """Schedule ``sweep`` to search ``namespace`` for rows that no longer belong to a shard, and delete them."""
         self._may_be_unowned = True
         if namespace.prefix in self._digests.expiries:
             self._narrowed_namespaces[namespace.number] = b""
@@ -312,9 +321,11 @@ class StateEnvironment(StateReader):
         self._publish_run(images, run, self._fill(run, leaves), others)
 
     def _add_rewriting_run(self, images: Sequence[MachineImage]) -> None:
-        """Write a run in which renewals are whole records, because older versions may still open this directory.
+        """Write the changes as a new run, with a complete record for each key whose expiry time was renewed.
 
-        The values are streamed from the store, so memory use does not depend on their number.
+        Below ``RENEWALS_LEVEL``, older versions may still open this directory, and they cannot read a renewal that is
+        stored apart from its value. The values are streamed from the store, so memory use does not depend on their
+        number.
         """
         run = self._run_to_fill()
         leaves = chain.from_iterable(
@@ -356,7 +367,7 @@ class StateEnvironment(StateReader):
         changes: dict[bytes, Mapping[bytes, Record | None]] = {}
         for image in images:
             prefix = self.namespaces[image.state.shard].prefix
-            # The changes of another shard in the same namespace. The two have no key in common.
+            # Shards that share a namespace have disjoint key ranges, so their changes can be combined without conflict.
             sharing = changes.get(prefix)
             changes[prefix] = image.changes if sharing is None else {**sharing, **image.changes}
         return changes
@@ -376,7 +387,7 @@ class StateEnvironment(StateReader):
         transaction.put(RUNS_KEY, encode_runs((*new, *older)), db=self.database(META))
 
     def _fill(self, number: int, slices: Iterator[list[Leaf]]) -> RunSum:
-        """Clear the database of run ``number``, which must not be visible, and fill it. Returns the run's sum.
+        """Clear the database of run ``number``, which readers must not be using, and fill it. Returns the run's digest.
 
         The transactions have a bounded size, because LMDB never releases the memory of their dirty pages.
         """
@@ -402,7 +413,10 @@ class StateEnvironment(StateReader):
         return found
 
     def _run_to_fill(self) -> int:
-        """Return the number of a run that is not visible. If all are in use, merge until one is dropped."""
+        """Return the number of an unused run database, into which a flush can write a new run.
+
+        If all ``RUNS_MAX`` databases are in use, first merge runs into the main tree until a database is free.
+        """
         while len(self._runs) == RUNS_MAX:
             self._start_merge_if_due()
             self._merge()
@@ -544,7 +558,8 @@ class StateEnvironment(StateReader):
         with self._changing() as transaction:
             self._put_machine(transaction, state, namespace)
         self.namespaces[state.shard] = KeyNamespace.of(namespace, state.key_range)
-        if state.lineage and state.epoch > FIRST_EPOCH:  # A forced recovery may keep only a part of a snapshot.
+        # A forced recovery may narrow the shard's range to a part of the snapshot. Delete the rows outside that range.
+        if state.lineage and state.epoch > FIRST_EPOCH:
             self._schedule_sweep(self.namespaces[state.shard])
 
     def release_namespace(self, namespace: int) -> None:
@@ -631,7 +646,8 @@ class StateEnvironment(StateReader):
         if not (self.level and self._may_be_unowned):
             return False
         namespaces = self._owned()
-        # Expiry rows are sorted by time, not by key, so gaps reveal only the rows of namespaces without any shard.
+        # Expiry rows are sorted by time, not by key, so a range deletion can only clear a namespace that no shard uses.
+        # ``_sweep_narrowed`` checks the expiry rows of the other namespaces one by one.
         full_ranges = [KeyNamespace.of(namespace.number, KeyRange()) for namespace in namespaces]
         self._may_be_unowned = (
             self._sweep(self._key_tree, namespaces)
@@ -669,7 +685,10 @@ class StateEnvironment(StateReader):
         return namespaces
 
     def _sweep(self, tree: DigestedTree, namespaces: Sequence[KeyNamespace]) -> bool:
-        """Delete a batch of rows from the first non-empty gap between ``namespaces``. Returns whether there was one."""
+        """Delete a batch of rows from the first non-empty key range that none of ``namespaces`` covers.
+
+        Returns whether there was such a range.
+        """
         with self.reading(tree.name) as transaction:
             cursor = transaction.cursor()
             gap = next(
