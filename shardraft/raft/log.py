@@ -350,9 +350,9 @@ class RaftLog:
         if not write.entries:
             return
         index = write.entries[-1].index
+        # Entries that were overwritten while this write was in flight must not be marked as persisted.
         if self._overwritten:
-            # Do not mark entries as persisted if they were overwritten while this write was in flight.
-            # ``_overwritten[0]`` has the lowest such index.
+            # The first item has the lowest index that was overwritten since this write was taken.
             index = min(index, self._overwritten[0][1] - 1)
         if index > self.persisted_index:
             self.persisted_index = index
