@@ -211,8 +211,9 @@ class Clients:
             return
         if request.consistency is not Consistency.LINEARIZABLE:
             if request.consistency is Consistency.AT_LEAST and self._may_split():
-                # This client does not check its token's epoch. A parent shard that has not applied a split yet would
-                # miss a write that went to the child shard, so require a state of age 0.
+                # With ``AT_LEAST``, the client has not checked that its causal token is from the epoch of its shard
+                # map. The token's write may have gone to a child shard, and a parent that has not applied the split yet
+                # would miss it. So require a state of age 0.
                 request = attrs.evolve(request, consistency=Consistency.BOUNDED, age_us_max=0)
             self._proofs.read(replica, pending, request, now_us)
             return

@@ -24,9 +24,9 @@ class SubmittedTurn:
     number: int
     begun_us: int
     writes: tuple[LogWrite, ...]
-    """Reported to their replicas as persisted once the batch is durable."""
+    """The batch's log writes. Each is reported to its replica as persisted once the batch is durable."""
     messages: tuple[tuple[HostId, PeerMessage], ...]
-    """Sent only once the batch is durable."""
+    """The messages that may be sent only once the batch is durable, each with its destination."""
 
 
 class Commits:
@@ -64,7 +64,8 @@ class Commits:
     def submit(self, number: int, now_us: int) -> LogBatch | None:
         """Return the log batch of turn ``number``, or None if nothing is waiting or too many batches are in flight.
 
-        Held messages without any write yield an empty batch, which orders them after the earlier writes.
+        If only messages are waiting, the batch is empty. It makes those messages wait until the earlier batches are
+        durable.
         """
         if not (self._writes or self._compactions or self._messages):
             return None

@@ -24,11 +24,14 @@ _POLL_AGAIN_US: Final = 100_000
 """An oversized log that could not be compacted is checked again after this time, or after the next flush."""
 
 _COMPACTED_SHARE_MIN: Final = 16
-"""A log with retained entries is compacted once 1/16 of its entries can be dropped, rather than entry by entry."""
+"""While entries are retained for other replicas, a log is compacted only once 1/16 of its entries can be dropped. This
+avoids compacting entry by entry.
+"""
 
 _DISK_BYTES_OF_LOG: Final = 3
-"""A log occupies at most this multiple of its size on disk, because old entries are moved out of its files gradually
-and the next file is preallocated.
+"""The most disk space that a log occupies, as a multiple of the size of its entries.
+
+The overhead arises because old entries are moved out of the log's files gradually, and the next file is preallocated.
 """
 
 Compact = Callable[[tuple[ShardId, Index, Term]], None]
@@ -150,7 +153,7 @@ class Compaction:
         for progress in alive:
             needs[progress.replica] = progress.match_index
             if progress.in_snapshot and not snapshots.is_in_flight_to(shard, progress.replica):
-                del needs[progress.replica]  # It will need a new snapshot, whatever is retained.
+                del needs[progress.replica]  # The follower will need a new snapshot anyway.
             elif progress.in_snapshot:
                 # The follower will continue after the snapshot's index. While that is unknown (0), retain everything
                 # above its match index.

@@ -33,10 +33,10 @@ if TYPE_CHECKING:
 
 
 class HostContext:
-    """Passed to the constructor of each part of a host, which takes from it what it uses.
+    """The shared state and services that the constructor of each part of a host receives.
 
-    ``Host`` assigns the services below once, in this order. A service may use only those above it, so they have no
-    cyclic dependencies; reading one too early raises ``AttributeError`` when the host starts.
+    ``Host`` assigns the services below once, in this order. A service may use only the services above it, so they have
+    no cyclic dependencies. Reading a service before it is assigned raises ``AttributeError`` when the host starts.
     """
 
     rounds: Rounds
@@ -62,8 +62,10 @@ class HostContext:
         self.store = store
         self.codec = codec
         self.first_number = incarnation << 32
-        """The first number for rounds, proofs and snapshots. It exceeds all numbers of earlier incarnations, so a
-        delayed reply to an earlier incarnation is never mistaken for a current one.
+        """The number from which this incarnation counts its heartbeat rounds, proof requests and snapshots.
+
+        It exceeds all numbers of earlier incarnations, so a delayed reply to an earlier incarnation is never mistaken
+        for a current reply.
         """
         self.outbox = Outbox()
         self.pending = PendingRequests(config.limits, self.outbox)

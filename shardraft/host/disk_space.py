@@ -19,7 +19,9 @@ from shardraft.requests import DiskStatus, Refused, WriteRequest
 RETRY_MS: Final = 1000
 """The retry delay that a client is given when its write is refused for lack of disk space."""
 _STATE_SHARE_REGAINED: Final = 16
-"""A full state stops counting as full once 1/16 of its limit is free, or ``disk_regained_bytes`` if that is less."""
+"""After the stored state has reached ``state_bytes_max``, it counts as full until 1/16 of that limit is free again, or
+``disk_regained_bytes`` if that is less.
+"""
 
 
 class DiskSpaceMonitor:
@@ -55,7 +57,7 @@ class DiskSpaceMonitor:
         return self._disk_is_low or self._state_is_full
 
     def spare_bytes(self) -> int:
-        """Free disk space above the reserve; positive until it has been measured."""
+        """The free disk space above the reserve ``disk_free_bytes_min``. Before the first measurement, this is 1."""
         return 1 if self.usage is None else self.usage.disk_bytes - self._limits.disk_free_bytes_min
 
     def measured(self, usage: DiskUsage, now_us: int) -> None:

@@ -171,9 +171,9 @@ class SnapshotNotSpooled:
 
 @attrs.frozen(slots=True)
 class SnapshotNotStaged:
-    """The store could not write a chunk of an incoming snapshot, and has dropped all its staged chunks.
+    """The store could not write a chunk of an incoming snapshot, and has dropped all staged chunks of that snapshot.
 
-    ``receipt`` is that of the ``StageChunk`` command.
+    ``receipt`` identifies the transfer, and is copied from the ``StageChunk`` command.
     """
 
     now_us: int
@@ -184,7 +184,10 @@ class SnapshotNotStaged:
 
 @attrs.frozen(slots=True)
 class ChunkStaged:
-    """The store has processed a ``StageChunk`` with ``is_awaited`` and this ``receipt``, and all earlier chunks."""
+    """The store has processed a ``StageChunk`` command that had ``is_awaited`` set, and all earlier chunks.
+
+    ``receipt`` identifies the transfer, and is copied from the command.
+    """
 
     now_us: int
     shard: ShardId

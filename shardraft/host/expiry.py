@@ -15,15 +15,22 @@ from shardraft.types import NEVER_US, Index
 _SESSION_CHECKS: Final = 16
 """The number of checks for idle sessions per session timeout."""
 _TICK_US: Final = 250_000
-"""While its shard has expiring keys, a leader reads its clock at this interval, so that it can distinguish an idle
-group from a paused process.
+"""The interval at which a leader reads its clock while its shard has expiring keys.
+
+A long gap between two readings then means that the process was paused, and not that the group was idle. Such a pause
+does not count towards the keys' TTLs.
 """
 _GATHER_US: Final = 20_000
 """Expiry deadlines are rounded up to a multiple of this, so that keys that are due close together share an entry."""
 EXPIRY_SHARE: Final = 4
-"""While keys are due, the log gets expiry entries for this many times the keys, or bytes, that clients write."""
+"""While keys are due to expire, the leader proposes the expiry of this many times as many keys, or bytes, as clients
+write. That lets expiry keep up with any write rate.
+"""
 CATCH_UP_ENTRIES: Final = 8
-"""Expiry entries per commit round while there is a backlog. Writes wait behind them, so they are few."""
+"""The number of expiry entries that a leader proposes at a time while there is a backlog of due keys.
+
+It is low because clients' writes wait behind these entries.
+"""
 
 
 class ExpiryTimer:
@@ -39,17 +46,23 @@ class ExpiryTimer:
         self._rows_max = limits.expiry_rows_max
         self._bytes_max = limits.page_bytes_max
         self._owed_rows = 0
-        """Expiry work that recent writes call for and that has not been proposed yet."""
+        """The number of key expiries that are owed for recent writes (``EXPIRY_SHARE``), but do not fill an
+        entry yet.
+        """
         self._round_time_us = 0
-        """The log's time at the last round of expiry. If a key that was due by then remains, there is a backlog."""
+        """The log's time when ``_expire_keys`` last proposed to expire keys.
+
+        If a key that was due by then still exists, there is a backlog.
+        """
         self._unlogged_us_max = 1000 * limits.unlogged_time_ms_max
         self._sessions_every_us = 1000 * limits.session_timeout_ms // _SESSION_CHECKS
         self._sessions_us = now_us + self._sessions_every_us
         self._refused_until_us = 0
         self._term = 0
         self._proposed: Index = 0
-        """The index of the last entry that ``_propose`` appended, in ``_term``. The next round of key expiry waits
-        until it is applied.
+        """The index of the last entry that ``_propose`` appended, in ``_term``.
+
+        ``tick`` proposes no further key expiry until that entry is applied.
         """
         self.deadline_us = self._sessions_us
 
@@ -109,7 +122,8 @@ class ExpiryTimer:
                 self._propose(EntryKind.KEY_EXPIRY, self._budget, now_us)
             self._round_time_us = time_us
         elif self._raft.clock.passed_us >= self._unlogged_us_max:
-            # Persist the elapsed time: after a restart, a host knows the log's time only from its entries.
+            # Record the elapsed time in an empty entry. After a restart, a host knows the time by which keys expire
+            # only from the timestamps of its entries.
             self._propose(EntryKind.NOOP, b"", now_us)
 
     def _may_propose(self, now_us: int) -> bool:

@@ -28,8 +28,8 @@ class _Flush:
 class Flusher:
     """The flush policy of a host: one flush at a time, covering every replica that has applied entries.
 
-    A flush begins at ``write_buffer_bytes_max`` or ``flush_age_ms_max``, or when a compaction or a snapshot needs it.
-    At twice ``write_buffer_bytes_max``, applying pauses (``stalled``).
+    A flush begins when the write buffers reach ``write_buffer_bytes_max`` or ``flush_age_ms_max``, or when a compaction
+    or a snapshot needs it. At twice ``write_buffer_bytes_max``, no further entries are applied (``stalled``).
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -42,7 +42,9 @@ class Flusher:
         """When ``_dirty`` last became non-empty."""
         self._number = 0
         self._waiting: _Flush | None = None
-        """The flush whose images are taken, and which waits until the logs are persisted that far."""
+        """The flush that has captured its replicas' states, and waits until their logs are persisted up to those
+        states.
+        """
         self._submitted: _Flush | None = None
         """The flush that the store is writing. At most one of ``_waiting`` and ``_submitted`` is set."""
         self._wanted = False

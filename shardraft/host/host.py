@@ -150,7 +150,7 @@ class Host:
         self.split_leader.are_splits_held = self.backups.are_splits_held
 
     def _route_requests(self) -> None:
-        """Register the handlers of the parts that ``Clients`` does not know."""
+        """Register with ``Clients`` the handlers for the request types that it does not dispatch by default."""
         route = self.clients.route
         route(LockRequest, self.lock_queues.requested)
         route(RecordSplitRequest, self.split_leader.record)
@@ -321,7 +321,8 @@ class Host:
         self.addresses.followed_map = event.shard_map
         for replica in self.replicas.values():
             if event.shard_map.shard_by_id(replica.shard) is None:
-                # A forced recovery has undone the split that created this shard. The next start deletes it.
+                # A forced recovery has undone the split that created this shard. The replica is deleted when the
+                # process next starts.
                 replica.serving = False
                 self.tree.feed.remove_shard(replica.shard)
         for shard in event.shard_map.shards:
@@ -491,7 +492,8 @@ class Host:
         if voter.stopped:
             return
         if voter.is_quiet:
-            # The common case: an acknowledgement that changed nothing else, such as the second of two followers.
+            # The common case: the voter only received an acknowledgement that needs no action, such as the second
+            # follower's for an entry that is already committed.
             self._piggybacking.turn_of(voter)
             return
         if voter.collect(now_us):
@@ -568,7 +570,8 @@ class Host:
 def _either(takes: Callable[..., bool], otherwise: Callable[..., None]) -> Callable[..., None]:
     """Return an event handler that calls ``takes``, and then ``otherwise`` if ``takes`` returned False.
 
-    A snapshot event from the store belongs either to a backup or recovery, or to a transfer between replicas.
+    This dispatches the store's snapshot events, each of which belongs either to a backup or recovery, or to a transfer
+    between replicas.
     """
 
     def step(event: events.Event) -> None:

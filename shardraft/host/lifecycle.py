@@ -31,8 +31,10 @@ from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, ReplicaId, ShardId
 
 _PREFERRED: Final = 1
-"""The replica id of each shard's preferred leader. The initial map rotates it over the hosts, which spreads the leaders
-evenly. Once that replica has been removed, the planner balances the leaders.
+"""The replica id of each shard's preferred leader.
+
+The initial map assigns this id to each host in rotation, which spreads the leaders evenly. Once that replica has been
+removed, the planner balances the leaders.
 """
 
 
@@ -49,7 +51,10 @@ class ReplicaMaker:
         self._rounds = context.rounds
         self._pending = context.pending
         self.noticed_splits: dict[ShardId, Replica] = {}
-        """Shared by all replicas; see ``Replica.noticed_splits``."""
+        """The local replicas that have reached a split's ``FLUSH`` or ``DIVIDE`` entry.
+
+        All replicas share this dictionary as ``Replica.noticed_splits``, and add themselves to it.
+        """
 
     def voter(self, shard: Shard, stored: RecoveredShard, now_us: int, slot_bytes: int) -> Voter:
         """Build a voter from its stored data. ``shard`` is its entry in the shard map.
@@ -114,7 +119,9 @@ class ReplicaLifecycle:
     def __init__(self, context: HostContext) -> None:
         self._addresses = context.addresses
         self.former_leaders: dict[ShardId, HostId] = {}
-        """For each shard that was removed from this host: its leader at the time, or a host that probably knows it."""
+        """For each shard that was removed from this host, its leader's host then, or a host that probably knows the
+        leader.
+        """
         self.may_be_lost: Callable[[ShardId, ReplicaId], bool] = lambda shard, replica: False
         """Set by the driver: whether a replica without a tombstone may have existed on this host's former disk."""
         self.host = context.host
@@ -160,7 +167,7 @@ class ReplicaLifecycle:
 
     def _register(self, voter: Voter) -> None:
         self._voters[voter.shard] = self._replicas[voter.shard] = voter
-        self._touch(voter)  # Its first turn adds it to the feed for children.
+        self._touch(voter)  # The voter's first turn makes it available to learners.
 
     def misdirected(self, host: HostId, message: ShardMessage, now_us: int) -> None:
         """Handle a message that is addressed to a replica that this host does not have.
@@ -175,7 +182,8 @@ class ReplicaLifecycle:
             return
         if self.may_be_lost(shard, replica) or replica <= self._tombstones.get(shard, NO_REPLICA):
             if isinstance(message, SnapshotChunk):
-                # Without a refusal, the transfer would occupy one of the sender's few slots, which other replicas need.
+                # Refuse explicitly. A sender runs only a few snapshot transfers at a time, and an unanswered transfer
+                # would delay those to other replicas.
                 refusal = SnapshotChunkReply(
                     shard, message.term, replica, message.from_replica, message.snapshot_id, 0, True
                 )
@@ -186,18 +194,20 @@ class ReplicaLifecycle:
         shard_map = self._addresses.shard_map
         is_of_leader = type(message) in (AppendEntries, Heartbeat, SnapshotChunk)
         if shard_map is None or shard_map.shard_by_id(shard) is None:
-            # During reshaping, a map with the new shard may be in flight.
+            # While splits are enabled, an unknown shard is no error: a map with that shard may be in flight.
             if shard_map is None or not shard_map.is_reshaping:
                 self._outbox.log_events.append(Refused(shard, f"a message of host {host} for a shard that no map has"))
         elif isinstance(message, RequestPreVote | RequestVote) and shard_map.ancestors_of(shard):
-            self.create(shard, replica)  # A member that missed the split may be needed to elect the first leader.
+            # The shard came from a split that this host missed. Its vote may be needed to elect the shard's first
+            # leader.
+            self.create(shard, replica)
         elif not is_of_leader or (voter is not None and replica < voter.raft.replica):
             # Only a leader's message creates a replica, and a lower id belongs to a former replica of this host.
             return
         elif voter is not None:
-            # A host gets a second replica id only after the removal of the first is committed. But a replica that may
-            # still be needed as a leader leaves only once a member confirms its removal, so request that from the
-            # sender.
+            # The leader addresses a higher replica id than the local voter has. A host gets a new id only after the
+            # removal of its old replica is committed, so the voter is obsolete. But a voter that may still be needed as
+            # a leader leaves only once a member confirms its removal. The pre-vote requests that confirmation.
             if voter.stopped or not voter.raft.is_electable():
                 self._leave(voter, now_us)
             else:
@@ -233,8 +243,8 @@ class ReplicaLifecycle:
         stored = RecoveredShard(event.shard, HardState(), LogSummary(), command.state, command.replica)
         voter = self._maker.voter(shard, stored, event.now_us, self._slot_bytes)
         if voter.awaits_split_state:
-            # Let it vote at once: no leader lease depends on a new replica, and writes wait for the child's first
-            # election.
+            # Let the replica of a new child shard vote at once. No leader lease depends on a new replica, and writes
+            # are blocked until the shard's first election.
             voter.raft.no_vote_until_us = 0
         self._register(voter)
         self._outbox.log_events.append(ReplicaJoined(event.shard, command.replica))
@@ -256,7 +266,10 @@ class ReplicaLifecycle:
         return self._tombstones.get(shard, NO_REPLICA)
 
     def withdraw(self, shard: ShardId, now_us: int) -> None:
-        """Stop the replica and take it out of the tables, but keep it on disk. None is created until ``resume``."""
+        """Stop the replica of ``shard`` and take it out of service, but keep its data on disk.
+
+        No replica of the shard is created until ``resume`` is called.
+        """
         self._withdrawn.add(shard)
         if shard in self._voters:
             self._leave(self._voters[shard], now_us)
@@ -307,9 +320,10 @@ class ReplicaLifecycle:
             self._send_removal_notice(voter, host, replica)
 
     def probe_other_host(self, voter: Voter, hosts: tuple[HostId, ...]) -> None:
-        """Send a pre-vote request to a random host outside the configuration of ``voter``.
+        """Send a pre-vote request to a random host outside the configuration of ``voter``, to detect a missed removal.
 
-        Its last pre-vote had no result. All members that it knows may have been removed, and so may ``voter`` itself.
+        This is called after a pre-vote of ``voter`` had no result. All members that it knows may have been removed, and
+        so may ``voter`` itself.
         """
         voter.is_unanswered = False
         others = [host for host in hosts if not voter.raft.membership.replica_on(host)]

@@ -22,9 +22,12 @@ from shardraft.shards.keyspace import prefix_range
 from shardraft.types import NEVER_US, Revision, ShardId
 
 INDEX_ITEMS_MAX: Final = 100_000
-"""Claims and waiting requests in one shard's index. Above it the index is dropped and clients scan their queues."""
+"""The most claims and waiting requests in one shard's index of lock queues.
+
+Above this limit the index is dropped, and clients scan their queues instead.
+"""
 IDLE_QUEUES_MAX: Final = 256
-"""Queues without a waiting request that stay cached per shard; the least recently used one is evicted."""
+"""The most lock queues without a waiting request that stay cached per shard. The least recently used is evicted."""
 _IDLE_REVISIONS_MAX: Final = 256
 """An unused index that lags by more revisions than this is cheaper to load again than to update."""
 

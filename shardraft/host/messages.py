@@ -138,8 +138,9 @@ class RoundReply:
     number: int
     version: int
     excepted: tuple[ShardId, ...] = ()
-    """Listed shards for which the round is no valid heartbeat, because the replying host's replica is not a quiescent
-    follower of that leader in that term.
+    """The shards on the round's list for which the round does not count as a heartbeat.
+
+    For these shards, the replying host's replica is not a quiescent follower of that leader in that term.
     """
 
 
@@ -151,9 +152,9 @@ class LevelNotice:
     """
 
     able: int
-    """The highest level to which the sender may be raised."""
+    """The highest level that the sender supports and its operator allows."""
     agreed: int
-    """The highest level to which all hosts that share a shard with the sender may be raised."""
+    """The lowest ``able`` of the sender and of all hosts that share a shard with it."""
     raised: int
     """The level of the sender's data directory."""
     in_use: int
@@ -161,7 +162,10 @@ class LevelNotice:
 
 @attrs.frozen(slots=True)
 class Ask:
-    """Requests a ``Proof`` of at most ``age_us_max`` from the parent or the leader (``host.reads.proofs``)."""
+    """A request to the parent or the leader for a ``Proof`` that is at most ``age_us_max`` old.
+
+    See ``host.reads.proofs``.
+    """
 
     shard: ShardId
     number: int

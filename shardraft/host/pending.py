@@ -85,7 +85,10 @@ class Pending:
         self.age_us: int | None = 0
         """For a read: the proved upper bound on the state's age when the read arrived, or None without a proof."""
         self.holds_index: Index = 0
-        """A linearizable read waits only for holds taken up to this index. Later holds could delay it forever."""
+        """For a linearizable read, the highest log index whose transaction holds the read waits for.
+
+        Waiting for later holds too could delay the read forever.
+        """
         self.blocker: Hold | None = None
         """The transaction's hold that this read is waiting for."""
 

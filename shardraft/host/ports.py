@@ -149,9 +149,11 @@ class Store(LogReader, Protocol):
     def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
         """Iterate over the flushed keys in [``start``, ``end``) in ascending order. An empty ``end`` is unbounded.
 
-        The rows are read lazily, all from the same state, and their records are not validated. The scan also yields the
-        rows that the caller must skip, so that the caller can limit its work: deleted keys, without a record, and a
-        key's older records after its newest. ``within`` restricts the scan to that range of user keys in each slot.
+        The rows are read lazily, all from the same state, and their records are not validated. ``within`` restricts the
+        scan to that range of user keys in each slot.
+
+        The scan also yields two kinds of rows that the caller must skip: deleted keys, which have no record, and a
+        key's older records, which follow its newest record. That lets the caller count them towards its limit on work.
         """
         ...
 
@@ -232,7 +234,8 @@ class Store(LogReader, Protocol):
 def empty_state(shard_map: ShardMap, shard: ShardId) -> MachineState:
     """Return the state of ``shard`` before any entry is applied, without a configuration.
 
-    It has the range that the shard began with: a replica that replays the log must get the original outcomes.
+    The state has the shard's original key range, so that a replica that replays the log gets the same outcome for each
+    entry as the other replicas did.
     """
     ancestors = shard_map.ancestors_of(shard)
     splits = encode_split_state(SplitState(ancestors[0])) if ancestors else b""

@@ -13,8 +13,9 @@ from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSE
 from shardraft.types import NO_HOST, ShardId
 
 LOG_WRITE_US_MAX: Final = 3_000_000
-"""A log write that takes longer makes the process unready. Leaders cannot detect that, since the process still answers
-their heartbeats.
+"""The process is unready while a log write has taken longer than this.
+
+Leaders cannot detect such a slow disk, since the process still answers their heartbeats.
 """
 
 _READY: Final = Readiness(True)
@@ -40,7 +41,10 @@ class ReadinessCheck:
         self.refusals: dict[str, str] = {}
         """Set by the driver: the endpoints that reject this process for a lasting reason, with that reason."""
         self.conflict = ""
-        """Set by the driver: a founding conflict, which ``probe`` reports whether or not the process is ready."""
+        """Set by the driver: the description of a conflict with another process over the cluster's identity, or empty.
+
+        ``probe`` reports it whether or not the process is ready.
+        """
 
     def block(self, code: str, reason: str) -> None:
         """Report this process as not ready until ``unblock(code)``. ``reason`` names the problem and the remedy."""
@@ -80,9 +84,10 @@ class ReadinessCheck:
     def probe(self, now_us: int) -> Readiness:
         """Return ``status``, and request proofs for idle replicas that are not known to have caught up.
 
-        The next probe uses the result. A follower normally learns that it has caught up from new entries, or when its
-        group becomes quiescent. A group that serves only reads, or uses leases, may do neither, and heartbeats look the
-        same to a follower that needs a snapshot.
+        Those proofs let the next call report the replicas as caught up. A follower normally learns that it has caught
+        up when it receives new entries, or when its group becomes quiescent. In a group that serves only reads, or uses
+        leader leases, neither may happen. Heartbeats are no evidence, because a follower that needs a snapshot gets the
+        same heartbeats.
         """
         for shard, voter in self._voters.items():
             is_idle = voter.raft.clock.passed_us >= voter.raft.election_timeout_us
@@ -106,7 +111,8 @@ class ReadinessCheck:
     def _is_isolated(self) -> bool:
         """Returns whether this process is connected to no peer, leader or parent.
 
-        Only then does a rejection make it unready, since another cluster may simply have reused one peer's old address.
+        Being rejected by an endpoint makes the process unready only in that case, since another cluster may simply have
+        reused one peer's old address.
         """
         if self._learner is not None:
             return self._learner.parent == NO_HOST
@@ -119,7 +125,8 @@ class ReadinessCheck:
         may_vote = self._recovered.get(voter.shard) == raft.replica and raft.replica in raft.membership.staging
         if voter.stopped or not (raft.is_voter or may_vote):
             return False
-        # A new leader's commit index is complete only once an entry of its own term is committed.
+        # Also require an applied entry of the leader's term. Until a new leader has committed such an entry, its commit
+        # index may be too low.
         if 0 < raft.caught_up_term <= machine.last_applied_term and machine.last_applied >= raft.caught_up_index:
             return False
         # The grace period starts at the last contact with a leader, so an election during a long snapshot transfer does

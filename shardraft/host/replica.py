@@ -41,13 +41,19 @@ from shardraft.types import NEVER_US, NO_REPLICA, HostId, Index, ShardId, Term
 _APPLY_BYTES_MAX: Final = 4 << 20
 """The entry bytes that one shard may apply per turn. The rest waits for the next turn, to keep turns short."""
 _APPLY_LOOKUPS_MAX: Final = 1024
-"""The store lookups after which a shard stops applying for this turn. A delete takes as long as dozens of puts."""
+"""The number of store lookups after which a shard applies no more entries in this turn.
+
+A limit on bytes is not enough, because a delete needs a lookup, and so takes as long as dozens of puts.
+"""
 
 
 _READ_KEY_BYTES: Final = 1024
 """The cost of looking up one key, as the number of bytes that could be copied in the same time."""
 _SCAN_BYTES: Final = 32 << 10
-"""The fixed cost of a scan, in bytes copied: even an empty one seeks in every run and every part of the buffer."""
+"""The fixed cost of a scan, as an equivalent number of bytes copied.
+
+Even a scan that finds nothing must seek in all runs and the write buffer.
+"""
 
 
 class UnknownEntryKind(Exception):
@@ -81,9 +87,9 @@ class Replica:
         self.is_being_filled = False
         """Whether the store is creating this empty replica's state from its parent shard on this host."""
         self.noticed_splits: dict[ShardId, Replica] = {}
-        """The host's replicas that have reached a step of a split.
+        """The host's replicas that have reached a split's ``FLUSH`` or ``DIVIDE`` entry.
 
-        Shared with ``host.splits.local``, which acts on it.
+        Each replica adds itself to this shared dictionary, and ``host.splits.local`` then carries out the entry.
         """
         self.installing = False
         """Whether a snapshot is about to replace the state and the log.
@@ -216,7 +222,10 @@ class Replica:
 
     @property
     def time_us(self) -> int:
-        """The log's time as of the last applied entry. Only a leader adds the time that has passed since."""
+        """The time by which keys expire: the timestamp of the last applied entry.
+
+        A leader adds the time elapsed since.
+        """
         return self.machine.time_us
 
     def time_left_ms(self, stored: Stored) -> int:
@@ -321,7 +330,9 @@ class Replica:
         elif request.consistency is Consistency.SNAPSHOT:
             raise InvalidArgument("a scan cannot be a snapshot: name the keys in a read", shard=self.shard)
         elif request.epoch > FIRST_EPOCH and request.end and request.end <= request.start:
-            # Routers of 0.1.0 and earlier retry a page at its former shard, and cut it off at that shard's new end.
+            # After a split, routers of 0.1.0 and earlier retry a page at the parent shard, and truncate the page's
+            # range to the parent's new end. That can leave an empty range, which means that the keys are in another
+            # shard.
             raise WrongShard(epoch=self.machine.epoch, shard=self.shard)
         elif request.limit <= 0 or (request.end and request.end <= request.start):
             raise InvalidArgument("a scan needs a positive limit and an end after its start", shard=self.shard)

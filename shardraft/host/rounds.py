@@ -13,8 +13,9 @@ from shardraft.raft.ready import Refused
 from shardraft.types import INTEGER_MAX, NEVER_US, NO_SHARD, HostId, ShardId
 
 _ROUNDS_MIN: Final = 3
-"""The number of rounds per minimum election timeout, unless ``heartbeat_ms`` allows fewer. It is low because wake-ups
-are the main cost of an idle host, and only rounds wake it.
+"""The number of heartbeat rounds per minimum election timeout, but rounds are at least ``heartbeat_ms`` apart.
+
+The number is low because wake-ups are the main cost of an idle host, and only rounds wake such a host.
 """
 
 
@@ -48,8 +49,8 @@ class _Peer:
         self.followed: set[ShardId] = set()
         """The shards on the peer's list: the quiescent groups that it leads."""
         self.silent = False
-        """Whether the peer's rounds have timed out, and its quiescent followers here have restarted their own
-        timers.
+        """Whether the peer's rounds have timed out, so that the local quiescent followers of the peer's leaders use
+        their own election timers again.
         """
 
 
@@ -252,7 +253,7 @@ class Rounds:
             peer.acked_version = (
                 0  # The peer restarted, or missed changes that were discarded here. Send it the complete list.
             )
-        # Update this last, so that the reply does not count for the groups that were woken above.
+        # Record the reply's time last, so that it is no evidence of a live follower for the leaders woken above.
         contact.answered_us = max(contact.answered_us, now_us)
 
     def _wake_leader(self, peer: _Peer, shard: ShardId, now_us: int) -> None:

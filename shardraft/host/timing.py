@@ -26,7 +26,10 @@ class Deadlines:
 
     def __init__(self, voters: dict[ShardId, Voter]) -> None:
         self._voters = voters
-        """The host's own table. The heap item of a removed voter is dropped when it reaches the top."""
+        """The host's dictionary of voters, not a copy.
+
+        A removed voter's heap item is dropped when it reaches the top.
+        """
         self._heap: list[tuple[int, ShardId]] = []
         self._armed_us: dict[ShardId, int] = {}
         """By shard, the time of its valid heap item. Other items of that shard are stale."""
@@ -51,7 +54,9 @@ class Deadlines:
         return None
 
     def take_due(self, now_us: int) -> list[Voter]:
-        """Remove and return the voters whose deadline has passed, earliest first. Their turns arm them again."""
+        """Remove and return the voters whose deadline has passed, earliest first. Each voter's turn calls ``arm``
+        again.
+        """
         if not self._heap or self._heap[0][0] > now_us:
             return []  # A heap item is never later than its voter's actual deadline.
         due: list[Voter] = []
@@ -124,7 +129,10 @@ class Piggybacking:
         return due
 
     def released(self) -> None:
-        """Record the hosts for which a log sync has released messages. These share the frames of the next turn."""
+        """Record the hosts that have messages in the outbox after a log sync.
+
+        Those messages are sent in the next turn's frames, so ``turn`` can add commit indexes to the same frames.
+        """
         self._released_to.update(self._outbox.peer_messages)
 
     def turn(self) -> None:

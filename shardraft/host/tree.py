@@ -23,8 +23,10 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, NO_SHARD, HostId, Index, ShardId, is_endpoint
 
 _LEADS_US: Final = 5_000_000
-"""The interval for checking whether this host leads most of its shards. It redirects children only after two such
-checks in a row, so that a brief leadership moves none.
+"""The interval for checking whether this host leads most of its shards.
+
+The host redirects children to other parents only if two checks in a row find that it does, so that a brief leadership
+moves no child.
 """
 
 
@@ -161,7 +163,9 @@ class Tree:
         self.learner.proof_requested(shard, number, now_us)
 
     def proved(self, connection: int, shard: ShardId, number: int, index: Index, now_us: int) -> bool:
-        """Report a proof to the learner, even a duplicate. Returns whether it came from a parent, and so is valid."""
+        """Pass a freshness proof to the learner, even a duplicate. Returns whether it came from a parent, and so is
+        valid.
+        """
         return self.learner is not None and self.learner.proof_received(connection, shard, number, index, now_us)
 
     # Turns.

@@ -22,7 +22,10 @@ class LogBatch:
 
     writes: tuple[LogWrite, ...] = ()
     compactions: tuple[tuple[ShardId, Index, Term], ...] = ()
-    """Each deletes the shard's entries up to and including the index. The term is that of the entry at the index."""
+    """The log compactions, as (shard, index, term of the entry at that index).
+
+    Each deletes the shard's entries up to and including the index.
+    """
 
 
 @attrs.frozen(slots=True)
@@ -82,7 +85,9 @@ class StageChunk:
     number: int
     data: bytes
     receipt: int = 0
-    """Identifies the transfer, and is returned in the answer, so that an answer for an earlier one can be ignored."""
+    """The number of the transfer. The store's answer repeats it, so that answers about earlier transfers can be
+    ignored.
+    """
     is_awaited: bool = False
 
 

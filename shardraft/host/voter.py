@@ -53,7 +53,10 @@ _LARGE_BYTES: Final = 16 << 10
 """A batch of at least this size is not appended if an identical one is already in flight."""
 
 UNCONFIRMED_MAX: Final = 64
-"""The limit for remembered senders that no configuration confirms. Beyond it, the oldest is forgotten."""
+"""The most senders whose hosts are remembered although no known configuration places them there.
+
+Beyond this limit, the oldest sender is forgotten.
+"""
 
 
 class ReplicaHosts(dict[ReplicaId, HostId]):
@@ -82,11 +85,13 @@ class ReplicaHosts(dict[ReplicaId, HostId]):
         self.clear()
 
     def accept_sender(self, replica: ReplicaId, host: HostId, *, is_answer: bool) -> bool:
-        """Return whether a message from ``replica`` on ``host`` is acceptable, and if so remember that host.
+        """Returns whether a message from ``replica`` on ``host`` is acceptable, and if so remembers that host.
 
-        If a committed configuration puts the replica on another host, the message is rejected. An uncommitted
-        configuration may be lost, and a later leader may assign its replica ids to other hosts. So it is no reason to
-        reject a leader or candidate, whose id got a vote only after its assignment to a host was committed.
+        If a committed configuration puts the replica on another host, the message is rejected.
+
+        If only an uncommitted configuration does, a message from a leader or candidate is accepted. That configuration
+        may be lost, and a later leader may assign its replica ids to other hosts. In contrast, the id of a leader or
+        candidate became a voter only after its assignment to a host was committed.
 
         A response (``is_answer``) is rejected in both cases. Otherwise a replica that was created for a lost
         configuration could be counted as the member that now has the same id.
@@ -147,7 +152,7 @@ class Voter(Replica):
         self.has_left = False
         """Whether the replica stopped because it was removed from its group, which is not a fault."""
         self.is_unanswered = False
-        """Whether its last pre-vote timed out without a result, which may mean that the replica was removed."""
+        """Whether this replica's last pre-vote timed out without a result, which may mean that it was removed."""
         self.checked_membership: bytes | None = None
         """The applied configuration that ``ReplicaLifecycle`` last checked for the removal of this replica."""
         self._hash_checker = HashChecker()
@@ -233,7 +238,8 @@ class Voter(Replica):
                 self._check_renewals(batch)
             self.expiry.before_write(len(batch.kinds), len(request.payload), now_us)
             if batch.cross_shard:
-                self.load.operations += len(batch.kinds)  # Its keys may be in other shards, so none is sampled.
+                # The batch's keys may be in other shards, so count its operations without sampling a key.
+                self.load.operations += len(batch.kinds)
             else:
                 self.load.record(batch.keys)
             if batch.cross_shard or (self.machine.transactions.holders and self._must_wait(batch)):
@@ -266,7 +272,10 @@ class Voter(Replica):
         self._appended[entry.index] = pending
 
     def _check_renewals(self, batch: Batch) -> None:
-        """Limit what one entry makes replicas rewrite. Routers split a batch that is refused as ``TooLarge``."""
+        """Raise ``TooLarge`` if the batch's TTL renewals would make the replicas rewrite too many bytes of values.
+
+        Routers then divide the batch and retry.
+        """
         leading = self.raft.leading
         is_low = self.raft.lacks_space and leading is not None and not leading.transfer.will_transfer
         bytes_max = LOW_DISK_RENEWED_BYTES_MAX if is_low else RENEWED_BYTES_MAX
@@ -278,7 +287,7 @@ class Voter(Replica):
             )
 
     def only_deletes(self, request: WriteRequest) -> bool:
-        """Returns whether a write has only deletes and keeps, and so is allowed on low disk space.
+        """Returns whether a write has only deletes and TTL renewals (``keep``), and so is allowed on low disk space.
 
         Also True for a malformed write, which ``write`` refuses.
         """

@@ -3,13 +3,13 @@
 Procedures that span several hosts do not belong here: they are in ``admin`` and ``placement``.
 
 - ``administration``: leadership transfers, membership changes, and log compaction on request.
-- ``addresses``: the host's shard map, with the addresses of all hosts and the operators' marks.
+- ``addresses``: the host's shard map, with the addresses of all hosts and operators' settings such as drains.
 - ``reports``: host reports for the planner, and whether this host is the placement coordinator.
 - ``levels``: raises the feature level during a rolling upgrade.
 - ``backups``: serves snapshots to clients for a backup or a recovery.
 - ``fencing``: permanently rejects the hosts that ``recover`` declares lost.
 - ``recovery``: forced recovery of a shard that has lost its majority.
 
-The modules are largely independent. Start with ``administration``, or with ``fencing`` and ``recovery`` for ``shardraft
-recover``.
+The modules are largely independent. Start with ``administration``. To understand ``shardraft recover``, start with
+``fencing`` and ``recovery``.
 """

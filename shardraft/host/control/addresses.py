@@ -1,9 +1,9 @@
 """A host's shard map: the addresses of the cluster's hosts, and the map that is sent to clients.
 
-The *stored map* has the hosts and the operators' marks. For each shard without a local replica, it has the last
-configuration that the placement coordinator pushed. The configuration of a local replica is replicated state, and the
-stored map may be far behind it. So clients get the *present map*: the stored map, updated with the committed
-configurations of the local replicas (docs/protocol.md, "Host addresses").
+The *stored map* has the hosts, and the *marks*: operators' settings such as drains and maintenance periods. For each
+shard without a local replica, it has the last configuration that the placement coordinator pushed. The configuration of
+a local replica is replicated state, and the stored map may be far behind it. So clients get the *present map*: the
+stored map, updated with the committed configurations of the local replicas (docs/protocol.md, "Host addresses").
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ class AddressBook:
         self.changes = 0
         """The number of changes to the stored map since this process started."""
         self.marked_us = 0
-        """The time from which the maintenance periods in the stored marks are measured.
+        """The time from which the hosts' maintenance periods in the stored map are measured.
 
         A restart begins each period again, until another host reports a shorter remaining time.
         """
         self._unpersisted: ShardMap | None = None
         """The changed map that the next turn passes to the driver to persist, if any."""
         self.has_changed = shard_map is not None
-        """Whether the driver has yet to get the current addresses.
+        """Whether the hosts' addresses still have to be passed to the driver.
 
-        This forces a turn, because nothing else would start one on a host without shards.
+        While this is set a turn is due, because nothing else would start a turn on a host without shards.
         """
         self._waiting: list[tuple[int, int]] = []
         """The (connection, request id) of each request to answer once ``_unpersisted`` is durable."""
@@ -152,7 +152,7 @@ class AddressBook:
         return True
 
     def adopt_split(self, present: ShardMap, membership: Membership, index: Index) -> None:
-        """Add the last split of ``present`` to the stored map, because a local replica has reached its entry.
+        """Add the last split of the map ``present`` to the stored map, because a local replica has reached that split.
 
         The child shard gets the configuration ``membership`` at ``index``, if all hosts in it are known.
         """
@@ -213,7 +213,9 @@ class AddressBook:
         for shard in self.present_shards():
             voter = self._voters.get(shard.shard)
             if voter is None:
-                continue  # The stored configuration may be outdated. The shard's own hosts get this request too.
+                # The stored configuration may be outdated, so the shard's own hosts do this check: they get this
+                # request too.
+                continue
             if shard.membership.replica_on(host) or not voter.raft.membership_settled:
                 raise Conflict(f"host {host} may hold a replica of shard {shard.shard}: remove it first")
         self._forgotten.add(host)
@@ -224,8 +226,9 @@ class AddressBook:
         self._adopt(attrs.evolve(self._map, hosts=hosts, shards=shards))
 
     def _without(self, host: HostId) -> tuple[Shard, ...]:
-        """Return the stored shards, with each configuration that includes ``host`` replaced by the present one without
-        it.
+        """Return the shards of the stored map, with ``host`` removed from their configurations.
+
+        A shard that includes ``host`` first gets the latest configuration that this host knows to be committed.
         """
         assert self._map is not None, "the shard map must be known before a host is removed"
         present = {shard.shard: shard.without(host) for shard in self.present_shards()}
@@ -304,7 +307,8 @@ class AddressBook:
         """Enable automatic splits in a hash-partitioned cluster that has no such setting. Returns whether a turn is
         needed.
 
-        The mark has version 0, so any operator's setting replaces it, even one that this host receives later.
+        This default is stored with version 0, so any operator's setting replaces it, even if that setting arrives
+        later.
         """
         stored = self._map
         if stored is None or stored.partitioning is not Partitioning.HASH:

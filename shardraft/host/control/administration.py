@@ -80,7 +80,7 @@ class _Transfer:
 
 @attrs.frozen(slots=True)
 class _Change:
-    """A membership change whose first step the leader of ``term`` has appended. It is answered once that commits."""
+    """A membership change request that waits for its first step to commit. The leader of ``term`` appended the step."""
 
     pending: Pending
     voter: Voter
@@ -248,7 +248,8 @@ class Administration:
         index = replica.machine.flushed_index
         if index < compaction.index:
             if not self._flusher.is_flushing(replica):
-                self._flusher.want()  # The previous flush began before the request, and did not reach its index.
+                # The previous flush began before the request, and did not reach ``compaction.index``.
+                self._flusher.want()
             return False
         if not replica.installing:
             self._on_request.compact(replica, now_us)

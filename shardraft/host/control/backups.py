@@ -44,7 +44,9 @@ class _Snapshot:
     index_min: Index
     snapshot_id: int = 0
     transaction_index: Index = 0
-    """When the snapshot was pinned, the index of the replica's last step of a writing transaction. 0 if none."""
+    """The log index of the last step of a writing transaction that the replica had applied when the snapshot was
+    pinned. 0 if there is no such step.
+    """
     end: bytes = b""
     """The end of the shard's key range when the snapshot was pinned."""
     spooled: SnapshotSpooled | None = None
@@ -70,7 +72,10 @@ class Backups:
 
     def __init__(self, context: HostContext) -> None:
         self._first_snapshot_id = self._last_snapshot_id = context.first_number + (1 << 31)
-        """Backups use the upper half of this incarnation's snapshot ids, and snapshot transfers the lower half."""
+        """The start of the snapshot ids for backups.
+
+        Backups use the upper half of this incarnation's ids, and snapshot transfers use the lower half.
+        """
         self._replicas = context.replicas
         self._flusher = context.flusher
         self._outbox = context.outbox
@@ -145,7 +150,8 @@ class Backups:
             if fetch.queued and not fetch.spooling_id:
                 self._spool_next(fetch)
             if fetch.queued and self._disk.spare_bytes() <= 0:
-                # Pinned pages make the state file grow. Abort the backup, to leave the disk space for writes.
+                # The state file grows while snapshots are pinned, because their pages cannot be reused. Abort the
+                # backup, to leave the disk space for writes.
                 self._drop(connection, Overloaded("not enough disk space to keep the snapshots"))
             elif isinstance(request, FetchRequest):
                 if fetch.snapshots[request.shard].spooled is not None:
@@ -165,7 +171,8 @@ class Backups:
                 if now_us - fetch.active_us > APPLY_US_MAX:
                     self._drop(connection, Unavailable(f"this replica of shard {shard} lags behind its leader"))
                 return
-            # The last split must be flushed too, so that the snapshot has the range that is reported with it.
+            # The last split must be flushed too. Otherwise the snapshot would have a wider key range than is reported
+            # to the client.
             if replica.machine.flushed_index < max(snapshot.index_min, replica.machine.splits.split_index):
                 unflushed = replica
         if unflushed is None:

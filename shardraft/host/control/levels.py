@@ -53,7 +53,10 @@ This does not wake an idle host.
 """
 
 _NO_NOTICE: Final = LevelNotice(0, 0, 0, 0)
-"""Assumed for a host that has sent no ``LevelNotice``: it has no link, a new link, or a version without levels."""
+"""The notice that is assumed for a host that has sent none.
+
+Such a host has no link to this host, has only just connected, or runs a version without feature levels.
+"""
 
 
 class Levels:
@@ -67,10 +70,10 @@ class Levels:
         self.in_use = raised
         """The highest level whose features may be used. It never exceeds ``raised``, and changes only in ``turn``."""
         self.blocked_until_level: dict[HostId, int] = {}
-        """The voter hosts whose messages are dropped until this host is raised, each with the level that it uses."""
+        """The voter hosts whose messages are dropped, each with the level to which this host must first be raised."""
         self._host = context.host
         self._hold = hold
-        """An operator's limit: this host does not agree to a higher level."""
+        """The highest feature level to which an operator allows this host to be raised."""
         self._voters = context.voters
         self._outbox = context.outbox
         self._is_member = context.addresses.knows
@@ -118,7 +121,7 @@ class Levels:
         self._record_in_use(notice)
 
     def _record_in_use(self, notice: LevelNotice) -> None:
-        # A peer that uses a level above ``known`` should have no link to this version, so such a claim is capped.
+        # A peer that uses a level above ``known`` should have no link to this version, so cap the reported level.
         self._peer_in_use = max(self._peer_in_use, min(notice.in_use, self.known))
         self._poll_us = 0
 
@@ -193,15 +196,15 @@ class Levels:
         return LevelTurn(None if self.notice == before else self.notice, commands)
 
     def _agreement(self) -> tuple[int, int]:
-        """Return the level to which this host should be raised, and the level to which all its peers and itself are
-        raised.
+        """Return the level to which this host should be raised, and the lowest level to which it or any peer is raised.
 
         The second value is 0 on a learner or a host without a shard, which cannot put a level into use on its own.
         """
         sharing = self._sharing()
         notices = [self._notices.get(host, _NO_NOTICE) for host in sharing | self._linked()]
         if not sharing and not self._is_alone():
-            # Follow the first peer that is raised, so that no message has to wait once the level is in use.
+            # This is a learner or a host without a shard. Raise its directory as soon as any peer is raised. Otherwise,
+            # once the level is in use, it could not process its peers' messages until its own directory was raised.
             return min(self._able, max([notice.raised for notice in notices], default=0)), 0
         return (
             min([self._able, *[notice.agreed for notice in notices]]),

@@ -41,7 +41,10 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_REPLICA, TERM_MAX, Index, Member, Membership, ReplicaId, ShardId
 
 _RECOVERY: Final = -1
-"""The receipt and install number in a recovery's store commands. Snapshot transfers use positive numbers."""
+"""The value of ``StageChunk.receipt`` and ``InstallSnapshot.number`` that marks a command as part of a recovery.
+
+Snapshot transfers use positive numbers.
+"""
 _APPLY_BYTES_MAX: Final = 1 << 20
 """The most entry bytes that are applied per shard in one turn."""
 _REPLICA_MAX: Final = 2**31
@@ -56,8 +59,9 @@ class _Withdrawn:
     replica: ReplicaId
     """The replica id of the recovered replica. ``NO_REPLICA`` until one is assigned, if this host had no replica."""
     key_range: KeyRange = attrs.field(factory=KeyRange)
-    """The range whose keys the voter holds. A split in its remaining log narrows its state machine, but deletes no
-    keys.
+    """The range of the keys that ``voter`` has in the store.
+
+    It can be wider than the state machine's range, because a split that is applied during the recovery deletes no keys.
     """
     image: MachineImage | None = None
     """The voter's unflushed state after its whole log is applied. It is taken once, and reused if the install is
@@ -128,7 +132,8 @@ class Recovery:
         return attrs.evolve(held, replica=raft.replica, membership=raft.membership, may_stand=may_stand)
 
     def replay(self, connection: int, request: ReplayRequest, now_us: int) -> None:
-        """Apply uncommitted entries of a shard without a leader, so that its snapshot can recover a descendant shard.
+        """Apply the uncommitted entries of a leaderless shard, so that a shard that was split from it can be recovered
+        from its snapshot.
 
         This is safe because the shard's own forced recovery is about to apply the same entries. The reply's index is 0
         until the replay is complete.
@@ -191,7 +196,8 @@ class Recovery:
     def _validation_error(self, request: ForceRecoverRequest, former: _Withdrawn) -> ShardraftError | None:
         """Return the error for an invalid or outdated request, or None.
 
-        The new epoch must start above the index, revision and term of both the local replica and the staged snapshot.
+        The new recovery epoch must start above the index, revision and term of both the local replica and the staged
+        snapshot.
         """
         highest, term = request.staged_index, request.staged_term
         if former.voter is not None:
@@ -217,7 +223,8 @@ class Recovery:
     def turn(self) -> None:
         """Apply the remaining log of each withdrawn replica, and then write its recovered state.
 
-        A replica is skipped until the lifecycle has removed it from ``replicas``, which waits for its disk writes.
+        A replica is skipped while it is still in ``replicas``. ``ReplicaLifecycle`` removes it from there once it has
+        no disk writes outstanding.
         """
         self.is_busy = False
         for shard, former in self.withdrawn.items():
@@ -225,7 +232,7 @@ class Recovery:
             if request is None or former.is_written or shard in self._replicas:
                 continue
             if voter is not None and voter.machine.last_applied < voter.log.last_index:
-                # The lost hosts may have committed and acknowledged any of these entries.
+                # Apply uncommitted entries too: the lost hosts may have committed and acknowledged any of them.
                 low, high = voter.machine.last_applied + 1, voter.log.last_index + 1
                 for entry in voter.log.entries(low, high, _APPLY_BYTES_MAX):
                     _apply_in_recovery(voter, entry)

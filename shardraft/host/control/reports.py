@@ -58,7 +58,10 @@ class HostReporter:
         self._administration = context.administration
         self._started_us = context.addresses.marked_us = now_us
         self._polled_us = now_us
-        """When a host with a better claim to be the coordinator last requested a report."""
+        """When a host that takes precedence as the placement coordinator last requested a report.
+
+        The host that leads the shard with the lowest id takes precedence.
+        """
         self._due_us = 0
         self._link_changes = 0
         self._seen: list[int] = []
@@ -89,10 +92,11 @@ class HostReporter:
         return [self._link_changes, self._addresses.changes, terms]
 
     def is_due(self, now_us: int) -> bool:
-        """Returns whether this host should collect reports now.
+        """Returns whether this host should collect reports now, as the placement coordinator.
 
-        The host must lead a shard, and unless that is shard 1, no host with a better claim may have requested a report
-        recently. A collection is then due after the coordinator's pause, or as soon as the cluster has changed.
+        The host must lead a shard. Unless it leads shard 1, it defers to any leader of a lower shard that has requested
+        a report recently. A collection is due once the pause after the previous collection has ended, or as soon as the
+        cluster has changed.
         """
         led = self._lowest_led()
         if not led or self._levels.in_use < PLANNER_LEVEL:
@@ -176,7 +180,7 @@ class HostReporter:
             leadership = (voter.raft.term, voter.machine.key_range.end) if _leads(voter) else None
             voter.load.review(leadership, shard_map.partitioning, 1000 * config.load_window_ms, now_us)
         if self._timers.review(now_us):
-            measuring.paused_until_us = 0  # Either half may need another split, so measure without delay.
+            measuring.paused_until_us = 0  # Either half of a split shard may need another split, so measure now.
         if measuring.may_start(now_us):
             for voter in self._sizes.to_measure(shard_map, config.split_bytes, now_us)[:1]:
                 measuring.start(voter, now_us)
@@ -219,9 +223,10 @@ def _leads(voter: Voter) -> bool:
 
 
 def _transfer_target(voter: Voter, now_us: int) -> HostId:
-    """Return the host to which this leader is transferring its leadership, or will on its own. ``NO_HOST`` if none.
+    """Return the host to which this leader is transferring its leadership, or will transfer it without a request.
 
-    The planner uses this to avoid correcting an imbalance that is about to end.
+    Returns ``NO_HOST`` if there is none. The planner uses the result to avoid correcting an imbalance that is about to
+    end.
     """
     raft = voter.raft
     for progress in live_followers(voter, now_us):

@@ -33,7 +33,10 @@ FOUNDING_LEVEL: Final = 2
 BALLOT_US: Final = (1_000_000, 2_000_000)
 """A ballot is replaced if it makes no progress for a random time in this range, because its owner may have crashed."""
 _BALLOT_BACKOFF_MAX: Final = 16
-"""The ballot timeout doubles with each replaced ballot, up to this factor, so that slow probes can complete one."""
+"""The largest factor by which the ballot timeout is extended.
+
+The timeout doubles with each replaced ballot, so that a ballot can complete even if the probes are slow.
+"""
 CONFLICT_SECONDS: Final = 15
 """An identity conflict is reported for this long after it last occurred.
 
@@ -87,11 +90,14 @@ class IdentityGuard:
         self.rejoin_through: list[HostId] = []
         """The peers through which this emptied host is to rejoin its cluster. Empty unless it is about to rejoin."""
         self.answers: dict[HostId, PeerIdentity | None] = {}
-        """While this host is pending, each peer's answer to the latest probe. None if that probe failed."""
+        """Each peer's answer to the latest identity probe, or None if that probe failed.
+
+        Answers are recorded only while this host belongs to no cluster yet (``is_pending``).
+        """
         self.conflicts: dict[HostId, str] = {}
         """A description of each unresolved identity conflict, by peer."""
         self.awaits_founders = False
-        """Whether this empty host delays joining, because an unreachable founder may remember it with another
+        """Whether this empty host delays joining, because an unreachable founder may know it by an earlier data
         directory.
         """
         self._recent_conflicts: dict[HostId, tuple[str, int]] = {}
@@ -150,10 +156,10 @@ class IdentityGuard:
     # Links.
 
     def may_dial(self, peer: HostId) -> bool:
-        """Returns whether this host may open a link to ``peer``. A pending host may not.
+        """Returns whether this host may open a link to ``peer``. A host that belongs to no cluster yet may not.
 
-        In a cluster that was founded with an id, a host must first verify the peer with a probe, because an older
-        version does not check founding ids.
+        If the cluster has had a founding id from the start, a host must first verify the peer with a probe, because a
+        peer of an older version does not check founding ids.
         """
         if self.record.founding_id.startswith(FRESH):
             return self._incarnations.incarnation_of(peer) > 0
@@ -162,8 +168,8 @@ class IdentityGuard:
     def admit_peer(self, peer: HostId, start: Start, theirs: PeerIdentity | None) -> None:
         """Check the identity of a voter host, and persist it. ``theirs`` is None if the peer predates founding ids.
 
-        The founding id is checked before the incarnation, so that a host of another cluster can never declare a disk
-        stale.
+        The founding id is checked before the incarnation, so that a host of another cluster can never cause a disk to
+        be rejected as outdated.
         """
         self._check_joined(peer, theirs)
         if theirs is None and not self.may_dial(peer):
@@ -171,7 +177,8 @@ class IdentityGuard:
         if theirs is not None:
             self._check_history(peer, theirs)
             self._check_directory(peer, theirs.directory)
-            # Check on a copy first, so that nothing from a stale disk is stored.
+            # Check the start against a copy of the known starts first, so that the identity of a peer with an outdated
+            # disk is never stored.
             KnownIncarnations(dict(self._incarnations.sorted_starts())).check_start(peer, start)
             self.store(
                 attrs.evolve(
@@ -190,7 +197,7 @@ class IdentityGuard:
             self._outdated.discard(peer)
 
     def has_rejoined(self, peer: HostId, theirs: PeerIdentity | None) -> bool:
-        """Returns whether ``peer`` presents a rejoined directory that supersedes the one that this host remembers."""
+        """Returns whether ``peer`` has rejoined on a new data directory, which supersedes its directory known here."""
         return theirs is not None and theirs.directory.generation > self._incarnations.incarnation_of(peer)
 
     def check_fenced(self, peer: HostId, theirs: PeerIdentity | None) -> None:
@@ -274,7 +281,8 @@ class IdentityGuard:
         """Returns whether the driver should probe ``peer``. ``peers`` are all other voter hosts."""
         if not self.may_dial(peer) or (level >= FOUNDING_LEVEL and not is_complete(self.record.founding_id)):
             return True
-        # A late founder may join through ``peer`` alone. An open link would not report that founder's directory.
+        # A founder that starts late may join by contacting only ``peer``. An open link to ``peer`` would not report
+        # that founder's directory id, so keep probing while such an id is unknown.
         if peer not in self.record.peers or peer in self._outdated:
             return False
         unmet = [host for host in self._policy.founders if host in peers and not self.may_dial(host)]
@@ -282,9 +290,10 @@ class IdentityGuard:
 
     @property
     def probe_start(self) -> Start:
-        """The start to present in probes: always the directory's first.
+        """The incarnation and nonce to present in probes: always those of this directory's first start.
 
-        An older version checks only incarnations, and rejects this start if it has seen another directory of this host.
+        A peer of an older version checks only incarnations. It rejects this start if it has seen another directory of
+        this host.
         """
         return Start(self.record.directory.generation + 1, self.record.directory.id)
 
@@ -300,7 +309,9 @@ class IdentityGuard:
             self._restored = self._restored | {peer} if is_restored else self._restored - {peer}
             self.answers[peer] = theirs or PeerIdentity(founding_id=UPGRADED)
             return
-        with suppress(ProtocolError):  # A conflict is already recorded. A stale peer is rejected when it connects.
+        # The error can be ignored: an identity conflict is recorded before it is raised, and a peer with an outdated
+        # disk is rejected when it connects.
+        with suppress(ProtocolError):
             if theirs is None:
                 self._record_start(peer, start)
             self.admit_peer(peer, start, theirs)
@@ -319,10 +330,10 @@ class IdentityGuard:
         return self._policy.may_found and self.host in self._policy.founders and self.record.emptied_from is None
 
     def decide(self, peers: Collection[HostId], now_us: int) -> None:
-        """Decide whether a pending voter host founds, joins or rejoins a cluster, or must exit.
+        """Decide whether a voter host that belongs to no cluster yet founds, joins or rejoins a cluster, or must exit.
 
-        Nothing is decided until each of ``peers`` has answered or failed a probe, because any of them may remember this
-        host with another directory.
+        Nothing is decided until each of ``peers`` has answered or failed a probe, because any of them may know this
+        host by an earlier data directory.
         """
         if not self.is_pending or any(peer not in self.answers for peer in peers):
             return
@@ -350,16 +361,22 @@ class IdentityGuard:
 
     def _knew_another_directory(self, peer: HostId, answer: PeerIdentity) -> bool:
         if peer in self._restored:
-            return not answer.is_unwelcome  # The peer expects the directory that ``restore`` writes for this host.
+            # A restored peer that accepts this host expects the data directory that ``shardraft restore`` writes for
+            # it, and not an empty directory.
+            return not answer.is_unwelcome
         own, emptied_from = self.record.directory.id, self.record.emptied_from
         if emptied_from is not None and may_match(emptied_from, answer.founding_id):
             return True
         return answer.met_incarnation > 0 or dict(answer.founders).get(self.host, own) != own
 
     def _was_emptied(self, witnesses: dict[HostId, PeerIdentity]) -> None:
-        """Handle the finding that this host's disk was emptied. ``witnesses`` remember it with another directory."""
+        """Rejoin or fail, because this host's disk was emptied.
+
+        ``witnesses`` are the peers that know this host by an earlier data directory.
+        """
         founding_id = _most_common(witnesses).founding_id
-        # Persist this, so that a restart while the witnesses are down neither founds a cluster nor joins as a new host.
+        # Persist which cluster knew this host. Otherwise, after a restart while those peers are down, this host could
+        # found a cluster or join as a new host.
         self.store(attrs.evolve(self.record, emptied_from=founding_id))
         through = [peer for peer, answer in witnesses.items() if may_match(answer.founding_id, founding_id)]
         if any(witnesses[peer].met_incarnation == FENCED.incarnation for peer in through):
@@ -395,8 +412,9 @@ class IdentityGuard:
     def _must_await_founders(self, answer: PeerIdentity) -> bool:
         """Returns whether this empty founder must delay joining until all other founders have answered a probe.
 
-        A founder that starts late looks the same as an emptied founder whose witnesses are all unreachable. Waiting
-        costs availability, so a host waits only if its options indicate that its disk may have been emptied.
+        While the peers that knew its earlier directory are unreachable, a founder whose disk was emptied looks the same
+        as a founder that starts late. Waiting costs availability, so a host waits only if its options indicate that its
+        disk may have been emptied.
         """
         policy = self._policy
         if self.host not in policy.founders or (self.host, self.record.directory.id) in answer.founders:
@@ -472,7 +490,8 @@ class IdentityGuard:
 def _vouches(member: PeerIdentity, host: HostId, other: PeerIdentity) -> bool:
     """Returns whether ``member`` knows ``host``, whose identity is ``other``, as a host of its own cluster.
 
-    This applies only to a host that lacks a founding id because it ran an older version, or joined through one.
+    This applies only to a host that lacks a founding id, because it ran an older version or joined through a peer that
+    did.
     """
     if other.founding_id != UPGRADED:
         return False

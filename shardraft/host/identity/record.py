@@ -27,17 +27,22 @@ class IdentityRecord:
 
     directory: Directory = attrs.field(factory=Directory)
     founding_id: bytes = b""
-    """Empty while the directory is *pending*. A pending directory has never had a link, and holds no data."""
+    """The founding id of the cluster that the directory belongs to.
+
+    It is empty while the directory is *pending*: its host has not founded or joined a cluster yet, has exchanged only
+    identity probes with other hosts, and stores no data.
+    """
     vote: Vote = attrs.field(factory=Vote)
     """This host's Paxos state while the cluster is being founded."""
     founders: dict[HostId, int] = attrs.field(factory=dict)
     """The id of each founder's first directory, as far as this host knows it."""
     peers: dict[HostId, Directory] = attrs.field(factory=dict)
-    """The directory with which each voter host was last admitted."""
+    """For each voter host, the identity of the data directory that it presented when it was last admitted."""
     emptied_from: bytes | None = None
-    """The founding id of a cluster that remembers this host with another directory.
+    """The founding id of a cluster that knows this host by an earlier data directory, which means that the disk was
+    emptied.
 
-    If set, the host never founds one.
+    While this is set, the host never founds a cluster.
     """
     lost: tuple[LostReplica, ...] = ()
     """The replicas that this host has yet to replace after it rejoined."""
@@ -56,7 +61,8 @@ def record_at_start(stored: IdentityRecord | None, recovered: Recovered, *, has_
     """Return the record with which a process starts. The caller must persist it before making any connection."""
     record = stored or IdentityRecord()
     if not record.directory.id:
-        # The boot nonce is random, and versions without directory ids identify a directory's first start by it.
+        # Use the boot nonce as the directory id. It is random, and versions without directory ids already identify a
+        # directory's first start by that nonce.
         directory = Directory(recovered.identity.boot_nonce, record.directory.generation)
         record = attrs.evolve(record, directory=directory)
     has_entries = any(shard.log != LogSummary() or shard.state.last_applied for shard in recovered.shards)

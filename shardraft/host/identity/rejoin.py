@@ -22,8 +22,9 @@ from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, ReplicaId, ShardId
 
 STARTS_SKIPPED: Final = 10_000
-"""A rejoined directory skips this many incarnations, because hosts that are down may have seen later ones of the old
-disk.
+"""The number of incarnations that a host skips when it rejoins on a new directory.
+
+Peers that are down during the rejoin may have seen higher incarnations of the old disk than the other peers report.
 """
 STEPS_MAX: Final = 8
 """The most lost replicas that are replaced at the same time."""
@@ -62,7 +63,8 @@ def plan_rejoin(guard: IdentityGuard, address: HostAddress, replies: Sequence[Ho
         except Unavailable:
             if shard.membership.replica_on(address.host):
                 raise
-            # The map may be outdated, so only a leader can rule out that this host held a replica.
+            # The map does not list this host for the shard, but it may be outdated. Only a leader can rule out that
+            # this host had a replica, so defer the decision until the shard has a leader.
             deferred[shard.shard] = None
             tombstones[shard.shard] = shard.membership.members[-1].replica
             continue
@@ -135,9 +137,10 @@ def install(plan: RejoinPlan, store: Store) -> None:
 
 
 def _confirm_deferred(guard: IdentityGuard, reports: dict[ShardId, dict[HostId, ReplicaReport]]) -> None:
-    """Record the highest replica id, and any lost replica, of each deferred shard that now has a confirmed leader.
+    """Resolve the shards that had no confirmed leader when this host rejoined, and have one now.
 
-    ``reports`` must include this host's own report.
+    Records the highest replica id of each such shard, and any replica that this host has lost. ``reports`` must include
+    this host's own report.
     """
     deferred, lost = dict(guard.record.deferred), list(guard.record.lost)
     for shard in [shard for shard, last_replica in deferred.items() if last_replica is None]:
@@ -170,7 +173,8 @@ def replacement_steps(guard: IdentityGuard, replies: Sequence[HostReport]) -> li
             led = reports[lost.shard][leader]
             replica, voters = led.membership.replica_on(host), led.membership.voters
             is_new = replica > lost.last_replica
-            # Round up to an odd count: another rejoining host may have been between its removal and its addition.
+            # Round the recorded number of voters up to an odd number. It may be one too low, if it was recorded after
+            # another rejoining host's replica was removed and before the replacement was added.
             is_replaced_elsewhere = not replica and len(voters) >= (lost.voters | 1)
             if (is_new and replica in voters) or is_replaced_elsewhere:
                 continue

@@ -23,10 +23,10 @@ from shardraft.requests import NO_KEYS, Consistency, ReadRequest, ScanRequest
 from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
 
 ASKS_MAX: Final = 8
-"""The limit for one shard's proof requests in flight; further readers wait for a reply.
+"""The most proof requests that one shard has in flight. Further readers wait for a reply.
 
-With a limit of one, each tier would double the latency of a linearizable read. If a child has more requests waiting
-here, its oldest is dropped.
+With a limit of one, each tier would double the latency of a linearizable read. The limit also applies to the requests
+of each child that wait at this host: beyond it, the child's oldest request is dropped.
 """
 REPEAT_US: Final = 100_000
 """The interval at which an unanswered proof request is retransmitted."""
@@ -103,12 +103,16 @@ class _ShardProofs:
         self.replica = replica
         self._rho_ppm = rho_ppm
         self.youngest: _HeldProof | None = None
-        """The freshest proof, even if its index is not applied here. Each user waits for that index itself."""
+        """The freshest proof, even if its index is not applied here yet.
+
+        Each reader waits until it has been applied.
+        """
         self._applied: _HeldProof | None = None
         """The freshest proof whose index is known to be applied."""
         self._next: _HeldProof | None = None
-        """The proof that takes effect next, once its index is applied. Fresher proofs do not replace it, because then
-        none would ever take effect on a lagging replica.
+        """The proof that takes effect next, once its index is applied.
+
+        Fresher proofs do not replace it. Otherwise a lagging replica would never reach the index of any proof.
         """
         self.asks: list[tuple[Ask, int]] = []
         """The requests in flight, oldest first, each with the time when it was first sent. A reply to the newest
@@ -130,7 +134,7 @@ class _ShardProofs:
         self.due_us = NEVER_US
         """When the waiters must be checked again."""
         self.due_index: Index = 0
-        """The waiters must also be checked once this index is applied; 0 if no reader waits for an index."""
+        """The lowest index that a reader waits for, or 0 if none does. The waiters are checked once it is applied."""
 
     def applied(self) -> _HeldProof | None:
         """Return the freshest proof that is in effect, which means that its index is applied, or None."""
@@ -150,8 +154,8 @@ class _ShardProofs:
         """Assign ``proof`` to ``waiter`` if the waiter needs one and it is fresh enough."""
         if proof is None or waiter.age_us is not None or waiter.age_us_max is None:
             return
-        # A proof that was requested after the waiter arrived has not aged for that waiter. Request numbers decide this,
-        # so that a linearizable read does not depend on any clock.
+        # If the proof was requested after the waiter arrived, no elapsed time is added to its age. The order is
+        # determined by request numbers, so that a linearizable read does not depend on any clock.
         age_us = proof.age_us if proof.number > waiter.after else self.age_us(proof, waiter.arrived_us)
         if age_us is not None and age_us <= waiter.age_us_max:
             waiter.age_us = age_us
@@ -267,7 +271,9 @@ class Proofs:
             self._reads.add(replica, pending)
         else:
             if isinstance(request, ScanRequest) and request.within == NO_KEYS:
-                # This is how a watch learns its starting position; its first poll has yet to arrive.
+                # A watch scans the empty range to get the revision at which it starts. Pin the changes after the
+                # current revision, so that an operator's compaction does not discard them before the watch's first poll
+                # arrives.
                 replica.history.pin(replica.machine.revision, now_us)
             done = partial(self._reads.waited, replica, pending)
             self.wait(replica, age_us_max, request.index_min, request.timeout_ms, now_us, done)
@@ -354,7 +360,8 @@ class Proofs:
     def _asked(self, shard: _ShardProofs, child: tuple[HostId, int], ask: Ask, now_us: int) -> None:
         asks = shard.children.get(child, {})
         if ask.number in asks:
-            # Treating a retransmission as a new request would multiply the requests from tier to tier.
+            # The request is a retransmission, so only extend its wait. Treating it as a new request would multiply the
+            # requests from tier to tier.
             asks[ask.number].until_us = now_us + _CHILD_WAIT_US
             return
         waiter = self._waiter(shard, ask.age_us_max, now_us, _CHILD_WAIT_US)
@@ -408,7 +415,7 @@ class Proofs:
                 self._send(shard, now_us)
 
     def _leader_host(self, replica: Replica) -> int:
-        """Return the host of a voter's leader, or ``NO_HOST`` for a learner, whose parent changes ``Tree`` handles."""
+        """Return the host of a voter's leader, or ``NO_HOST`` for a learner. ``Tree`` handles a change of parent."""
         return replica.raft.leader_host if isinstance(replica, Voter) else NO_HOST
 
     def _send(self, shard: _ShardProofs, now_us: int) -> None:
@@ -461,7 +468,8 @@ class Proofs:
             elif now_us < waiter.until_us:
                 shard.readers.append((waiter, index_min, done))
             else:
-                # Find out whether this replica is behind or cut off, so that the next reader need not wait.
+                # The wait has timed out. Request a proof in the background to find out whether this replica lags or is
+                # disconnected, so that the next reader need not wait.
                 self._ask_ahead(shard, self._wait_us, now_us)
                 done(None, self._refusal(shard, index_min, now_us))
 

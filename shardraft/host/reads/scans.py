@@ -15,7 +15,7 @@ PAGE_SLOTS_MAX: Final = 1024
 LOWEST_PAGES_MAX: Final = 2
 """A search for the lowest keys ends after the work of this many full pages, and reports where to continue."""
 _SEEK_BYTES: Final = 16 << 10
-"""The cost of seeking to a slot in every run and every part of the buffer, as an equivalent number of bytes copied."""
+"""The cost of seeking to a slot in all runs and the write buffer, as an equivalent number of bytes copied."""
 
 
 def scan_page(machine: ShardStateMachine, request: ScanRequest, entries_max: int, bytes_max: int) -> Page | None:
@@ -51,12 +51,15 @@ def _scan_slots(
         page = machine.scan(held.start, end, entries_max, bytes_max, within)
     next_start = page.next_start
     if next_start is None and end != held.end:
-        next_start = machine.scan(end, held.end, 0, bytes_max).next_start  # The last shard's range has no end.
+        # Continue at the next existing key, if any. The last shard's range is unbounded, so paging to its end would
+        # visit all possible slots.
+        next_start = machine.scan(end, held.end, 0, bytes_max).next_start
     return Page(page.rows, next_start, page.spent_bytes + _SEEK_BYTES * slots)
 
 
 def _scan_lowest(machine: ShardStateMachine, held: KeyRange, within: KeyRange, count: int, bytes_max: int) -> Page:
-    """Return the ``count`` lowest user keys between the start of ``held`` and the page's ``next_start``.
+    """Return a page with the ``count`` lowest user keys of the slots scanned, from the start of ``held`` to the page's
+    ``next_start``.
 
     Once there are enough candidates, only keys below the highest of them are read, so most slots cost a single seek.
     """

@@ -85,7 +85,7 @@ class DelegatedSnapshots:
     def _begin(self, voter: Voter, accepted: _Accepted, now_us: int) -> None:
         """Start the transfer once the flushed state has reached ``index_min``, and fail it if that takes too long.
 
-        The leader's log could not continue an older snapshot.
+        An older snapshot would be useless, because the leader's log lacks the entries that follow it.
         """
         delegation, machine = accepted.delegation, voter.machine
         if machine.flushed_index >= delegation.index_min:

@@ -20,7 +20,10 @@ from shardraft.types import Index, ReplicaId, ShardId, Term
 _Key = tuple[ShardId, ReplicaId]
 
 _POLLS_PER_TIMEOUT: Final = 4
-"""Poll intervals per ``snapshot_order_ms_max``. The leader polls the source by resending the delegation."""
+"""How many times per ``snapshot_order_ms_max`` a leader polls the follower that sends a delegated snapshot.
+
+The leader polls by resending the delegation.
+"""
 
 
 @attrs.define(slots=True, eq=False)
@@ -43,7 +46,10 @@ class SnapshotDelegations:
 
     def __init__(self, context: HostContext, send_ourselves: Callable[[Voter, ReplicaId, int], None]) -> None:
         self._next_delegation_id = context.first_number
-        """Increases across restarts too, so a follower can identify the newer of two delegations in one term."""
+        """The id for the next delegation.
+
+        Ids increase across restarts too, so that a follower can identify the newer of two delegations in one term.
+        """
         self._voters = context.voters
         self._outbox = context.outbox
         self._send_ourselves = send_ourselves

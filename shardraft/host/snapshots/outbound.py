@@ -368,10 +368,11 @@ class OutboundSnapshots:
         return failed
 
     def _snapshot_for(self, target: SnapshotTarget, now_us: int) -> _Snapshot | None:
-        """Return a snapshot for ``target``: the shard's current one if the log can continue it, otherwise a new one.
+        """Return a snapshot for ``target``: the shard's current snapshot if the log has the entries after it, or a new
+        one.
 
-        For a delegated transfer, the log that matters is the leader's. Returns None if a new snapshot is needed while
-        the shard is in backoff (``can_make_snapshot``).
+        For a delegated transfer, the leader's log must have those entries. Returns None if a new snapshot is needed
+        while the shard is in backoff (``can_make_snapshot``).
         """
         shard = target.shard
         index_min = target.index_min if target.delegation_id else self._log_first_index(shard) - 1

@@ -109,8 +109,9 @@ class SnapshotService:
         self._outbound.reply_of_child(connection, message, now_us)
 
     def follower_is_receiving(self, host: HostId, now_us: int) -> None:
-        """Extend the transfer timeouts for ``host``, which is receiving a large frame. Later chunks are still in
-        flight.
+        """Extend the timeouts of the transfers to ``host``, which has reported that it is receiving a large frame.
+
+        The chunks that were sent after that frame are still in flight.
         """
         self._outbound.is_receiving(host, 0, now_us)
 
@@ -179,9 +180,9 @@ class SnapshotService:
             if not target.host:
                 self._outbox.to_link(target.connection, chunk)
             elif not awaits_child(self._voters[target.shard], self._voters):
-                # After a split, chunks are withheld until the child has committed an entry. The follower may have the
-                # child's keys only in its unsplit parent, and the install would delete them. A withheld chunk is
-                # retransmitted like a lost one.
+                # After a split, the parent shard's chunks are sent only once the child has committed an entry. The
+                # follower may have the child's keys only in its unsplit parent replica, and the install would delete
+                # them. A chunk that is skipped here is retransmitted like a lost chunk.
                 self._outbox.to_host(target.host, chunk)
         self._outbox.snapshots.extend(ready.commands)
         self._outbox.log_events.extend(ready.log_events)

@@ -162,12 +162,14 @@ class SnapshotSender:
         It can be below the window after a reordering or a receiver restart.
         """
         self._going_back_to: int | None = None
-        """The chunk at which the last retransmission started, so that duplicate replies trigger only one."""
+        """The chunk at which the last retransmission started, so that duplicate replies cause no second
+        retransmission.
+        """
         self._link_is_slow = False
         self._resent_below = -1
-        """Chunks below this were resent on a slow link, and probably arrive twice.
+        """The chunk number below which chunks were resent on a slow link, and so probably arrive twice.
 
-        Their duplicate replies are ignored.
+        Duplicate replies to those chunks are ignored.
         """
         self._waits_since_us: int | None = None
         """When the current wait for the receiver began. None while no reply is outstanding."""
@@ -327,7 +329,10 @@ class SnapshotReceiver:
         """The last chunk of the snapshot that the store is installing, if any."""
         self._install_number = 0
         self._receipt = 0
-        """Numbers the incoming transfers, so that the store's events about an abandoned one are ignored."""
+        """The serial number of the current incoming transfer.
+
+        The store's events repeat this number, so that events about an abandoned transfer can be ignored.
+        """
         self._refusal: SnapshotChunkReply | None = None
         """The reply to send if the store cannot stage the current snapshot."""
         self._next_number = 0
@@ -335,7 +340,7 @@ class SnapshotReceiver:
         self._awaited: SnapshotChunk | None = None
         """The chunk that the store must stage before further replies are sent.
 
-        This limits unstaged chunks in memory.
+        Deferring the replies stops the sender, which limits the number of unstaged chunks in memory.
         """
         self._bad_in_a_row = 0
         self._received_us = 0

@@ -14,9 +14,12 @@ _SCANNED_BYTES_MAX: Final = 4 << 20
 def awaits_child(parent: Voter, voters: dict[ShardId, Voter]) -> bool:
     """Returns whether ``parent`` has been split on this host, and the child is not known to have committed an entry.
 
-    Until the child commits, a majority may have its keys only inside their unsplit parents. The result is False if the
-    local child is absent, or empty and not being filled. The parent then passed the split through a snapshot or as a
-    new member, which another host allowed only after this same check.
+    Until the child commits, a majority of the hosts may have the child's keys only in parent replicas that have not
+    applied the split yet.
+
+    The result is False if the local child is absent, or is empty and not receiving its state from the local parent. In
+    that case the local parent did not apply the split itself: it installed a later snapshot or joined as a new member.
+    Another host allowed that only after making this same check.
     """
     splits = parent.machine.splits
     child = voters.get(splits.child)

@@ -1,7 +1,7 @@
 """The leaders' side of a split (docs/protocol.md, "Splits").
 
-The leader of the register shard records the intent. The leader of the parent shard then appends ``FLUSH``, followed by
-``DIVIDE`` or ``CANCEL``.
+The leader of shard 1, the *register shard*, records the *intent*: the list of all earlier splits and the next split.
+The leader of the parent shard then appends ``FLUSH``, followed by ``DIVIDE`` or ``CANCEL``.
 """
 
 from __future__ import annotations
@@ -114,9 +114,10 @@ class SplitLeader:
         return voter
 
     def _checked(self, intent: bytes) -> Split:
-        """Validate ``intent`` and return its last split, the one to execute. Raises ``InvalidArgument``.
+        """Validate the encoded list of splits ``intent``, and return its last split, which is to be executed.
 
-        Every replica derives a shard map from the entry, so an invalid intent must never be appended.
+        Raises ``InvalidArgument``. Every replica derives a shard map from the list, so an invalid list must never be
+        appended to the log.
         """
         shard_map = self._addresses.shard_map
         assert shard_map is not None, "a leader's host must have a shard map"

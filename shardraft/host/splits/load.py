@@ -29,7 +29,7 @@ class Load:
         self.per_second: int | None = None
         """Operations per second in the last complete window. None until a window is complete."""
         self.boundary = b""
-        """The candidate that divided the load of the last complete window evenly. Empty if there was none."""
+        """A split boundary that divided the load of the last complete time window evenly. Empty if none was found."""
         self._samples: list[bytes] = [b""] * SAMPLES_MAX
         self._requests = 0
         self._candidate = b""

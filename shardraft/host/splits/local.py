@@ -29,12 +29,15 @@ from shardraft.types import NEVER_US, NO_REPLICA, ShardId
 FILL_WAIT_US_MAX: Final = 3_000_000
 """How long an empty child waits for its local parent to reach the split, before it accepts a snapshot instead."""
 _CAMPAIGN_US: Final = 20_000
-"""The interval between a new child's pre-votes.
+"""The interval between the pre-votes of a new child shard's replica.
 
-It repeats them because a host without the replica drops the request.
+The pre-vote is repeated because a host that has not created its replica of the child yet drops the request.
 """
 _FILL: Final = -2
-"""The install number of every fill. It distinguishes a fill from a snapshot install and from a forced recovery."""
+"""The ``InstallSnapshot.number`` of every install that gives a child shard its state from the local parent.
+
+It distinguishes such an install from a snapshot install and from a forced recovery.
+"""
 
 
 class LocalSplits:
@@ -150,9 +153,10 @@ class LocalSplits:
     # The child.
 
     def wait_until_us(self, child: Replica, now_us: int) -> int:
-        """Return the time until which an empty child declines snapshots, because it waits to be filled locally.
+        """Return the time until which an empty child declines snapshots, because it awaits its state from a local
+        parent.
 
-        Returns 0 if this host has no unsplit ancestor that could fill the child.
+        Returns 0 if this host has no unsplit ancestor that could provide that state.
         """
         start = child.machine.key_range.start
         for shard in self._shard_map().ancestors_of(child.shard):
@@ -164,7 +168,7 @@ class LocalSplits:
         return 0
 
     def intercepts(self, child: Voter, message: ShardMessage, now_us: int) -> bool:
-        """Returns whether to drop ``message``, because the empty child is waiting to be filled locally.
+        """Returns whether to drop ``message``, because the empty child awaits its state from the local parent.
 
         If the child rejected an AppendEntries instead, the leader would send an unnecessary snapshot. The child still
         learns the leader and its term from a dropped AppendEntries.
@@ -178,7 +182,10 @@ class LocalSplits:
         return True
 
     def handles_installed(self, event: SnapshotInstalled) -> bool:
-        """Start a child whose fill has completed. Returns False if the event is about another kind of install."""
+        """Start a child that has received its state from the local parent.
+
+        Returns False for another kind of install.
+        """
         if event.number != _FILL:
             return False
         child = self._replicas[event.shard]

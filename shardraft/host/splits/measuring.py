@@ -21,10 +21,13 @@ from shardraft.types import NEVER_US, Revision, ShardId, Term
 
 STEP_KEYS_MAX: Final = 2048
 STEP_BYTES_MAX: Final = 1 << 20
-"""The most keys and bytes that a walk reads in one turn."""
+"""The most keys and bytes that a walk, the scan that measures a shard, reads in one turn."""
 _STEP_US: Final = 4_000
 _US_PER_KEY: Final = 8
-"""Paces a walk to about a quarter of a core. That is faster than clients can append keys, so every walk ends."""
+"""A walk, the scan that measures a shard, reads at most one key per this many microseconds.
+
+That takes about a quarter of a CPU core. It is faster than clients can append keys, so every walk ends.
+"""
 PAUSE_PER_WALK: Final = 10
 """After a walk that finds no reason to split, automatic walks pause for this multiple of its duration."""
 HALF_SHARE_MIN: Final = 4
@@ -36,7 +39,11 @@ Otherwise a shard with one huge tag would keep splitting off tiny shards.
 
 @attrs.frozen(slots=True)
 class Measurement:
-    """The result of a walk. The fields up to ``grown_bytes`` are recorded at its start, to detect later changes."""
+    """The result of scanning a shard to measure it.
+
+    The fields up to ``grown_bytes`` are recorded when the scan starts, so that later changes to the shard can be
+    detected.
+    """
 
     key_range: KeyRange
     term: Term

@@ -15,11 +15,14 @@ from shardraft.types import Index, ShardId
 
 _SAMPLE_ROWS_MAX: Final = 2048
 _SAMPLE_BYTES_MAX: Final = 4 << 20
-"""The most rows and bytes that one report samples from all shards together. Larger shards are estimated."""
-_SWEPT_BYTES_PER_US: Final = 1
-"""A lower bound on the rate at which the store deletes a removed replica's data.
+"""The most rows and bytes that are sampled from all shards together for one host report.
 
-Space that has not been freed at this rate is assumed to be occupied by new data.
+The size of a shard that does not fit in its sample is estimated.
+"""
+_SWEPT_BYTES_PER_US: Final = 1
+"""A lower bound on the rate at which the store deletes a removed replica's data, in bytes per microsecond.
+
+If the state has not shrunk by the time that the deletion should have ended, new data is assumed to occupy the space.
 """
 REMEASURE_SHARE: Final = 8
 """A shard is measured again only after more than 1 / ``REMEASURE_SHARE`` of its bytes or keys may have changed."""
@@ -81,7 +84,8 @@ class ShardSizes:
             if not sample.row_bytes:
                 continue
             if shard_map.partitioning is Partitioning.RANGE:
-                # Both halves of a split inherit the parent's revision, so halve the weight for each split.
+                # The revision approximates the number of rows written. Both halves of a split inherit the parent's
+                # revision, so halve the weight for each split.
                 weights[shard] = 1 + (sample.row_bytes * machine.revision >> halvings.get(shard, 0))
             else:
                 weights[shard] = slots_in(machine.key_range, shard_map.slots) if shard_map.splits else 1
@@ -90,7 +94,8 @@ class ShardSizes:
             sizes[shard] += max(0, state_bytes) * weight // total
         for shard, voter in self._voters.items():
             if (measured := self._measuring.result_of(voter)) is not None:
-                # For a shard that was read in full, the sample is a tighter bound than the host's growth.
+                # A shard without a weight was read in full, which bounds its size more tightly than the growth of the
+                # host's state does.
                 bound = self._bound_by_host(voter, measured) if shard in weights else sizes[shard]
                 sizes[shard] = min(bound, measured.size_bytes + max(0, voter.written_bytes - measured.written_bytes))
         self.sizes = sizes
@@ -128,7 +133,8 @@ class ShardSizes:
             return True  # A split may have divided the data unevenly, so the estimate is unreliable.
         size_bytes_max = max(size_bytes, self._state_bytes + voter.machine.buffer_bytes)
         if shard_map.partitioning is Partitioning.HASH:
-            # Hashed keys spread evenly unless they share tags. A shard with a large tag shows more written bytes.
+            # Hashed keys spread evenly over the shards unless they share tags. So assume at most twice the estimate,
+            # unless more was written to this shard, as happens when many keys have one tag.
             size_bytes_max = min(size_bytes_max, max(2 * size_bytes, voter.written_bytes))
         return shard_map.is_reshaping and size_bytes_max >= split_bytes
 

@@ -39,9 +39,11 @@ RESEND_US: Final = 100_000
 SILENCE_ELECTIONS_MAX: Final = 2
 """An uncommitted transaction is aborted once a participant has been silent for this many election timeouts."""
 _US_PER_BYTE: Final = 2
-"""Extends the resend and abort timeouts per byte of a step, so that resends do not congest a slow link."""
+"""The microseconds per byte of a ``Prepare`` or ``Apply`` that are added to the resend and abort timeouts, so that
+resends do not congest a slow link.
+"""
 _READ_TRANSFER_US: Final = 300_000
-"""Extends the resend and abort timeouts of a snapshot read, because the size of its values is unknown."""
+"""The time that is added to the resend and abort timeouts of a snapshot read, whose values are of unknown size."""
 _UNREACHABLE_RETRY_MS: Final = 250
 _SILENCE_MEMORY_US: Final = 2_000_000
 
@@ -135,7 +137,9 @@ class Coordinator:
         self._proposals = proposals
         self._silence_us_max = SILENCE_ELECTIONS_MAX * 1000 * context.config.raft.election_timeout_ms
         self._to_notify: dict[ShardId, None] = {}
-        """Participants that get an open list at the next tick, so that they can drop their receipts."""
+        """The participants that are sent the list of open transactions at the next tick, so that they can drop their
+        stored results (*receipts*) of finished transactions.
+        """
         for number in self._machine.transactions.records:
             self.begun(number, now_us)
 
@@ -219,7 +223,8 @@ class Coordinator:
         if result is not None:
             self.answer(client, result)
         elif isinstance(step, End):
-            # The record was still open after the last vote, so all keys were held at the same time.
+            # A snapshot read succeeded. Its record was still open after the last participant voted, so all its keys
+            # were held at the same time and the values are consistent.
             pending.answer(client, progress.read_reply(client.request.request_id, self._machine.last_applied))
         else:
             pending.fail(client, progress.error or Overloaded("the transaction was aborted", shard=self._shard))
@@ -264,7 +269,8 @@ class Coordinator:
         elif vote.conflict is not None:
             self._abort(progress, batch_conflict(vote.conflict, progress.positions[shard], len(progress.batch.keys)))
         elif vote.status is Status.FINISHED and not progress.is_read:
-            # A forced recovery brought this record back, and the participant may already have applied its part.
+            # The participant considers the transaction finished, so a forced recovery must have restored the
+            # coordinator's record. The participant may already have applied its part.
             self._abort(progress, LOST_RESULT)
         else:
             self._abort(progress, None, refusal_error(vote.status, shard, self._voter))
@@ -305,7 +311,8 @@ class Coordinator:
             return
         result = progress.combined_result()
         self._proposals.add(End(progress.number, result), is_urgent=False)
-        # A lost outcome is reported only once ``End`` is applied: a newer leader may have ended the record normally.
+        # Answer now, unless a participant's result was lost. Such a loss is reported only once ``End`` is applied,
+        # because a newer leader may have finished the transaction normally.
         if result.outcomes:
             self._context.committed += 1
             progress.result = result

@@ -153,7 +153,8 @@ class TransactionLeader:
         assert client is not None, "a Begin step must have a waiting client"
         if outcome.status is Status.OK:
             if not self.coordinator.attach(outcome.number, client):
-                # The step joined a record that has just ended. The retry gets any result from the session.
+                # The step was a duplicate of a transaction that has just ended. Propose it again, so that it gets the
+                # result that the client's session has stored, if any.
                 _wait_again(waiter)
                 return
         elif outcome.result is not None:

@@ -35,7 +35,10 @@ class Receipt:
 
 
 class OpenListRequest:
-    """A request for a coordinator's ``OpenList``, so that a participant can drop finished holds and receipts."""
+    """A request for a coordinator's list of open transactions (``OpenList``).
+
+    The list lets a participant drop the holds and stored results of finished transactions.
+    """
 
 
 Item: TypeAlias = Prepare | Apply | OpenList | Vote | Receipt | OpenListRequest

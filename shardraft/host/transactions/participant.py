@@ -15,7 +15,10 @@ from shardraft.kv.transactions.steps import LOST_RESULT, Apply, OpenList, Prepar
 from shardraft.requests import Refused
 
 INQUIRY_US: Final = 250_000
-"""The interval at which a participant requests open lists, for holds and receipts that are at least this old."""
+"""The interval at which a participant asks coordinators which transactions are still open.
+
+It asks only about holds and stored results (*receipts*) that are at least this old.
+"""
 
 
 def read_part(machine: ShardStateMachine, number: int, part: Batch, bytes_max: int) -> Vote:
@@ -51,7 +54,10 @@ class Participant:
         self._preparing: dict[TransactionId, None] = {}
         self._applying: dict[TransactionId, None] = {}
         self._seen: dict[TransactionId, None] = {}
-        """The holds and receipts that existed at the previous check for old ones."""
+        """The transactions that had a hold or a stored result here at the previous periodic check.
+
+        Those that still have one at the next check cause a request for the coordinator's open transactions.
+        """
         self._inquiry_us = 0
 
     def prepare(self, step: Prepare, now_us: int) -> None:
@@ -70,7 +76,8 @@ class Participant:
     def vote(self, step: Prepare, outcome: StepResult) -> None:
         self._preparing.pop((step.coordinator, step.number), None)
         if step.is_read and outcome.status is Status.OK:
-            # If the hold has ended since, so has the record, and the coordinator cannot use these values.
+            # The hold may have ended since the step was applied. But then the transaction has ended at the coordinator
+            # too, so these values are not used.
             vote = read_part(self._machine, step.number, step.batch, self._context.config.limits.page_bytes_max)
         else:
             vote = Vote(step.number, outcome.status, outcome.result)
@@ -91,7 +98,11 @@ class Participant:
         self._context.messenger.send(self._voter.shard, step.coordinator, receipt)
 
     def open_list(self, step: OpenList) -> None:
-        """Propose an open list only if it finishes a local transaction, so that a stuck one does not fill the log."""
+        """Propose a coordinator's list of open transactions, but only if it shows that a local transaction has
+        finished.
+
+        Otherwise the repeated lists for a stuck transaction would fill the log.
+        """
         table = self._machine.transactions
         if _finishes_any(step, [*table.holds, *self._preparing]):
             self._proposals.add(step)

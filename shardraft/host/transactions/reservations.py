@@ -21,10 +21,14 @@ from shardraft.shards.keyspace import SLOT_BYTES
 from shardraft.types import NEVER_US, ShardId
 
 QUEUED_KEYS_MAX: Final = 100_000
-"""The most keys in all reservation tickets of a host. Further requests are refused, and retry after a random delay."""
+"""The most keys in all reservations of a host. Further requests are refused, and are retried after a random delay."""
 
 _Rank: TypeAlias = tuple[int, int]
-"""A ticket's queue order: its transaction's start time (or ``_GRANTED``), then its serial number. Lowest goes first."""
+"""The sort key of a reservation in a key's queue, lowest first.
+
+It consists of the transaction's start time (``_GRANTED`` once the reservation is granted) and the reservation's serial
+number.
+"""
 _GRANTED: Final = -NEVER_US
 
 
@@ -46,7 +50,10 @@ class _Ticket:
 
 
 class _KeyQueue:
-    """The tickets of one key, sorted by rank. All queues agree on the order, so tickets cannot deadlock."""
+    """The reservations (*tickets*) of one key, sorted by ``_Rank``.
+
+    All queues use the same order, so reservations cannot deadlock.
+    """
 
     def __init__(self) -> None:
         self.readers: list[_Rank] = []
@@ -68,7 +75,8 @@ class _KeyQueue:
 class Reservations:
     """Handles ``ReserveRequest``.
 
-    Releasing a ticket examines only the front of each key's queue, whatever its length.
+    Releasing a reservation examines only the front of each key's queue, so its cost does not depend on the queue's
+    length.
     """
 
     def __init__(self, context: HostContext) -> None:
@@ -78,10 +86,10 @@ class Reservations:
         self._limits = context.config.limits
         self.queues: dict[bytes, _KeyQueue] = {}
         self.blocking: dict[int, _Ticket] = {}
-        """The granted tickets that block writes, by serial number."""
+        """The granted reservations that block writes, by serial number."""
         self._tickets: dict[int, _Ticket] = {}
         self._by_shard: dict[ShardId, dict[tuple[int, int], _Ticket]] = {}
-        """Each shard's tickets, by connection and the client's ticket number."""
+        """Each shard's reservations, by connection and the number that the client gave them."""
         self._deadlines: list[tuple[int, int]] = []
         self._serial = 0
         self._key_count = 0
@@ -141,7 +149,7 @@ class Reservations:
         self._end([ticket for ticket in self._tickets.values() if ticket.connection == connection], now_us)
 
     def turn(self, now_us: int) -> None:
-        """End the expired tickets, and the tickets of shards that this host no longer leads."""
+        """End the expired reservations, and those of shards that this host no longer leads."""
         if not self._deadlines:
             return
         for shard in [shard for shard in self._by_shard if not self._leads(shard)]:
@@ -198,7 +206,9 @@ class Reservations:
         heappush(self._deadlines, (deadline_us, ticket.serial))
 
     def _end(self, tickets: list[_Ticket], now_us: int) -> None:
-        """Remove ``tickets``, granted or waiting, and grant the tickets that they blocked."""
+        """Remove the reservations ``tickets``, whether granted or waiting, and grant the reservations that they
+        blocked.
+        """
         freed: dict[bytes, bool] = {}
         for ticket in tickets:
             self._remove(ticket)

@@ -38,8 +38,10 @@ class Waiter:
         self.has_waited = False
         self.is_proposed = False
         self.takes_hold = True
-        """False if the waiter was proposed only to get a predictable outcome, such as a duplicate's result or a
-        conflict.
+        """Whether the waiter is expected to take a hold once it is proposed.
+
+        False for a plain write, and for a step that was proposed only to get a predictable outcome, such as a
+        duplicate's result or a conflict.
         """
 
 
@@ -166,8 +168,9 @@ class WaitQueue:
         return claims
 
     def _overdue_keys(self, now_us: int) -> KeyModes:
-        """Return the expired keys that temporarily get no new hold. Overlapping holds could otherwise delay expiry
-        forever.
+        """Return the keys on which no new hold is granted for a while, because holds have delayed their expiry.
+
+        Overlapping holds could otherwise delay the expiry forever.
         """
         reported = self._machine.transactions.overdue_keys
         if not reported and not self._overdue_until_us:

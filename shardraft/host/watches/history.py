@@ -33,19 +33,26 @@ _WRITTEN: Final = int(Outcome.WRITTEN)
 _DELETED: Final = int(Outcome.DELETED)
 _ADDED: Final = int(Outcome.ADDED)
 _REPEATED: Final = 0
-"""Replaces the outcome of an operation that an earlier entry had applied, so that it took no revision in this one."""
+"""The outcome that is recorded for a retried operation that an earlier entry had already applied.
+
+Such an operation takes no new revision.
+"""
 _ANNOTATION_BYTES: Final = 128
 """The approximate memory overhead of one annotation."""
 SAVED_BYTES_MAX: Final = 128 << 10
-"""The size of the newest history that each flush persists: 8,192 entries of plain puts. After a restart, a watch cannot
-resume from an older position.
+"""The most bytes of recent change history that each flush persists, which is enough for 8,192 entries of plain puts.
+
+After a restart, a watch cannot resume from an older revision.
 """
 _SAVED: Final = struct.Struct("<QI")
 _SAVED_ENTRY_BYTES: Final = 16
 _TOTAL: Final = struct.Struct("<q")
 _KEY_LENGTH: Final = struct.Struct("<H")
 PIN_US: Final = 30_000_000
-"""After a watch has used a position, an operator's compaction retains it for between one and two times this period."""
+"""How long the changes after a watch's revision are protected from an operator's compaction.
+
+The protection lasts between one and two times this period after the watch last used that revision.
+"""
 
 
 class EntryChanges:
@@ -115,7 +122,7 @@ class ChangeHistory:
     def pin(self, revision: Revision, now_us: int) -> None:
         """Protect the changes after ``revision`` from an operator's compaction for ``PIN_US``.
 
-        A watch may request them again when it regroups, reconnects or resumes after a pause.
+        A watch may request them again when it moves to another cohort, reconnects or resumes after a pause.
         """
         if revision < self.first_revision():
             return

@@ -25,13 +25,13 @@ IDLE_US: Final = 10_000_000
 _SUBSCRIPTION_BYTES: Final = 4096
 """The approximate memory overhead of a subscription and its poll."""
 _BOUND_BYTES: Final = 48
-"""The approximate memory overhead of each bound of a subscription."""
+"""The approximate memory overhead of each start or end key of a subscription's ranges."""
 _STEP_BYTES: Final = 4096
 """The cost of checking one poll, or one entry for a poll, as an equivalent number of bytes copied. Decoding an entry
 costs four times as much.
 """
 _KEY_BYTES: Final = 256
-"""The cost of comparing one key with the bounds, as an equivalent number of bytes copied."""
+"""The cost of comparing one key with the watched ranges, as an equivalent number of bytes copied."""
 
 
 class Subscription:
@@ -251,7 +251,9 @@ class Polls:
     def _search(self, poll: HeldPoll, search: ShardSearch, now_us: int) -> ChangesStatus:
         replica = self._replicas.get(search.shard)
         if replica is not None and replica.awaits_split_state and not poll.is_over:
-            search.awaits_fill = True  # The replica will serve soon, and a refusal would send watchers to a lower tier.
+            # The replica awaits its state from a split, and will serve soon. A refusal would make the watchers move to
+            # a lower tier.
+            search.awaits_fill = True
             return ChangesStatus.CURRENT
         if replica is None or not replica.serving or replica.installing:
             return ChangesStatus.NOT_HERE
