@@ -117,8 +117,8 @@ struct ScanRequest {
   # With hash partitioning: only user keys below this key are returned from each slot; empty means no upper bound. A
   # single zero byte excludes all keys, so that the reply has only `revision`.
   lowest @10 :Bool;
-  # With hash partitioning and `goesOn`: of the range that the page covers (up to `next`), the host may omit all but
-  # the `limit` lowest user keys.
+  # With hash partitioning and `goesOn`: whether the client needs only the `limit` lowest user keys of the range that
+  # the page covers (up to `next`), so that the host may omit the others.
 }
 
 struct LockRequest {
@@ -126,7 +126,7 @@ struct LockRequest {
   # has been deleted.
 
   prefix @0 :Data;
-  # The routing keys of the lock's claims are this prefix and an id of 32 bytes.
+  # The key prefix that identifies the lock. The routing key of each claim is this prefix followed by a 32-byte id.
   claim @1 :Data;
   # The id of the claim; empty to request only the holder.
   claimRevision @2 :UInt64;
@@ -163,7 +163,8 @@ struct ChangesRequest {
   # A long poll for the changes of some keys in several shards, at any replica.
 
   subscription @0 :UInt64;
-  # The client's id for `bounds`. A waiting poll of the same subscription is answered at once.
+  # The id that the client has chosen for this set of watched ranges (`bounds`). If an earlier poll with the same id is
+  # still waiting, the host answers that poll at once.
   bounds @1 :List(Data);
   # The watched ranges, as at most 16,384 ascending user keys that alternate between start and end. The last end may be
   # omitted. If the list is empty, the host uses the bounds last sent for this subscription on this connection, and
@@ -179,7 +180,7 @@ struct ChangesRequest {
   holdMs @6 :UInt32;
   # If there are no changes, the host replies after this many milliseconds.
   ageMsMax @7 :UInt32;
-  # The maximum age of the replica's freshness proof for which the reply sets `proved`.
+  # The reply sets `proved` for a shard only if the replica's freshness proof is at most this many milliseconds old.
   ended @8 :Data;
   # One u64 per subscription that the client no longer needs.
 }
@@ -269,8 +270,8 @@ struct Request {
     # Request a voter host's report for the planner. `shard` is the lowest shard that the sender leads, or 0. A
     # rejoining host sends 0xFFFFFFFF, and is answered even at feature level 0.
     tellMap @17 :Common.ShardMap;
-    # Push a shard map: the host merges its newer hosts, committed configurations and marks into its own map. The reply
-    # is `place`.
+    # Push a shard map. The host merges the newer host addresses, committed configurations and operator settings
+    # (`marks`) of this map into its own map. The reply is `place`.
     move @18 :MoveRequest;
     # One step of a plan. The reply is `transfer` or `changeMembers`.
     rescue @19 :Rescue.RescueRequest;
@@ -280,10 +281,10 @@ struct Request {
     reserve @21 :ReserveRequest;
     # Wait behind conflicting transactions.
     split @22 :Data;
-    # Carry out an intent that shard 1 has stored: `ShardMap.splits` with the next split appended. `conflict` means that
-    # the split was cancelled.
+    # Carry out a split that `recordSplit` has recorded. The data is that request's `intent`: `ShardMap.splits` with the
+    # next split appended. `conflict` means that the split was cancelled.
     recordSplit @23 :RecordSplitRequest;
-    # Store the next split intent in shard 1. The reply is `split`.
+    # Start a split by recording it in shard 1, which puts all splits in one order. The reply is `split`.
     measure @24 :Void;
     # Request a shard's size and best split boundary from its leader; `invalidArgument` if it cannot be split.
   }
@@ -358,7 +359,7 @@ struct ReserveReply {
   # The result of a `ReserveRequest`.
 
   granted @0 :Bool;
-  # Whether the keys are reserved. If not, the ticket has left the queue.
+  # Whether the keys are reserved. If not, the reservation is not queued at the leader either.
   contended @1 :Bool;
   # Whether other transactions were ahead in the queue.
 }
@@ -588,7 +589,7 @@ struct Readiness {
   # Whether a rolling restart may move on from this process.
 
   isKnown @0 :Bool;
-  # False from version 0.1.0, which does not report readiness.
+  # Whether the other fields are set. False in replies of version 0.1.0, which does not report readiness.
   isReady @1 :Bool;
   # Whether the process is ready.
   code @2 :Text;
@@ -596,7 +597,8 @@ struct Readiness {
   reason @3 :Text;
   # A human-readable explanation of `code`.
   conflict @4 :Text;
-  # Describes a running host or learner with another founding id that this process has encountered, even if it is ready.
+  # Describes a running host or learner with another founding id that this process has encountered. It may be set even
+  # if this process is ready.
 }
 
 struct Counter {
@@ -660,14 +662,16 @@ struct PlannerConfig {
   loadWindowMs @12 :UInt64 = 60000;
   # The time over which load is averaged.
   busyOperationsPerSecond @13 :UInt64 = 10000;
-  # Load causes splits and leadership transfers only at a host whose leaders serve at least this much.
+  # The planner splits shards and transfers leaderships because of load only on a host whose leaders together serve at
+  # least this many operations per second.
 }
 
 struct RecordSplitRequest {
-  # The first step of a split: stores its intent in shard 1.
+  # The first step of a split: records it in shard 1, which puts all splits in one order.
 
   previousEpoch @0 :UInt64;
-  # The epoch of the currently stored intent, or 0. Any other value is a `conflict`.
+  # The epoch of the last split that shard 1 has recorded, or 0 if there is none. With any other value, the request
+  # fails with `conflict`.
   intent @1 :Data;
   # `ShardMap.splits` with the next split appended.
 }
@@ -765,7 +769,8 @@ struct SurveyReply {
   setbacks @10 :List(Setback);
   # The failed moves that this host has recorded as the placement coordinator.
   intent @11 :Data;
-  # The split intent in this host's replica of shard 1 (see RecordSplitRequest); empty if there is none.
+  # The completed splits and the latest planned split, as recorded in this host's replica of shard 1 (see
+  # `RecordSplitRequest.intent`); empty if there are none.
   level @12 :UInt32;
   # The feature level in use. 0 before version 0.2.0.
 }

@@ -74,15 +74,17 @@ struct PeerIdentity {
   directory @1 :UInt64;
   # The random id of the sender's data directory.
   generation @2 :UInt64;
-  # 0, unless the directory replaced an emptied one. Its incarnations are counted from this number.
+  # The number from which the incarnations of the sender's data directory are counted. It is 0, unless the host has
+  # rejoined on a new directory after its disk was emptied.
   promised @3 :UInt64;
   # While a cluster is being founded: the highest Paxos ballot that the sender has promised.
   accepted @4 :UInt64;
-  # The ballot in which the sender accepted `proposal`, or 0.
+  # The Paxos ballot in which the sender accepted `proposal` as the founding id, or 0.
   proposal @5 :Data;
-  # The founding id that the sender has accepted.
+  # While a cluster is being founded: the founding id that the sender has accepted in Paxos.
   founders @6 :Data;
-  # The first directory of each founding host, in records of 12 bytes: host u32 | directory u64
+  # The id of the first data directory of each host that founded the cluster, so that the receiver can recognize such a
+  # host if its disk is emptied. Records of 12 bytes: host u32 | directory u64
   metIncarnation @7 :UInt64;
   # The highest incarnation of the receiver that the sender has seen, or 0.
   metDirectory @8 :UInt64;
@@ -254,7 +256,7 @@ struct ShardMap {
   marks @6 :List(Mark);
   # The operators' settings for the planner. Clients can ignore them.
   laterMarks @7 :List(Mark);
-  # The marks of kinds above 3, which version 0.1.0 would refuse.
+  # The operator settings whose `Mark.kind` is above 3. They are not in `marks`, where version 0.1.0 would refuse them.
   splits @8 :Data;
   # Every split since the cluster was founded, in order, each a record followed by its boundary:
   #     epoch u64 | parent u32 | child u32 | length of the boundary u16

@@ -110,8 +110,10 @@ struct PeerFrame {
   orderedData @24 :List(Data);
   # The data of all snapshot chunks in `orderedChunks`, in order.
   levelNotices @25 :Data;
-  # The sender's feature levels. 16 bytes each: able u32 | agreed u32 | raised u32 | in_use u32. Sent first on a
-  # connection, and again after each change, but only to hosts whose hello had a feature level above 0.
+  # The sender's feature levels. 16 bytes each: able u32 | agreed u32 | raised u32 | in_use u32. `able` is the highest
+  # level to which the sender may be raised, and `agreed` the highest to which all hosts that share a shard with it may
+  # be raised. Sent first on a connection, and again after each change, but only to hosts whose hello had a feature
+  # level above 0.
   asks @26 :Data;
   # Requests for freshness proofs. 24 bytes each: shard u32 | reserved u32 | number u64 | age_us_max u64. Needs feature
   # level 1.

@@ -26,18 +26,19 @@ struct RescueRequest {
     revive @6 :Revive;
     # Force-recover the shard: start a new recovery epoch, with this host as the only voter.
     pin @7 :List(Pin);
-    # Take these snapshots, which replace this connection's previous ones. A `fetch` with the same shard and index reads
-    # a pinned snapshot.
+    # Take these snapshots now, and retain them in place of this connection's previous snapshots. A later `fetch` with
+    # the same shard and index reads the retained snapshot.
     pause @8 :UInt32;
     # Delay new cross-shard writes for this many milliseconds; 0 resumes them.
     holdSplits @10 :Bool;
     # If true, refuse splits until this connection sends false or closes.
     replayFor @11 :UInt32;
-    # Apply the log of `shard`, which has lost its quorum, for as long as it has all keys of the descendant shard with
-    # this id.
+    # The id of a shard that was split off `shard`, and is to be recovered from it. The host applies the log of `shard`,
+    # which has lost its quorum, and stops before a split that would remove keys of that descendant.
   }
   knowsTransactions @9 :Bool;
-  # With `fetch`: whether the client checks `transactionIndex`, or warns its user.
+  # With `fetch`: whether the client either checks that its backup has no partial cross-shard transaction, or warns its
+  # user. Older clients do neither, so the host logs a warning.
 }
 
 struct Pin {
@@ -62,15 +63,16 @@ struct Revive {
   # A request to force-recover a shard, which starts a new recovery epoch (`ForceRecoverRequest` in the code).
 
   lineage @0 :UInt64;
-  # The recovery epoch that ends. The request is a `conflict` if a later epoch has begun.
+  # The first index of the recovery epoch that this request ends (`Holding.lineage`). The request fails with `conflict`
+  # if a later recovery epoch has begun.
   start @1 :UInt64;
-  # The first index and revision of the new epoch.
+  # The first index and revision of the recovered shard.
   term @2 :UInt64;
-  # The first term of the new epoch.
+  # The first term of the recovered shard.
   lastReplica @3 :UInt32;
-  # New replica ids are assigned above this one.
+  # The highest replica id that counts as used. The recovered shard assigns new ids above it.
   others @4 :Common.Membership;
-  # The other surviving replicas, in `members`.
+  # The other surviving replicas, which become staging members. Only the field `members` is used.
   stagedIndex @5 :UInt64;
   # The index of the staged snapshot; 0 to continue from this host's log.
   stagedTerm @6 :UInt64;

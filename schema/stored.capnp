@@ -72,8 +72,8 @@ struct MachineState {
   lastReplica @16 :UInt32;
   # The highest replica id in any applied configuration, or 0 before the first. It ensures that no id is reused.
   home @17 :UInt32;
-  # The key namespace: the storage prefix of the shard's keys on this host (shardraft/storage/state/namespaces.py). 0
-  # means that the prefix is the shard id. Always 0 in snapshots.
+  # The shard's key namespace on this host (shardraft/storage/state/namespaces.py). 0 means that the namespace is the
+  # shard id. Always 0 in snapshots.
   lineage @18 :Data;
   # The index at which the current recovery epoch began, as a big-endian u64; empty in the first epoch.
   splits @19 :Data;
@@ -87,5 +87,7 @@ struct MachineState {
   foundingId @21 :Data;
   # The founding id that an upgraded cluster committed in this shard, if any; from feature level 2.
   transactions @22 :Data;
-  # Records, holds, receipts and open lists (shardraft/kv/transactions/table.py); from feature level 2.
+  # The shard's state of cross-shard transactions (shardraft/kv/transactions/table.py); from feature level 2. It has the
+  # transactions that the shard coordinates and, as a participant, its holds, the results of the parts that it has
+  # applied, and the coordinators' lists of open transactions.
 }

@@ -57,7 +57,11 @@ FORMER_SETTINGS: Final = {
 
 
 def _with_current_names(table: str, settings: dict[str, Any]) -> dict[str, Any]:
-    """Replace former names. A former name overrides the current one, because ``attrs.evolve`` passes both."""
+    """Return ``settings`` with the names from 0.2.0 replaced by their current names.
+
+    If a setting is given under both names, the former name wins, because ``attrs.evolve`` also passes the unchanged
+    value under the current name.
+    """
     former = FORMER_SETTINGS.get(table, {})
     return {name: value for name, value in settings.items() if name not in former} | {
         former[name]: value for name, value in settings.items() if name in former
@@ -120,7 +124,9 @@ class RaftConfig:
     InvalidArgument.
     """
     preferred_after_ms: int = 5_000
-    """Leadership returns to a shard's preferred leader once that has followed without interruption for this long."""
+    """Leadership returns to a shard's preferred replica once that replica has been a follower without interruption for
+    this long.
+    """
     lease_ms: int = 0
     """The leader lease: how long after a quorum's acknowledgement a leader may answer reads without a heartbeat
     round. 0 disables leases. Must be the same on all hosts."""
@@ -164,7 +170,9 @@ class Limits:
     watch_bytes_max: int = 256 << 20
     """Memory for the watched key ranges of one host; further watches are refused as Overloaded."""
     history_bytes_max: int = 8 << 20
-    """Memory per shard for the watch history of deletes, conditions and expiries; the oldest is dropped first."""
+    """Memory per shard for the outcomes of deletes, conditional writes and expiries, which watches need in addition to
+    the log. The oldest outcomes are dropped first.
+    """
     deadline_ms_max: int = 60_000
     """The longest timeout of a request; a longer one is reduced to this."""
     turn_events_max: int = 1024
@@ -178,8 +186,9 @@ class Limits:
     turns_in_flight_max: int = 4
     """The maximum number of turns whose log write is not durable yet; at the limit, further log writes wait."""
     hash_check_entries: int = 256
-    """Replicas compare their rolling hashes after this many entries. Hosts with different values compare at common
-    multiples."""
+    """The number of entries between two comparisons of the replicas' rolling hashes, which detect divergence. Hosts
+    with different values of this setting compare at common multiples.
+    """
     apply_entries_max: int = 256
     """The maximum number of committed entries applied per shard in one turn; the rest follow in the next turn."""
     inbox_events_max: int = 65_536
@@ -228,7 +237,7 @@ class Limits:
     host_log_bytes_max: int = 4 << 30
     """The maximum total size of the logs of all shards of a host; above it, the largest logs are compacted early."""
     host_log_bytes_min: int = 8 << 20
-    """On low disk space the limit for all logs shrinks, but never below this."""
+    """When disk space is low, the limit on the total size of a host's logs is reduced, but never below this."""
     state_bytes_max: int = 64 << 30
     """The storage quota of a host. At the limit the host transfers its leaderships, and accepts only deletes in the
     shards that it still leads.
@@ -314,13 +323,14 @@ class Limits:
     """A learner reconnects if its parent is silent for this long."""
     parent_lacks_ms_max: int = 1_500
     """How long a learner waits before it tries other parents, if its parent is a learner that lacks a shard or has no
-    parent itself. It waits this long per tier for a parent that withholds committed entries.
+    parent itself. If the parent does not send committed entries, the learner waits for this time multiplied by its
+    tier.
     """
     parent_hedge_ms: int = 200
     """If a connection attempt or a proof request gets no answer for this long, another parent is tried as well."""
     parent_grace_ms: int = 400
-    """Once another parent has answered, the current parent has this long per tier to answer before the learner
-    switches.
+    """Once another parent has answered, a learner waits for this time multiplied by its tier before it switches, in
+    case the current parent answers too.
     """
     parent_return_ms_min: int = 2_000
     """The initial wait before a learner that has failed over tries its configured parents again."""
@@ -379,8 +389,8 @@ class TransportConfig:
     settled_ms_min: int = 3_000
     """A connection that lasted this long resets the backoff."""
     refusals_max: int = 64
-    """The maximum number of connections above ``connections_max`` that are being sent an error at once; further
-    connections are closed without one.
+    """The maximum number of excess connections (above ``connections_max``) that stay open at once to receive their
+    error. Further connections are closed without an error.
     """
 
     def __attrs_post_init__(self) -> None:
@@ -428,7 +438,9 @@ class PlannerConfig:
     load_window_ms: int = 60_000
     """A shard's load is its operations per second at the leader, averaged over at least this long."""
     busy_operations_per_second: int = 10_000
-    """Load causes splits and leadership transfers only at a host whose leaders serve at least this much."""
+    """The planner splits shards and transfers leaderships because of load only on a host whose leaders together serve
+    at least this many operations per second.
+    """
 
     def __init__(self, **settings: int) -> None:
         self.__attrs_init__(**_with_current_names("planner", settings))

@@ -20,7 +20,7 @@ from shardraft.types import NO_HOST, HostId, Index, ShardId
 Result_co = TypeVar("Result_co", covariant=True)
 
 PAUSES_MS: Final = (2_000, 2_000, 4_000, 4_000, 8_000, PAUSE_MS_MAX)
-"""How long each attempt may pause transactions.
+"""For each attempt of a backup, how many milliseconds it may pause new cross-shard transactions.
 
 Slow disks need the longer pauses. If the last attempt fails, the backup fails.
 """
@@ -47,7 +47,7 @@ class BackupSink(Protocol[Result_co]):
     def finish(self) -> Result_co: ...
 
     def close(self) -> None:
-        """Release resources and discard an unfinished backup. The caller of the procedure must call this."""
+        """Release resources, and discard the backup if it is unfinished. The caller of ``back_up`` must call this."""
 
 
 def back_up(
@@ -61,7 +61,8 @@ def back_up(
 ) -> Procedure[Result]:
     """Back up every shard into ``sink``, and return the result of ``sink.finish``.
 
-    Each shard is retried for one timeout after its first failure, to outlast an election or a replica move.
+    After a shard first fails, it is retried for as long as the caller's timeout, to outlast an election or a replica
+    move.
     """
     found = yield from take_inventory(endpoints)
     if found.outdated and not found.holdings:
@@ -78,18 +79,19 @@ def back_up(
 
 
 class _Restart(Exception):
-    """This attempt cannot produce snapshots that agree on transactions."""
+    """Raised to start a new attempt of the backup, because this attempt's snapshots would not be consistent."""
 
 
 class _RangeMoved(_Restart):
-    """A snapshot's key range differs from its range in the shard map at the start of the backup file."""
+    """Raised if a split has made a snapshot's key range differ from the shard map in the backup file's header."""
 
 
 class _Backup:
     """One backup, over all its attempts.
 
-    Until a cluster has run a cross-shard transaction, any set of snapshots is consistent, so nothing is paused or
-    pinned. Splits are blocked until all snapshots are pinned or saved. If a split happens anyway, a new attempt starts.
+    Until a cluster has run a cross-shard transaction, any set of snapshots is consistent. After that, the backup pauses
+    transactions and *pins* the snapshots: hosts take them at once, and retain them until they are downloaded. Splits
+    are blocked until all snapshots are pinned or saved. If a split happens anyway, a new attempt starts.
     """
 
     def __init__(
@@ -116,7 +118,7 @@ class _Backup:
         for pause_ms in PAUSES_MS:
             if reason:
                 yield from report(self._on_progress, f"starting again: {reason}")
-                # Before the refresh, so that the new map stays current.
+                # Block splits before the shard map is read again, so that no split makes the new map outdated.
                 yield from hold_splits(self._found, is_held=True)
                 yield from self._refresh()
             try:
@@ -166,7 +168,10 @@ class _Backup:
                 raise Unavailable(f"shard {each.shard} was split, and no reachable host has the new shard map yet")
 
     def _release(self) -> Procedure[None]:
-        """Release the hold on splits and the pinned snapshots. The router's connections may outlive this procedure."""
+        """Make the hosts allow splits again, and drop the snapshots that they retain for this backup.
+
+        Closing the connections would do the same, but the router's connections may outlive this procedure.
+        """
         yield from hold_splits(self._found, is_held=False)
         if self._needs_cut or self._found.shard_map.may_split:
             yield from notify(self._found, self._found.nodes, PinRequest(0))
@@ -245,10 +250,10 @@ class _Backup:
             yield from hold_splits(self._found, is_held=True)
 
     def _check(self, mapped: Shard, snapshot: RecoveryReply) -> None:
-        """Raise ``_Restart`` if ``snapshot`` does not belong in this backup.
+        """Raise ``_Restart`` if ``snapshot`` would be inconsistent with the other snapshots of this backup.
 
-        A later snapshot can replace the pinned snapshot, unless a split or a transaction has changed the shard in
-        between.
+        A snapshot that was taken later than the pinned snapshot is acceptable, unless a split or a cross-shard
+        transaction has changed the shard in between.
         """
         shard = mapped.shard
         if snapshot.end not in (None, mapped.key_range.end):
@@ -263,7 +268,7 @@ class _Backup:
 
 
 def _stale_map(found: Inventory) -> ShardMap:
-    """Return the shard map for a stale backup.
+    """Return the shard map for ``backup --stale``, which saves whatever the reachable replicas have.
 
     A split is undone in this map if one of its halves has no reachable replica, but a replica from before the split is
     reachable.

@@ -31,7 +31,11 @@ _LAG_ENTRIES_MAX: Final = 1_000
 
 @attrs.frozen(slots=True)
 class CutPoint:
-    """A snapshot belongs to the cut if it is at ``index`` or later and has this ``transaction_index``."""
+    """One shard's position in a *cut*, a set of snapshots in which no cross-shard transaction is partly applied.
+
+    A snapshot of the shard belongs to the cut if it is at ``index`` or later and has this ``transaction_index``.
+    ``pinned_on`` is the host that takes and retains such a snapshot.
+    """
 
     index: Index
     transaction_index: Index
@@ -39,9 +43,10 @@ class CutPoint:
 
 
 def pin_cut(found: Inventory, pause_ms: int, failures: Counter[HostId]) -> Procedure[dict[ShardId, CutPoint]]:
-    """Make one attempt to pin a cut, and return each shard's cut point. Raises ``Unavailable`` if it fails.
+    """Try once to make hosts take and retain (*pin*) a consistent set of snapshots, and return each shard's position.
 
-    Hosts with the fewest ``failures`` are preferred as sources. A failed pin increments the host's count.
+    Raises ``Unavailable`` if the attempt fails. Hosts with the fewest ``failures`` are preferred as sources. A host's
+    count is incremented if it fails to take its snapshots.
     """
     deadline_us = (yield from now()) + 1000 * pause_ms
     yield from notify(found, found.hosts, PauseRequest(0, pause_ms))
@@ -61,16 +66,19 @@ def pin_cut(found: Inventory, pause_ms: int, failures: Counter[HostId]) -> Proce
 
 
 def notify(found: Inventory, hosts: Iterable[HostId], request: PauseRequest | PinRequest) -> Procedure[None]:
-    """Send a request whose loss is harmless, since pauses and pins expire."""
+    """Send ``request`` to ``hosts``, and ignore errors.
+
+    A lost request is harmless, because pauses of transactions and retained snapshots expire by themselves.
+    """
     endpoints = [found.nodes[host].endpoint for host in sorted(hosts) if host in found.nodes]
     yield from request_all(endpoints, request)
 
 
 def _drain(found: Inventory, deadline_us: int) -> Procedure[list[ReplicaInfo]]:
-    """Wait until no transaction is open, and return each leader's state.
+    """Poll the leaders until no cross-shard transaction is open, and return each leader's state.
 
-    Two consecutive rounds must agree, because one round can miss a step that is still being committed. After the
-    deadline, one round without open transactions is enough.
+    Two consecutive polls must report the same transaction indexes, because a single poll can miss a transaction's entry
+    that is still being committed. After the deadline, one poll without open transactions is enough.
     """
     previous = None
     while True:
@@ -89,7 +97,7 @@ def _drain(found: Inventory, deadline_us: int) -> Procedure[list[ReplicaInfo]]:
 def _choose_sources(
     found: Inventory, states: Sequence[ReplicaInfo], failures: Counter[HostId]
 ) -> dict[ShardId, CutPoint]:
-    """Choose the host that pins each shard's snapshot, spreading the load over followers that are caught up."""
+    """Choose the host that takes each shard's snapshot, spreading the load over followers that are caught up."""
     replicas: dict[ShardId, list[ReplicaInfo]] = {}
     for each in found.filled_holdings:
         replicas.setdefault(each.shard, []).append(each)
@@ -114,7 +122,7 @@ def _choose_sources(
 
 
 def _pin(found: Inventory, cut: dict[ShardId, CutPoint], failures: Counter[HostId]) -> Procedure[None]:
-    """Pin the snapshots of ``cut`` on their hosts.
+    """Make the hosts that ``cut`` names take their snapshots, and retain them for download.
 
     The requests have no deadline, because the router would mistake a slow flush for a dead connection. The host limits
     the wait itself.

@@ -90,7 +90,7 @@ class Health:
 def health_of(view: ClusterView, can_stop: HostId | None = None, state: ClusterState | None = None) -> Health:
     """Return the cluster's health and, if ``can_stop`` is given, whether that host can be stopped now.
 
-    The findings about splits come from ``state``; see ``needs_planner_state``.
+    Stuck splits and shards that should be split are reported only if ``state`` is given; see ``needs_planner_state``.
     """
     stop = None if can_stop is None else check_stop(view, can_stop)
     if not view.hosts or not view.shards:
@@ -102,31 +102,36 @@ def health_of(view: ClusterView, can_stop: HostId | None = None, state: ClusterS
         findings = [*_leaderless(view.shards), *_unreachable(view), *_replicas(view), *_stale_learners(view)]
     findings += [finding for reply in view.processes for finding in _of_process(reply)]
     findings += [*conflict_findings(view), *domain_warnings(view)]
-    # A founding conflict causes unreachable hosts and missing replicas, so the sort below lists it before them.
     findings += _stuck_transactions(view)
     if state is not None and not view.address_problem:
         findings += [*_stuck_split(view, state), *_dominant_shard(state)]
+    # A conflict of founding ids causes unreachable hosts and missing replicas, so list it before those findings.
     findings.sort(key=lambda finding: (_WORST_FIRST.index(finding.severity), finding.code != _CONFLICT))
     worst: Severity = findings[0].severity if findings else "warning"
     return Health("healthy" if worst == "warning" else worst, tuple(findings), stop)
 
 
 def needs_planner_state(view: ClusterView) -> bool:
-    """Returns whether a finding about splits is possible. If not, a health check can skip the host reports."""
+    """Returns whether ``health_of`` could find a stuck split, or a shard that should be split.
+
+    Only those findings need the planner's ``ClusterState``. Otherwise a health check need not collect host reports.
+    """
     if view.shard_map is None or view.level.in_use < SPLITS_LEVEL:
         return False
     return not view.all_led or not view.shard_map.is_reshaping
 
 
 def check_stop(view: ClusterView, host: HostId) -> StopCheck:
-    """Check whether ``host`` can be stopped now. Missing information makes the result unsafe."""
+    """Check whether ``host`` can be stopped now. If information is missing, stopping it is reported as unsafe."""
     findings = tuple(_obstacles(view, host))
     return StopCheck(host, not findings, findings)
 
 
 def conflict_findings(view: ClusterView) -> list[Finding]:
-    """Return at most one finding, for all processes that keep running despite a founding conflict with another
-    cluster.
+    """Return one finding that covers all processes that have encountered a peer with another founding id.
+
+    Processes that are not ready because of that conflict are omitted, since their readiness reports it. The list is
+    empty if no process remains.
     """
     replies = [reply for reply in view.processes if reply.readiness.conflict and reply.readiness.code != _CONFLICT]
     hosts = [reply.host for reply in replies]
@@ -180,8 +185,8 @@ def _leaderless(shards: Iterable[ShardView]) -> Iterator[Finding]:
 
 def _replicas(view: ClusterView) -> Iterator[Finding]:
     led = [shard for shard in view.shards if shard.leader != NO_HOST]
-    # A leader keeps its role for an election timeout after its quorum is gone, and commits nothing while the
-    # quorum depends on a replica that still needs a snapshot.
+    # Even a shard with a leader can lack a quorum. A leader keeps its role for an election timeout after its quorum is
+    # gone, and commits nothing while the quorum depends on a replica that still needs a snapshot.
     hung = {reply.host for reply in view.hosts if reply.readiness.code == DISK_STALLED}
     stalled = [({*shard.missing, *shard.stalled} | (hung & shard.voting), shard) for shard in led]
     for hosts, ids in _grouped((hosts, shard) for hosts, shard in stalled if not shard.is_quorum(shard.voting - hosts)):

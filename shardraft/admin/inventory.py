@@ -23,7 +23,7 @@ _REQUESTS: Final = (MapRequest(0), StatusRequest(0), InventoryRequest(0))
 
 @attrs.frozen(slots=True)
 class Node:
-    """A reachable host or learner. ``holdings`` is None if its version predates backups."""
+    """A reachable host or learner. ``holdings`` describes its replicas, or is None if its version predates backups."""
 
     host: HostId
     endpoint: str
@@ -47,7 +47,10 @@ class Inventory:
     shard_map: ShardMap
     nodes: dict[HostId, Node]
     used_epoch: int = 0
-    """The highest epoch known to be used by a split. A cancelled split uses one without changing any map."""
+    """The highest shard map epoch known to be assigned to a split.
+
+    It can exceed the epoch of every map, because a cancelled split consumes an epoch without changing the map.
+    """
 
     @property
     def endpoints(self) -> list[str]:
@@ -96,14 +99,15 @@ def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
             try:
                 node = _node_of(endpoint, outcomes)
             except Unavailable as error:
-                # The router binds to the first cluster that replies. That race must not decide which is recovered.
+                # The router binds to the first cluster that replies, and refuses endpoints of other clusters. Fail, so
+                # that the order of the replies does not decide which cluster is recovered.
                 if endpoint in endpoints and isinstance(outcomes[0], Unavailable) and is_cluster_mismatch(str(error)):
                     raise Conflict(f"the endpoints belong to different clusters: correct them ({error})") from error
                 failures.append(str(error))
                 continue
             theirs = node.map_reply.shard_map
             shard_map = theirs if shard_map is None else shard_map.joined_with(theirs)
-            if not is_url(endpoint):  # The next connection to a URL may reach another host.
+            if not is_url(endpoint):  # A URL does not identify a host: the next connection may reach another host.
                 nodes.setdefault(node.host, node)
             discovered.update(each.endpoint for each in theirs.hosts)
             discovered.update(each.endpoint for each in node.map_reply.learners)
@@ -135,7 +139,10 @@ def _node_of(endpoint: str, outcomes: list[Outcome]) -> Node:
 
 
 def hold_splits(found: Inventory, *, is_held: bool) -> Procedure[None]:
-    """Start, renew or end a hold on splits. Errors are ignored, so callers must still expect a split."""
+    """Make the reachable hosts refuse splits (``is_held``), or allow them again. Repeating the call renews the hold.
+
+    Errors are ignored, so callers must still expect a split.
+    """
     if found.shard_map.may_split:
         yield from request_all([found.nodes[host].endpoint for host in found.hosts], HoldSplitsRequest(0, is_held))
 

@@ -33,7 +33,7 @@ from shardraft.types import NO_HOST, HostId, ShardId
 
 CONCURRENT_SHARDS_MAX: Final = 8
 WITHIN_SECONDS: Final = 600.0
-"""How long to wait for all shards by default."""
+"""The default time to wait for a membership change to complete in all shards."""
 _POLL_US: Final = 250_000
 _FORGET_ATTEMPTS: Final = 8
 
@@ -55,7 +55,7 @@ class MemberChange:
         return has_joined and self.remove not in shard.voters and not shard.is_changing and shard.is_settled
 
     def in_progress(self) -> str:
-        """Describe the change as in progress: it has been requested, and may still be refused."""
+        """Return a progress message such as "adding host 4". Its wording allows for the change still being refused."""
         if self.add and self.remove:
             return f"replacing host {self.remove} with host {self.add}"
         return f"adding host {self.add}" if self.add else f"removing host {self.remove}"
@@ -68,9 +68,9 @@ class MemberChange:
 
 @attrs.frozen(slots=True)
 class ShardChange:
-    """The outcome in one shard: its new ``voters``, or an ``error``.
+    """The outcome of a membership change in one shard: its new ``voters``, or an ``error``.
 
-    ``change`` differs from the requested one if the planner moved the shard first.
+    ``change`` differs from the requested change if the planner moved a replica of the shard first.
     """
 
     shard: ShardId
@@ -110,7 +110,8 @@ def change_hosts(
     yield from rollout.run(shards)
     if change.remove and shard is None:
         if planner and change.remove in planner.hosts:
-            # The planner would refill the host otherwise, and may have started to already.
+            # Drain the host, or the planner would move replicas back onto it. Then repeat the removal, because the
+            # planner may already have started such moves.
             yield from operations.set_mark(MarkKind.DRAIN, change.remove, 1)
             yield from rollout.run((yield from _view()).shards)
         yield from _forget(change.remove, on_progress)
@@ -170,7 +171,8 @@ def _forget(host: HostId, on_progress: OnProgress) -> Procedure[None]:
             missed = yield from operations.set_address(host, "")
             break
         except ShardraftError as error:
-            # A follower refuses until it learns that the change is committed, which is shortly after the leader does.
+            # Retry, because a follower refuses to remove the address until it learns that the membership change is
+            # committed, which is shortly after the leader does.
             if not attempts_left:
                 yield from report(on_progress, f"host {host} is still in some hosts' shard maps: {line_of(error)}")
                 return
@@ -193,7 +195,10 @@ class _Task:
 
 
 class _Rollout:
-    """Applies a change to several shards at a time. They share one status poll, so polling does not grow with them."""
+    """Applies a membership change to several shards at a time.
+
+    A single status poll tracks all of these shards, so the number of polls does not grow with the number of shards.
+    """
 
     def __init__(
         self,
@@ -226,7 +231,7 @@ class _Rollout:
                 yield from self._guarded(task, self._request(task, may_retry=self._is_planner_on))
             views = {each.shard: each for each in (yield from _view()).shards}
             if self._is_for_all_shards:
-                # A shard that is split before it is changed passes its old voters on to the new shard.
+                # Also change shards that were split off meanwhile: they may have inherited their parent's old voters.
                 new = [each for each in views.values() if each.shard not in seen and each.voters]
                 seen.update(each.shard for each in new)
                 queue.extend(each.shard for each in new if self._change.applies_to(each))
@@ -260,9 +265,10 @@ class _Rollout:
             task.refusal = error
 
     def _retry(self, task: _Task, shard: ShardView | None) -> Procedure[None]:
-        """Repeat a request that was refused during a move by the planner.
+        """Repeat a membership change that the leader refused while the planner was moving a replica of the shard.
 
-        If the planner has already added the new host to this shard, another usable host replaces the old host.
+        If the planner has already added the new host to this shard, the old host is replaced with another host that is
+        reachable and not being drained.
         """
         assert task.refusal is not None
         if shard is None or any(each.host not in self._usable for each in shard.staging):

@@ -41,7 +41,11 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, ShardId
 
 ATTEMPT_MS: Final = 1_200
-"""A host replies within this time even if it is not done, so that the router does not drop it as silent."""
+"""The timeout of one attempt of an administrative request.
+
+The host replies within this time even if it is not done, so that the router does not close the connection as
+unresponsive.
+"""
 _RETRY_US: Final = 50_000
 
 
@@ -84,7 +88,7 @@ def set_address(host: HostId, address: str) -> Procedure[dict[str, ShardraftErro
 
 
 def hold_level(level: int) -> Procedure[dict[str, ShardraftError]]:
-    """Hold the feature level at ``level`` on every host, and return the errors of the endpoints that failed."""
+    """Keep every host from rising above feature level ``level``, and return the errors of the endpoints that failed."""
     deadline_us = yield from new_deadline()
     missed = {}
     for host in (yield from known_map(deadline_us)).hosts:
@@ -97,7 +101,7 @@ def hold_level(level: int) -> Procedure[dict[str, ShardraftError]]:
 
 
 def host_reports() -> Procedure[tuple[HostReport, ...]]:
-    """The reports of all reachable voter hosts, including hosts that only the other reports mention."""
+    """Collect the reports of all reachable voter hosts, including hosts that are known only from other reports."""
     deadline_us = yield from new_deadline()
     maps = [(yield from known_map(deadline_us))]
     outcomes: dict[str, Outcome] = {}
@@ -115,9 +119,9 @@ def host_reports() -> Procedure[tuple[HostReport, ...]]:
 def set_mark(
     kind: MarkKind, host: HostId, value: int, check: Callable[[ClusterState, HostId], None] | None = None
 ) -> Procedure[None]:
-    """Store a mark on every reachable host, unless ``check`` raises.
+    """Store a *mark*, an operator setting such as a drain, in the shard map of every reachable host.
 
-    The placement coordinator updates the unreachable hosts later.
+    ``check`` may reject the change by raising. The placement coordinator updates the unreachable hosts later.
     """
     deadline_us = yield from new_deadline()
     replies = yield from host_reports()
@@ -143,11 +147,11 @@ def unknown_shard(shard: ShardId) -> InvalidArgument:
 
 
 def request_leader(shard: ShardId, request: ClientRequest, shard_map: ShardMap | None = None) -> Procedure[ClientReply]:
-    """Send a request to the leader of ``shard``, with retries. Uses ``shard_map``, or by default the driver's map."""
+    """Send a request to the leader of ``shard``, with retries. ``shard_map`` defaults to the router's shard map."""
     deadline_us = yield from new_deadline()
     shard_map = shard_map or (yield from known_map(deadline_us))
     if shard_map.shard_by_id(shard) is None:
-        # A split may have created the shard since the driver last read the map.
+        # A split may have created the shard since this shard map was read, so fetch the hosts' maps.
         outcomes = yield from request_all([each.endpoint for each in shard_map.hosts], MapRequest(0), deadline_us)
         maps = [each.shard_map for each in outcomes if isinstance(each, MapReply)]
         shard_map = reduce(ShardMap.joined_with, maps, shard_map)
@@ -183,7 +187,7 @@ def _retry(
                     addresses.update((each.host, each.endpoint) for each in newer.shard_map.hosts)
             hint = addresses.get(outcome.leader)
         elif isinstance(outcome, DeadlineExceeded):
-            hint = endpoint  # The host is still working on it.
+            hint = endpoint  # The host is still executing the request, so retry at the same host.
         if isinstance(outcome, WrongShard) and attempts >= len(endpoints):
             raise outcome
         cause = outcome if cause is None or not isinstance(outcome, DeadlineExceeded) else cause

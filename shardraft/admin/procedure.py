@@ -59,7 +59,7 @@ class GetDeadline:
 
 @attrs.frozen(slots=True)
 class GetMap:
-    """Get the driver's shard map. The driver raises an error if it has no map by the deadline."""
+    """Get the shard map of the router that runs the procedure. Fails if the router has no map by the deadline."""
 
     deadline_us: int
 

@@ -64,10 +64,11 @@ class SavedBackup(Protocol):
 
 @attrs.frozen(slots=True)
 class ShardRecovery:
-    """How one shard is recovered: on ``host``, from the replica ``source``. Writes after its last index are lost.
+    """How one shard is recovered: on ``host``, from the replica ``source``.
 
-    ``source`` is None if no data is left. ``source_name`` is "host N", "learner N", "the backup" or "nothing".
-    A shard that came from a split and has no data left is recovered from an ancestor's replica from before that split.
+    Writes after the last index of ``source`` are lost. ``source`` is None if no data is left. ``source_name`` is "host
+    N", "learner N", "the backup" or "nothing". A shard that came from a split and has no data left is recovered from an
+    ancestor's replica from before that split.
     """
 
     host: HostId
@@ -147,7 +148,8 @@ def recover(
         yield from _mark_lost(after, lost)
     if not plan.healthy_shards:
         for host in lost:
-            # Errors are ignored: a host that is still catching up refuses, and "member remove" can finish the job.
+            # Remove the lost host's address. Errors are ignored: a host that is still catching up refuses the request,
+            # and ``shardraft member remove`` can remove the address later.
             yield from request_all(_host_endpoints(after), AddressRequest(0, host, ""))
     return attrs.evolve(plan, shards=tuple(results))
 
@@ -157,7 +159,10 @@ def _host_endpoints(found: Inventory) -> list[str]:
 
 
 def _check_lost(found: Inventory, plan: RecoveryPlan, lost: Sequence[HostId], allow_empty: bool) -> None:
-    """Check that ``lost`` names exactly the unreachable hosts, and that no shard is recovered empty unless allowed."""
+    """Check that ``lost`` names exactly the unreachable hosts.
+
+    Unless ``allow_empty`` is set, also check that some data is left for every shard of the plan.
+    """
     for host in lost:
         if host in found.nodes:
             node = found.nodes[host]
@@ -176,9 +181,10 @@ def _check_lost(found: Inventory, plan: RecoveryPlan, lost: Sequence[HostId], al
 
 
 def _retry_window_ms(found: Inventory, lost: Sequence[HostId]) -> Procedure[int]:
-    """Return how much longer a client may resend a transaction that the lost hosts coordinated.
+    """Return how many more milliseconds a client may resend a transaction that the lost hosts coordinated.
 
-    A recovered coordinator may have no record of the transaction, and would apply it a second time in the other shards.
+    Recovery must wait this long: a recovered coordinator may have no record of the transaction, and would apply it a
+    second time in the other shards.
     """
     if not any(each.transaction_index for each in found.holdings):
         return 0
@@ -201,16 +207,17 @@ def _fence(found: Inventory, lost: Sequence[HostId]) -> Procedure[None]:
 
 
 def _mark_lost(found: Inventory, lost: Sequence[HostId]) -> Procedure[bool]:
-    """Mark the fenced hosts as lost, so that the planner does not wait for them.
+    """Record in the hosts' shard maps that the fenced hosts are lost, so that the planner does not wait for them.
 
-    Returns whether any host accepted the marks. None does at feature level 0.
+    Returns whether any host accepted the update. At feature level 0, all hosts refuse it.
     """
     nodes = [found.nodes[host] for host in found.hosts]
     version = 1 + max([mark.version for node in nodes for mark in node.map_reply.shard_map.marks], default=0)
     marks = tuple(Mark(MarkKind.DRAIN, host, version, DRAIN_LOST) for host in lost)
     outcomes = []
     for node in nodes:
-        # Each host gets its own map back. A newer one could make it delete a replica that recovery needs.
+        # Add the marks to each host's own shard map. A newer map could make the host delete a replica that recovery
+        # needs.
         request = PushMapRequest(0, attrs.evolve(node.map_reply.shard_map, marks=marks))
         outcomes += yield from request_all([node.endpoint], request)
     return any(isinstance(outcome, AddressReply) for outcome in outcomes)
@@ -269,9 +276,10 @@ def _recover_shard(
 
 
 def _replay(endpoint: str, ancestor: ShardId, child: ShardId) -> Procedure[Index]:
-    """Make the voter at ``endpoint`` apply its log of ``ancestor`` as far as is safe, and return the index.
+    """Make the voter at ``endpoint`` apply its log of ``ancestor``, and return the index that it reached.
 
-    Without a leader, a voter never applies the end of its log, which may contain acknowledged writes for ``child``.
+    The voter stops before a split that would remove keys of ``child``. Without this request, a leaderless voter never
+    applies the end of its log, which may contain acknowledged writes for ``child``.
     """
     deadline_us = yield from new_deadline()
     while not (index := (yield from request_one(endpoint, ReplayRequest(0, ancestor, child), RecoveryReply)).index):
@@ -311,16 +319,18 @@ def _holdings_of(found: Inventory, backup: SavedBackup | None) -> list[ReplicaIn
         return found.holdings
     if backup.shard_map.cluster_id != found.shard_map.cluster_id:
         raise InvalidArgument(_FOREIGN_BACKUP)
-    # A cluster that was founded again under the same name may have other shards.
+    # Use the backup only if its initial shards match this cluster's. A cluster that was founded again under the same
+    # name may have other shards.
     founders = {shard.shard: shard.key_range for shard in found.shard_map.with_splits(()).shards}
     is_same = {shard.shard: shard.key_range for shard in backup.shard_map.with_splits(()).shards} == founders
     return [*found.holdings, *(backup.holdings if is_same else ())]
 
 
 def _ancestor_of(shard: Shard, shard_map: ShardMap, holdings: Sequence[ReplicaInfo]) -> ReplicaInfo | None:
-    """Return the newest replica from before the split that created ``shard``.
+    """Return the most up-to-date replica of an ancestor shard that still has all keys of ``shard``.
 
-    Returns None if the shard itself has data left, or if no such replica exists.
+    Such a replica predates the split that created ``shard``. Returns None if the shard itself has data left, or if no
+    such replica exists.
     """
     for candidate in [shard.shard, *shard_map.ancestors_of(shard.shard)]:
         held = [each for each in holdings if each.shard == candidate and each.last_index]
@@ -348,7 +358,10 @@ def _wins(candidate: ReplicaInfo, holdings: Sequence[ReplicaInfo]) -> bool:
 
 
 def _preference(holding: ReplicaInfo) -> tuple[tuple[int, int, int], bool, bool, int]:
-    """Return the sort key of a recovery source: the newest data, then a voter, which needs no snapshot transfer."""
+    """Return a sort key that is highest for the best replica to recover from.
+
+    The newest data wins. Among equals a voter wins, because it needs no snapshot transfer.
+    """
     return holding.rank, holding.replica != NO_REPLICA, holding.host != NO_HOST, -holding.host
 
 

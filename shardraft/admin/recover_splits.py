@@ -29,9 +29,10 @@ POLL_US: Final = 50_000
 
 
 def settled_inventory(endpoints: Sequence[str], serving: Sequence[ShardId] = ()) -> Procedure[Inventory]:
-    """Take inventories until no committed split is unfinished, and no ``serving`` shard has a split in its log.
+    """Poll the state of all replicas until no split is in progress, and return the last inventory.
 
-    Raises ``Unavailable`` if that takes longer than one timeout.
+    A split is in progress if it is committed but unfinished, or if it is in the log of a shard in ``serving``, the
+    shards that still have a quorum. Raises ``Unavailable`` after the caller's timeout.
     """
     deadline_us = 0
     while True:
@@ -47,10 +48,11 @@ def settled_inventory(endpoints: Sequence[str], serving: Sequence[ShardId] = ())
 
 
 def final_inventory(before: Inventory, serving: Sequence[ShardId]) -> Procedure[Inventory]:
-    """Return the inventory to recover from. The caller must have put a hold on splits.
+    """Return the inventory of replicas that the recovery is based on. The caller must have put a hold on splits.
 
-    A host loses the hold when it restarts, so a recorded split of a ``serving`` shard is finished or cancelled first.
-    If it ran after the inventory, it would give keys to a shard that the new map does not have.
+    A host loses that hold when it restarts. So a recorded split of a shard in ``serving``, the shards that still have a
+    quorum, is finished or cancelled first. If the split ran after the inventory, it would give keys to a shard that the
+    recovered shard map does not have.
     """
     replies: list[HostReport] = []
     if before.shard_map.may_split:
@@ -69,17 +71,21 @@ def final_inventory(before: Inventory, serving: Sequence[ShardId]) -> Procedure[
 def _is_splitting(holding: ReplicaInfo, shard_map: ShardMap, serving: Sequence[ShardId]) -> bool:
     if holding.split_index:
         return holding.split_index <= holding.commit_index or holding.shard in serving
-    # The map was read before the holdings. Only a learner can be left with a shard whose split was undone.
+    # If the map lacks a voter's shard, a split created the shard after the map was read. Learners are exempt, because
+    # only they can be left with a shard whose split was undone.
     return bool(holding.replica) and shard_map.shard_by_id(holding.shard) is None
 
 
 def recovered_map(found: Inventory, backup_map: ShardMap | None, holdings: Sequence[ReplicaInfo]) -> ShardMap:
-    """Return the map with the newest ranges, at an epoch above any that the lost hosts may have announced."""
+    """Return the shard map for the recovered cluster.
+
+    It has the newest known key ranges, and an epoch above any that the lost hosts may have announced.
+    """
     known = found.shard_map
     newest = known if backup_map is None or backup_map.epoch <= known.epoch else backup_map
     level = max(node.map_reply.feature_level for node in found.nodes.values())
     if not newest.splits and not (newest.may_split and level >= SPLITS_LEVEL):
-        return known  # Nothing can have been split, and hosts at a lower level would refuse another epoch.
+        return known  # No shard can have been split, and hosts below SPLITS_LEVEL would refuse a new epoch.
     shard_map = known.with_splits(newest.splits, max(newest.epoch, found.used_epoch) + SMALL_GAP)
     for shard in shard_map.shards:
         best = max([each for each in holdings if each.shard == shard.shard], key=lambda each: each.rank, default=None)

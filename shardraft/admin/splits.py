@@ -37,7 +37,7 @@ MEASURE_US_MAX: Final = 900_000_000
 _POLL_US: Final = 50_000
 _RETRY_US: Final = 250_000
 _RETRY_CANCELLED_US: Final = 1_000_000
-"""The pause after a cancelled split. Each attempt briefly blocks the shard's new transactions."""
+"""The pause before a cancelled split is retried. Each attempt briefly blocks the shard's new transactions."""
 
 
 @attrs.frozen(slots=True)
@@ -61,7 +61,7 @@ class ShardSplit:
 
 @attrs.frozen(slots=True)
 class Reshaping:
-    """Whether shards may be split. ``silent_learners`` is filled only by the call that turns reshaping on."""
+    """Whether shards may be split. ``silent_learners`` is empty except in the result of turning reshaping on."""
 
     on: bool
     silent_learners: tuple[HostId, ...] = ()
@@ -97,7 +97,9 @@ def split(shard: ShardId, key: bytes | None = None, on_progress: OnProgress = No
     shard_map, pending = map_of(replies), unfinished_split(replies)
     boundary = None if key is None else _boundary_at(shard_map, key)
     if boundary is None and pending is not None and pending.parent == shard:
-        boundary = pending.boundary  # This is most likely a retry of an interrupted call, which must not split twice.
+        # Reuse the boundary of the unfinished split. This call is most likely a retry of an interrupted call, and must
+        # not split the shard twice.
+        boundary = pending.boundary
     earlier_epoch = shard_map.epoch
     deadline_us = yield from new_deadline()
     while (done := _find_split(shard_map, shard, boundary)) is None:
@@ -106,7 +108,8 @@ def split(shard: ShardId, key: bytes | None = None, on_progress: OnProgress = No
                 raise Conflict(f"shard {shard} was not split, because other splits keep coming first: try again later")
             yield from _finish_pending(replies, request, on_progress)
         elif boundary is None or (key is None and shard_map.shard_of(boundary).shard != shard):
-            # If the boundary is set, another split has moved it into a new shard, so the middle must be found again.
+            # Find the shard's middle. This is repeated if another split has meanwhile moved the chosen boundary into a
+            # new shard.
             _check_splittable(shard_map, shard)
             boundary = yield from _middle_of(shard_map, shard, on_progress)
             deadline_us = yield from new_deadline()
@@ -132,9 +135,9 @@ def _check_level() -> Procedure[None]:
         replies = [each for each in outcomes if isinstance(each, StatusReply)]
         level = view_of(replies).level
         if not replies or level.in_use >= SPLITS_LEVEL:
-            return  # Without a reply, the next step reports why the hosts are unreachable.
-        # An unreachable host may just be starting. A reachable host that blocks the level runs an older version or is
-        # held, and waiting does not fix that.
+            return  # If no host replied, the caller's next request fails and reports the cause.
+        # Wait only for unreachable hosts, which may just be starting. If a reachable host keeps the feature level from
+        # rising, it runs an older version or has a level hold, and waiting does not fix that.
         is_lasting = level.known < SPLITS_LEVEL or any(reply.host in dict(level.awaited) for reply in replies)
         if is_lasting or (yield from now()) + 2 * _POLL_US >= deadline_us:
             raise Conflict(
@@ -148,7 +151,7 @@ def _boundary_at(shard_map: ShardMap, key: bytes) -> bytes:
     if shard_map.partitioning is Partitioning.RANGE:
         return outside_tags(key)
     slot = shard_map.routing_key(key)[:SLOT_BYTES]
-    return slot if any(slot) else b""  # The range of the first shard has an empty start.
+    return slot if any(slot) else b""  # The boundary of slot 0 is empty, like the start of the first shard's range.
 
 
 def _find_split(shard_map: ShardMap, shard: ShardId, boundary: bytes | None) -> Split | None:
@@ -217,8 +220,8 @@ def _try_to_split(
 ) -> Procedure[None]:
     """Make one attempt to record and finish the split.
 
-    A conflict, such as a backup or an open transaction, is raised only at the deadline. Before that, this function
-    pauses and returns, so that the caller retries.
+    A ``Conflict``, caused for example by a backup or an open transaction, is raised only at the deadline. Before the
+    deadline, this function pauses and returns, so that the caller retries.
     """
     shard_map, request = map_of(replies), starting_request(replies, shard, boundary, ATTEMPT_MS)
     intended = _result(shard_map, decode_splits(request.intent)[-1])
@@ -243,7 +246,7 @@ def _finish_pending(replies: Sequence[HostReport], request: SplitRequest, on_pro
     yield from report(on_progress, f"finishing an earlier split of shard {request.shard}")
     try:
         yield from _finish(replies, request)
-    except Conflict as error:  # A cancelled split no longer blocks the next one.
+    except Conflict as error:  # The earlier split was cancelled, so it does not block the next split.
         yield from report(on_progress, f"the earlier split was cancelled: {error}")
 
 
@@ -259,8 +262,8 @@ def _finish(replies: Sequence[HostReport], request: SplitRequest) -> Procedure[N
             applied="unknown",
             shard=request.shard,
         ) from error
-    # Hosts without a replica of the parent would keep redirecting clients to the parent until the placement
-    # coordinator's next round.
+    # Push the new map now. Otherwise hosts without a replica of the parent shard would keep redirecting clients to it
+    # until the placement coordinator next updates them.
     yield from _push_map(replies, shard_map.with_splits(decode_splits(request.intent)))
 
 

@@ -76,7 +76,7 @@ class ShardView:
     in_sync: tuple[HostId, ...] = ()
     """The leader and the voters that keep up with it."""
     majority_domain: str = ""
-    """The failure domain that holds a majority of the voters, if the cluster has others too."""
+    """The failure domain that holds a majority of the voters; empty if none does, or the cluster has only one."""
 
     @property
     def voting(self) -> set[HostId]:
@@ -107,7 +107,11 @@ class ShardView:
 
 @attrs.frozen(slots=True)
 class LearnerView:
-    """One learner. ``lag_entries`` is None if some shard has no known leader, or the learner lacks some shard."""
+    """The state of one learner.
+
+    ``lag_entries`` counts the committed entries that it has not applied. It is None if some shard has no known leader,
+    or the learner lacks some shard.
+    """
 
     host: HostId
     tier: int
@@ -157,10 +161,13 @@ class ClusterView:
     level: LevelView = LevelView()
     edges: tuple[Edge, ...] = ()
     processes: tuple[StatusReply, ...] = ()
-    """The replies of the hosts, followed by those of the learners."""
+    """The status replies of the voter hosts, followed by those of the learners."""
     unreachable: tuple[Unreachable, ...] = ()
     address_problem: str = ""
-    """Describes the problem if the given endpoint is reachable but no advertised address is; otherwise empty."""
+    """An error message if the client reaches its configured endpoint, but no address that the hosts advertise.
+
+    That happens behind a forwarded port, for example. Empty otherwise.
+    """
     shard_map: ShardMap | None = None
 
     def unreachable_as_value(self) -> list[dict[str, str]]:
@@ -179,7 +186,10 @@ class ClusterView:
 def view_of(
     replies: Sequence[StatusReply], shard_map: ShardMap | None = None, unreachable: Sequence[Unreachable] = ()
 ) -> ClusterView:
-    """Combine the replies of all reachable processes. Only ``shard_map`` reveals shards with no reachable replica."""
+    """Build the cluster view from the status replies of all reachable processes.
+
+    Shards that have no reachable replica are included only if ``shard_map`` is given.
+    """
     ordered = sorted({reply.host: reply for reply in replies}.values(), key=lambda reply: (reply.tier, reply.host))
     hosts = tuple(reply for reply in ordered if reply.tier == 0)
     mapped = {shard.shard: shard for shard in shard_map.shards} if shard_map else {}
@@ -206,7 +216,7 @@ def is_mid_split(view: ClusterView) -> bool:
     if view.shard_map is None:
         return False
     if any(view.shard_map.shard_by_id(shard.shard) is None for shard in view.shards):
-        return view.shard_map.is_reshaping  # The maps were read before the split, the statuses after it.
+        return view.shard_map.is_reshaping  # A shard that the map lacks may come from a split after the map was read.
     if not view.shard_map.splits:
         return False
     split, shards = view.shard_map.splits[-1], {shard.shard: shard for shard in view.shards}
@@ -315,7 +325,8 @@ def _with_members(view: ShardView, membership: Membership, replicas: dict[HostId
 
     def staging_view(replica: ReplicaId) -> StagingView:
         follower = followers.get(replica)
-        # A match index of 0 says nothing about the lag: after a restore, indexes start above 10**15.
+        # With a match index of 0 the lag is unknown. Subtracting 0 could give a huge lag, because indexes start above
+        # 10**15 after a restore.
         match_index = follower.match_index if follower else 0
         lag_entries = max(0, leader.last_index - match_index) if leader and match_index else None
         return StagingView(membership.host_of(replica), lag_entries, follower is not None and follower.copying)
@@ -376,7 +387,10 @@ def _age_seconds(replicas: Sequence[ShardStatus]) -> float | None:
 
 
 def _edges(replies: Sequence[StatusReply], commits: dict[ShardId, Index]) -> list[Edge]:
-    """Return the edges of the read tree. Each learner reports its own; the parent reports an unreachable learner's."""
+    """Return the edges of the read tree.
+
+    An edge is taken from the child's status reply or, if the child is unreachable, from the parent's.
+    """
     endpoints = {child.host: child.endpoint or None for reply in replies for child in reply.children}
     answered = {reply.host for reply in replies}
     edges = []

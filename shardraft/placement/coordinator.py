@@ -23,11 +23,11 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST, HostId, Index, ShardId
 
 REPLY_MS_MAX: Final = 2_000
-"""A host that takes longer than this to reply to the coordinator is left out of the round."""
+"""How long the coordinator waits for a host's reply. After that, it plans without that host's report."""
 _INSTALLED_BYTES_PER_MS: Final = 2_000
-"""The assumed speed of a slow disk.
+"""The assumed speed of a slow disk, used to extend the timeout of a replica move by the shard's size.
 
-Creating or installing a snapshot shows no progress, so a move's timeout grows with the shard's size at this rate.
+The extension is needed because a host reports no progress while it creates or installs a snapshot.
 """
 _MOVES: Final = (Action.CHANGE, Action.GIVE_UP, Action.LEAD)
 
@@ -43,29 +43,29 @@ class Move:
 
 @attrs.frozen(slots=True)
 class Decision:
-    """The outcome of one round.
+    """The requests that the coordinator has decided to send, based on one collection of host reports.
 
-    The caller first sends ``shard_map`` to the hosts in ``behind``, and then sends the requests. It may ignore the
-    replies.
+    The caller first sends ``shard_map`` to the hosts in ``behind``, whose maps are outdated, and then sends the
+    requests. It may ignore the replies.
     """
 
     shard_map: ShardMap
     pause_ms: int
-    """The time until the next round."""
+    """The time until the coordinator next collects host reports."""
     behind: tuple[HostId, ...] = ()
     moves: tuple[Move, ...] = ()
     waits: tuple[Step, ...] = ()
-    """The steps that have to wait, for the log."""
+    """The planned steps that cannot start yet. They are only logged."""
     splits: tuple[tuple[HostId, RecordSplitRequest | SplitRequest], ...] = ()
     """The requests that advance a split, each with the leader to send it to."""
     new_split: Step | None = None
-    """The planned split that ``splits`` starts, for the log."""
+    """The planner's step for the split that the request in ``splits`` starts, if any. It is only logged."""
 
 
 class Coordinator:
     """The placement coordinator.
 
-    Every voter host has one, but it acts only while its host leads the lowest shard that has a leader.
+    Every voter host has an instance. Only the host that leads the lowest-numbered shard with a leader acts.
     """
 
     def __init__(self, host: HostId, config: PlannerConfig) -> None:
@@ -91,14 +91,17 @@ class Coordinator:
         """
 
     def failed_moves(self, now_us: int) -> tuple[FailedMove, ...]:
-        """Return the failed moves that have not expired. The host report includes them, for the next coordinator."""
+        """Return the recent failures to move a replica to a host.
+
+        This host's report includes them, so that the next coordinator also avoids those hosts.
+        """
         every = [
             FailedMove(host, times, max(0, now_us - at_us) // 1000) for host, (times, at_us) in self._failed.items()
         ]
         return tuple(each for each in every if each.ago_ms < 2 * self._config.target_backoff_ms << DOUBLINGS_MAX)
 
     def decide(self, replies: Sequence[HostReport], now_us: int) -> Decision:
-        """Decide what to do, given the host reports of one round. There must be at least one report."""
+        """Decide which requests to send, given the latest host reports. There must be at least one report."""
         replies = sorted(replies, key=lambda reply: (reply.host != self._host, reply.host))
         state, shard_map = state_of(replies), map_to_push(replies)
         if state.steward != self._host:
@@ -127,9 +130,10 @@ class Coordinator:
         return Decision(shard_map, pause_ms, behind, moves, waits, splits, new_split)
 
     def _with_stalls(self, state: ClusterState, now_us: int) -> ClusterState:
-        """Return ``state`` with each shard's stalled staging replicas filled in.
+        """Return ``state`` with each shard's ``stalled`` set to the staging replicas whose move has timed out.
 
-        Only exceeding the best progress so far resets the timeout, because a snapshot transfer may restart repeatedly.
+        The timeout is reset only when a replica exceeds its best progress so far, because a snapshot transfer may
+        restart repeatedly.
         """
         before, self._progress = self._progress, {}
         shards = []
@@ -142,8 +146,8 @@ class Coordinator:
                 self._progress[key] = (reached, now_us) if reached > best else (best, since_us)
                 if reached <= best and now_us - since_us >= timeout_us:
                     stalled.append(host)
-            # A replica that has caught up also shows no progress while it waits for another staging replica. Treat it
-            # as stalled only if all are stalled and none of them is behind or unreachable.
+            # A replica that has caught up also shows no progress while it waits for another staging replica. So it
+            # counts as stalled only if all staging replicas have timed out and none of them is behind or unreachable.
             to_blame = [
                 host for host in stalled if shard.staging[host][0] < shard.commit_index or not state.hosts[host].answers
             ]
@@ -181,7 +185,11 @@ class Coordinator:
                 self._failed = {**self._failed, host: (state.hosts[host].failures + 1, now_us)}
 
     def _pause_ms(self, state: ClusterState) -> int:
-        """Return the time until the next round: the earliest change that this host would not notice without polling."""
+        """Return the time until the coordinator next collects host reports.
+
+        That is the time until the earliest change that this host would not notice without polling, such as the end of a
+        backoff or of maintenance.
+        """
         config = self._config
         if any(shard.is_measuring or (shard.leader and shard.is_changing) for shard in state.shards):
             return config.poll_ms
@@ -209,7 +217,11 @@ def _move(step: Step, shard: ShardState) -> Move:
 
 
 def _is_behind(reply: HostReport, shard_map: ShardMap) -> bool:
-    """Returns whether the host's shard map lacks something that the host cannot learn from its own replicas."""
+    """Returns whether the coordinator must send ``shard_map`` to the host of ``reply``.
+
+    That is the case if the host's own map lacks something that the host cannot learn from its replicas: a newer epoch,
+    an operator setting, a host, or the configuration of a shard that it is not a member of.
+    """
     own = reply.shard_map
     if own.epoch < shard_map.epoch:
         return True

@@ -26,13 +26,19 @@ IMBALANCE_MIN: Final = 2
 With a difference of 1, a move would only reverse the imbalance.
 """
 TRANSFERS_MAX: Final = 16
-"""A plan with this many leadership transfers starts no further chain of transfers. The next plan continues."""
+"""The number of leadership transfers at which a plan stops adding more, and leaves the rest to the next plan.
+
+A chain of transfers that belong together is never cut short, so a plan can exceed this number.
+"""
 RELIEF_PERCENT_MIN: Final = 10
-"""Leaders are swapped for load only if that reduces the busiest host's load by at least this percentage."""
+"""Two hosts swap leaderships only if that reduces the busiest host's load by at least this percentage."""
 _SWAP_CANDIDATES_MAX: Final = 16
-"""How many of a host's busiest or least busy shards are considered for a swap."""
+"""How many of a host's busiest or least busy shards are considered when two hosts swap leaderships."""
 _FREE_SHARE: Final = 5
-"""A host accepts replicas while a fifth of its disk stays free, or ``free_bytes_min`` if that is less."""
+"""The divisor that gives the part of a disk that must stay free: a fifth, or ``free_bytes_min`` if that is less.
+
+A host gets new replicas only while this much stays free.
+"""
 
 _Chain: TypeAlias = list[tuple[ShardState, HostId]]
 
@@ -49,8 +55,8 @@ class Action(Enum):
 class Step:
     """One step of a plan.
 
-    ``add`` lists the hosts that get a replica or the leadership. ``remove`` lists the hosts that lose it, or are
-    waiting to. ``shard`` is 0 for a wait that concerns no particular shard.
+    ``add`` lists the hosts that gain a replica or the leadership, and ``remove`` the hosts that lose one. In a ``WAIT``
+    step, they are the hosts that the postponed change concerns, and ``shard`` is 0 if it concerns no particular shard.
     """
 
     action: Action
@@ -73,7 +79,7 @@ def plan(state: ClusterState) -> list[Step]:
 
 
 def hosts_needed(state: ClusterState) -> int:
-    """Return how many live hosts a drain must leave."""
+    """Return the minimum number of live hosts that must remain after a host is drained."""
     return min(VOTERS, max(len(shard.voters) for shard in state.shards))
 
 
@@ -89,7 +95,11 @@ def admitted_drains(state: ClusterState) -> set[HostId]:
 
 
 class _Draft:
-    """A plan under construction, with the placement that results from its steps and from all changes in progress."""
+    """A plan under construction.
+
+    It tracks each host's replica count and free disk space as they will be once the planned steps and all changes in
+    progress have completed.
+    """
 
     def __init__(self, state: ClusterState) -> None:
         self.state = state
@@ -98,7 +108,7 @@ class _Draft:
         self.staying = [host for host in state.hosts if host not in self.draining and not state.is_dead(host)]
         """The hosts that are neither draining nor dead."""
         self.available = [host for host in self.staying if state.hosts[host].answers and not state.hosts[host].away_ms]
-        """The staying hosts that are reachable and not in maintenance."""
+        """The hosts that are reachable, and are not draining, dead or in maintenance."""
         self.starting = [host for host in self.available if state.hosts[host].uptime_ms < state.config.settle_ms]
         self.free_bytes = {host: each.free_bytes for host, each in state.hosts.items()}
         self.replica_counts: Counter[HostId] = Counter()
@@ -126,7 +136,8 @@ class _Draft:
     def is_splitting(self, shard: ShardState) -> bool:
         """Returns whether the shard is being split.
 
-        Its leader would refuse a membership change, or cancel the split.
+        The planner does not move such a shard, because its leader would refuse a membership change, or cancel the
+        split.
         """
         return shard.is_splitting or shard.shard == self.state.unfinished_split
 
@@ -139,8 +150,8 @@ class _Draft:
     def is_low_on_space(self, host: HostId) -> bool:
         """Returns whether the host is so low on disk space that replicas must move off it.
 
-        The threshold is half that of ``has_space``. Between the two, a host neither gains nor sheds replicas for its
-        disk space, so replicas do not move back and forth.
+        The threshold is half that of ``has_space``. Between the two thresholds, a host gets no new replicas but keeps
+        those that it has, so replicas do not move back and forth.
         """
         return self.state.hosts[host].answers and self.free_bytes[host] < self._reserve_bytes(host) // 2
 
@@ -205,9 +216,10 @@ class _Replicas:
                 draft.wait(0, host, f"host {host} has too little disk space for replicas (free_bytes_min)")
 
     def _check_change(self, shard: ShardState) -> None:
-        """Abort the shard's membership change if it has stalled, or record why the shard waits.
+        """Plan to abort the shard's membership change if it has stalled. If the shard must wait, add a step that says
+        why.
 
-        A shard can have only one change at a time, so a stalled change would block all others.
+        A shard can have only one membership change at a time, so a stalled change would block all its later changes.
         """
         draft = self._draft
         hung = shard.stalled or [host for host in shard.staging if self._why_lost(shard, host)]
@@ -223,10 +235,12 @@ class _Replicas:
         elif draft.is_splitting(shard):
             self._postpone(shard, NO_HOST, "it is being split")
 
-    # The rules, in order of priority.
+    # The rules that plan membership changes, in order of priority.
 
     def _shrink(self, shard: ShardState) -> None:
-        """Reduce the number of voters if it is above three and a drain leaves too few hosts for them."""
+        """Reduce the number of voters of a shard that has more than three, if a drain leaves fewer hosts than
+        voters.
+        """
         draft = self._draft
         if len(shard.voters) <= max(VOTERS, len(draft.staying)) or draft.draining.isdisjoint(shard.voters):
             return
@@ -271,7 +285,8 @@ class _Replicas:
     def _can_recreate(self, shard: ShardState, host: HostId) -> bool:
         """Returns whether a stopped replica can be removed and later recreated on the same host.
 
-        With one of three replicas stopped, the quorum already needs both others, so removing it first adds no risk.
+        With one of three replicas stopped, the quorum already needs the other two, so removing the stopped replica
+        before it has a replacement adds no risk.
         """
         is_overdue = host in shard.stopped and self._is_silent(shard, host)
         return is_overdue and len(shard.voters) == VOTERS and host in self._ready and self._fits(shard, host)
@@ -291,7 +306,8 @@ class _Replicas:
             target = self._target(shard, [*shard.voters, *add], self._ready)
             if not target:
                 if len(shard.voters) + len(add) + len({*self._draft.starting} - shard.hosts) >= VOTERS:
-                    # The shard can grow once the starting hosts settle, so do not move it now.
+                    # The shard can get more voters once the newly started hosts have run for settle_ms, so plan no
+                    # other change for it now.
                     del self._open[shard.shard]
                 return
             add.append(target)
@@ -319,7 +335,8 @@ class _Replicas:
         """Plan one move between the hosts whose replica counts differ most. Returns whether a move was planned."""
         replica_counts, held_bytes = self._draft.replica_counts, self._draft.held_bytes
         most = max(replica_counts.values())
-        # Wait for all new hosts to settle. Otherwise replicas would move to the first of them, and then move again.
+        # Wait until all new, empty hosts have run for settle_ms. Otherwise replicas would move to the first of these
+        # hosts, and then move again.
         if any(not replica_counts[host] for host in self._draft.starting):
             return False
         targets = [host for host in self._ready if not self._is_busy(host) and replica_counts[host] < most]
@@ -349,9 +366,10 @@ class _Replicas:
     # Helpers for the rules.
 
     def _move(self, shard: ShardState, host: HostId, reason: str) -> None:
-        """Plan to replace the working voter on ``host``.
+        """Plan to move the shard's working replica from ``host`` to another host.
 
-        This is not urgent, so it waits for absent voters, and for a host in a better failure domain to become ready.
+        Unlike a repair, the move is not urgent. So it is postponed while a voter is down, or while a host in a better
+        failure domain is not ready yet.
         """
         stay = _without(shard.voters, host)
         target, best = self._target(shard, stay, self._ready), self._target(shard, stay, self._draft.available)
@@ -377,9 +395,10 @@ class _Replicas:
         del self._open[shard.shard]
 
     def _target(self, shard: ShardState, stay: Sequence[HostId], among: Sequence[HostId]) -> HostId:
-        """Return the best host of ``among`` to join the voters ``stay``, or NO_HOST if none has space.
+        """Return the best host in ``among`` for a new replica of the shard, or NO_HOST if none has enough disk space.
 
-        Prefers a new failure domain, then spare capacity for a snapshot transfer, then the fewest replicas.
+        ``stay`` lists the hosts of the voters that remain. Prefers a failure domain that they are not in, then spare
+        capacity for a snapshot transfer, then the fewest replicas.
         """
         return min(
             (host for host in among if host not in shard.voters and host not in stay and self._fits(shard, host)),
@@ -393,8 +412,9 @@ class _Replicas:
         )
 
     def _source(self, shard: ShardState) -> HostId:
-        """Return the host that will probably send the snapshot, or NO_HOST if none is free. The leader makes the
-        choice.
+        """Predict which voter's host will send the snapshot to a new replica. The shard's leader makes the real choice.
+
+        Returns NO_HOST if no voter's host has capacity for another snapshot transfer.
         """
         able = [host for host in shard.voters if self._draft.is_active(shard, host) and not self._is_busy(host)]
         return min(able, key=self._draft.snapshots.__getitem__, default=NO_HOST)
@@ -415,8 +435,8 @@ class _Replicas:
 class _Leaders:
     """Plans leadership transfers.
 
-    Leaders first move off hosts that are draining, in maintenance or low on disk space. Then leader counts are
-    balanced, and last the load.
+    It first moves leaders off hosts that are draining, in maintenance or low on disk space. Then it balances the number
+    of leaders per host, and finally the load per host.
     """
 
     def __init__(self, draft: _Draft) -> None:
@@ -443,7 +463,8 @@ class _Leaders:
                     host,
                     "drained" if host in draft.draining else "in maintenance" if each.away_ms else "low on disk space",
                 )
-        # Do not rebalance during a restart or a replica move. Rebalance once, after it has finished.
+        # Do not rebalance leaders while a host restarts or a replica moves, so that they are rebalanced only once,
+        # afterwards.
         silent = [
             state.hosts[host] for host in draft.staying if not state.hosts[host].answers and draft.replica_counts[host]
         ]
@@ -476,9 +497,9 @@ class _Leaders:
         return False
 
     def _swap(self, loads: Counter[HostId]) -> bool:
-        """Swap a busy shard of the busiest host for a less busy shard of another host. Returns whether it did.
+        """Plan to swap the leaderships of a busy shard on the busiest host and a less busy shard on another host.
 
-        Leader counts stay balanced, so no other rule undoes the swap.
+        Returns whether a swap was planned. Leader counts stay balanced, so no other rule undoes the swap.
         """
         host = max(self._open, key=loads.__getitem__)
         if loads[host] < self._draft.state.config.busy_operations_per_second:
@@ -507,23 +528,26 @@ class _Leaders:
     def _swap_candidates(self, giver: HostId, taker: HostId) -> list[ShardState | None]:
         """Return the shards whose leadership ``giver`` can transfer to ``taker`` in a swap, least busy first.
 
-        The list includes None, a one-way transfer, if ``giver`` leads fewer shards than ``taker``.
+        If ``giver`` leads fewer shards than ``taker``, the list starts with None, which means that ``giver`` takes over
+        a leadership without giving one in return.
         """
         shards = sorted([shard for shard in self._open[giver] if taker in self._targets(shard)], key=_load_of)
         nothing = [None] if self._leads[giver] < self._leads[taker] else []
         return [*nothing, *shards[:_SWAP_CANDIDATES_MAX]]
 
     def _chain_from(self, first: HostId) -> _Chain:
-        """Return the shortest chain of transfers that moves one leadership from ``first`` to a host with too few.
+        """Return the shortest chain of leadership transfers from ``first`` to a host that leads too few shards.
 
-        A chain is needed because the two hosts may have no shard in common. Returns an empty list if there is no chain.
+        Each host in between gains one leadership and loses another. A chain is needed because the first and the last
+        host may have no shard in common. Returns an empty list if there is no chain.
         """
         chains: dict[HostId, _Chain] = {first: []}
         queue = [first]
         for host in queue:
             if self._leads[first] - self._leads[host] >= IMBALANCE_MIN:
                 return chains[host]
-            # Try the lowest shard last, because the placement coordinator moves with its leader.
+            # Try the lowest-numbered shard last, because transferring its leadership also moves the placement
+            # coordinator to another host.
             for shard in reversed(self._open[host]):
                 for target in self._targets(shard):
                     if target not in chains:

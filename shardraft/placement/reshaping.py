@@ -9,13 +9,16 @@ from shardraft.placement.state import ClusterState, ShardState
 from shardraft.types import HostId
 
 FAIR_SHARE_PERCENT_MAX: Final = 125
-"""A shard is too busy if its load exceeds this percentage of the mean load per host.
+"""A shard is too busy, and should be split, if its load exceeds this percentage of the mean load per host.
 
-The margin prevents noise from splitting evenly loaded shards.
+The margin above 100 keeps random fluctuations from causing splits of evenly loaded shards.
 """
 DOMINANT_PERCENT_MIN: Final = 67
 DOMINANT_BYTES_MIN: Final = 1 << 20
-"""A shard is dominant if it holds at least ``DOMINANT_PERCENT_MIN`` of the data, and at least this many bytes."""
+"""The minimum size of a *dominant* shard, one that holds at least ``DOMINANT_PERCENT_MIN`` of the cluster's data.
+
+Operators are advised to turn reshaping on if there is such a shard.
+"""
 
 
 def host_loads(state: ClusterState) -> Counter[HostId] | None:
@@ -29,7 +32,10 @@ def host_loads(state: ClusterState) -> Counter[HostId] | None:
 
 
 def split_boundary(shard: ShardState) -> bytes:
-    """Return the boundary at which the planner would split the shard. A split for size takes precedence over load."""
+    """Return the routing key at which the planner would split the shard; empty if there is none.
+
+    The key that halves the shard's size takes precedence over the key that halves its load.
+    """
     return shard.middle or shard.load_boundary
 
 

@@ -15,7 +15,10 @@ from shardraft.types import ShardId
 
 
 def unfinished_split(replies: Sequence[HostReport]) -> Split | None:
-    """Return the split that is recorded in the register shard but neither carried out nor cancelled, or None."""
+    """Return the split that has been recorded, but neither carried out nor cancelled, or None.
+
+    Every split is first recorded in shard 1 (``REGISTER_SHARD``), which puts all splits in one order.
+    """
     intent = latest_intent(replies)
     if not intent or map_of(replies).epoch >= intent[-1].epoch:
         return None
@@ -25,7 +28,9 @@ def unfinished_split(replies: Sequence[HostReport]) -> Split | None:
 
 
 def finishing_request(replies: Sequence[HostReport], timeout_ms: int) -> SplitRequest | None:
-    """Return the request that makes the parent's leader finish the unfinished split, or None if there is none."""
+    """Return the request that makes the leader of a shard carry out its recorded split; None if no split is
+    unfinished.
+    """
     split = unfinished_split(replies)
     return None if split is None else SplitRequest(1, split.parent, timeout_ms, encode_splits(latest_intent(replies)))
 
@@ -33,7 +38,7 @@ def finishing_request(replies: Sequence[HostReport], timeout_ms: int) -> SplitRe
 def starting_request(
     replies: Sequence[HostReport], shard: ShardId, boundary: bytes, timeout_ms: int
 ) -> RecordSplitRequest:
-    """Return the request that records, in the register shard, a split of ``shard`` at the routing key ``boundary``.
+    """Return the request that starts a split of ``shard`` at the routing key ``boundary``, by recording it in shard 1.
 
     There must be no unfinished split. Raises ``InvalidArgument`` for an unknown shard, a bad boundary or too many
     shards.

@@ -26,10 +26,11 @@ class HostState:
     """The state of one voter host.
 
     - ``answers``: whether the host sent a report. If not, its disk space and uptime are unknown.
-    - ``drain``: orders the drains, oldest first; 0 if the host is not being drained.
+    - ``drain``: 0 if the host is not being drained; otherwise a sequence number, which is lower for older drains.
     - ``away_ms``: the remaining maintenance time.
-    - ``avoided_ms``: how much longer the host gets no replicas, after a failed move.
-    - ``passed_over_ms``: how much longer it gets no leaders, after a failed transfer. Only the coordinator sets this.
+    - ``avoided_ms``: how much longer the host gets no new replicas, because a move to it has failed.
+    - ``passed_over_ms``: how much longer the host gets no leaderships, because a leadership transfer to it has failed.
+      Only the placement coordinator sets this.
     """
 
     host: HostId
@@ -116,7 +117,7 @@ class ClusterState:
     level: int = 0
     """The lowest feature level that a host reports to be in use."""
     unfinished_split: ShardId = 0
-    """The shard whose split is recorded, but neither carried out nor cancelled."""
+    """The shard whose split has been recorded in shard 1, but neither carried out nor cancelled; 0 if there is none."""
 
     @property
     def steward(self) -> HostId:
@@ -129,7 +130,10 @@ class ClusterState:
 
 
 def state_of(replies: Sequence[HostReport]) -> ClusterState:
-    """Build the cluster state from at least one host report. The planner settings are the coordinator's."""
+    """Build the cluster state from at least one host report.
+
+    The planner settings come from the coordinator's report.
+    """
     shard_map = map_of(replies)
     reports: dict[ShardId, _Reports] = {shard.shard: {} for shard in shard_map.shards}
     for reply in replies:
@@ -137,7 +141,8 @@ def state_of(replies: Sequence[HostReport]) -> ClusterState:
             reports.setdefault(report.shard, {})[reply.host] = report
     ordered, unfinished = sorted(shard_map.shards, key=lambda each: each.shard), unfinished_split(replies)
     shards = tuple(_with_splits(_shard(each, reports[each.shard]), reports[each.shard], shard_map) for each in ordered)
-    # An operator may have added a host that never ran, and is in no map.
+    # Start from the shards' members, because an operator may have added a host that never ran, and so has no address in
+    # any shard map.
     addresses = {host: HostAddress(host, "") for shard in shards for host in shard.hosts}
     addresses.update((address.host, address) for address in shard_map.hosts)
     configs = {reply.host: reply.config for reply in replies}
@@ -178,7 +183,10 @@ def _host(address: HostAddress, replies: Sequence[HostReport], shard_map: ShardM
 
 
 def _silence_ms(host: HostId, replies: Sequence[HostReport]) -> int:
-    """Return the time since any host last heard from ``host``, or the longest uptime if none ever has."""
+    """Return the time since any reporting host last received a message from ``host``.
+
+    If none has, return the longest uptime of the reporting hosts.
+    """
     heard = [hearing.silent_ms for reply in replies for hearing in reply.heard if hearing.host == host]
     return min(heard) if heard else max(reply.uptime_ms for reply in replies)
 
@@ -213,7 +221,9 @@ def _shard(known: Shard, reports: _Reports) -> ShardState:
 
 
 def _with_splits(shard: ShardState, reports: _Reports, shard_map: ShardMap) -> ShardState:
-    """Return ``shard`` with the fields that decisions about splits need, from its leader's report."""
+    """Return ``shard`` with its fields about splits, such as its measured size and load, set from the replicas'
+    reports.
+    """
     known, led = shard_map.shard_by_id(shard.shard), reports.get(shard.leader)
     if known is None or led is None:
         return shard
@@ -221,7 +231,8 @@ def _with_splits(shard: ShardState, reports: _Reports, shard_map: ShardMap) -> S
         boundary if is_inside(boundary, known.key_range, shard_map.partitioning, shard_map.slots) else b""
         for boundary in (led.middle, led.load_boundary)
     ]
-    # The reports are taken at different times, so the leader's may predate a split that other hosts report.
+    # The reports are taken at different times, so the leader's report may predate a split that other hosts already
+    # report. Treat such a shard as still being split.
     is_outdated = bool(shard_map.splits) and led.end != known.key_range.end
     return attrs.evolve(
         shard,

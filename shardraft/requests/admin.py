@@ -39,7 +39,8 @@ class MapRequest(AdminRequest):
 class StatusRequest(AdminRequest):
     """Requests the status of the host and of each of its shards.
 
-    A learner first tries to get a freshness proof, and waits for at most a part of ``timeout_ms``.
+    If ``timeout_ms`` is set, a learner first requests freshness proofs, so that it reports current ages. It waits for
+    them for at most a quarter of ``timeout_ms``.
     """
 
     timeout_ms: int = 0

@@ -85,9 +85,10 @@ class ScanRequest:
     within: KeyRange | None = None
     """If set, only the user keys in this range are returned from each hash slot."""
     lowest: bool = False
-    """Whether the host may omit all but the ``limit`` lowest user keys of the range that the page covers.
+    """Whether the client needs only the ``limit`` lowest user keys, so that the host may omit the others.
 
-    Used together with ``goes_on``.
+    This applies to the range of routing keys that the page covers, which may span several hash slots. Used together
+    with ``goes_on``.
     """
 
 
@@ -113,7 +114,10 @@ class ChangesRequest:
 
     request_id: int
     subscription: int
-    """The client's id for ``bounds``. A waiting poll of the same subscription is answered at once."""
+    """The id that the client has chosen for this set of watched ranges (``bounds``).
+
+    If an earlier poll with the same id is still waiting, the host answers that poll at once.
+    """
     bounds: Sequence[bytes]
     """The watched ranges, as ascending user keys that alternate between start and end. The last end may be omitted.
 
@@ -126,7 +130,7 @@ class ChangesRequest:
     limit: int
     hold_ms: int
     age_ms_max: int
-    """The maximum age of a freshness proof for which the reply sets ``is_proved``."""
+    """The reply sets ``is_proved`` for a shard only if the replica's freshness proof is at most this old."""
     ended: tuple[int, ...] = ()
     """Subscriptions that the client no longer needs. Their waiting polls are answered at once."""
 
@@ -158,7 +162,10 @@ class ReadReply:
     ttls_ms: Sequence[int] = ()
     """Each key's remaining TTL, 0 for none. Empty without ``wants_ttls``, or if the host does not support it."""
     contended: bool = False
-    """Whether transactions are queued for one of the keys. If so, a transaction should queue too before it commits."""
+    """Whether transactions wait at the leader to reserve one of the keys.
+
+    If so, a transaction that read these keys should also send a ``ReserveRequest`` before it commits.
+    """
 
 
 @attrs.frozen(slots=True)

@@ -9,16 +9,25 @@ from __future__ import annotations
 from typing import Final
 
 LEVEL_NOT_IN_USE: Final = "expiry, keep and locks need feature level 1, which is not in use yet: see `shardraft level`"
-"""Refuses a batch that needs feature level 1. The router then sends the plain writes of the batch separately."""
+"""The error text for a batch that needs feature level 1 before that level is in use.
+
+The router then sends the plain writes of the batch separately.
+"""
 KEY_HELD: Final = "a key is held by an unfinished transaction"
-"""Part of an ``Overloaded``. The router then sends the other keys of the request separately."""
+"""Part of the text of the ``Overloaded`` error for a request with a key that a transaction has locked.
+
+The router then sends the other keys of the request separately.
+"""
 OUTCOME_LOST: Final = "the outcome of the transaction was lost when one of its shards was recovered"
-"""Part of an ``Unavailable``. The router then fails the transaction instead of retrying it."""
+"""Part of the text of the ``Unavailable`` error for a transaction whose outcome was lost in a forced recovery.
+
+The router then fails the transaction instead of retrying it.
+"""
 UNKNOWN_FLAG: Final = "a flag that this program does not know"
 """Part of the ``InvalidArgument`` with which a host of 0.1.0 refuses a transaction across shards."""
 
 ANOTHER_CLUSTER: Final = "another cluster"
-"""The certificate or the shard map of the other side belongs to another cluster."""
+"""Part of the error for a connection whose other side has a certificate or shard map of another cluster."""
 DIFFERENT_CLUSTER: Final = "different cluster"
 """Part of the error for a connection whose two sides have different founding ids."""
 THIS_IS_CLUSTER: Final = "this is cluster"

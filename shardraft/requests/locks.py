@@ -12,7 +12,7 @@ from shardraft.types import Revision, ShardId
 CLAIM_ID_BYTES: Final = 32
 """The key of a claim is the prefix of its lock followed by an id of this length."""
 HOLDER_NAME_BYTES_MAX: Final = 256
-"""A reply truncates the holder's name, which clients use only in error messages."""
+"""The length to which a ``LockReply`` truncates the lock holder's name. Clients use the name only in error messages."""
 
 
 @attrs.frozen(slots=True)

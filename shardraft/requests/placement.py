@@ -18,7 +18,11 @@ from shardraft.types import HostId, Index, Membership, ReplicaId, Revision, Shar
 
 @attrs.frozen(slots=True)
 class HostReportRequest(AdminRequest):
-    """Requests a ``HostReport`` from a voter host. ``shard`` is the lowest shard that the sender leads, or 0."""
+    """Requests a ``HostReport`` from a voter host.
+
+    ``shard`` is the lowest-numbered shard that the sender leads, or 0. It shows the receiver whether the sender takes
+    precedence as the placement coordinator.
+    """
 
     shard: ShardId = 0
 
@@ -32,7 +36,7 @@ Hosts answer it even at feature level 0, because the level cannot rise until the
 
 @attrs.frozen(slots=True)
 class PushMapRequest(AdminRequest):
-    """Merge the newer hosts, committed configurations and marks of this map into the host's own shard map.
+    """Merge the newer host addresses, committed configurations and operator settings of this map into the host's map.
 
     The host replies once the result is durable.
     """
@@ -143,22 +147,24 @@ class HostReport(AdminReply):
     setbacks: tuple[FailedMove, ...]
     """The failed moves that this host has recorded as the placement coordinator."""
     intent: tuple[Split, ...] = ()
-    """The intent in this host's replica of the register shard: all completed splits, then the latest planned split."""
+    """The *split intent* that this host's replica of shard 1 stores: all completed splits, then the latest planned
+    split.
+    """
     level: int = 0
     """The feature level in use; 0 from version 0.1.0."""
 
 
 def latest_intent(replies: Sequence[HostReport]) -> tuple[Split, ...]:
-    """Return the reported split intent with the highest epoch; empty if no host reports one."""
+    """Return the newest list of completed and planned splits (``HostReport.intent``); empty if no host reports one."""
     intents = [reply.intent for reply in replies if reply.intent]
     return max(intents, key=lambda intent: intent[-1].epoch) if intents else ()
 
 
 def _known_splits(replies: Sequence[HostReport]) -> tuple[Split, ...]:
-    """Return the splits of the latest intent that are known to be complete.
+    """Return the splits in the newest ``HostReport.intent`` that are known to be complete.
 
-    The intent's last split is included only if a replica reports that it has carried it out. The hosts' maps are not
-    enough, because a replica that has installed a snapshot can be ahead of its host's map.
+    The last split of that list is included only if a replica reports that it has carried it out. The hosts' maps are
+    not enough, because a replica that has installed a snapshot can be ahead of its host's map.
     """
     intent = latest_intent(replies)
     if not intent:
@@ -179,10 +185,11 @@ def map_of(replies: Sequence[HostReport]) -> ShardMap:
 
 
 def map_to_push(replies: Sequence[HostReport], setting: tuple[MarkKind, HostId, int] | None = None) -> ShardMap:
-    """Return the merged shard map to push to all hosts. ``setting`` is the kind, host and value of a mark to add.
+    """Return the merged shard map to push to all hosts.
 
-    A host that has neither replied nor holds a replica is omitted. It may have been removed from the cluster, and be
-    listed only by a host that was down at the time.
+    ``setting`` is the kind, host and value of an operator setting (a ``Mark``) to add, such as a drain. A host that has
+    neither replied nor holds a replica is omitted. It may have been removed from the cluster, and be listed only by a
+    host that was down at the time.
     """
     shard_map = map_of(replies)
     needed = {member.host for shard in shard_map.shards for member in shard.membership.members}

@@ -26,7 +26,9 @@ class ReplicaInfo:
     host: HostId
     shard: ShardId
     lineage: Index
-    """The index at which the current recovery epoch began; 0 in the first epoch."""
+    """The index at which the shard's current *recovery epoch* began, which is its history since the last forced
+    recovery or restore; 0 in the first epoch.
+    """
     last_term: Term
     last_index: Index
     commit_index: Index
@@ -52,7 +54,7 @@ class ReplicaInfo:
 
     @property
     def rank(self) -> tuple[Index, Term, Index]:
-        """A sort key by which the replica with the more up-to-date log is higher (section 5.4.1)."""
+        """A sort key that is higher for the replica with the more up-to-date log (Raft paper, section 5.4.1)."""
         return self.lineage, self.last_term, self.last_index
 
     def covers(self, key_range: KeyRange) -> bool:
@@ -63,7 +65,10 @@ class ReplicaInfo:
 
     @property
     def is_unfilled(self) -> bool:
-        """The name of ``awaits_split_state`` in 0.2.0. Programs reach it through the result of ``Admin.recover``."""
+        """An alias of ``awaits_split_state``, which had this name in 0.2.0.
+
+        It is kept because applications get ``ReplicaInfo`` objects in the result of ``Admin.recover``.
+        """
         return self.awaits_split_state
 
 
@@ -81,9 +86,10 @@ class InventoryRequest(RecoveryRequest):
 class FetchRequest(RecoveryRequest):
     """Requests chunk ``number`` of a snapshot of the shard. Number 0 creates the snapshot, at ``index_min`` or later.
 
-    If this connection has pinned a snapshot with the same ``index_min``, that snapshot is used instead; otherwise the
-    connection's other snapshots are dropped. A snapshot is dropped after its last chunk. Older versions do not set
-    ``knows_transactions``.
+    If a ``PinRequest`` of this connection has taken a snapshot with the same ``index_min``, that snapshot is used
+    instead; otherwise the connection's other snapshots are dropped. A snapshot is dropped after its last chunk. Older
+    clients do not set ``knows_transactions``, and the host then warns that their backup may contain partial
+    transactions.
     """
 
     shard: ShardId
@@ -166,11 +172,14 @@ class ForceRecoverRequest(RecoveryRequest):
 
     shard: ShardId
     lineage: Index
-    """The recovery epoch that ends. The host replies with ``Conflict`` if a later epoch has begun."""
+    """The first index of the recovery epoch that this request ends (``ReplicaInfo.lineage``).
+
+    The host replies with ``Conflict`` if a later epoch has begun.
+    """
     start: Index
     term: Term
     last_replica: ReplicaId
-    """New replica ids are assigned above this one."""
+    """The highest replica id that counts as used. The recovered shard assigns new ids above it."""
     others: tuple[Member, ...] = ()
     """The other surviving replicas, which become staging members."""
     staged_index: Index = 0
@@ -192,7 +201,10 @@ class RecoveryReply(AdminReply):
     chunks: int = 0
     data: bytes = b""
     transaction_index: Index = 0
-    """The snapshot contains no transaction step above this index."""
+    """The last entry of the snapshot that began or applied a cross-shard write is at or below this index.
+
+    A backup compares it with the leader's, to check that no transaction is only partly saved.
+    """
     end: bytes | None = None
     """The end of the snapshot's key range; None from versions without splits."""
 

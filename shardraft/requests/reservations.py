@@ -40,7 +40,7 @@ class ReserveReply:
 
     request_id: int
     granted: bool
-    """Whether the keys are reserved. If not, the ticket has left the queue."""
+    """Whether the keys are reserved. If not, the reservation is not queued at the leader either."""
     contended: bool
     """Whether other transactions were ahead in the queue."""
 

@@ -13,9 +13,11 @@ from shardraft.types import ShardId
 
 @attrs.frozen(slots=True)
 class RecordSplitRequest(AdminRequest):
-    """Store ``intent`` in the register shard. Fails with ``Conflict`` unless the stored intent has ``previous_epoch``.
+    """Start a split by storing ``intent`` in shard 1, which puts all splits in one order.
 
-    The sender must have seen that the stored intent was carried out or cancelled.
+    An *intent* is the encoded list of all earlier splits followed by the new split. The request fails with ``Conflict``
+    unless the stored intent has the epoch ``previous_epoch``. The sender must have seen that the stored intent was
+    carried out or cancelled.
     """
 
     shard: ShardId
@@ -26,9 +28,9 @@ class RecordSplitRequest(AdminRequest):
 
 @attrs.frozen(slots=True)
 class SplitRequest(AdminRequest):
-    """Carry out an ``intent`` that the register shard has stored.
+    """Carry out the split that a ``RecordSplitRequest`` with the same ``intent`` has recorded.
 
-    ``Conflict`` means that it was permanently cancelled.
+    ``Conflict`` means that the split was permanently cancelled.
     """
 
     shard: ShardId

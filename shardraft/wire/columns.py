@@ -19,7 +19,10 @@ from shardraft.wire.schema import load
 from shardraft.wire.words import LibraryWriter, QuickWriter, layout_of
 
 MESSAGES_MAX: Final = 65_536
-"""The maximum number of messages in one frame. A sender splits more into several frames; a receiver rejects them."""
+"""The maximum number of messages in one frame.
+
+A sender starts a new frame at this limit, and a receiver rejects a frame that exceeds it.
+"""
 _FIXED_BYTES: Final = 512
 _RECORD_BYTES_MAX: Final = 80
 """An upper bound on the size of any record, including its byte in the frame's ``kinds``."""

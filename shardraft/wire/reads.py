@@ -39,9 +39,9 @@ _REPLY_READ: Final = 0x00020003
 _READ: Final = 2
 """The union tag of a read, in both ``Request`` and ``Reply``."""
 _WANTS_TTLS: Final = 1 << 16
-"""This flag shares a word with the consistency."""
+"""The bit of ``ReadRequest.wantsTtls`` in the 8-byte word that also holds the consistency."""
 _CONTENDED: Final = 1 << 16
-"""This flag shares a word with the tier."""
+"""The bit of ``ReadReply.contended`` in the 8-byte word that also holds the tier."""
 _CONSISTENCIES: Final = {int(consistency): consistency for consistency in Consistency}
 
 
@@ -92,7 +92,7 @@ def decode_read_request(message: bytes) -> ReadRequest | None:
 
 def encode_read_reply(reply: ReadReply) -> bytes:
     """Encode ``reply`` as one framed, single-segment message."""
-    # An absent key's revision is 0, so presence needs no column of its own.
+    # An absent key is sent as an empty value. Its revision of 0 distinguishes it from a key whose value is empty.
     values: Sequence[Any] = reply.values
     if None in values:
         values = [b"" if value is None else value for value in values]

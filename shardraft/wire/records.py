@@ -39,7 +39,8 @@ from shardraft.wire.columns import Kind, Payloads, RecordKind, read_entries
 
 Rows: TypeAlias = list[tuple[Any, ...]]
 
-# These records begin with shard | from_replica | to_replica | word | term. The meaning of word depends on the kind.
+# These records begin with the header shard | from_replica | to_replica | word | term. The u32 "word" holds flags, a
+# count or a checksum, depending on the kind of message.
 _PLAIN: Final = struct.Struct("<IIIIQ")
 _ONE: Final = struct.Struct("<IIIIQQ")
 _TWO: Final = struct.Struct("<IIIIQQQ")
@@ -48,7 +49,8 @@ _CHUNK: Final = struct.Struct("<IIIIQQQQII")
 _DELEGATED_CHUNK: Final = struct.Struct("<IIIIQQQQIIQ")
 _DELEGATION: Final = struct.Struct("<IIIIQQQII")
 
-# The records of host-level rounds begin with number | version. Their lists are sent as payloads.
+# A Round, the heartbeat for all quiescent groups between two hosts, and its reply begin with number | version. Their
+# variable-length lists of groups are sent in separate columns.
 _ROUND: Final = struct.Struct("<QQQ")
 _ROUND_REPLY: Final = struct.Struct("<QQ")
 _QUIESCENT_GROUP: Final = struct.Struct("<IIIIQ")

@@ -364,7 +364,8 @@ def _decode_error(request_id: int, reader: Any) -> ClientReply:
     return ErrorReply(request_id, read_error(reader))
 
 
-# Only data replies and replies with nested structs have explicit codecs.
+# Only replies about keys and replies with nested structs have explicit codecs. ``_FLAT`` derives the others from the
+# schema.
 _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     WriteReply: encode_write_reply,
     ReadReply: encode_read_reply,

@@ -157,7 +157,8 @@ def _decode_scan(request_id: int, message: Any) -> ClientRequest:
     )
 
 
-# Only data requests and requests with nested structs have explicit codecs.
+# Only requests about keys and requests with nested structs have explicit codecs. The others are derived from the schema
+# (``wire.flat``).
 _ENCODERS: Final[dict[str, Callable[[Any], bytes]]] = {
     "scan": _encode_scan,
     "changes": encode_changes_request,

@@ -105,8 +105,8 @@ def decode_shard_map(stored: bytes) -> ShardMap:
 def encode_machine_state(state: MachineState, namespace: int = 0) -> bytes:
     """Encode ``state``. A session takes 36 bytes, and a stored result 24 bytes plus one per operation.
 
-    ``namespace`` is the storage prefix of the shard's keys on this host (``storage.state.namespaces``). It is 0 if the
-    prefix is the shard id, and in snapshots.
+    ``namespace`` is the shard's key namespace on this host (``storage.state.namespaces``). It is 0 if the namespace is
+    the shard id, and in snapshots.
     """
     columns = _session_columns(state.sessions)
     fields = (state.membership, state.history, state.transactions, *attrs.astuple(columns))
