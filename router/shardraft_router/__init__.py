@@ -199,7 +199,7 @@ __all__ = [
     "Unreachable",
     "WrongShard",
     "__version__",
-    # The names in 0.2.0.
+    # Aliases that keep the names of version 0.2.0 working.
     "CopyFailed",
     "CopyRefused",
     "LearnerPlace",

@@ -82,7 +82,7 @@ class Admin:
         return await collect_view(self._driver, deadline_us, prove_ages=prove_ages, learners=learners)
 
     async def health(self, *, can_stop: HostId | None = None, timeout_seconds: float | None = None) -> Health:
-        """The cluster's verdict with reasons and remedies. An unreachable cluster is a verdict, not an error.
+        """Return the cluster's health, with reasons and remedies. An unreachable cluster is reported, not raised.
 
         With ``can_stop``, the result's ``can_stop.safe`` says whether that host can be stopped now.
         """
@@ -353,7 +353,7 @@ class Admin:
         )
         return await self._run(procedure, timeout_seconds)
 
-    # The names in 0.2.0.
+    # Aliases that keep the method names of version 0.2.0 working.
     snapshot = compact
     places = addresses
     place = set_address

@@ -21,7 +21,10 @@ CERTIFICATES_VARIABLE: Final = "SHARDRAFT_CERTIFICATES"
 Certificates: TypeAlias = str | os.PathLike[str] | Literal[False] | None
 
 is_collecting_tests = False
-"""Set by the pytest plugin while it imports test modules, whose global routers may get a cluster from the fixture."""
+"""Whether the pytest plugin is importing test modules.
+
+A global router that is opened meanwhile may get its cluster from the fixture later.
+"""
 
 
 def find_credentials(given: Certificates = None, *, for_http: bool = False) -> Credentials | None:

@@ -88,7 +88,8 @@ def block(endpoints: frozenset[str], reason: str) -> None:
     _BLOCKED[reason] = endpoints
     for router in list(_ROUTERS):
         if endpoints.intersection(router.settings.endpoints):
-            router.reset(router.settings)  # Routers check only when they connect, to keep calls fast.
+            # Disconnect the router. To keep calls fast, routers check for blocked endpoints only when they connect.
+            router.reset(router.settings)
 
 
 def unblock(reason: str) -> None:

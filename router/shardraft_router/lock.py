@@ -101,7 +101,9 @@ class Lease:
         """Raise ``LeaseLost`` unless the lock is held now. This sends no request, and any thread may call it."""
         claim = self._acquired()
         if self._is_released or not claim.holds(now_us()) or self._process != os.getpid():
-            raise self._loss(claim)  # A local variable would keep the error alive through its own traceback.
+            # Raise the error directly: storing it in a local variable would create a reference cycle through its
+            # traceback.
+            raise self._loss(claim)
 
     def _loss(self, claim: Claim) -> ShardraftError:
         if self._process != os.getpid():
@@ -202,7 +204,9 @@ class Lease:
         scope, self._scope = self._scope, None
         if self._process != os.getpid():
             return
-        if kind is not GeneratorExit:  # The garbage collector may be interrupting another update of the context.
+        # Skip this for a garbage-collected generator, because the collector may have interrupted another update of the
+        # context variables.
+        if kind is not GeneratorExit:
             _ENTERED.set(tuple(weakref.ref(lease) for lease in _entered()))
         claim = self._acquired()
         loss = self._loss_at_release(claim)
@@ -218,7 +222,8 @@ class Lease:
     def _loss_at_release(self, claim: Claim) -> ShardraftError | None:
         if self._is_released or claim.holds(now_us()):
             return None
-        if not claim.is_ended:  # The core has not detected the loss yet, and will not after the release.
+        # Log the loss here. The core has not detected it yet, and will not detect it after the release.
+        if not claim.is_ended:
             self._driver.log(logging.WARNING, "%s", str(claim.loss()))
         return claim.error or claim.loss()
 
@@ -281,7 +286,9 @@ class Lease:
         was_released, self._is_released = self._is_released, True
         if was_released or driver.dispatcher.closed:
             return
-        claim.release()  # Even after ``_abandon``: a collected async generator is closed only afterwards.
+        # Release even if ``_abandon`` has run. When an async generator is garbage-collected, its lease is finalized
+        # before the generator is closed.
+        claim.release()
         driver.dispatcher.flush_soon()
         deadline_us = now_us() + 1000 * driver.limits.release_ms_max
         with driver.cancel_scope(shield=True):
@@ -296,7 +303,7 @@ class Lease:
 
     def _abandon(self) -> None:
         """Stop renewing a garbage-collected lease. It is not released, because its owner may still be working."""
-        # A generator that was collected together with its lease may have released it since.
+        # Check again: a generator that was garbage-collected together with this lease may have released the lock.
         if self._claim is not None and not self._is_released:
             message = "the lease of the lock %r was garbage-collected without release(); the lock will expire"
             self._driver.log(logging.WARNING, message, self._lock)

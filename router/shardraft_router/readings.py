@@ -113,7 +113,9 @@ def direct_value(local: LocalReplica | None, key: bytes) -> bytes | Literal[Fals
     Returns None if the key is absent, and False if the read must go through the driver. Any thread may call this.
     """
     if local is not None:
-        values = local.store.values  # Fetched before the check, after which another thread may close the replica.
+        # Fetch the dictionary before checking ``direct_until_ns``, because another thread may close the replica right
+        # after the check.
+        values = local.store.values
         if 1000 * now_us() < local.direct_until_ns:
             value = values.get(key)
             if value is not None or local.covers(key):

@@ -82,8 +82,9 @@ class LoopDrivers:
         self.settings, self.preferred = settings, None
         for router in list(self.bound):
             if not router._dispatcher.closed:
-                # The program holds this object, and a new driver can only be made inside its loop. Changing the class
-                # here keeps the lookup off the hot path of all routers that are never reset.
+                # The program still references this router, and its new driver can only be created inside its event
+                # loop. Turn it into a ``SharedRouter``, which looks up the driver on each call. Changing the class
+                # keeps that lookup off the hot path of routers that are never reset.
                 router.__class__ = SharedRouter
         self.bound.clear()
         while self.by_loop:
@@ -140,7 +141,9 @@ class SharedRouter(Router):
     async def __aenter__(self) -> Router:
         drivers, loop = self._drivers, current_loop()
         router: Router = self
-        if not environment.blocked_reason(drivers.settings):  # A session fixture may open a router for later tests.
+        # If the endpoints are blocked, return this unbound router instead of failing. A session-scoped pytest fixture
+        # may open a router that only later tests use.
+        if not environment.blocked_reason(drivers.settings):
             router = _BoundRouter(drivers)
             drivers.bound.add(router)
         drivers.blocks[loop] = drivers.blocks.get(loop, 0) + 1

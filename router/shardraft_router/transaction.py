@@ -145,20 +145,20 @@ async def transact(
             transaction = Transaction(driver, run, signal)
             try:
                 result = await transaction._call(function)
-            except Exception:  # If the function saw inconsistent values, its error means nothing.
+            except Exception:  # Retry if the function read stale values, which may have caused its error.
                 if not await transaction._has_read_stale():
                     raise
             else:
                 if await transaction._commit():
                     return result
             await _wait_for(run.prepare_retry(), driver, signal)
-            # The driver must set a timer for the end of the next attempt's turn in the key queues, even if nothing is
-            # sent.
+            # Flush even if nothing is to be sent, so that the driver sets the timer that limits how long the next
+            # attempt may stay first in the key queues.
             driver.dispatcher.flush_soon()
     finally:
         run.leave_queues()
         if driver.core.transactions.exchange.requests and not driver.dispatcher.closed:
-            driver.dispatcher.flush_soon()  # A reservation was released.
+            driver.dispatcher.flush_soon()  # Send the requests that release the reservation.
 
 
 async def _wait_for(steps: Steps, driver: Driver, signal: Signal) -> None:

@@ -84,7 +84,10 @@ class Delete(_Write):
 
 @attrs.frozen(slots=True)
 class Keep(_Write):
-    """A condition of a batch on a key that it does not write. With ``ttl_seconds`` it also renews the key's TTL."""
+    """An operation of a batch that checks a condition on a key without writing the key.
+
+    With ``ttl_seconds`` it also renews the key's TTL.
+    """
 
     key: bytes = attrs.field(converter=_key_of)
     if_unchanged: HasRevision = attrs.field(default=UNCONDITIONAL, kw_only=True)

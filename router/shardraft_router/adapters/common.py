@@ -10,7 +10,7 @@ from urllib.parse import quote
 from shardraft_router.blocking import InvalidArgument, Router, open_router
 
 SEGMENT_BYTES_MAX: Final = 150
-"""A key is an adapter's name and up to three segments, which together must fit the limit of 480 bytes."""
+"""The longest escaped part of a key. An adapter's name and up to three parts must fit the key limit of 480 bytes."""
 ROUTER_OPTIONS: Final = ("certificates", "in_flight_max", "timeout_seconds", "zone")
 
 

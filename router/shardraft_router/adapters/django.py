@@ -61,7 +61,8 @@ class ShardraftCache(BaseCache):
 
     def _dumps(self, value: Any) -> bytes:
         data = self._serializer.dumps(value)
-        return data if isinstance(data, bytes) else str(data).encode()  # Serializers for Redis also return int or str.
+        # A serializer that was written for Django's Redis backends may return int or str.
+        return data if isinstance(data, bytes) else str(data).encode()
 
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
         """The TTL in seconds: None for no expiry, 0 for a key that expires at once."""
@@ -121,9 +122,11 @@ class ShardraftCache(BaseCache):
         reading = self._bucket.read(name)
         if reading.value is None:
             raise ValueError(f"Key '{key}' not found")
-        if not reading.value.removeprefix(b"-").isdigit():  # Callers take any ValueError to mean "not found".
+        # Raise TypeError, because callers of ``incr`` take any ValueError to mean "key not found".
+        if not reading.value.removeprefix(b"-").isdigit():
             raise TypeError(f"the value of key '{key}' is not an integer")
-        # If the key expires between the two calls, add creates it again. The TTL keeps it from staying forever.
+        # If the key expires between ``read`` and ``add``, ``add`` creates it again. Pass the TTL, so that such a key
+        # still expires.
         return self._bucket.add(name, delta, ttl_seconds=reading.ttl_seconds)
 
     def delete(self, key: Any, version: int | None = None) -> bool:
@@ -133,7 +136,8 @@ class ShardraftCache(BaseCache):
         """Delete the keys of this namespace and ``KEY_PREFIX``, and no others."""
         self._bucket.delete_prefix("")
 
-    # Django's defaults for these three would lose concurrent increments, and make a round trip per key.
+    # Override Django's default ``aincr``, which would lose concurrent increments, and its default ``aget_many`` and
+    # ``aset_many``, which would make a round trip per key.
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         return await sync_to_async(self.incr)(key, delta, version)

@@ -73,7 +73,7 @@ class ShardraftStore(BaseDestroyStore, BaseDestroyCollectionStore, BaseEnumerate
         return sum(await asyncio.gather(*(self._delete_managed_entry(key=key, collection=collection) for key in keys)))
 
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
-        # A long key is stored under its hash, so the original comes from the value.
+        # Read each original key from its value, because a long key is stored under its hash.
         entries = self._bucket.scan(prefix=_name(collection, ""), limit=limit, ordered=False)
         return [json.loads(text)["key"] async for _, text in entries]
 

@@ -17,12 +17,14 @@ from shardraft_router.adapters.common import parse_url, segment, shared_router
 from shardraft_router.blocking import BucketTransaction, InvalidArgument, ShardraftError
 
 MOVING_WINDOW_STEPS: Final = 500
-"""The number of steps in a moving window.
+"""The number of equal time intervals into which a moving window is divided.
 
-Hits in the same step share an entry, which bounds the stored value's size.
+Hits in the same interval share an entry, which bounds the stored value's size.
 """
 CHECK_TIMEOUT_SECONDS: Final = 1.0
-"""Flask-Limiter calls ``check`` inside a request while it uses its fallback, so it must fail quickly."""
+"""The timeout of ``check``. It is short because Flask-Limiter calls ``check`` during a request while it uses its
+fallback storage.
+"""
 
 
 class ShardraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, TimestampedSlidingWindow):

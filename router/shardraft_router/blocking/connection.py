@@ -68,7 +68,10 @@ class _NameLookup:
 
 
 class PolledConnection:
-    """A ``Connection``. Call ``ready`` when ``socket`` has one of ``events``, and ``tick`` before each wait."""
+    """A ``Connection`` on a non-blocking socket that the blocking driver polls.
+
+    The driver must call ``ready`` when the poll reports one of ``events`` on ``socket``, and ``tick`` before each wait.
+    """
 
     def __init__(self, endpoint: str, driver: BlockingDriver, wake: Callable[[], None]) -> None:
         self.endpoint = endpoint
@@ -122,11 +125,15 @@ class PolledConnection:
         if self.socket is not None:
             self.socket.close()
         self.socket, self._progress, self.due_us = None, _Progress.DOWN, NEVER_US
-        # Replaced, not cleared: after a fork, a thread that was sending may have the old buffer locked forever.
+        # Replace the buffer instead of clearing it. If the process forked while another thread was sending, the old
+        # buffer stays locked forever in the child.
         self._unsent = bytearray()
 
     def resume(self, now: int) -> None:
-        """Restart an attempt to connect that timed out while no thread was driving. It does not count as a failure."""
+        """Restart an attempt to connect that timed out while no thread was polling the sockets.
+
+        That timeout does not count as a failure.
+        """
         if self._progress is not _Progress.UP and now >= self.due_us:
             self.close()
             self.due_us = now

@@ -36,11 +36,14 @@ _Polled = dict[int, tuple[PolledConnection, object]]
 """Connections by descriptor, each with the socket that it had when the poll began."""
 
 _IDLE_US: Final = 5_000
-"""If no thread has driven the core for this long, the sockets are read before anything is sent."""
+"""If no thread has polled the sockets for this long, the next call reads them before it sends anything."""
 _WAIT_US_MAX: Final = 1_000_000
 """The longest single wait. OS timeouts pause while the machine is suspended, but the router's clock keeps running."""
 _THREADS_INSIDE: Final[set[int]] = set()
-"""The threads that are in the middle of a call of any router. Only a finalizer can call a router from there."""
+"""The ids of the threads that are in the middle of a call of any router.
+
+Only a finalizer can start another router call in such a thread.
+"""
 after_fork_in_child(_THREADS_INSIDE.clear)
 
 
@@ -104,7 +107,8 @@ class BlockingDriver(Driver):
         self._mutex = threading.Lock()
         self._holder = 0
         """The id of the thread that holds ``_mutex``, or 0."""
-        # Closed when its last reference is dropped, which a slow name lookup may hold.
+        # Interrupts the poll. It is closed only when its last reference is dropped, because a slow DNS lookup may still
+        # use it.
         self._waker: Waker | None = Waker()
         self._polling: _Sleeper | None = None
         """The thread that is polling the sockets, if any. At most one thread polls at a time."""
@@ -112,11 +116,14 @@ class BlockingDriver(Driver):
         """The threads that sleep while another thread polls, in arrival order."""
         self._poll: tuple[Poll, _Polled] | None = None
         self._poll_sockets: list[object] = []
-        """The sockets for which ``_poll`` was built. It is reused while they are unchanged and have nothing to send."""
+        """The sockets registered in ``_poll``, which is reused while they are unchanged and have nothing to send."""
         self._callbacks: deque[Callable[[], object]] = deque()
         self._after_unlock: deque[Callable[[], object]] = deque()
         self._needed_us: dict[Signal, int] = {}
-        """The time from which each lock, watch or registration needs the background thread, keyed by its end signal."""
+        """For each lock, watch or registration, the time from which the background thread must run the core for it.
+
+        The key is the signal that is set when that lock, watch or registration ends.
+        """
         self._background: _Sleeper | None = None
         self._background_due_us = NEVER_US
         self._driven_us = self._queues_polled_us = now_us()
@@ -160,7 +167,10 @@ class BlockingDriver(Driver):
             soon()
 
     def outside(self, function: Callable[..., Result], /, *arguments: Any) -> Result:
-        """Run the program's ``function`` during a call, without the mutex, so that threads and signal handlers run."""
+        """Run the program's ``function`` in the middle of a router call, with the mutex released.
+
+        Other threads can use the router meanwhile, and signal handlers can run.
+        """
         try:
             self._leave()
             return function(*arguments)
@@ -210,7 +220,9 @@ class BlockingDriver(Driver):
             try:
                 action()
             except BaseException:
-                self._run_after_unlock()  # One caller's timeout must not keep the background thread from starting.
+                # Run the remaining actions even after a timeout exception, because one of them may start the background
+                # thread.
+                self._run_after_unlock()
                 raise
 
     def _lock(self) -> None:
@@ -275,7 +287,7 @@ class BlockingDriver(Driver):
             if connection.only_reads:
                 sockets.append(connection.socket)
             else:
-                sockets.append(object())  # Equal to nothing, so the poll is built again.
+                sockets.append(object())  # A unique placeholder, which forces ``_poll`` to be rebuilt.
                 tick_us = min(tick_us, connection.due_us)
         if self._poll is None or sockets != self._poll_sockets:
             poller, polled = self._poller(new_poll())

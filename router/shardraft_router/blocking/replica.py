@@ -46,7 +46,8 @@ class Replica:
         try:
             driver.run(self._inner.open)
         except BaseException:
-            if self._inner._local is not before or before is None:  # A refused second call leaves it open.
+            # Close the replica, unless this was a second ``open`` that failed because the replica is already open.
+            if self._inner._local is not before or before is None:
                 self.close()
             raise
         return self
@@ -104,7 +105,8 @@ class Replica:
         """The value of ``key`` with its revision and age. ``served_by`` is "local" if it came from memory."""
         if type(key) is not bytes:
             key = encode_key(key)
-        # Entering the driver costs far more than the read. A causal policy needs it, because it must follow a fork.
+        # Try to read without entering the driver, which costs far more than the read. A causal policy must enter the
+        # driver, which rebinds the policy to the new core after a fork.
         if policy is None or not isinstance(policy, Causal):
             reading = direct_reading(self._inner._local, key, None if policy is None else consistency_of(policy))
             if reading is not None:

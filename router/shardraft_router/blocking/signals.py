@@ -21,7 +21,7 @@ from shardraft.platform.signals import STANDARD_SIGNALS, get_handler, replace_ha
 class HeldSignals:
     """Defers the signal handlers of this process from ``hold`` until ``release``.
 
-    Only the main thread can hold them.
+    ``hold`` has an effect only in the main thread.
     """
 
     def __init__(self) -> None:
@@ -38,7 +38,11 @@ class HeldSignals:
         return self._holder == threading.get_ident()
 
     def hold(self) -> None:
-        """Replace the signal handlers with the stand-in until ``release``. Does nothing outside the main thread."""
+        """Defer signals until ``release``, by replacing each Python signal handler with one that only records its
+        signal.
+
+        Does nothing outside the main thread.
+        """
         if threading.get_ident() != threading.main_thread().ident:
             return
         self._holder = threading.get_ident()
@@ -86,7 +90,9 @@ class HeldSignals:
                 self._deliver()
 
     def _record_signal(self, number: int, frame: FrameType | None) -> None:
-        if not self._holder:  # Another handler raised during ``_restore``, which left this stand-in installed.
+        # Signals are no longer deferred, so call the real handler. This recording handler is still installed because
+        # another handler raised an exception during ``_restore``.
+        if not self._holder:
             self._handlers[number](number, frame)
             return
         self.pending[number] = frame

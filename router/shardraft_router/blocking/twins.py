@@ -101,7 +101,10 @@ class _Opened:
             return self._current
 
     def current_for_local_reads(self) -> tuple[BlockingDriver, original.Router]:
-        """Like ``current``, for reads from memory, which must keep working after an embedded host has failed."""
+        """Like ``current``, but for reads from memory.
+
+        The embedded store overrides this, so that such reads keep working after its host has failed.
+        """
         return self.current()
 
     def close(self) -> None:
@@ -365,7 +368,7 @@ class BlockingLease(_Twin[original.Lease]):
 
     @property
     def key(self) -> bytes:
-        """The key that stands for this holder."""
+        """The key that represents this holder in the lock's queue."""
         return self._find()[1].key
 
     @property
@@ -433,7 +436,10 @@ class BlockingRegistration(_Twin[original.Registration]):
 
 
 class _ForkingCausal(original.Causal):
-    """A causal policy that moves to the router's new core after a fork or a fault, and keeps what it has seen."""
+    """A causal policy that switches to the router's new core after a fork or an internal error.
+
+    It carries over its causal token, so reads still see everything that it had seen.
+    """
 
     def __init__(self, opened: _Opened, token: str | bytes | None) -> None:
         super().__init__(opened.current()[0].core, token)
@@ -441,7 +447,7 @@ class _ForkingCausal(original.Causal):
 
     def follow(self) -> None:
         if not self._opened.is_closed and (core := self._opened.current()[0].core) is not self._core:
-            # After a reset by the test fixture, the token would be that of another cluster.
+            # Drop the token if the pytest fixture has reset the router, because the token belongs to the old cluster.
             moved = original.Causal(core, super().token if self._settings is self._opened.settings else None)
             self._demand, self._core, self._settings = moved._demand, core, self._opened.settings
 
@@ -469,8 +475,8 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         call_id: str | None = None,
         timeout_seconds: float | None = None,
     ) -> Result:
-        """Apply a ``@command`` method in every copy, and return its result or raise its exception."""
-        self._opened.current()  # This is where a local store notices a killed or failed host.
+        """Apply a ``@command`` method in every local copy, and return its result or raise its exception."""
+        self._opened.current()  # For an embedded store, this checks that its host is still running.
         driver, machine = self._find()
         return driver.run(lambda: machine.do(command, *arguments, call_id=call_id, timeout_seconds=timeout_seconds))
 
@@ -491,7 +497,7 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         return driver.run(lambda: machine.query(function, policy, timeout_seconds=timeout_seconds))
 
     def close(self) -> None:
-        """Close this copy. The stored machine is not affected."""
+        """Close this process's local copy of the machine. The stored machine is not affected."""
         driver, machine = self._find()
         if driver.pid == os.getpid():
             driver.run(machine.aclose)
@@ -536,7 +542,7 @@ class BlockingAdmin(_Twin[original.Admin]):
     switch_planner = _blocking(original.Admin.switch_planner)
     split = _blocking(original.Admin.split)
     reshape = _blocking(original.Admin.reshape)
-    # The names in 0.2.0.
+    # Aliases that keep the method names of version 0.2.0 working.
     snapshot = compact
     places = addresses
     place = set_address
@@ -571,7 +577,7 @@ class BlockingRouter(_Twin[original.Router]):
     value_bytes_max = _blocking(original.Router.value_bytes_max)
     learners = _blocking(original.Router.learners)
 
-    if TYPE_CHECKING:  # Overloads do not pass through a decorator.
+    if TYPE_CHECKING:  # Repeat the overloads here, because a decorator does not preserve them.
 
         @overload
         def get_many(

@@ -45,9 +45,9 @@ class Session:
         self.has_lost_attempt = False
         """Whether any attempt got no reply, so that a delayed duplicate of a batch may still reach the shard."""
         self.outstanding: dict[int, int] = {}
-        """The number of unsettled pieces of each batch, by sequence number in ascending order.
+        """For each sequence number in ascending order, the number of pieces of that batch that may still be sent.
 
-        A batch has several pieces after it was regrouped or halved.
+        A batch starts as one piece. ``regroup`` and ``halve`` divide it into several that share its sequence number.
         """
 
     @property
@@ -77,7 +77,10 @@ class Session:
         return sequence
 
     def divide(self, sequence: int, pieces: int) -> None:
-        """Record that one piece of batch ``sequence`` was replaced by ``pieces`` pieces. 0 means that it is settled."""
+        """Record that one piece of batch ``sequence`` was divided into ``pieces`` smaller pieces.
+
+        With ``pieces`` 0, the piece is settled: it will never be sent again.
+        """
         remaining = self.outstanding[sequence] - 1 + pieces
         if remaining:
             self.outstanding[sequence] = remaining
@@ -146,7 +149,7 @@ class FrozenBatch:
         self.sequence = sequence
         self.calls = calls
         self.positions = positions
-        """The position of each operation in the batch as first sent; empty if this is that complete batch."""
+        """For a piece of a divided batch, each operation's position in the original batch; otherwise empty."""
         self.regrouped = False
         """Whether this is a piece of an earlier batch, made after a change of the shard map or a refusal."""
         self.has_moved = False
@@ -170,7 +173,10 @@ class FrozenBatch:
 
     @property
     def paced(self) -> int:
-        """The number of operations that ``Pace`` counts for this batch. Each atomic call counts as one."""
+        """The number of operations that this batch adds to the in-flight count of ``Pace``.
+
+        Each atomic call counts as one operation.
+        """
         return len(self.calls) if isinstance(self.calls[0], AtomicCall) else self.operations
 
     @property
@@ -203,8 +209,9 @@ class FrozenBatch:
         if conditions.count(ANY_REVISION) == len(conditions):
             conditions = []
         session = self.session
-        # A child shard lacks the sessions that its parent opened after the split, so a moved piece may open one. That
-        # is as safe as a session's first batch: if the parent had applied the piece, the child would have inherited the
+        # Decide whether the shard may create the session if it is missing. A child shard lacks the sessions that its
+        # parent opened after the split, so operations that were rerouted to the child may create theirs. That is as
+        # safe as a session's first batch: if the parent had applied the operations, the child would have inherited the
         # session, and shards retain a session for longer than any client retries.
         opens = not session.opened or self.has_moved or (self.regrouped and not self.maybe_applied)
         self.payload = codec.encode_batch(

@@ -56,7 +56,7 @@ class WriteCall(Call):
 
     __slots__ = ("condition", "key", "kind", "offset", "revision", "value")
 
-    # Spelled out rather than calling Call.__init__: this runs once per operation.
+    # Sets the base class's fields directly instead of calling ``Call.__init__``, because this is on the hot path.
     def __init__(
         self,
         kind: int,
@@ -68,8 +68,8 @@ class WriteCall(Call):
         offset: int = 0,
     ) -> None:
         self.kind = kind
-        """The user key until the call is routed, then the routing key."""
         self.key = key
+        """The user key until the call is routed, then the routing key."""
         self.value = value
         self.condition = condition
         self.deadline_us = deadline_us
@@ -237,7 +237,10 @@ class HostCall(Call):
         self.changes = changes
         """Whether the request has side effects, so that its outcome is unknown if no reply arrives."""
         self.timeout_us = 0
-        """If not 0, the reply may take any time, provided that the host answers each probe within this time."""
+        """If not 0, the request is long-running, and this is the timeout for each liveness probe of the host.
+
+        The reply itself may then take any time.
+        """
         self.reply: ClientReply | None = None
 
 

@@ -252,7 +252,10 @@ class RouterCore:
         return call
 
     def pin(self, endpoint: str) -> None:
-        """Stay connected to ``endpoint`` until ``unpin``. A host drops a snapshot when its connection closes."""
+        """Stay connected to ``endpoint`` until ``unpin``.
+
+        A snapshot download needs this, because the host discards the snapshot when the connection closes.
+        """
         self._host_calls.pinned.append(endpoint)
 
     def unpin(self, endpoint: str) -> None:
@@ -530,7 +533,8 @@ class RouterCore:
                 return
             lost_us = attempt.timeout_from_us + unanswered_us
             if now_us < lost_us and _is_held_by_host(attempt):
-                # This request's timeout starts when the host stops holding it, so a later request may time out first.
+                # The host may defer this reply, which postpones its timeout. A later request may therefore time out
+                # first, so check the later requests too.
                 self._exchange.wake_at(min(silent_us, lost_us, now_us + silence_us))
                 continue
             if now_us < lost_us:

@@ -53,7 +53,10 @@ class AddCall(Call):
 
 
 class SumWrite(WriteCall):
-    """The write for several additions: an ``ADD``, or a conditional put of their sum plus the value read, ``base``."""
+    """One write that applies several additions to a counter.
+
+    It is an ``ADD`` of their sum, or a conditional put of that sum plus ``base``, the counter's value as last read.
+    """
 
     __slots__ = ("_base", "calls", "total", "waiting")
 
@@ -69,8 +72,8 @@ class SumWrite(WriteCall):
     def prepare(self) -> bool:
         """Compute the value to write, as the write leaves its queue. Returns False if every addition is already done.
 
-        If it were computed earlier, it could include an addition that is then cancelled, and apply it after the caller
-        has released its lock.
+        A value computed earlier could include an addition that is cancelled while the write is queued. That addition
+        could then be applied after its caller has released a lock that protects the counter.
         """
         calls = self.calls = [call for call in self.calls if not call.done]
         if not calls:

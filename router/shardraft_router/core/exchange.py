@@ -119,7 +119,10 @@ class Exchange:
         """
         self.frontier = Frontier()
         self.subscriptions = 0
-        """The last subscription number used. All pollers share the connections, so they must use distinct numbers."""
+        """The last subscription number allocated. A subscription number identifies a cohort of watches to a host.
+
+        All pollers of a router share its connections, so they allocate from this one counter.
+        """
         self.cancelled = 0
         """The number of calls that were cancelled since the queues were last swept."""
         self.writes_retried = 0
@@ -218,7 +221,10 @@ def deadline_exceeded(applied: Certainty, shard: int | None, cause: Exception | 
 
 
 def may_concern_one(error: ShardraftError) -> bool:
-    """Returns whether a final error for many operations may be caused by just one of them, or by their number."""
+    """Returns whether dividing a refused request may help.
+
+    It may if the non-retryable ``error`` can be caused by a single operation, or by the number of operations.
+    """
     return not isinstance(error, Unimplemented)
 
 
@@ -227,7 +233,7 @@ _OUTCOMES_UNLESS_ABORTED: Final = bytes(outcome for outcome in Outcome if outcom
 
 
 def refusal(error: ShardraftError, maybe_applied: bool) -> ShardraftError:
-    """Return a copy of ``error`` for one call, whose ``applied`` covers all attempts rather than only the last."""
+    """Return a copy of ``error`` for one call. The copy's ``applied`` covers all attempts, not only the last."""
     own = copy(error)
     own.applied = "unknown" if maybe_applied or error.applied == "unknown" else "no"
     return own

@@ -52,15 +52,16 @@ class Demand:
         splits.
         """
         self.covered: dict[ShardId, Index] | None = None
-        """For shards without a usable index in the token, the index of a linearizable read that was made under this
-        demand.
+        """For each shard without a usable index in the token, a substitute index; None until there is one.
 
-        That read saw everything that the token covers, so its index can replace the missing one.
+        The substitute is the applied index of a linearizable read with this demand. That read saw everything that the
+        token covers, so any replica that has reached its index satisfies the token.
         """
 
     def cover(self, shard: ShardId, index: Index) -> None:
-        """Record that a linearizable read of ``shard`` was answered at ``index``, so later reads need not be
-        linearizable.
+        """Record that a linearizable read of ``shard`` was answered at ``index``.
+
+        If the token has no usable index for ``shard``, later reads require ``index`` and need not be linearizable.
         """
         if self.covered is None:
             self.covered = {}
@@ -68,9 +69,9 @@ class Demand:
 
     @property
     def founding_digest(self) -> int:
-        """The digest of the cluster's founding id, or 0 if unknown.
+        """The digest of the founding id of the token's cluster, or 0 if unknown.
 
-        Tokens store it as the index of the reserved shard, which older routers ignore.
+        Tokens store the digest as the index of the reserved shard id ``META_SHARD``, which older routers ignore.
         """
         return self.indexes.get(META_SHARD, 0)
 
@@ -79,13 +80,13 @@ class Demand:
 
 
 Freshness: TypeAlias = Consistency | Demand
-"""A read policy in the terms of the core: ``LINEARIZABLE``, ``STALE``, or a demand."""
+"""A read policy as the core represents it: ``LINEARIZABLE``, ``STALE``, or a ``Demand`` for an age or index."""
 
 
 class Frontier:
-    """The highest log index of each shard that any reply to this router reflected.
+    """The highest log index of each shard that this router has seen in a reply. Causal reads require that index.
 
-    Updated per reply, not per operation.
+    It is updated once per reply, not per operation.
     """
 
     __slots__ = ("_epoch", "_indexes", "_shard_max", "_unknown_us", "founding", "has_crossed_shards", "may_split")
@@ -94,23 +95,31 @@ class Frontier:
         self.founding = FoundingPin()
         self._indexes: dict[ShardId, Index] = {}
         self._unknown_us: dict[ShardId, int] = {}
-        """For each shard, when a write was last acknowledged without its index.
+        """For each shard, when a write was last acknowledged without its log index.
 
-        A later linearizable read clears the entry.
+        Causal reads of such a shard must be linearizable. A linearizable read that is sent later clears the entry.
         """
         self._epoch = 0
         self._shard_max: ShardId = INTEGER_MAX
         self.may_split = False
-        """Whether any host has reported that reshaping is enabled, or that a shard was split."""
+        """Whether this router must assume that shards can split.
+
+        It is set once a host reports that reshaping is enabled, or sends a shard map from after a split. A causal token
+        without an epoch may then refer to other key ranges, so its indexes are not used.
+        """
         self.has_crossed_shards = False
-        """Whether a transaction or snapshot read across shards has been answered."""
+        """Whether this router has received a reply to a transaction or snapshot read across shards.
+
+        Such a call may have reached a child shard that the router does not know yet; see ``follow_map``.
+        """
 
     def follow_map(self, former: ShardMap | None, shard_map: ShardMap, is_reshaping: bool, now_us: int) -> None:
-        """Update the frontier for a newly received shard map.
+        """Update the seen indexes for a newly received shard map.
 
-        Every replica of a child shard has all that its parent had at the split, so a child normally needs no index at
-        first. But a coordinator uses its own map, so a transaction may have reached a child that this router did not
-        know. After any transaction across shards, the index of a new child is therefore marked as unknown.
+        Every replica of a child shard has all the data that its parent had at the split, so causal reads of a new child
+        normally need no minimum index. But a transaction's coordinator routes by its own map, so a transaction may have
+        reached a child that this router did not know. After any transaction across shards, the index of a new child is
+        therefore marked as unknown.
         """
         self.may_split |= is_reshaping or shard_map.epoch > FIRST_EPOCH
         if shard_map.epoch == self._epoch:
@@ -147,7 +156,10 @@ class Frontier:
         return demand.covered.get(shard, index) if index == UNKNOWN_INDEX and demand.covered else index
 
     def _is_of_other_map(self, demand: Demand) -> bool:
-        """Returns whether the token may come from a map with other ranges, so that its indexes refer to other keys."""
+        """Returns whether the token of ``demand`` may have been made under a shard map with different key ranges.
+
+        Its per-shard indexes are then unusable, because the shards may have held other keys.
+        """
         if demand.epoch:
             return demand.epoch != self._epoch
         return bool(demand.indexes) and (self.may_split or max(demand.indexes) > self._shard_max)
@@ -169,10 +181,10 @@ class Frontier:
             raise InvalidArgument(FOREIGN_TOKEN)
         shards = list(shard_map.shards) if keys is None else [shard_map.locate(key)[0] for key in keys]
         indexes = {each.shard: self.index_for(demand, each.shard) for each in shards}
+        # After a split, even a token without indexes must carry the epoch, so that a reader with an older map does not
+        # read a child shard's keys from the parent shard.
         if not any(indexes.values()) and shard_map.epoch == FIRST_EPOCH:
             return encode_token(b"", {})
-        # The epoch matters even without indexes: a reader with an older map must not read a child's keys from its
-        # parent.
         indexes[META_SHARD] = self.founding.digest or demand.founding_digest
         return encode_token(fingerprint(shard_map), indexes, shard_map.epoch)
 
@@ -189,7 +201,8 @@ def _checksum(data: bytes) -> bytes:
 def encode_token(cluster: bytes, indexes: dict[ShardId, Index], epoch: int = 0) -> str:
     """Encode a causal token as URL-safe base64 of: format, cluster, (shard, index) pairs as varints, and a CRC-32.
 
-    The epoch comes first, as an index of the reserved shard. Older routers overwrite it with the next pair.
+    The epoch is the first pair, (``META_SHARD``, epoch). A second pair for ``META_SHARD`` always follows, so routers
+    that predate epochs overwrite the first when they decode the token.
     """
     pairs = [(shard, indexes[shard]) for shard in sorted(indexes) if indexes[shard]]
     if epoch:

@@ -48,7 +48,7 @@ class Lanes:
         self._demand_lanes: dict[tuple[ShardId, int | None, Index, Index, bytes, int, bool], ReadLane] = {}
         """One read lane for each combination of shard, staleness bound and token."""
         self._kept = 0
-        """The number of demand lanes that were left after the last ``drop_idle``."""
+        """The size of ``_demand_lanes`` after ``drop_idle`` last removed the idle lanes."""
         self.shard_map = shard_map
         self.follow_map(shard_map)
 
@@ -137,7 +137,10 @@ class Lanes:
         return lane
 
     def drop_idle(self) -> None:
-        """Drop the idle lanes of staleness bounds and tokens, once ``idle_lanes_max`` new ones have accumulated."""
+        """Remove the idle read lanes that were created for a particular staleness bound or causal token.
+
+        Does nothing until more than ``idle_lanes_max`` such lanes have been added since the last removal.
+        """
         if len(self._demand_lanes) > self._kept + self._exchange.limits.idle_lanes_max:
             self._demand_lanes = {key: lane for key, lane in self._demand_lanes.items() if not lane.is_idle}
             self._kept = len(self._demand_lanes)

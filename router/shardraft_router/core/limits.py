@@ -37,9 +37,12 @@ class RouterLimits:
     coalesced_bytes_max: int = 1 << 20
     """The size of the keys and values in a coalesced batch. A single larger operation is sent in its own batch."""
     batches_in_flight_max: int = 6
-    """Unsettled batches per shard. At this limit, new writes wait, which makes the next batch larger."""
+    """The most write batches in flight per shard. At this limit, new writes wait, which makes the next batch larger."""
     transactions_in_flight_max: int = 32
-    """Batches across shards in flight per coordinating shard, and as many snapshot reads; further ones wait."""
+    """The most cross-shard batches in flight per coordinating shard; further batches wait.
+
+    The same limit applies separately to snapshot reads.
+    """
     paced_operations_min: int = 16
     """Once this many operations of one kind are in flight, new ones wait for the replies (see ``pacing``)."""
     paced_ms_min: int = 10
@@ -47,7 +50,7 @@ class RouterLimits:
     paced_ms_max: int = 100
     """The upper bound on the pacing timeout, however slowly hosts reply."""
     session_window_max: int = 512
-    """The distance between a session's oldest unanswered sequence number and its newest. At this limit, writes wait."""
+    """The most that a session's newest sequence number may exceed its oldest unanswered one. Further writes wait."""
     read_keys_max: int = 4096
     """Keys per read request. Further keys are sent in the next request."""
     reads_in_flight_max: int = 6
@@ -77,19 +80,25 @@ class RouterLimits:
     learners_refresh_ms: int = 5_000
     """How often a router that makes stale reads requests the list of learners from the hosts."""
     replica_avoid_ms: int = 1_000
-    """How long a replica is tried last after it was too stale for a read, or had not reached its token."""
+    """How long a replica is the last choice for reads after it was too stale, or was behind a read's causal token."""
     fallback_percent: int = 10
     """Reads that may fall back to voters, per hundred reads that learners answer. Other reads wait for a learner."""
     fallbacks_per_second: int = 20
     """Additional reads per second that may fall back to voters, even if learners answer none."""
     fallback_burst_max: int = 100
-    """The most fallback reads that can be saved up from ``fallback_percent`` and ``fallbacks_per_second``."""
+    """The capacity of the token bucket for reads that fall back to voters.
+
+    ``fallback_percent`` and ``fallbacks_per_second`` refill the bucket.
+    """
     idle_lanes_max: int = 256
-    """Each shard has a lane per staleness bound and token. Idle lanes are dropped after this many new ones."""
+    """The number of new read lanes after which idle ones are removed.
+
+    Each shard has a read lane per staleness bound and causal token, so these lanes would otherwise accumulate.
+    """
     rho_ppm: int = 1_000
     """The maximum drift of this machine's clock, in parts per million. Measured ages are increased by this margin."""
     watch_hold_ms: int = 1_000
-    """The poll period: how long a host holds a watch's poll while there are no changes.
+    """The poll period: how long a host defers its reply to a watch's poll while there are no changes.
 
     A watch switches away from a replica that has no freshness proof from the last three periods.
     """

@@ -39,7 +39,10 @@ _SPAN_US_MIN: Final = 500_000
 _UNIFORM_PERCENT_MIN: Final = 70
 """If the fastest reply took at least this percentage of the mean latency, the latency is not caused by load."""
 _SPREAD_PERCENT_MAX: Final = 62
-"""Below this percentage of the mean for the fastest reply, the latency is attributed to load again (hysteresis)."""
+"""The latency is attributed to load again once the fastest reply takes less than this percentage of the mean.
+
+It is lower than ``_UNIFORM_PERCENT_MIN`` to provide hysteresis.
+"""
 
 
 class Delay:
@@ -92,7 +95,10 @@ class Pace:
         self._smoothed_us = 0
         """The smoothed time from sending the last request until enough replies had arrived to send more."""
         self._awaited = False
-        """Whether ``paced_operations_min`` was reached, so that the next opening yields a latency sample."""
+        """Whether ``in_flight`` has reached ``paced_operations_min`` since the last sample for ``_smoothed_us``.
+
+        If so, the next sample is taken when the lanes may send again.
+        """
         self.in_flight = 0
         """Operations that were sent and not answered."""
         self.open = True

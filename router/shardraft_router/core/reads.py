@@ -451,7 +451,8 @@ class ReadLane:
     def _must_reroute(self, calls: Sequence[ReadCall | PageCall]) -> bool:
         """Returns whether a map change has moved keys of ``calls`` to another shard while the calls were in flight.
 
-        A replica that has not applied the split would still answer them, without checking the index of their new shard.
+        Such calls must not be retried in this lane. A replica that has not applied the split would still answer them,
+        without checking the minimum index that they require in their new shard.
         """
         return self.closed or (self.route.epoch > FIRST_EPOCH and not all(self._owns(call) for call in calls))
 
@@ -568,7 +569,7 @@ class DemandLane(ReplicaLane):
                     call.consistency.cover(self.route.shard.shard, reply.applied_index)
 
     def _is_final(self, error: ShardraftError) -> bool:
-        # Another host may run a newer version.
+        # Retry after ``Unimplemented``, because another host may run a newer version that supports the read.
         return super()._is_final(error) and not isinstance(error, Unimplemented)
 
     def _timeout_error(self, why: ShardraftError | None) -> ShardraftError:

@@ -33,7 +33,7 @@ _CHUNKS_AHEAD: Final = 2
 _RANGES_AHEAD: Final = 4
 """The number of shards that an unordered scan of all keys reads concurrently.
 
-It is low because their pages are full.
+It is lower than ``_PREFIXES_AHEAD``, because such a scan gets a full page from each shard.
 """
 _PREFIXES_AHEAD: Final = 16
 """The number of shards that an unordered scan reads concurrently if it wants only a range of keys from each slot."""
@@ -131,7 +131,11 @@ class Scan:
         self._ready: list[Row] = []
         self._deadline_us = 0
         self._read_ahead_deadline_us = 0
-        """Calls with a deadline up to this one were started before the consumer last took rows."""
+        """The deadline that was in use when the consumer last took rows.
+
+        A call whose deadline is no later was started before then, as a read-ahead. If it fails, it is retried; see
+        ``_needs_retry``.
+        """
 
     def step(self, deadline_us: int) -> Call | None:
         """Advance the scan, and return the call to wait for, or None if rows are ready or the scan is finished.
@@ -191,9 +195,9 @@ class PagedScan(Scan):
         self._slot_bytes = shard_map.partitioning.slot_bytes
         self._keys_only = keys_only
         self.lowest = 0
-        """If not 0, hosts may omit all but this many lowest user keys of each page's range."""
+        """If not 0, only this many smallest user keys are needed, so hosts may omit the other keys from each page."""
         self.candidates: KeyRange | None = None
-        """The range of user keys that can still be among the ``lowest``; None until that many keys have been read."""
+        """The range of user keys that can still be among the ``lowest`` smallest; None until that many were read."""
         self._pages: deque[PageCall] = deque()
         span, within = span_of(shard_map, wanted)
         self.is_ordered = not self._slot_bytes or span != KeyRange()
@@ -234,7 +238,10 @@ class PagedScan(Scan):
             self._pages.appendleft(self._page(page.next_start, page.end, page.within, deadline_us))
 
     def _scan_each_slot(self, asked: KeyRange, within: KeyRange) -> None:
-        """Scan ``asked`` slot by slot, as a fallback for a host of an older version that ignored ``within``."""
+        """Scan the routing keys ``asked`` slot by slot, for the user keys in ``within``.
+
+        This is the fallback for a host of an older version, which ignores a request's ``within`` filter.
+        """
         self.lowest = 0
         parts = [in_slot(slot, within).overlap(asked) for slot in range(self._slots)]
         self._ranges.extendleft([(part, None) for part in reversed(parts) if not part.is_empty()])
@@ -337,9 +344,9 @@ class MergedScan(Scan):
         super().__init__(core, consistency, limit)
         self._streams = [SlotStream(key_range) for key_range in ranges]
         self._first_keys = core.limits.page_keys_max if limit is None else 4 + 2 * limit // len(self._streams)
-        """The size of each slot's first page.
+        """The number of keys to request in each slot's first page.
 
-        With a limit it is small, because each slot probably has only its share of keys.
+        It is small for a scan with a limit, because each slot probably contributes an equal share of the result.
         """
         self._page_keys = min(core.limits.page_keys_max, limit or core.limits.page_keys_max)
         self._needing_page: deque[int] = deque(range(len(self._streams)))
@@ -488,9 +495,10 @@ def plan_scan(
 
 
 def span_of(shard_map: ShardMap, wanted: KeyRange) -> tuple[KeyRange, KeyRange | None]:
-    """Return the range of routing keys that contains the ``wanted`` user keys, and the filter for ``within``.
+    """Return the range of routing keys that contains the ``wanted`` user keys, and a filter for ``PageCall.within``.
 
-    The filter is None if the range contains no other keys.
+    The filter is the range of user keys to return from each slot. It is None if the range of routing keys contains only
+    wanted keys.
     """
     if shard_map.partitioning is Partitioning.RANGE or wanted == KeyRange():
         return wanted, None

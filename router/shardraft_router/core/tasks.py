@@ -14,9 +14,10 @@ Steps: TypeAlias = Generator[Call, None, None]
 
 
 class CoreTask(Group):
-    """A running generator. It acts as the group of the call that it waits for, so the call's completion resumes it.
+    """A running generator, which yields the calls that it waits for.
 
-    The driver is not notified of such a call.
+    The task sets itself as the ``group`` of such a call. The call's completion then resumes the task, and is not
+    reported to the driver.
     """
 
     __slots__ = ("_ready", "steps")
@@ -67,7 +68,7 @@ class CoreTasks:
         self._exchange.complete(call)
 
     def close(self) -> None:
-        """Fail the timers that callers wait for."""
+        """Fail the pending timers that a caller, rather than a task, waits for, because the router is closing."""
         for _, _, call in self._sleeping:
             if call.group is None:
                 self._exchange.fail(

@@ -53,7 +53,7 @@ from shardraft_router.core.transactions.blocked_calls import PROBES_MAX, Blocked
 _LARGE_BYTES: Final = 64 << 10
 """A lost batch above this size gets a longer timeout when it is retried, because a slow link may be the cause."""
 _LOST_MAX: Final = 3
-"""The most lost attempts that each extend the timeout of a large batch."""
+"""The most times that a large batch's timeout is extended; each lost attempt adds ``silence_ms_max``."""
 
 PendingWrite: TypeAlias = WriteCall | PutsCall | AtomicCall
 """A call that waits to become part of a batch."""
@@ -97,8 +97,10 @@ class WriteLane:
         self._blocked = BlockedCalls(exchange)
         self.session: Session = sessions.fresh()
         self.inherited: dict[Session, int] = {}
-        """For each session of an ancestor shard, the sequence number below which its batches may have been sent
-        here.
+        """The sessions of ancestor shards whose batches may have been rerouted to this shard after a split.
+
+        Each value is an exclusive upper bound on the sequence numbers of those batches. A lock's release waits for
+        them; see ``Locks.remove``.
         """
         self.pending: list[PendingWrite] = []
         """Calls that are not yet part of a batch."""
@@ -107,9 +109,7 @@ class WriteLane:
         self.waiting: list[FrozenBatch] = []
         """Frozen batches that are waiting to be sent or retried."""
         self.unsettled: dict[int, FrozenBatch] = {}
-        """All frozen batches that may still be sent or answered, including ``waiting``, by object id in
-        freezing order.
-        """
+        """All batches that may still be sent or answered, including ``waiting``, keyed by ``id()``, oldest first."""
         self.in_flight = 0
         self.queued = False
         self.closed = False
@@ -130,8 +130,9 @@ class WriteLane:
         self._exchange.queue(self)
 
     def inherit_from(self, ancestor: WriteLane) -> None:
-        """Inherit the leader and sessions of the shard that this one was split from, whose batches may be rerouted
-        here.
+        """Take over the presumed leader and the sessions of ``ancestor``, the lane of the shard that was split.
+
+        The sessions are recorded because batches of ``ancestor`` may be rerouted to this lane.
         """
         self.route.follow_split(ancestor.route)
         self.inherited = dict(ancestor.inherited)
@@ -139,16 +140,18 @@ class WriteLane:
             self.inherited[ancestor.session] = ancestor.session.next_sequence
 
     def inherit_batch(self, batch: FrozenBatch) -> None:
-        """Add a rerouted batch to ``inherited``.
+        """Record in ``inherited`` that ``batch``, from an ancestor shard's session, was rerouted to this lane.
 
-        ``inherit_from`` is not enough, because an ancestor's lane may number a batch after the split, when it retries a
-        refused call.
+        ``inherit_from`` covers only the batches that existed at the split. The ancestor's lane may assign a new
+        sequence number later, when it retries a refused call.
         """
         self.inherited[batch.session] = max(self.inherited.get(batch.session, 0), batch.sequence + 1)
 
     def submit_in(self, session: Session, call: WriteCall) -> None:
-        """Send ``call`` in an inherited session, so that the shard refuses duplicates of that session's settled
-        batches.
+        """Send ``call`` as a new batch of ``session``, the session of an ancestor shard.
+
+        The batch carries that session's ``answered_below``, which makes this shard refuse delayed duplicates of the
+        session's earlier batches.
         """
         batch = freeze(session, [call], self)
         batch.has_moved = True
@@ -221,8 +224,8 @@ class WriteLane:
             batch = self.waiting.pop(0)
             if batch.is_live:
                 if isinstance(batch.cause, Overloaded):
-                    # The session's window may be full. Encode the current ``answered_below``, which advances the
-                    # window.
+                    # The shard may have refused the batch because it retains too many results for the session. Encode
+                    # the batch again with the current ``answered_below``, which lets the shard discard old results.
                     batch.encode(self._exchange.codec, self.route.epoch)
                 return batch
             self._settle(batch)
@@ -290,8 +293,9 @@ class WriteLane:
         )
         exchange.send(link, batch, request, now_us)
         if batch.lost_attempts and len(batch.payload) > _LARGE_BYTES:
-            # A proxy or tunnel may accept data faster than it can forward it, so a large batch can time out only
-            # because it is slow. The host has just sent a hello, so it is alive, and the retry can be given more time.
+            # A proxy or tunnel may accept data faster than it can forward it, so a large batch can time out merely
+            # because the link is slow. The host has just sent a hello, so it is alive, and the retry can be given more
+            # time.
             batch.timeout_from_us += min(batch.lost_attempts, _LOST_MAX) * exchange.limits.silence_ms_max * 1000
 
     # --- replies and failures
@@ -350,7 +354,8 @@ class WriteLane:
         else:
             waits_for_level = str(error) == LEVEL_NOT_IN_USE
             if waits_for_level:
-                # End the leader search, or this batch would remain its only probe and block all other batches.
+                # Treat this host as the leader. While the leader is unknown, only one batch may be in flight, so this
+                # batch, which waits for a feature level, would block all others.
                 self._target.reached(link)
             self._target.refused(link, error, now_us)
             if waits_for_level and batch.paced > 1 and not isinstance(batch.calls[0], AtomicCall):
@@ -369,8 +374,8 @@ class WriteLane:
             self._blocked.add(batch, error, now_us)  # The batch must keep its sequence number, or it could apply twice.
             self._exchange.queue(self)
         else:
-            # Every attempt was refused, so release the sequence number, which would otherwise stall the session's
-            # window.
+            # Every attempt was refused, so the call can be retried under a new sequence number. Release the old number,
+            # which would otherwise block new batches once the session is ``session_window_max`` ahead.
             self._settle(batch)
             batch.calls[0].sent = False
             self._blocked.add(batch.calls[0], error, now_us)
@@ -462,7 +467,8 @@ class WriteLane:
         if not moved:
             self._settle(batch)
             return
-        # This result is authoritative: the moved operations were not applied, even if an earlier attempt was lost.
+        # Reroute the operations that were refused as belonging to another shard. This result is authoritative: they
+        # were not applied, even if an earlier attempt got no reply.
         rest = FrozenBatch(batch.session, batch.sequence, moved, positions, self)
         rest.regrouped, rest.cause = True, WrongShard(shard=self.route.shard.shard)
         rest.has_moved = batch.has_moved

@@ -45,7 +45,7 @@ class AsyncDriver(Driver):
         self._tasks: TaskGroup | None = None
         self._unstarted: list[Child] = [self._keep_flushing, self._run_timers, self._close_on_request]
         self._scheduled: list[Coroutine[Any, Any, None]] = []
-        """The coroutines of tasks that may not have run their first step."""
+        """The coroutines of spawned tasks that may not have started. Those that never start are closed at shutdown."""
         self._scope = anyio.CancelScope()
         self._finished = anyio.Event()
         self._has_failed = False
@@ -165,7 +165,8 @@ class AsyncDriver(Driver):
         except Exception as fault:  # The fault is raised to every caller instead of ending the whole program.
             self.dispatcher.fault = fault
         finally:
-            # If asyncio.run() ends before a task's first step, anyio drops its coroutine, and Python would warn.
+            # Close the coroutines that never started. If ``asyncio.run`` ends before a task's first step, anyio drops
+            # its coroutine, and Python would warn that it was never awaited.
             for coroutine in self._never_run():
                 coroutine.close()
             self._finished.set()
@@ -183,7 +184,8 @@ class AsyncDriver(Driver):
                 await anyio.lowlevel.checkpoint()
             dispatcher.flush_scheduled = False
             self.pump()
-            # The flushed requests are in the sockets, or with writer tasks that will run before these callers.
+            # Wake the callers that ``wake_done`` held back until this flush. The flushed requests are sent before those
+            # callers run: they are in the sockets, or with writer tasks that are scheduled first.
             dispatcher.wake_held()
 
     async def _run_timers(self) -> None:
@@ -363,7 +365,7 @@ class AsyncConnection:
                 try:
                     await self._read(channel)
                 except anyio.get_cancelled_exc_class():
-                    if self._outbox is outbox:  # Otherwise the owner ended this connection.
+                    if self._outbox is outbox:  # Otherwise the driver itself ended this connection.
                         self._owner.loop_is_ending()
                     raise
                 # Notify the driver before the next await, so that it sends nothing more on the closed connection.
@@ -374,7 +376,7 @@ class AsyncConnection:
             await anyio.aclose_forcefully(stream)
 
     def _end(self, outbox: Outbox) -> None:
-        """Report the end of a connection, once, unless the owner itself ended it."""
+        """Report the end of a connection to the driver, once, unless the driver itself ended it."""
         if self._outbox is outbox:
             self._outbox = None
             self._owner.disconnected(self, self._reason)
@@ -388,7 +390,7 @@ class AsyncConnection:
                 data = await channel.receive()
                 frames = decoder.feed(data if self._layers is None else self._layers.open(data))
                 if websocket is not None and websocket.has_output and self._outbox is not None:
-                    self.send(b"", now_us())  # Answers a ping.
+                    self.send(b"", now_us())  # Flushes the WebSocket's reply to a ping.
                 if frames:
                     self._owner.received(self, [decode_reply(frame) for frame in frames])
                 else:

@@ -15,17 +15,18 @@ from types import CodeType, FrameType
 from typing import Final
 
 _ENTERING: Final = ("__aenter__", "enter_async_context")
-"""Functions that enter a block on behalf of their caller."""
+"""The names of the functions that enter an ``async with`` block on behalf of their caller."""
 _AFTER_AENTER: Final = 1
-"""The argument of GET_AWAITABLE in the head of ``async with``."""
+"""The argument of the ``GET_AWAITABLE`` instruction that awaits ``__aenter__`` in an ``async with`` statement."""
 _AFTER_YIELD: Final = 1
 """The low two bits of the argument of RESUME after a ``yield``, as opposed to an ``await``."""
 
 
 def block_stays_in_task() -> bool:
-    """Returns whether the block that is being entered stays in its task, so that a cancel scope may surround it.
+    """Returns whether the ``async with`` block that is being entered runs to its end without a generator's ``yield``.
 
-    Call this from ``__aenter__``, directly or through plain functions.
+    Only then may a trio cancel scope surround the block. Call this from ``__aenter__``, directly or through plain
+    functions.
     """
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code.co_name not in _ENTERING:
@@ -35,18 +36,22 @@ def block_stays_in_task() -> bool:
         if code.co_flags & CO_ASYNC_GENERATOR:
             if not _may_yield_in_block(code, frame.f_lasti):
                 return True
-            # With ``asynccontextmanager``, the block continues in the caller, so the caller decides.
+            # This generator may yield inside the block. That is safe only under ``asynccontextmanager``, where the
+            # block continues in the caller, so the caller's frame is checked next.
             if caller is None or caller.f_code.co_name not in _ENTERING:
                 return False
         elif code.co_name not in _ENTERING and code.co_flags & CO_COROUTINE:
             return True
         frame = caller
-    return False  # The task ends as soon as it has entered the block.
+    return False  # No coroutine encloses the block, so the task ends as soon as it has entered it.
 
 
 @lru_cache(maxsize=256)
 def _may_yield_in_block(code: CodeType, offset: int) -> bool:
-    """Returns whether the block that ``code`` enters at ``offset`` contains a ``yield``, or has no visible end."""
+    """Returns whether the ``async with`` block that ``code`` enters at bytecode ``offset`` may contain a ``yield``.
+
+    The result is True if there is no ``async with`` statement there, because the block's end is then unknown.
+    """
     bytecode = dis.Bytecode(code)
     instructions = list(bytecode)
     awaits = [each for each in instructions if each.opname == "GET_AWAITABLE" and each.offset <= offset]

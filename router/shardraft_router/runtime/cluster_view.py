@@ -22,7 +22,7 @@ from shardraft_router.runtime.driver import Driver
 
 PROVE_AGES_MS: Final = 2_000
 NEW_SHARD_WAIT_US_MAX: Final = 2_000_000
-"""A new shard that still lags behind its parent after this long is shown as it is."""
+"""The longest that ``collect_view`` waits for the child shard of a split, before it returns the view as it is."""
 _NEW_SHARD_POLL_SECONDS: Final = 0.1
 
 
@@ -52,13 +52,15 @@ async def request_statuses(
     driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool = True
 ) -> tuple[list[ShardMap], list[HostCall]]:
     """Request the status of each voter host and then each learner. Returns the hosts' maps and the finished calls."""
-    maps = await discover(driver, (now_us() + deadline_us) // 2)  # A hung host must leave time for the status requests.
+    # Use only half of the time for discovery, so that a hung host leaves time for the status requests.
+    maps = await discover(driver, (now_us() + deadline_us) // 2)
     endpoints = dict.fromkeys([*driver.core.voters, *(each.endpoint for each in driver.core.learners if learners)])
     make_request = partial(StatusRequest, timeout_ms=PROVE_AGES_MS if prove_ages else 0)
     had_map = driver.core.shard_map is not None
     calls = await call_hosts(driver, endpoints, make_request, deadline_us)
     if not had_map and driver.core.shard_map is not None and now_us() < deadline_us:
-        # The first connection was slow, so only the given endpoints were asked. The other hosts would look dead.
+        # The shard map arrived late, so only the seed endpoints were queried. Query again, or the other hosts would
+        # look dead.
         return await request_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
     return maps, calls
 

@@ -29,7 +29,8 @@ class TunnelSession:
 
     def open(self, data: bytes) -> bytes:
         data = self.websocket.open(data)
-        # Data before a close frame is delivered first. The server then closes the TCP connection.
+        # If data preceded the WebSocket's close frame, return that data instead of raising. The closure is still
+        # detected, because the server then closes the TCP connection.
         if not data and self.websocket.close_reason:
             raise ProtocolError(ErrorCode.UNAVAILABLE, self.websocket.close_reason)
         return self.tls.open(data) if data and self.tls is not None else data

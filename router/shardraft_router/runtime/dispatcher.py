@@ -169,7 +169,10 @@ class Dispatcher:
         self.wake(done)
 
     def _are_many_reads(self, count: int, first: Call, output: Output) -> bool:
-        """Returns whether ``count`` calls like ``first`` are enough reads to stagger, with no such read in flight."""
+        """Returns whether ``count`` completed calls like ``first`` justify waking their callers in two halves.
+
+        They do if they are enough multi-key or non-linearizable reads, and no read of that kind is still in flight.
+        """
         if isinstance(first, ReadGroup):
             return output.reads_in_flight == 0 and count * len(first.keys) >= self._halves_min
         is_stale = isinstance(first, ReadCall) and first.consistency is not Consistency.LINEARIZABLE

@@ -263,7 +263,11 @@ class Driver(ABC):
         """Run ``work`` in the background until it returns or the router is closed."""
 
     def run_until(self, ended: Signal, needed_us: int) -> None:  # noqa: B027  # An event loop always runs the core.
-        """Keep the core running from ``needed_us`` at the latest until ``ended`` is set, even if no call waits."""
+        """Keep the core running until ``ended`` is set, even if no call waits. Start no later than the time
+        ``needed_us``.
+
+        This default does nothing, because an event loop always runs the core.
+        """
 
     @abstractmethod
     async def _wait_in_queue(self, waiter: Awaited, deadline_us: int) -> bool:

@@ -24,7 +24,10 @@ from shardraft_router.runtime.lease_scopes import AsyncioLeaseScope
 from shardraft_router.runtime.waiting import Awaited, Child, Waiting, wrong_caller_error
 
 _PIECE_BYTES: Final = 64 << 10
-"""The most bytes that are passed to a stream in one send. A stream does not report the progress of a send."""
+"""The most bytes that are passed to a stream in one send.
+
+A stream does not report the progress of a send, so large data is sent in pieces to track ``unsent_bytes``.
+"""
 
 
 class Channel(Protocol):
@@ -54,7 +57,8 @@ class StreamChannel:
         self._stream = stream
         self._socket: socket.socket = stream.extra(SocketAttribute.raw_socket)
         self._waiting = 0
-        # Other event loops may still report a descriptor that they have closed, and that another file has reused.
+        # Write directly to the descriptor only under asyncio's selector loop. Other event loops may still report a
+        # descriptor that they have closed, and that another file has reused.
         self._may_write = SOCKETS_ARE_FILES and isinstance(asyncio.get_running_loop(), asyncio.SelectorEventLoop)
 
     async def receive(self) -> bytes:

@@ -31,8 +31,9 @@ class AsyncioLeaseScope(LeaseScope):
             self._loop.call_soon_threadsafe(self._cancel_unless_unwinding)
 
     def record_raised(self, error: BaseException) -> None:
-        # The error already unwinds the body, and a cancellation on top would interrupt its cleanup. If the body
-        # swallows the error instead, the error is freed, and the body must still be stopped.
+        # Postpone the cancellation: ``error`` is already unwinding the body, and cancelling too would interrupt its
+        # cleanup. If the body suppresses ``error`` instead, the exception object is freed, and the weak reference's
+        # callback cancels the body.
         if self._raised is None and self._is_current_task():
             self._raised = weakref.ref(error, lambda _: self.cancel())
             self._loop.call_later(CLEANUP_SECONDS_MAX, self._cancel_once)

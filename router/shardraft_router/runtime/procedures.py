@@ -39,7 +39,7 @@ class ProcedureRunner:
                     value = await self._perform(effect)
                 except Exception as error:
                     if self._driver.dispatcher.closed:
-                        raise  # The procedure would retry, and every retry would fail.
+                        raise  # Bypass the procedure, whose retries would all fail on a closed router.
                     effect = procedure.throw(error)
                 else:
                     effect = procedure.send(value)

@@ -118,7 +118,7 @@ class TrioWaiting:
         return run
 
     def interrupt(self) -> None:
-        # The caller is protected, so trio raises the repeated signal in the main task.
+        # Send SIGINT again. The calling task is protected from Ctrl-C, so trio raises it in the main task.
         signal.raise_signal(signal.SIGINT)
 
     def channel(self, stream: ByteStream) -> Channel:

@@ -120,8 +120,9 @@ class Locks:
     def queue(self, lock: Given, deadline_us: int, expected_holder: Revision = 0) -> QueueCall:
         """Read the queue of ``lock``, linearizably.
 
-        If the leader confirms that the fencing number ``expected_holder`` is first, the result is only that claim,
-        without its name. It may have ended since, so the caller must make its writes conditional on it.
+        ``expected_holder`` is a fencing number, or 0. If the leader confirms that the claim with this number holds the
+        lock, the queue is not scanned, and the result is only that claim, without its name. The claim may have ended
+        since, so the caller must make its writes conditional on the claim's revision.
         """
         call = QueueCall(deadline_us)
         self.tasks.spawn(self._read_queue(self.tagged(lock), call, expected_holder))
@@ -214,14 +215,16 @@ class Locks:
     def remove(self, key: bytes, timeout_us: int) -> Steps:
         """Delete a claim's key, once no earlier write of this router to the key's shard can still be applied.
 
-        The delete waits until all earlier batches are answered or abandoned. Its ``answered_below`` then makes the
-        shard refuse their delayed duplicates.
+        Otherwise a delayed write, such as the claim's own put, could be applied after the release. So this first waits
+        until all earlier batches are answered or abandoned. The delete's batch then reports that no lower sequence
+        number will be retried (``answered_below``), and the shard refuses delayed duplicates of those batches.
         """
         deadline_us, routing = self.tasks.now_us + timeout_us, self._shard_map.routing_key(key)
         session = self.core.write_lane(routing).session
         if not (yield from self._await_settled(session, session.next_sequence, deadline_us)):
             return  # Give up; the key expires by its TTL.
-        # Batches from before a split keep their sessions, so ``answered_below`` must advance in each of those as well.
+        # Batches that were rerouted here by a split still use the sessions of ancestor shards. Wait for those batches
+        # too, and make the shard refuse their delayed duplicates by advancing ``answered_below`` in each such session.
         while (lane := self.core.write_lane(routing)).inherited:
             session, sent_below = next(iter(lane.inherited.items()))
             if not (yield from self._await_settled(session, sent_below, deadline_us)):
@@ -320,7 +323,8 @@ class Claim:
     def write(self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int) -> AtomicCall:
         """Start an atomic batch that applies only while this claim holds the lock.
 
-        A guard is prepended to ``writes``, so a lost lock shows as a conflict in operation 0.
+        A condition on the revision of the claim's key is prepended to ``writes``, so a lost lock shows as a conflict in
+        operation 0.
         """
         guard = (KEEP, self.key, b"", self.fencing)
         return self._locks.core.write_atomic([guard, *writes], deadline_us)
@@ -398,7 +402,7 @@ class Claim:
         self.key = locks.fresh_key(self.lock)
         value = with_ttl(self._ttl_ms, self._name)
         put = locks.write(PUT_EXPIRING, self.key, value, ANY_REVISION, sent_us + self._timeout_us)
-        # Sent together with the put, so that a free lock takes one round trip.
+        # Send the lock query together with the put, so that acquiring a free lock takes one round trip.
         self._early_query = self._query_leader() if waiters.count == 1 or not self._may_wait else None
         yield from self._await(put)
         if self.is_ended:
@@ -492,10 +496,12 @@ class Claim:
     def _withdraw(self, reply: LockReply) -> Steps:
         """Delete this claim's key and fail with ``LockHeld``, on the condition that another claim is still ahead.
 
-        The first claim must not give up, because later claims may already have failed on account of it.
+        A claim that has become first in the queue must acquire the lock instead, because later claims may already have
+        failed with ``LockHeld`` for being behind it.
         """
-        # Alternate the claim that the condition names: the holder changes often in a fast queue, and the previous claim
-        # does when many give up at once.
+        # The delete requires that one claim ahead still exists. Alternate between the holder and the immediately
+        # preceding claim: the holder changes often in a fast queue, and the preceding claim changes often when many
+        # waiters give up at once.
         self._withdrawals += 1
         ahead, revision = reply.holder, reply.holder_revision
         if self._withdrawals % 2 == 0:
@@ -549,8 +555,8 @@ class Claim:
             yield self._renewal_sleep
 
     def _keep(self, fencing: Revision) -> Steps:
-        # A retried keep is answered from the session table and does not extend the TTL, so the lease starts at the
-        # first send.
+        # Measure the lease from the first send of this renewal. A retry of a renewal that was already applied is
+        # answered from the session table, and does not extend the TTL again.
         sent_us = self._tasks.now_us
         timeout_us = 1000 * min(self._ttl_ms, self._locks.exchange.limits.timeout_ms_max)
         keep = self._locks.write(KEEP, self.key, with_ttl(self._ttl_ms), fencing, sent_us + timeout_us)

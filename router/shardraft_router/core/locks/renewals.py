@@ -36,7 +36,7 @@ class KeyRenewal:
         self.problem = ""
         """Why the last renewal failed; empty if it succeeded."""
         self.until_us = sent_us + 1000 * ttl_ms
-        """The key does not expire before this time. It is 0 while the key is known to be deleted or replaced."""
+        """The time before which the key cannot expire; 0 while the key is known to be deleted or replaced."""
         self.is_stopped = False
         self.is_finished = False
         self._locks = locks

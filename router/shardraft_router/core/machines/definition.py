@@ -69,8 +69,10 @@ class Definition:
             raise TypeError(f"{function.__qualname__} is a command and would change only this copy: pass it to do()")
 
     def save(self, instance: Any) -> tuple[str, dict[str, int]]:
-        """Return the state as JSON, and a hash per attribute, so that versions with different attributes can be
-        compared.
+        """Return the state as JSON, and a hash of each attribute.
+
+        The hashes detect divergence between local copies. They are per attribute so that copies can be compared even if
+        their versions of the class have different attributes.
         """
         if self._has_hooks:
             data = instance.snapshot()

@@ -67,9 +67,10 @@ class LogEntry:
 
 @attrs.frozen(slots=True)
 class Manifest:
-    """Marks a prefix as a machine, and describes the snapshot at ``position`` (0 if there is none).
+    """The record that marks a key prefix as a machine, and describes the machine's latest snapshot.
 
-    Entries up to ``trimmed`` may have been deleted. ``hashes`` has a hash of each attribute of the saved state.
+    ``position`` is the revision of the last log entry that the snapshot includes; 0 if there is no snapshot. Entries up
+    to revision ``trimmed`` may have been deleted. ``hashes`` has a hash of each attribute of the saved state.
     """
 
     creator: str

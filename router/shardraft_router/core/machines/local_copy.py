@@ -132,7 +132,10 @@ class LocalCopy:
     # --- following the log
 
     def appended(self, key: bytes, value: bytes, revision: int) -> None:
-        """Apply an entry that this copy wrote without waiting for the watch, if it directly follows the applied log."""
+        """Apply a log entry that this local copy has just written, if it directly follows the last applied entry.
+
+        This avoids waiting for the watch to deliver the entry.
+        """
         if not self._is_loading and self.error is None and revision == self.state.position + 2:
             try:
                 self.state.apply(key, value, revision)

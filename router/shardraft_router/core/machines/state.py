@@ -13,11 +13,17 @@ from shardraft_router.core.machines.format import LogEntry, Manifest, decode_ent
 from shardraft_router.core.machines.values import pack, pack_exception, to_json
 
 CALL_IDS_MAX: Final = 10_000
-"""The number of call ids that are remembered. It decides whether a command applies, so a change needs a new format."""
+"""The number of call ids that are remembered to deduplicate commands.
+
+All local copies must skip the same commands, so changing this number requires a new storage format.
+"""
 WRITERS_MAX: Final = 1_024
-"""The number of writers that are remembered. It decides whether an entry applies, so a change needs a new format."""
+"""The number of writers whose last entry number is remembered, to skip entries that arrive out of order.
+
+All local copies must skip the same entries, so changing this number requires a new storage format.
+"""
 SAVED_RESULTS_BYTES_MAX: Final = 4 << 20
-"""A snapshot includes the results of each writer's last entry, newest first, up to this size."""
+"""The most bytes of command results in a snapshot, which saves those of each writer's last entry, newest first."""
 _CHECKSUMS_KEPT: Final = 4_096
 _NOT_DETERMINISTIC: Final = (
     "A command is not deterministic or was changed, or a query modified the state. "
@@ -37,11 +43,13 @@ class MachineState:
         self.checksum = 0
         self.bytes_before_checkpoint = self.bytes_since_checkpoint = self.entries_since_checkpoint = 0
         self.writers: OrderedDict[str, tuple[int, list[Outcome] | None]] = OrderedDict()
-        """The number and outcomes of each writer's last entry."""
+        """For each writer id, the sequence number of its last applied entry and the outcomes of that entry's
+        commands.
+        """
         self.exceptions: dict[int, Exception] = {}
         """The exceptions that the local writer's last entry raised, with their tracebacks, by command index."""
         self.captured: tuple[Manifest, bytes] | Exception | None = None
-        """The snapshot at the local writer's last checkpoint, or the exception that prevented it."""
+        """The snapshot taken at this process's last checkpoint entry, or the exception raised while taking it."""
         self.is_repairing = False
         self._definition = definition
         self._writer = writer
@@ -78,7 +86,8 @@ class MachineState:
                 try:
                     outcome = [self._run(name, arguments)]
                 except (MemoryError, RecursionError, SystemExit) as error:
-                    # Another process might have completed the command, so this cannot be its result.
+                    # These errors depend on the process: another local copy may have completed the command. So they
+                    # cannot be recorded as the command's outcome.
                     remedy = "Reopen the machine; if it happens again, delete that key and open it with repair=True"
                     raise Diverged(f"{type(error).__name__} in command {name!r} of {key!r}. {remedy}") from error
                 except Exception as error:

@@ -55,7 +55,10 @@ class MachineStorage:
         return self._core.tasks.now_us + self._timeout_us
 
     def append(self, name: bytes, entry: bytes, deadline_us: int) -> AtomicCall:
-        """Write a log entry and the head key atomically, so the head's revision is always the last entry's plus one."""
+        """Write a log entry and then the head key, which names the last entry, in one atomic batch.
+
+        The head key's revision is therefore always the last entry's revision plus one.
+        """
         writes = [(PUT, self._keys.log + name, entry, ANY_REVISION), (PUT, self._keys.head, name, ANY_REVISION)]
         return self._core.write_atomic(writes, deadline_us)
 
@@ -100,7 +103,8 @@ class MachineStorage:
             raise Diverged("its keys were rewritten, as by import, which loses the order of the log: restore a backup")
         if last is None and head > manifest.position + 1 and not is_repairing:
             raise Diverged("the last entry of its log was deleted: open it once with repair=True")
-        # A scan is not atomic, so it may have missed some of the entries after the head. The watch delivers those.
+        # Ignore entries that were written after the head key was read. A scan is not atomic, so it may have missed some
+        # of them. The watch delivers them all.
         entries = sorted((row for row in rows if manifest.position < row[2] < head), key=lambda row: row[2])
         return StoredMachine(manifest, snapshot, entries)
 

@@ -19,12 +19,16 @@ from shardraft_router.core.tasks import Steps
 STATE_BYTES_MAX: Final = 64 << 20
 """The default limit on the size of a snapshot."""
 _TRIM_WAIT_US: Final = 500_000
-"""Commands wait this long for old entries to be deleted; the rest is deleted in the background."""
+"""How long commands wait after a snapshot for old log entries to be deleted.
+
+Deletion then continues in the background.
+"""
 _FIRST_INTERVAL_BYTES: Final = 1 << 10
 _INTERVAL_BYTES: Final = 4 << 20
 """The maximum interval between snapshots, in bytes of log.
 
-The interval starts at ``_FIRST_INTERVAL_BYTES`` and doubles, so that a class's snapshot bugs show up in its tests.
+The interval starts at ``_FIRST_INTERVAL_BYTES`` and doubles, so that even an application's short tests take snapshots,
+and reveal bugs in how its class is saved.
 """
 _INTERVAL_ENTRIES: Final = 2_000
 """A snapshot is also due after this many entries, because small entries take longer to replay than their size

@@ -12,18 +12,21 @@ class FoundingPin:
 
     def __init__(self) -> None:
         self.founding_id = b""
-        """Empty until a host has presented a complete id."""
+        """The cluster's founding id; empty until a host has presented one of full length."""
         self.digest = 0
         self._seen = b""
         self._source = ""
 
     def check(self, endpoint: str, founding_id: bytes) -> bool:
-        """Check a host's founding id, and remember it. Returns whether this call made the complete id known.
+        """Check a host's founding id against the one seen so far, and remember it.
 
-        Raises ``ProtocolError`` for a host of another cluster.
+        A host with data from before founding ids may present an incomplete id, which is compared as a prefix. Returns
+        whether this is the first complete id. Raises ``ProtocolError`` for a host of another cluster.
         """
         if endpoint == self._source and not self.founding_id:
-            self._seen = b""  # A host that has just been upgraded may since have learned any id from its peers.
+            # Forget the incomplete id that this same host presented earlier. The host may have been upgraded since, and
+            # have learned a different id from its peers.
+            self._seen = b""
         if not may_match(self._seen, founding_id):
             raise ProtocolError(
                 ErrorCode.PERMISSION_DENIED,

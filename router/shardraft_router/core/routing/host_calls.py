@@ -120,7 +120,9 @@ class HostCalls:
         return earliest
 
     def _fail(self, call: HostCall, error: ShardraftError) -> None:
-        error.__cause__ = self._links.address_problem()  # Lets commands explain the cause once, not for each host.
+        # If no advertised address is reachable, attach that as the cause, so that a CLI command can report it once
+        # instead of once per host.
+        error.__cause__ = self._links.address_problem()
         self._exchange.fail(call, error)
 
     def sweep(self) -> None:
@@ -182,7 +184,10 @@ class MapSource:
         self._prefer: Link | None = None
         """The link to use for the next refresh, because its host has just refused a request with ``WrongShard``."""
         self._unhelpful: Link | None = None
-        """The last link whose map did not resolve the unrouted calls. It is not preferred until the epoch increases."""
+        """The last link whose shard map was too old to route the waiting calls.
+
+        ``prefer`` ignores this link until a map with a higher epoch arrives.
+        """
         self._failures = 0
         self._resume_us = 0
         self._in_flight = 0
@@ -219,17 +224,18 @@ class MapSource:
             self._prefer = link
 
     def did_not_help(self, link: Link) -> None:
-        """Stop preferring ``link``, whose map was not newer.
+        """Stop preferring ``link`` for map refreshes, because the map that it sent was not newer.
 
-        A snapshot can take a host's replica past a split before the host has the new map, so other hosts must be
-        queried too.
+        A host can install a snapshot from after a split, and so refuse requests with ``WrongShard``, before it has the
+        new map. Other hosts must then be queried too.
         """
         self._unhelpful = link
 
     def helped(self) -> None:
-        """Reset the backoff after a map with a higher epoch has arrived.
+        """Reset the backoff between map refreshes, because a map with a higher epoch has arrived.
 
-        Requests that were in flight under the old map are refused later, and must not wait for a backoff.
+        Requests that were sent under the old map may still be refused, and the refresh that they trigger must not be
+        delayed.
         """
         self._failures, self._resume_us, self._unhelpful = 0, 0, None
 
@@ -266,7 +272,7 @@ class MapSource:
     def refresh_learners(self, now_us: int) -> None:
         """Request the map from all voter hosts if a refresh of the learners is due.
 
-        Each host knows only those below it.
+        All hosts are queried because each reports only the learners below it in the read tree.
         """
         if now_us >= self._learners_requested_us + self._exchange.limits.learners_refresh_ms * 1000:
             self._learners_requested_us = now_us

@@ -21,8 +21,8 @@ class Attempt(Protocol):
     timeout_from_us: int
     """The time from which the request's timeouts are measured.
 
-    It starts as ``sent_us``, and is postponed by delays in the send buffer and by any time that the host may hold the
-    request.
+    It starts as ``sent_us``, and is postponed by delays in the send buffer and by any time for which the host may defer
+    its reply, as in a long poll.
     """
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
@@ -73,7 +73,10 @@ class Link:
         self.last_received_us = 0
         """When anything was last received from the host."""
         self.answered_us = 0
-        """The latest ``timeout_from_us`` of any answered request, excluding long polls."""
+        """The latest ``timeout_from_us`` of any answered request, excluding long polls.
+
+        If a much earlier request is still unanswered, it is lost, and not merely queued behind large replies.
+        """
         self.partial_reply_us = 0
         """When part of an incomplete reply last arrived."""
         self.has_reported = False
@@ -122,9 +125,10 @@ class Links:
         return [link for host in self.voters if (link := self.of(host)) is not None and link.up]
 
     def reactivate(self, endpoint: str) -> None:
-        """Prepare ``endpoint`` for use again.
+        """Mark ``endpoint`` as needed again.
 
-        If it was not wanted, forget its earlier failure, which may be outdated.
+        If the router had stopped connecting to it, its link becomes CONNECTING, because the last failure may be
+        outdated.
         """
         link = self.at(endpoint)
         if endpoint not in self._wanted and not link.up:
@@ -137,8 +141,8 @@ class Links:
         link.host, link.tier = host, tier
         link.state, link.reason, link.last_received_us = LinkState.UP, "", now_us
         best = self.of(host)
-        # An endpoint given by the user and the one in the map may be the same host under two names.
-        # A URL is only used for discovery, because the next connection to it may reach another host.
+        # Keep a working link to this host: a seed endpoint and the advertised endpoint may both reach it. Never route
+        # by a URL, which serves only for discovery, because the next connection to it may reach another host.
         if (best is None or not best.up) and not is_url(endpoint):
             self.by_host[host] = link
         self.changed = True
@@ -155,7 +159,8 @@ class Links:
     def connectivity_error(self) -> Unavailable | None:
         """Return an error that explains why the cluster is unreachable, or None if enough hosts are connected.
 
-        The cluster is unreachable if most voter hosts are or, before the shard map is known, if all seeds are.
+        The cluster is unreachable if a majority of the voter hosts is unreachable. Before the shard map is known, it is
+        unreachable if no seed is connected.
         """
         if (error := self.address_problem()) is not None:
             return error
@@ -240,8 +245,9 @@ class Links:
         links = [self.by_host[host] for host in self.voters]
         has_voter = bool(self.up_voters())
         if any(link.reason for link in links):
-            # Also try the advertised address of a host that is reached by another name. That distinguishes dead hosts
-            # from addresses that are unreachable from here.
+            # Some voter host is unreachable. Also connect to the advertised addresses of the hosts that are reached
+            # through a seed address. If those fail too, ``address_problem`` reports that the advertised addresses are
+            # unreachable from this client, instead of that hosts are down.
             links += [self._advertised[host] for host in self.voters]
         links += [seed for seed in self.seeds if self._seed_is_wanted(seed, has_voter)]
         links += others

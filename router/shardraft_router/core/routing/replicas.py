@@ -20,7 +20,10 @@ _NEAR_US: Final = 5_000
 _SLOW_ANSWERS: Final = 3
 """A replica is treated as distant after this many consecutive slow replies, so that one outlier has no effect."""
 _TRIES_PER_TIER: Final = 2
-"""A read tries a replica and one sibling per tier. If both are behind, the cause is probably higher in the tree."""
+"""The most learners of one tier that a read tries.
+
+If that many are too stale, the cause is probably higher in the read tree.
+"""
 _CONNECTING_US: Final = 100_000
 """After a refusal, how long a read waits for a better replica to connect before it tries the next best."""
 
@@ -67,7 +70,11 @@ class Replicas:
         self.choose()
 
     def _drop_superseded(self, learners: Sequence[LearnerAddress]) -> None:
-        """Remove learners that have moved or been replaced from the reports of dead hosts, which never correct them."""
+        """Remove outdated learner addresses from the last reports of disconnected hosts, which cannot update them.
+
+        An address is outdated if ``learners`` has the same learner at another endpoint, or another learner at its
+        endpoint.
+        """
         addresses = {address.host: address.endpoint for address in learners}
         taken = set(addresses.values())
         for source, report in self._reports.items():
@@ -215,7 +222,7 @@ class Replicas:
 
     def _have_voters_reported(self) -> bool:
         voters = (self._links.of(host) for host in self._links.voters)
-        # A host without a link has lost its address to another process, and will never answer.
+        # Do not wait for a host without a link. Another process answers at its address, so it will never report.
         return all(link is None or link.has_reported for link in voters)
 
 
@@ -252,15 +259,15 @@ class FallbackBudget:
 
 
 class DemandTarget:
-    """Chooses the replica for reads of one shard with one demand.
+    """Chooses the replica for the reads of one shard that share a staleness bound or causal token (a ``Demand``).
 
-    It tries a near replica, a sibling, a parent, a follower and then the leader. If all refuse, it starts again after a
-    backoff.
+    It tries a near learner, another of the same tier, a parent learner, a follower and then the leader. If all refuse,
+    it starts again after a backoff.
     """
 
     def __init__(self, demand: Demand, index: Index, route: ShardRoute, replicas: Replicas, exchange: Exchange) -> None:
         self._index = index
-        """The index that the demand's token requires in this shard."""
+        """The applied index that a replica of this shard needs to satisfy the reads' causal token."""
         self.refusal: ShardraftError | None = None
         """The last ``TooStale`` or ``NotYet`` error. A call fails with it if its deadline passes."""
         self._demand = demand
@@ -269,15 +276,16 @@ class DemandTarget:
         self._exchange = exchange
         self._tried: set[str] = set()
         self._old_endpoints: set[str] = set()
-        """Endpoints whose version does not support demands. They get a linearizable read, which satisfies any demand.
+        """Endpoints whose version does not support staleness bounds or causal tokens.
 
-        That read succeeds only if the host is the leader.
+        They get a linearizable read instead, which is always fresh enough, but succeeds only if the host is the leader.
         """
         self._failures = 0
         named = demand.indexes.get(route.shard.shard, 0)
         self._same_recovery_index = 0 if named == UNKNOWN_INDEX else named
-        """The highest index that is known to be in the same recovery epoch as the token's; 0 if the token has
-        no index.
+        """The highest log index known to follow the causal token's index with no forced recovery in between.
+
+        It is 0 if the token has no index for this shard.
         """
         self._refused_us = 0
         self._resume_us = 0
@@ -344,8 +352,9 @@ class DemandTarget:
         if index == UNKNOWN_INDEX:
             return Consistency.BOUNDED, 0, self._same_recovery_index
         if self._same_recovery_index and index >= max(NUMBERS_GAP, self._same_recovery_index + NUMBERS_PER_SECOND):
-            # A forced recovery may have happened between the token's index and the index that the router has seen. The
-            # replica can detect that from the lower index, and a linearizable read covers the higher one.
+            # The index that the router has seen is so far above the token's that a forced recovery may have happened in
+            # between. Send the lower index, from which the replica can detect a recovery. A maximum age of 0 makes the
+            # read linearizable, so it still includes the higher index.
             return Consistency.BOUNDED, 0, self._same_recovery_index
         age_us_max = self._demand.age_us_max
         if age_us_max is not None:

@@ -11,13 +11,20 @@ from shardraft_router.core.exchange import Exchange, Lane
 from shardraft_router.core.routing.links import Link, Links, LinkState
 
 LONG_WAIT_MS: Final = 1_000
-"""An ``Overloaded`` error with at least this retry delay means low disk space, so leadership may move to
-another host.
+"""The lowest retry delay of an ``Overloaded`` error that indicates low disk space.
+
+Leadership may then move to another host.
 """
 _MOVED_AFTER_US: Final = 5_000_000
-"""A host that still leads after being unreachable for this long may have a new address."""
+"""If redirects still name a leader that has been unreachable for this long, the shard map is refreshed.
+
+The host may have a new address.
+"""
 _QUICK_FAILURES: Final = 40
-"""After a split, this many consecutive failures do not increase the backoff: the child is about to elect a leader."""
+"""The number of consecutive failures to reach a new child shard's leader that do not increase the backoff.
+
+Right after a split, the child shard is about to elect a leader.
+"""
 
 
 class ShardRoute:
@@ -59,11 +66,15 @@ class ShardRoute:
         voting = {*shard.membership.voters, *shard.membership.voters_outgoing}
         self.voters = tuple(member.host for member in shard.membership.members if member.replica in voting)
         if self.leader not in self.voters:
-            # At bootstrap, first replicas are spread round-robin over the hosts, so this is a reasonable first guess.
+            # Guess the first voter. At bootstrap, the shards' first replicas are spread round-robin over the hosts, so
+            # this is a reasonable guess.
             self.leader = self.voters[0]
 
     def follow_split(self, parent: ShardRoute) -> None:
-        """Presume that the leader of ``parent`` also leads this new child shard, because it campaigns there at once."""
+        """Presume that the leader of ``parent`` also leads this new child shard.
+
+        That host starts an election in the child right after the split.
+        """
         self._quick_failures = _QUICK_FAILURES
         if parent.leader in self.voters:
             self.leader = parent.leader
@@ -119,15 +130,17 @@ class ShardRoute:
             self._fail(now_us)
 
     def try_another_host(self, link: Link) -> None:
-        """Send the next request to another voter, because leadership may move to a host that accepts what ``link``
-        refused.
+        """Send the next request to a voter other than the host of ``link``.
+
+        Leadership may move away from that host, as when it is low on disk space, and the new leader may accept the
+        request.
         """
         if link.host == self.leader:
             self.redirects = 0
             self._try_next(link.host)
 
     def _try_next(self, host: HostId) -> None:
-        # A host that the map does not name as a voter may have become one since.
+        # ``host`` may have become a voter since the last map, and so be missing from ``voters``.
         position = self.voters.index(host) if host in self.voters else -1
         self.leader = self.voters[(position + 1) % len(self.voters)]
 

@@ -48,9 +48,10 @@ class BlockedCalls:
         self._exchange.wake_at(self._retry_us)
 
     def take_due(self, now_us: int) -> list[UnroutedCall]:
-        """Return the items to retry now.
+        """Return the blocked calls and batches to retry now.
 
-        Up to ``PROBES_MAX`` items should get a request each; more may be coalesced.
+        If there are at most ``PROBES_MAX``, the lane should send each in its own request, as a probe. If there are
+        more, a probe has succeeded, and the lane may coalesce them.
         """
         if any(_has_succeeded(probe) for probe in self._probes):
             return self.take_all()

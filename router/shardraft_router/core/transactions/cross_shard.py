@@ -22,7 +22,10 @@ from shardraft_router.core.writes import WriteLane
 
 
 def _explained(error: ShardraftError) -> ShardraftError:
-    """Replace the unknown flag or consistency error of a 0.1.0 host with an error that tells the user what to do."""
+    """Return ``error``, or a more helpful error if it shows that the host does not support transactions.
+
+    A host of version 0.1.0 reports only that a batch flag or a read consistency is unknown.
+    """
     if isinstance(error, Unimplemented) or UNKNOWN_FLAG in str(error):
         return InvalidArgument(TRANSACTIONS_NOT_IN_USE, shard=error.shard)
     return error

@@ -12,23 +12,29 @@ from typing import Final
 
 READS: Final = 1
 WRITES: Final = 2
-"""How a transaction uses a key, as bits. Pure readers do not conflict with each other, and neither do pure writers."""
+"""Bit flags for how a transaction uses a key.
+
+Transactions that only read a key do not conflict with each other, and neither do those that only write it.
+"""
 
 
 class KeyTicket:
-    """One transaction's position in the queues of all its keys. It has its turn when ``blocked`` is 0."""
+    """One transaction's position in the queues of all its keys. The transaction may run once ``blocked`` is 0."""
 
     def __init__(self, wake: Callable[[], object]) -> None:
         self.wake = wake
         self.blocked = 0
-        """The number of queues in which conflicting tickets are ahead of this one."""
+        """The number of keys for which a conflicting transaction is queued ahead of this one."""
         self.groups: dict[bytes, _Group] = {}
         self.expected_us = 0
-        """The expected duration of this ticket's turn, taken from the turn before it; 0 if unknown."""
+        """How long this transaction is expected to take once it is first in its queues; 0 if unknown.
+
+        The estimate is how long the last successful transaction ahead of it took, capped at ``TURN_US_MIN``.
+        """
 
 
 class _Group:
-    """Consecutive tickets in one queue that do not conflict."""
+    """Consecutive transactions in one key's queue that do not conflict, and so may run concurrently."""
 
     def __init__(self, access: int) -> None:
         self.access = access
@@ -36,16 +42,19 @@ class _Group:
 
 
 class KeyQueues:
-    """One queue of tickets per key.
+    """One queue of transactions per key. A ``KeyTicket`` represents a transaction in all its queues.
 
-    A ticket joins all its queues at once, so they agree on the order and cannot deadlock.
+    A transaction joins all its queues at once, so the queues agree on the order and cannot deadlock.
     """
 
     def __init__(self) -> None:
         self.by_key: dict[bytes, deque[_Group]] = {}
 
     def join(self, accesses: dict[bytes, int], wake: Callable[[], object]) -> KeyTicket:
-        """Add a ticket to the back of each key's queue. If it has to wait, ``wake`` is called when its turn comes."""
+        """Add a transaction to the back of the queue of each key in ``accesses``, and return its position.
+
+        If it has to wait, ``wake`` is called once no conflicting transaction is ahead of it.
+        """
         ticket = KeyTicket(wake)
         for key, access in accesses.items():
             queue = self.by_key.setdefault(key, deque())
@@ -58,9 +67,10 @@ class KeyQueues:
         return ticket
 
     def leave(self, ticket: KeyTicket, turn_us: int = 0) -> None:
-        """Remove ``ticket`` from its queues, and wake the tickets that it blocked.
+        """Remove the transaction of ``ticket`` from its queues, and wake the transactions that may now run.
 
-        ``turn_us`` is the duration of the last successful turn, which becomes their ``expected_us``.
+        ``turn_us`` is how long the last successful transaction took at the front of the queues. It becomes the
+        ``expected_us`` of the woken transactions.
         """
         for key, group in ticket.groups.items():
             del group.tickets[ticket]

@@ -87,16 +87,21 @@ class Reservation:
         self._epoch = 0
         self._accesses: dict[bytes, int] = {}
         self._links: dict[ShardId, Link] = {}
-        """The link to each leader at which the ticket may be queued or granted."""
+        """For each shard, the link to the leader at which this reservation may be queued or granted."""
         self.is_granted = False
         """Whether every leader that had to grant the reservation has done so."""
 
     def acquire(self, accesses: dict[bytes, int], duration_us: int, only_if_contended: bool, blocks: bool) -> Steps:
-        """Reserve or renew the keys shard by shard, in one order to avoid deadlock. Raises ``DeadlineExceeded``."""
+        """Acquire or renew the reservation of the keys in ``accesses``. Raises ``DeadlineExceeded``.
+
+        Shards are reserved one at a time in order of shard id, to avoid deadlock.
+        """
         shard_map = self._core.shard_map
         assert shard_map is not None
         if accesses != self._accesses or shard_map.epoch != self._epoch:
-            self.release()  # After a split, a ticket at the child would wait behind the same ticket at the parent.
+            # Start again if the keys or the shard map have changed. After a split, this reservation would otherwise
+            # wait in the child shard behind its own earlier request to the parent.
+            self.release()
         self._epoch = shard_map.epoch
         self._accesses, self.is_granted = accesses, False
         self._ticket = self._ticket or self._exchange.take_request_id()
@@ -135,10 +140,10 @@ class Reservation:
         return [by_shard[shard] for shard in sorted(by_shard)]
 
     def _hold_ms(self) -> int:
-        """Return how long the leader may hold the next request; 0 if the transaction should stop waiting.
+        """Return how long the leader may defer its reply to the next request; 0 if the transaction should stop waiting.
 
         This is only a fraction of the timeout, so that a dead leader is noticed in time. Waiting also ends before the
-        deadline: under overload, the first transaction in the queue would otherwise time out during its turn.
+        deadline: under overload, the first transaction in the queue would otherwise time out while it runs.
         """
         third_us = (self._deadline_us - self._began_us) // 3
         left_us = self._deadline_us - min(third_us, _MARGIN_US_MAX) - self._clock()

@@ -33,19 +33,20 @@ from shardraft_router.core.transactions.workspace import Operation, Workspace
 
 TURN_US_MIN: Final = 100_000
 TURN_US_MAX: Final = 1000 * RESERVATION_MS_MAX
-"""A turn or reservation lasts four times as long as the transaction's previous attempt, within these bounds."""
+"""The bounds on how long a transaction may stay first in the key queues (its turn), or keep a reservation.
+
+Within these bounds, the time is four times the duration of the transaction's previous attempt.
+"""
 SNAPSHOT_AFTER_LOSSES: Final = 2
 """After this many conflicts, a read-only transaction fetches its keys with a snapshot read."""
 BLOCKING_AFTER_LOSSES: Final = 2
 """After this many conflicts despite a reservation, the transaction requests that the leader block other writes.
 
-The competitor is then a writer that does not queue. A single such conflict is normal: a commit may have been in flight
-when the reservation was granted.
+The conflicts then come from a writer that does not use reservations. A single such conflict is normal: a commit may
+have been in flight when the reservation was granted.
 """
 TURN_LOSSES_MAX: Final = 8
-"""After this many conflicts, a transaction moves to the back of its queues, because its turn evidently does not
-help.
-"""
+"""After this many conflicts, a transaction moves to the back of its queues, because being first does not help it."""
 
 
 class TransactionCore(LeaderAccess, Protocol):
@@ -69,10 +70,10 @@ class Transactions:
         self.exchange = exchange
         self.queues = KeyQueues()
         self.turn_ends_us: dict[TransactionRun, int] = {}
-        """For each transaction whose function is running during its turn, the time at which that turn ends."""
+        """For each transaction that is running its function at the front of the key queues, when it must leave them."""
 
     def expire(self, now_us: int) -> int:
-        """End the turns of transactions whose function has run for too long. Returns when to check again."""
+        """Remove transactions whose function has run for too long from their queues. Returns when to check again."""
         for run, end_us in list(self.turn_ends_us.items()):
             if end_us <= now_us:
                 run.leave_queues()
@@ -83,7 +84,7 @@ class TransactionRun:
     """One call of ``transact``. The shard map must be known.
 
     The first attempt starts at once, because only running the function reveals its keys. A nested transaction ignores
-    queues and reservations, because the enclosing one may hold them.
+    queues and reservations, because it could otherwise wait behind the transaction that encloses it.
     """
 
     def __init__(
@@ -142,11 +143,13 @@ class TransactionRun:
             workspace.record_read(key, found.get(key), revision)
 
     def commit(self, guards_other_reads: bool = False) -> Steps:
-        """Try to commit the attempt. Unless this raises or sets ``committed``, nothing was written, and a retry is
-        needed.
+        """Try to commit the attempt.
 
-        Set ``guards_other_reads`` if the function may have read outside the transaction. Its reads are then validated
-        even if they all came from a snapshot read.
+        If this returns without setting ``committed``, nothing was written, and a retry is needed.
+
+        Set ``guards_other_reads`` if the function may also have read outside the transaction, relying on the
+        transaction's keys staying unchanged meanwhile. Those keys are then read again to validate them, even if they
+        all came from one snapshot read.
         """
         shared, workspace = self._shared, self.workspace
         shared.turn_ends_us.pop(self, None)
@@ -157,7 +160,8 @@ class TransactionRun:
             self.committed = not self._lost_key
             return
         if workspace.reads and not self._is_nested:
-            # An attempt commits even if its turn has ended, or slow functions would displace each other forever.
+            # A later attempt commits without queueing again, even if it ran for so long that it was removed from the
+            # key queues. Otherwise slow transactions would displace each other forever.
             if self.attempts == 1:
                 self._ticket = shared.queues.join(workspace.accesses(), self._wake)
                 if self._ticket.blocked:
@@ -185,9 +189,10 @@ class TransactionRun:
     def _validate(self) -> Steps:
         """Validate a read-only attempt by reading its keys again, and set ``_lost_key`` if any has changed.
 
-        Even a single key needs this, because it may guard reads made outside the transaction. An unchanged revision
-        proves a value for the whole time between two reads. An absent key may have existed in between, so all absent
-        keys are checked at one moment within that time.
+        Even a single key needs this, because the function may have relied on it staying unchanged while it read outside
+        the transaction. If a key has the same revision in both reads, it had that value for the whole time between
+        them. A key that is absent in both may have existed in between, so all absent keys are checked together, at one
+        moment within that time.
         """
         core, reads = self._shared.core, self.workspace.reads
         keys_max = self._shared.exchange.limits.batch_operations_max
@@ -197,13 +202,13 @@ class TransactionRun:
         epoch, needs_snapshot = self._shard_map.epoch, self._needs_snapshot(absent)
         if not needs_snapshot:
             yield from self._read_again(absent)
-            # A split may have divided that read.
+            # If a shard split meanwhile, the absent keys may have been read from two shards at different moments.
             needs_snapshot = self._shard_map.epoch != epoch and self._needs_snapshot(absent)
         if needs_snapshot and not self._lost_key:
             call = core.read_snapshot(absent, self.deadline_us)
             yield call
             if isinstance(call.error, TooLarge):
-                self._lost_key = absent[0]  # Some of the absent keys have values now.
+                self._lost_key = absent[0]  # The reply is too large, so some of the keys now have values.
             elif call.error is not None:
                 raise call.error
             else:
@@ -219,8 +224,9 @@ class TransactionRun:
     def _needs_snapshot(self, keys: Sequence[bytes]) -> bool:
         """Returns whether checking ``keys`` at one moment requires a snapshot read.
 
-        A plain read is enough only within one shard, and only while no transaction can span shards. A map with a single
-        shard does not rule those out, because it may be from before a split.
+        A plain read is enough only if the keys are in one shard, and the cluster's feature level does not allow
+        transactions across shards. Even a shard map with a single shard does not rule out such transactions, because
+        the map may predate a split.
         """
         shard_map = self._shard_map
         if len(keys) < 2:
@@ -253,8 +259,9 @@ class TransactionRun:
         elif self._reservation.is_granted:
             return
         may_fetch = not workspace.writes and len(workspace.reads) > 1 and self._has_snapshots()
-        # A snapshot read does not help if the function reads other keys each time, or guards outside reads. So a
-        # read-only transaction also queues once it has tried one.
+        # A read-only transaction first tries a snapshot read instead of queueing. If it still conflicts after that, it
+        # queues too. A snapshot read does not help a function that reads different keys in each attempt, or whose keys
+        # must stay unchanged while it reads outside the transaction.
         if not self._is_nested and (not may_fetch or self._has_tried_snapshot or self._ticket is not None):
             yield from self._queue()
         if self._lost_key and not self._reservation.is_granted:
@@ -274,7 +281,9 @@ class TransactionRun:
             self.leave_queues()
             yield self._back_off(self._losses)
         if self._ticket is None:
-            self._reservation.release()  # The transactions ahead in this router's queue may be waiting for it.
+            # Release the reservation first, because the transactions ahead in this router's queue may be waiting for
+            # the same keys.
+            self._reservation.release()
             self._ticket = self._shared.queues.join(accesses, self._wake)
         if self._ticket.blocked:
             yield from self._wait_for_turn(self._ticket)
@@ -299,8 +308,8 @@ class TransactionRun:
     def _wait_for_turn(self, ticket: KeyTicket) -> Steps:
         while ticket.blocked and self._clock() < self.deadline_us:
             yield Pause(self.deadline_us)
-        # Under overload, the first transaction in the queue is always close to its deadline. Fail it early: if each one
-        # timed out during its turn, none would commit.
+        # Under overload, a transaction is always close to its deadline when it reaches the front of the queue. Fail it
+        # early if it has too little time left: if every transaction timed out while running, none would commit.
         if self._clock() + 2 * ticket.expected_us >= self.deadline_us:
             raise DeadlineExceeded(
                 "the transaction timed out behind others of this router that use the same keys; it was not applied: "

@@ -24,9 +24,9 @@ CHANGE_BYTES: Final = 256
 
 
 class ChangeOrigin:
-    """A watcher's position when a page of changes arrived, from which their tokens are computed on demand.
+    """A watcher's position when a page of changes arrived. Each change's resume token is computed from it on demand.
 
-    ``shard`` is the range of routing keys that the page covers, or None for changes that come from a listing.
+    ``shard`` is the range of routing keys that the page covers, or None for changes that come from a scan of the keys.
     """
 
     __slots__ = ("_cluster_id", "_keys", "_known", "_shard")
@@ -107,7 +107,7 @@ class Watcher:
         """
         self.cluster_id = b""
         self.floor = position_of((), UNWATCHED)
-        """The position at or below which this watcher drops changes."""
+        """For each key range, the revision up to which this watcher drops changes that its cohort receives."""
         self.cohort: Cohort | None = None
         self.error: ShardraftError | None = None
         self.is_started = False
@@ -194,14 +194,17 @@ class CohortCursor:
 
 
 class Cohort:
-    """Watchers that poll together. Members can leave but not join, so ``bounds`` is sent to each host only once."""
+    """Watchers that share a long poll.
+
+    Members can leave but not join, so the watched key ranges (``bounds``) are sent to each host only once.
+    """
 
     def __init__(self, number: int, watchers: Sequence[Watcher], shard_map: ShardMap) -> None:
         self.number = number
         self.size = self.first_size = len(watchers)
         self.slot_bytes = shard_map.partitioning.slot_bytes
         self.polls: dict[str, int] = {}
-        """For each endpoint that has received ``bounds``, the request id of the last poll sent there."""
+        """For each endpoint that has received this cohort's key ranges, the request id of the last poll sent there."""
         self._members: dict[KeyRange, dict[Watcher, None]] = {}
         for watcher in watchers:
             watcher.cohort = self

@@ -28,16 +28,16 @@ from shardraft_router.core.watches.replica_store import ReplicaShard, ReplicaSto
 REPLICA_BYTES_MAX: Final = 64 << 20
 """The default memory limit."""
 REPLICA_AGE_US_MIN: Final = 100_000
-"""The lowest age that a replica can be asked to maintain."""
+"""The lowest ``age_seconds_max`` that an in-memory replica accepts, in microseconds."""
 _PERIODS_PER_AGE: Final = PROOF_PERIODS + 3
-"""The number of poll periods (holds) that must fit in a replica's maximum age.
+"""The number of poll periods that must fit in an in-memory replica's maximum age.
 
-Besides the age of its proof, a poll takes one period, and its result must stay fresh during the next. One more period
-allows for network delay.
+The host's freshness proof may be ``PROOF_PERIODS`` old. The poll takes one period, and its result must stay fresh
+during the next. One more period allows for network delay.
 """
 _PAGE_TIMEOUT_US: Final = 10_000_000
 _STALE_AFTER_US: Final = 500_000
-"""How long a replica that accepts stale data first tries to load current data."""
+"""How long an in-memory replica that accepts stale data tries to load current data, before it loads stale data."""
 _CURRENT: Final = Demand(age_us_max=0)
 _MILLION: Final = 1_000_000
 
@@ -71,8 +71,8 @@ class ReplicaPoller(Poller):
         self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
     ) -> None:
         cursor.after = page.revision
-        # The reply may have been delayed for any time. It is only certain that the host sent it after the poll was
-        # sent.
+        # Measure the age from when the poll was sent, not from when the reply arrived, because the reply may have been
+        # delayed for any time.
         as_of_us = attempt.sent_us - PROOF_PERIODS * self._hold_us - 1
         self._replica.apply(cursor, page, as_of_us if page.is_proved else UNPROVED_US, link.tier)
 
@@ -102,20 +102,21 @@ class LocalReplica:
         """Why the last attempt to load failed. Loading is retried."""
         self.reloads = 0
         self.version = 0
-        """A sequence lock: odd while the published state changes.
+        """A sequence lock (seqlock) counter, which is odd while the data that readers see is being changed.
 
-        A thread without the lock compares it around each read.
+        A thread that reads without the driver's mutex checks that it is the same before and after the read.
         """
         self.direct_until_ns = 0
-        """Until this time, any thread may read one key from ``store.values`` under the default policy, without a lock.
+        """The time until which any thread may read one key from ``store.values`` without the driver's mutex.
 
-        It is 0 while the values change, so a thread that has seen part of a batch waits for the rest at its next read.
+        This applies only to reads with the default policy. It is 0 while the values change, so a thread that has seen
+        part of a batch waits for the rest at its next read.
         """
         self._core = core
         self._ranges: ShardMap | None = None
-        """The shard map that ``shards`` was divided by.
+        """The shard map whose key ranges match the entries of ``shards``.
 
-        Threads without the lock depend on the two changing together.
+        It must change together with ``shards``, because threads read both without the driver's mutex.
         """
         self._tasks = tasks
         self._exchange = exchange
@@ -259,7 +260,8 @@ class LocalReplica:
     def _renew_direct_reads(self, now_us: int) -> None:
         policy = self.options.policy
         self._renew_us = now_us + self._hold_us
-        # ``direct_until_ns`` expires even for stale reads, so that readers notice a fork or a starved event loop.
+        # Limit reads that bypass the driver to two poll periods, even under a stale policy. Readers then enter the
+        # driver, and so notice a fork or a starved event loop.
         until_us = self._renew_us + self._hold_us
         if isinstance(policy, Demand) and policy.age_us_max is not None:
             self.direct_until_ns = 1000 * max(0, min(until_us, self._expiry_us(self.as_of_us, policy.age_us_max)))
@@ -274,7 +276,8 @@ class LocalReplica:
             self.store.stage(shard, key[slot_bytes:], value, revision)
         shard.position = page.revision
         shard.staged_index = max(shard.staged_index, page.applied_index)
-        # A page can end inside a batch, and a host that has not applied that batch yet still answers CURRENT.
+        # Publish only if this host has applied as much as every host that supplied staged data. An earlier page may
+        # have ended inside a batch, and a host that has not applied that batch yet still answers CURRENT.
         if page.status is ChangesStatus.CURRENT and page.applied_index == shard.staged_index:
             shard.staged_as_of_us, shard.tier = max(shard.staged_as_of_us, as_of_us), tier + 1
             self._publish(shard)

@@ -35,16 +35,22 @@ from shardraft_router.core.watches.positions import UNWATCHED
 COHORT_WATCHERS_MAX: Final = 4096
 """The most watchers in one cohort, so that the cohort's key ranges fit in a request."""
 PROOF_PERIODS: Final = 3
-"""The maximum age of a replica's freshness proof, in poll periods (holds).
+"""The maximum age of a replica's freshness proof, in poll periods.
 
-Hosts request a new proof at half this age, so that one is available at the end of each period.
+Hosts request a new proof at half this age, so that a valid proof is available at the end of each period.
 """
 _FEW_COHORTS: Final = 8
-"""With more cohorts than this, cohorts are merged as soon as they have caught up, not only every ``_MERGE_PERIODS``."""
+"""The number of cohorts above which those that have caught up are merged at once, to reduce the number of polls.
+
+With fewer cohorts, they are merged only every ``_MERGE_PERIODS`` poll periods.
+"""
 _MERGE_PERIODS: Final = 4
 """The interval, in poll periods, at which cohorts that have caught up are merged."""
 _MERGE_RATIO: Final = 4
-"""An early merge skips a cohort that is more than this many times larger than the others, to avoid rebuilding it."""
+"""The size limit for the immediate merges that ``_FEW_COHORTS`` triggers, which avoids rebuilding large cohorts.
+
+A cohort is skipped if it has more than this many times as many watchers as all smaller cohorts in the merge.
+"""
 _RETURN_PERIODS: Final = 30
 """The interval, in poll periods, at which watches that fell back to a lower tier try the highest tier again."""
 
@@ -206,11 +212,12 @@ class Poller:
 
     def _send(self, cohort: Cohort, cursors: list[CohortCursor], link: Link, now_us: int) -> None:
         exchange = self._exchange
-        # A host holds only one poll per subscription, so this poll replaces any earlier one, and must include its
-        # cursors.
+        # A host keeps only one poll open per cohort, so this poll replaces any earlier poll to the same host, and must
+        # also cover that poll's shards.
         former = cohort.polls.get(link.endpoint)
         cursors += [cursor for cursor in cohort.cursors if cursor.request_id == former]
-        # The host fills pages in cursor order, so rotate the cursors to keep a busy shard from starving the others.
+        # The host fills its reply in the order in which the shards are listed. Start at a random shard, so that a busy
+        # shard does not starve the others.
         first = exchange.random.randrange(len(cursors))
         cursors = cursors[first:] + cursors[:first]
         request_id = cohort.polls[link.endpoint] = exchange.take_request_id()

@@ -17,7 +17,7 @@ from shardraft.types import Revision
 from shardraft_router.core.routing.founding import digest_of, digests_differ
 
 UNWATCHED: Final = (1 << 62) - 1
-"""The position of keys that are not watched. It is higher than the revision of any change."""
+"""The revision that a ``WatchPosition`` has for keys that are not watched. It is higher than that of any change."""
 
 _WATCH_TOKEN: Final = b"w"
 _CHECKSUM: Final = struct.Struct("<I")
@@ -29,10 +29,10 @@ _CLUSTER_ID_BYTES: Final = 16
 
 @attrs.frozen(slots=True)
 class WatchPosition:
-    """For each routing key, the revision up to which its changes are known: ``revisions[i]`` from ``starts[i]`` on.
+    """How far a watch has progressed: for each routing key, the revision up to which its changes are known.
 
-    It refers to key ranges rather than shards, so it stays valid across a split: both halves continue from the same
-    revision.
+    ``revisions[i]`` applies to the keys from ``starts[i]`` up to the next start. A position refers to key ranges rather
+    than shards, so it stays valid across a split: both halves continue from the same revision.
     """
 
     starts: tuple[bytes, ...]
@@ -75,15 +75,17 @@ def _of_steps(steps: dict[bytes, Revision]) -> WatchPosition:
 
 
 def encode_token(cluster_id: bytes, keys: KeyRange, position: WatchPosition | None) -> str:
-    """Encode the token of a watch of ``keys``.
+    """Encode the resume token of a watch of ``keys``.
 
-    ``position`` is None in the middle of a listing, which cannot be resumed.
+    ``position`` is None while ``follow`` is delivering the results of a scan. Such a token cannot be resumed.
     """
     pieces = [_SCOPE.pack(cluster_id, _digest(keys))]
     if position is not None:
         founding = digest_of(cluster_id[_CLUSTER_ID_BYTES:])
         if founding:
-            pieces.append(_STEP.pack(founding, 0))  # In older routers, the real first step overwrites this one.
+            # Store the founding id's digest as an extra (revision, start key) pair with an empty key. Older routers
+            # ignore it, because the first real pair has the same key and overwrites it.
+            pieces.append(_STEP.pack(founding, 0))
         for start, revision in zip(position.starts, position.revisions, strict=True):
             pieces += (_STEP.pack(revision, len(start)), start)
     return seal(_WATCH_TOKEN, b"".join(pieces))

@@ -29,36 +29,46 @@ class ReplicaShard:
         self.as_of_us = UNPROVED_US
         """The published state has every write that was acknowledged before this time."""
         self.token_index_min: Index = _NO_TOKENS
-        """A token with a lower index may predate a forced recovery, so only a host can validate it."""
+        """The lowest index of a causal token that reads from memory may satisfy.
+
+        A token with a lower index may predate a forced recovery, so only a host can validate it.
+        """
         self.staged: dict[bytes, tuple[bytes | None, Revision]] = {}
         self.staged_index: Index = 0
-        """The highest applied index of any host that supplied data. No state below this index may be published."""
+        """The highest applied index of any host that supplied data for this shard.
+
+        Staged changes become visible to readers only once they are complete up to this index.
+        """
         self.staged_as_of_us = UNPROVED_US
         self.position: Revision | None = None
         """The revision after which to poll for changes; None while the shard is being scanned."""
         self.is_inherited = False
-        """Whether the published state came from an ancestor shard, and may predate the split.
+        """Whether the data that readers see came from an ancestor shard, and may predate the split.
 
-        Such a state cannot satisfy tokens, which assume that a child shard has everything up to the split.
+        Such data cannot satisfy causal tokens, which assume that a child shard has everything up to the split.
         """
 
     def part_for(self, shard: Shard, span: KeyRange) -> ReplicaShard:
-        """Return the entry for ``shard``, a result of splitting this shard.
+        """Return a new ``ReplicaShard`` for ``shard``, one of the shards into which this shard was split.
 
-        It has this published state, but no keys yet.
+        It has this shard's index and freshness, but no keys yet.
         """
         part = ReplicaShard(shard, span)
         part.is_loaded, part.tier, part.token_index_min = self.is_loaded, self.tier, self.token_index_min
         part.index = part.staged_index = self.index
         part.as_of_us = part.staged_as_of_us = self.as_of_us
         part.is_inherited = self.is_inherited or shard.shard != self.shard
-        # Staged data may mix pages from both sides of the split, so then the part is scanned again.
+        # If changes are still staged, they may mix pages from before and after the split. Clear the position in that
+        # case, so that the new shard is scanned again.
         part.position = None if self.staged or self.staged_index != self.index else self.position
         return part
 
 
 class ReplicaStore:
-    """The values of all shards share one dictionary, so that most reads need not find their shard."""
+    """The keys and values of an in-memory replica.
+
+    The values of all shards share one dictionary, so that most reads need not look up the key's shard.
+    """
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes] = {}

@@ -23,10 +23,13 @@ from shardraft_router.core.watches.polling import Poller
 from shardraft_router.core.watches.positions import UNWATCHED, WatchPosition, decode_token, position_of
 
 _CURRENT: Final = Demand(age_us_max=0)
-"""Makes listings linearizable at any replica, so they are never behind a watcher and need not be served by leaders."""
+"""The read policy for listing a watch's keys: a maximum age of 0, which any replica can serve linearizably.
+
+A listing is therefore never older than the changes that a watcher has seen, and need not be read from a leader.
+"""
 _TIMEOUT_US: Final = 10_000_000
 _RELIST_PERIODS: Final = 2
-"""Watchers that lose their position list their keys again after a random delay of up to this many poll periods."""
+"""The longest random delay, in poll periods, before a watcher whose next changes are lost lists its keys again."""
 
 
 class Listing:
@@ -131,7 +134,10 @@ class Watches:
             self._listings[wanted].watchers.append(watcher)
 
     def founding_id_learned(self) -> None:
-        """Complete the cluster id of watches that began earlier, and check their tokens against it."""
+        """Append the newly learned founding id to the ``cluster_id`` of each open watch.
+
+        A watch that resumed from a token with a different founding id fails.
+        """
         for watcher, token in list(self.watchers.items()):
             if watcher.cluster_id:
                 watcher.cluster_id += self._exchange.frontier.founding.founding_id
