@@ -199,7 +199,7 @@ async def test_children_end_when_their_supervisor_is_killed(tmp_path: Path) -> N
             lock = await take_lock(Path({str(tmp_path)!r}) / "lock")
             command = ChildCommand("child", (sys.executable, "-c", {child!r}), Path({str(tmp_path)!r}) / "log")
             supervisor = Supervisor(
-                [command], lock=lock, restart=True, say=print,
+                [command], lock=lock, restart=True, print_line=print,
                 changed=lambda: print(supervisor.children["child"].pid, flush=True))
             await supervisor.run()
 

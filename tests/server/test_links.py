@@ -233,7 +233,7 @@ class StubHost:
 
     class addresses:
         @staticmethod
-        def lacks(host: HostId) -> bool:
+        def lacks_address(host: HostId) -> bool:
             return False
 
 
@@ -274,7 +274,7 @@ async def test_a_learner_is_rejected_in_the_handshake_if_the_parent_has_no_capac
                 return False
 
             @staticmethod
-            def welcomes(host: HostId, endpoint: str) -> bool:
+            def accepts_host(host: HostId, endpoint: str) -> bool:
                 return False
 
         tree = SimpleNamespace(feed=feed)

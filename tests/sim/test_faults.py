@@ -266,7 +266,7 @@ def test_a_host_on_an_outdated_or_empty_disk_is_refused_permanently(make: Make) 
 def test_a_host_that_is_admitted_with_an_outdated_or_empty_disk_is_detected(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(KnownIncarnations, "meet", lambda met, host, start: False)
+    monkeypatch.setattr(KnownIncarnations, "check_start", lambda met, host, start: False)
     cluster = Cluster()
     follower = cluster.followers()[0]
     cluster.settle()

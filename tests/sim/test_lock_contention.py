@@ -140,7 +140,7 @@ def test_a_long_holder_name_is_truncated_in_the_error():
 def test_a_malformed_claim_id_is_refused():
     cluster = started()
     hold(cluster)
-    query = cluster.client().core.locks.ask_leader(b"{lock}", b"short", 0, True, lambda: None)
+    query = cluster.client().core.locks.query_leader(b"{lock}", b"short", 0, True, lambda: None)
     cluster.client().pump()
     cluster.run_until(lambda: query.is_done)
     assert isinstance(query.error, InvalidArgument)
