@@ -228,7 +228,11 @@ struct Mark {
   # The latest value of one operator setting, which is identified by `kind` and `host`.
 
   kind @0 :UInt8;
-  # 1: the host is drained. 2: the host is in maintenance. 3: the planner is off. 4: shards may be split.
+  # The setting that the mark controls:
+  #     1: `host` is drained, so the planner moves its replicas to other hosts.
+  #     2: `host` is in maintenance.
+  #     3: the planner is off.
+  #     4: shards may be split.
   host @1 :UInt32;
   # The host that the mark applies to; 0 for a setting of the whole cluster.
   version @2 :UInt64;

@@ -77,7 +77,7 @@ def _environment_endpoints() -> tuple[str, ...]:
 
 
 def endpoints_in_use() -> frozenset[str]:
-    """The endpoints that the environment names now, or named when a tracked router was opened."""
+    """Return the endpoints that the environment names, and those in the current settings of each tracked router."""
     return frozenset(_environment_endpoints()).union(*(router.settings.endpoints for router in list(_ROUTERS)))
 
 

@@ -198,8 +198,8 @@ class ReplicaLifecycle:
             if shard_map is None or not shard_map.is_reshaping:
                 self._outbox.log_events.append(Refused(shard, f"a message of host {host} for a shard that no map has"))
         elif isinstance(message, RequestPreVote | RequestVote) and shard_map.ancestors_of(shard):
-            # The shard came from a split that this host missed. Its vote may be needed to elect the shard's first
-            # leader.
+            # The shard came from a split that this host missed. Create the local replica even though no leader has
+            # contacted it, because the candidate may need that replica's vote to become the shard's first leader.
             self.create(shard, replica)
         elif not is_of_leader or (voter is not None and replica < voter.raft.replica):
             # Only a leader's message creates a replica, and a lower id belongs to a former replica of this host.

@@ -71,7 +71,9 @@ class SnapshotDelegationOutcome(IntEnum):
     """The snapshot is being created, is being sent, or is waiting to be sent."""
     INSTALLED = 2
     FAILED = 3
-    """The source cannot send a snapshot, or the target stopped responding or refused it."""
+    """The source cannot send a snapshot, its state was not flushed up to ``index_min`` in time, or the target stopped
+    responding or refused the snapshot.
+    """
 
 
 @attrs.frozen(slots=True)

@@ -301,8 +301,9 @@ class Replica:
             if pending.blocker is not None:
                 return _SCAN_BYTES + page.spent_bytes
         if next_start is not None and not found and not (request.goes_on and next_start > start):
-            # The client can continue only after a key that it has received, so keep searching for a first key in a
-            # later call.
+            # The page is empty, and a reply would not let the client advance: without ``goes_on`` it continues only
+            # after a key that it has received, and with ``goes_on`` it needs a ``next_start`` above ``start``. Leave
+            # the request unanswered, so that the host requeues the scan and continues it at ``next_start``.
             pending.request = attrs.evolve(request, start=next_start)
             return _SCAN_BYTES + page.spent_bytes
         ttls_ms = [self.time_left_ms(stored) for _, stored in found]

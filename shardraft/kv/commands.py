@@ -81,7 +81,7 @@ class Outcome(IntEnum):
     MISSING = 3
     """A delete of an absent key: applied, and nothing changed."""
     CONFLICT = 4
-    """The operation's condition failed, so it was not applied."""
+    """The operation was not applied, because its condition failed or it is a ``KEEP`` with a TTL for an absent key."""
     WRONG_SHARD = 5
     """The key is outside of the shard's range, so the operation was certainly not applied."""
     ABORTED = 6

@@ -34,9 +34,12 @@ class Page:
 
 
 def skip_scan(seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], start: bytes, within: KeyRange) -> Scan:
-    """Yield the rows of all slots whose user keys are in ``within``.
+    """Scan a hash-partitioned shard from the routing key ``start``, and yield the rows whose user keys are in
+    ``within``.
 
-    ``seek`` returns the rows from a routing key on, and is called about once per slot.
+    Rows are sorted by hash slot and then by user key, so each slot has its own sequence of matching rows, and the scan
+    skips from one sequence to the next. ``seek(key)`` must return the rows at and after the routing key ``key``. It is
+    called about once per slot.
     """
     low, high = within.start, within.end
     while True:

@@ -92,7 +92,11 @@ class AttachOutcome(IntEnum):
     DIVERGED = 4
     """The term or hash at ``applied_index`` differs. The child must stop serving the shard until it is rebuilt."""
     UNKNOWN_SHARD = 5
-    """The parent lacks the shard, or the disk space for a snapshot. The child retries later or at another parent."""
+    """The parent cannot feed the shard to this child, which retries later or at another parent.
+
+    The parent does not have the shard (or has just removed it), cannot create the snapshot that the child needs (for
+    example for lack of disk space), or rejected the child because it already had ``children_max`` children.
+    """
 
 
 @attrs.frozen(slots=True)

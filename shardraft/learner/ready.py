@@ -161,19 +161,28 @@ EMPTY_LEARNER_READY: Final = LearnerReady()
 
 
 class Following(Enum):
-    """The replication state of one shard of a learner. The shard serves reads in every state except DIVERGED."""
+    """The replication state of one shard of a learner.
+
+    Only DIVERGED stops the shard from serving reads. Reads also fail while a snapshot is being installed, which is not
+    a state of its own.
+    """
 
     DETACHED = "detached"
-    """The shard has no source, or is installing a snapshot."""
+    """The shard has no source: it has not attached to one yet, or the link to its source has closed."""
     ATTACHING = "attaching"
     """The shard has sent an ``Attach``, and waits for the reply."""
     STREAMING = "streaming"
     PARKED = "parked"
     """The shard is ahead of its source, and waits for it to catch up."""
     COPYING = "copying"
-    """The shard is waiting for a snapshot, or receiving one."""
+    """The shard is waiting for a snapshot, or is receiving or installing one.
+
+    The status also reports this state while the shard fetches the entries after the snapshot from a sibling.
+    """
     UNKNOWN = "unknown"
-    """The host that got the last ``Attach`` does not have the shard."""
+    """The source has sent ``UNKNOWN_SHARD``: it does not have the shard, cannot create the snapshot that this learner
+    needs, or already has ``children_max`` children.
+    """
     DIVERGED = "diverged"
     """The shard's log differs from the committed log. It serves no reads and accepts no entries until it is rebuilt."""
 

@@ -35,7 +35,9 @@ class EntryKind(IntEnum):
     """
 
     NOOP = 1
-    """The empty entry that a leader appends at the start of its term (section 8)."""
+    """An empty entry. A leader appends one at the start of its term (section 8), and to record elapsed time in the log
+    while keys have a TTL (``host.expiry``).
+    """
     BATCH = 2
     """A client's batch, exactly the bytes that the client sent."""
     MEMBERSHIP = 3

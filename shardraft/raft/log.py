@@ -430,11 +430,13 @@ class Configurations:
         return self._kept[-1][1]
 
     def until(self, index: Index) -> list[tuple[Index, Membership]]:
-        """Return the index and value of the base and of each later configuration up to ``index``, oldest first."""
+        """Return (log index, configuration) for the oldest retained configuration, and for each later one up to
+        ``index``, oldest first.
+        """
         return [self._kept[0], *[each for each in self._kept[1:] if each[0] <= index]]
 
     def at(self, index: Index) -> Membership:
-        """Return the configuration in effect at ``index``. For an index below the base, return the base."""
+        """Return the configuration in effect at ``index``, or the oldest retained one if ``index`` precedes that."""
         return self.since(index)[0]
 
     def since(self, index: Index) -> list[Membership]:

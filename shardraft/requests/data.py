@@ -201,7 +201,7 @@ class ChangesStatus(IntEnum):
     RECOVERED = 3
     """The cursor is from before the shard was recovered or restored."""
     NOT_HERE = 4
-    """The host does not serve the shard."""
+    """The host has no replica of the shard, or its replica is not serving or is installing a snapshot."""
     WRONG_SHARD = 5
     """The shard's key range ends before the cursor's ``end``, so the watcher's shard map is outdated."""
 

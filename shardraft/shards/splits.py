@@ -18,7 +18,10 @@ FIRST_EPOCH: Final = 1
 REGISTER_SHARD: Final = 1
 """The shard whose log records every split, and so gives all splits a total order."""
 BOUNDARY_BYTES_MAX: Final = 500
-"""The longest boundary, which is the length of the longest possible key."""
+"""The maximum length of a split's boundary, which is the routing key at which the new shard's range begins.
+
+The value is the limit of the storage format, so a boundary can be longer than the ``key_bytes_max`` setting.
+"""
 
 _SPLIT: Final = struct.Struct("<QIIH")
 """The fixed-size fields of an encoded ``Split``: epoch | parent | child | length of the boundary."""

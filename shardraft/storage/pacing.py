@@ -47,7 +47,10 @@ class Pace:
         """Whether the thread worked longer than it was idle between the starts of the last two flushes."""
 
     def begin_flush(self) -> None:
-        """Start a flush, and compute its pause budget from the idle time since the previous flush began."""
+        """Start a flush, and compute how long it may sleep in total between its transactions.
+
+        The limit is ``SHARE_OF_IDLE_TIME`` of the time that the flush thread was idle since the previous flush began.
+        """
         now = self._clock()
         self._left_seconds = 0.0
         if self._flush_begun is not None:

@@ -379,10 +379,11 @@ class DiskStore:
             raise SnapshotFailed(f"{self.directory} does not say how much is free ({error}): check the disk") from error
 
     def space_for_state(self) -> int:
-        """Return how many bytes of a snapshot can be written into the state, counting the free pages inside its file.
+        """Return how many bytes of a snapshot can be written into the state without using the disk space that
+        ``disk_free_bytes_min`` reserves. Free pages inside the state file count as available.
 
         Those pages may be too fragmented for large values, so the result is 0 unless the file system itself has half of
-        the reserve free. Raises ``SnapshotFailed`` if the free space cannot be determined.
+        ``disk_free_bytes_min`` free. Raises ``SnapshotFailed`` if the free space cannot be determined.
         """
         free_bytes = self._disk_bytes()
         if free_bytes < self._disk_free_bytes_min // 2:

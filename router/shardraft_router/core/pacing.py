@@ -27,7 +27,9 @@ class Pacing(Enum):
     other.
     """
     FREE = "free"
-    """Send at once. For reads that a single host answers, where waiting saves nothing."""
+    """Send at once. For reads that a single host answers, where waiting saves nothing, and for transactions across
+    shards and snapshot reads.
+    """
 
 
 _WAIT_FACTOR: Final = 3

@@ -263,10 +263,11 @@ class Driver(ABC):
         """Run ``work`` in the background until it returns or the router is closed."""
 
     def run_until(self, ended: Signal, needed_us: int) -> None:  # noqa: B027  # An event loop always runs the core.
-        """Keep the core running until ``ended`` is set, even if no call waits. Start no later than the time
-        ``needed_us``.
+        """Keep the router's I/O and timers running in the background until ``ended`` is set, for example to renew a
+        lock.
 
-        This default does nothing, because an event loop always runs the core.
+        The blocking driver otherwise runs them only while a call waits. It starts the background work by the time
+        ``needed_us``. This default does nothing, because an event loop runs them all the time.
         """
 
     @abstractmethod

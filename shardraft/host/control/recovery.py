@@ -270,7 +270,11 @@ class Recovery:
         former.is_written = True
 
     def handles_staged(self, event: ChunkStaged | SnapshotNotStaged) -> bool:
-        """Handle the result of staging a chunk. Returns False if the chunk belongs to a snapshot transfer."""
+        """Answer the recovery request that uploaded a snapshot chunk, once the store has staged the chunk or failed to.
+
+        Returns whether the event was handled. False means that the chunk belongs to an ordinary snapshot transfer
+        between hosts, and not to a forced recovery.
+        """
         if event.receipt != _RECOVERY:
             return False
         connection, request = self._staging.pop(event.shard)

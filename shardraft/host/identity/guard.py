@@ -177,8 +177,9 @@ class IdentityGuard:
         if theirs is not None:
             self._check_history(peer, theirs)
             self._check_directory(peer, theirs.directory)
-            # Check the start against a copy of the known starts first, so that the identity of a peer with an outdated
-            # disk is never stored.
+            # Reject a peer with an outdated disk before its identity is stored. ``check_start`` also records the peer's
+            # incarnation and nonce, so run it on a copy here: ``_record_start`` below persists them only if they are
+            # new.
             KnownIncarnations(dict(self._incarnations.sorted_starts())).check_start(peer, start)
             self.store(
                 attrs.evolve(

@@ -81,9 +81,10 @@ class _Claims:
 
 
 class WaitQueue:
-    """The waiters of one shard, in order of arrival.
+    """The requests of one shard that wait for transactions to release keys or transaction records, in order of arrival.
 
-    A step stays in the queue until it is applied, so it keeps its position if it then finds a key held.
+    A transaction's ``Begin`` or ``Prepare`` stays in the queue until its log entry is applied. If one of its keys turns
+    out to be held at that point, it therefore waits again at the same position.
     """
 
     def __init__(self, machine: ShardStateMachine) -> None:

@@ -128,12 +128,18 @@ class Status(IntEnum):
     KEY_HELD = 5
     WRONG_SHARD = 6
     FULL = 7
-    """The shard has reached its limit on open transactions or on held keys, so the step was rejected."""
+    """The step was rejected, because the shard has reached its limit on open transactions, on snapshot reads or on held
+    keys, or because the leader's wait queue is full.
+    """
     FINISHED = 8
     """The step had no effect, because the transaction is already finished or, for an ``Abort``, committed."""
     SESSION_REFUSED = 9
     WAITING = 10
-    """The participant's leader has received the ``Prepare`` step, which has no outcome yet. Used only in replies."""
+    """The participant's leader has received the ``Prepare`` step, which has no outcome yet.
+
+    The coordinator also uses this status to build the error for a participant that does not reply. It is never the
+    result of an applied step.
+    """
     NO_DISK_SPACE = 11
     """The leader rejected the step because it is low on disk space. Used only in replies, never for an applied step."""
 

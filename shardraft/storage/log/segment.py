@@ -81,9 +81,11 @@ class Spare:
         return self._made_bytes < self._wanted_bytes
 
     def begin(self, segment_bytes: int, final_path: Path) -> None:
-        """Request a spare of ``segment_bytes``, to be named ``final_path``. Called whenever a new segment is started.
+        """Request that the next segment file (the spare) be created in advance, with the size ``segment_bytes`` and the
+        name ``final_path``. Called whenever a new segment is started.
 
-        The time since the previous call gives the log's growth rate, which decides whether zeros are written.
+        ``write_piece`` fills the file with zeros, which makes later synced writes to it faster. It only allocates the
+        file if the time since the previous call shows that the log grows faster than ``BYTES_PER_SECOND_MAX``.
         """
         assert self._wanted_bytes == 0, "the previous spare must have been taken or removed"
         seconds, self._begun_at = self._clock() - self._begun_at, self._clock()
