@@ -4,7 +4,7 @@ Nothing happens automatically. A test takes each ``Ready``, completes writes, de
 step by step, or calls ``stabilize`` to run until no work is left. A disk contains exactly the completed writes; a crash
 loses the others. Replica n is on host n.
 
-``Law`` checks every outgoing message against the sender's disk, and every append and commit against those of all other
+``Invariants`` checks every outgoing message against the sender's disk, and every append and commit against those of all other
 replicas.
 """
 
@@ -23,7 +23,7 @@ from shardraft.raft.membership import UNKNOWN, MembershipChange, decode_membersh
 from shardraft.raft.messages import ShardMessage
 from shardraft.raft.ready import BecameLeader, HardState, RaftLogEvent, ReadLost, ReadState, Ready, Refused, Role
 from shardraft.types import NO_REPLICA, HostId, Index, Member, Membership, ReplicaId, Term
-from tests.raft.law import NOBODY, SHARD, Copy, Disk, Law, Lost, Message, SnapshotDone, is_quorum
+from tests.raft.invariants import NOBODY, SHARD, Copy, Disk, Invariants, Lost, Message, SnapshotDone, is_quorum
 
 ONE_SECOND_US = 1_000_000
 
@@ -79,7 +79,7 @@ class Node:
         """
         log, index = self.raft.log, self.raft.log.last_index
         found = []
-        while index >= log.first_index and (index, log.term_at(index)) not in self.cluster.law.appended:
+        while index >= log.first_index and (index, log.term_at(index)) not in self.cluster.invariants.appended:
             (entry,) = log.entries(index, index + 1, 0)  # No write has included this entry yet.
             if entry.kind == EntryKind.MEMBERSHIP:
                 found.append(decode_membership(entry.payload))
@@ -91,7 +91,7 @@ class Node:
         return self.memberships()[0]
 
     def membership_at(self, index: Index) -> Membership:
-        return self.cluster.law.membership_at(index, self.raft.log, self.disk.membership)[1]
+        return self.cluster.invariants.membership_at(index, self.raft.log, self.disk.membership)[1]
 
     def restart(self) -> None:
         """Crash, losing every write in flight, and restart from the disk."""
@@ -108,14 +108,14 @@ class Node:
         if ready.write is not None:
             self.pending.append(ready)
             for entry in ready.write.entries:
-                self.cluster.law.check_entry(entry, self.raft.log, self.disk.membership)
+                self.cluster.invariants.check_entry(entry, self.raft.log, self.disk.membership)
         self.log_events += ready.log_events
         self.read_states += ready.read_states
         self.reads_lost += ready.reads_lost
         self.snapshots_wanted += ready.snapshots_wanted
         for log_event in ready.log_events:
             if isinstance(log_event, BecameLeader):
-                self.cluster.law.check_leader(log_event, self.replica, self.membership)
+                self.cluster.invariants.check_leader(log_event, self.replica, self.membership)
             self.cluster.record(self.replica, log_event)
         for state in ready.read_states:
             self.cluster.record(self.replica, state)
@@ -144,10 +144,10 @@ class Node:
         self.checked_index = snapshot.index
 
     def check_commits(self) -> None:
-        raft, law = self.raft, self.cluster.law
+        raft, invariants = self.raft, self.cluster.invariants
         low = max(self.checked_index + 1, raft.log.first_index)
         for entry in raft.log.entries(low, raft.commit_index + 1, 1 << 30):
-            law.check_commit(entry)
+            invariants.check_commit(entry)
         if raft.role is Role.LEADER and raft.commit_index > self.checked_index:
             self._check_durable_on_majority(raft.commit_index)
         self.checked_index = max(self.checked_index, raft.commit_index)
@@ -165,7 +165,7 @@ class Node:
     def _send(self, messages: tuple[ShardMessage, ...]) -> None:
         for message in messages:
             assert message.from_replica == self.replica
-            self.cluster.law.check_message(message, self.disk)
+            self.cluster.invariants.check_message(message, self.disk)
             self.cluster.send(message)
 
 
@@ -192,7 +192,7 @@ class Cluster:
         plain = Membership.of({replica: replica for replica in sorted({*voters, *voters_outgoing})})
         self.membership = attrs.evolve(plain, voters=voters, voters_outgoing=voters_outgoing)
         self.now_us = 0
-        self.law = Law()
+        self.invariants = Invariants()
         self.messages: list[Message] = []
         self.cuts: set[tuple[ReplicaId, ReplicaId]] = set()
         self.trace: list[tuple[ReplicaId, object]] = []
@@ -344,7 +344,7 @@ class Cluster:
 
     def destroy(self, replica: ReplicaId) -> None:
         """Delete a removed replica, and record its id so that it is not recreated."""
-        self.law.check_left(replica, self.membership)
+        self.invariants.check_left(replica, self.membership)
         del self.nodes[replica]
         self.destroyed.add(replica)
 

@@ -33,7 +33,7 @@ from shardraft.raft.ready import Ready, Refused, Role
 from shardraft.raft.table import impossible
 from shardraft.types import TERM_MAX, Membership
 from tests.raft.cluster import Cluster
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 from tests.raft.test_table import cluster_with, example
 
 MESSAGES = get_args(RaftMessage)

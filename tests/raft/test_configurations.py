@@ -12,7 +12,7 @@ from shardraft.raft.membership import encode_membership
 from shardraft.raft.messages import AppendEntries
 from shardraft.types import NEVER_US
 from tests.raft.cluster import Cluster, group
-from tests.raft.law import SHARD, Copy, Disk
+from tests.raft.invariants import SHARD, Copy, Disk
 
 
 def test_a_configuration_is_in_effect_as_soon_as_it_is_appended() -> None:

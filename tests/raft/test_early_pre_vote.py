@@ -7,7 +7,7 @@ import pytest
 from shardraft.raft.messages import RequestPreVote, RequestPreVoteReply, RequestVote
 from shardraft.raft.ready import Role
 from tests.raft.cluster import ONE_SECOND_US, Cluster
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 MILLISECOND_US = 1000
 

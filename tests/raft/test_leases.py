@@ -20,7 +20,7 @@ from shardraft.raft.messages import (
 from shardraft.raft.read_index import LeaderLease
 from shardraft.raft.ready import ReadState, Role
 from tests.raft.cluster import Cluster
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 LEASE_US = 400_000
 HELD_US = LEASE_US * 999_000 // 1_001_000
@@ -354,7 +354,7 @@ def test_no_read_is_stale_under_leases_while_leaders_come_and_go() -> None:
                 node = cluster.nodes[leader]
                 cluster.propose(leader, "x")
                 cluster.stabilize()
-                floor = cluster.law.commit_index
+                floor = cluster.invariants.commit_index
                 if node.raft.role is Role.LEADER:
                     node.raft.read_index(round_number, node.now_us)
                     at_once = [state for state in node.take().read_states if state.context == round_number]

@@ -12,7 +12,7 @@ from shardraft.raft.entry import Entry, EntryKind, encode_entry
 from shardraft.raft.log import RaftLog
 from shardraft.raft.ready import LogWrite
 from shardraft.types import Index, Term
-from tests.raft.law import SHARD, Disk
+from tests.raft.invariants import SHARD, Disk
 
 CACHE_BYTES_MAX = 300
 

@@ -10,7 +10,7 @@ import pytest
 from shardraft.raft.messages import AppendEntries, CommitAdvance, Heartbeat
 from shardraft.raft.ready import HardState, StateLost
 from tests.raft.cluster import Cluster
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 
 @pytest.fixture

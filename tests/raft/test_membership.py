@@ -23,7 +23,7 @@ from shardraft.raft.membership import (
     simple,
 )
 from shardraft.types import Member, Membership
-from tests.raft.law import check_step
+from tests.raft.invariants import check_step
 
 MEMBERS_MAX = 32
 

@@ -6,7 +6,7 @@ from shardraft.raft.entry import Entry, EntryKind, encode_entry
 from shardraft.raft.messages import AppendEntries, Heartbeat
 from shardraft.raft.ready import COMMIT_STEP, HardState, Role
 from tests.raft.cluster import Cluster
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 
 def entry(index: int, term: int) -> Entry:

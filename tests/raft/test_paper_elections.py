@@ -18,7 +18,7 @@ from shardraft.raft.messages import (
 from shardraft.raft.ready import BecameFollower, Campaigned, HardState, Role
 from shardraft.types import NEVER_US, TERM_MAX
 from tests.raft.cluster import Cluster, Node, group
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 MILLISECOND_US = 1000
 

@@ -11,7 +11,7 @@ from shardraft.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat
 from shardraft.raft.progress import ProgressState
 from shardraft.raft.ready import Truncated
 from tests.raft.cluster import Cluster
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 
 def entry(index: int, term: int) -> Entry:

@@ -16,7 +16,7 @@ from shardraft.raft.messages import (
 )
 from shardraft.raft.ready import HardState, LogWrite, Ready, Role
 from tests.raft.cluster import Cluster
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 
 def entry(index: int, term: int) -> Entry:

@@ -10,7 +10,7 @@ from shardraft.raft.core import Raft
 from shardraft.raft.messages import AppendEntriesReply, Heartbeat, HeartbeatReply
 from shardraft.raft.ready import ReadLost, ReadState, Role
 from tests.raft.cluster import Cluster
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 
 def beats(raft: Raft) -> list[tuple[int, int]]:

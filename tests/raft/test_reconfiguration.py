@@ -14,7 +14,7 @@ from shardraft.raft.membership import MembershipChange
 from shardraft.raft.messages import HeartbeatReply
 from shardraft.raft.ready import ReadState
 from tests.raft.cluster import Cluster, group
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 # Preconditions of a change
 
@@ -143,7 +143,7 @@ def test_the_next_leader_completes_a_change(turns: int, victim: int) -> None:
     (leader,) = cluster.leaders()
     membership = cluster.raft(leader).membership
     assert cluster.raft(leader).membership_settled
-    began = any(entry.kind == EntryKind.MEMBERSHIP for entry in cluster.law.committed.values())
+    began = any(entry.kind == EntryKind.MEMBERSHIP for entry in cluster.invariants.committed.values())
     assert membership == (group(3, 4, 5) if began else group(1, 2, 3))
     if began:
         assert all(cluster.raft(replica).has_left for replica in (1, 2))

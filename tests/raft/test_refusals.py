@@ -21,7 +21,7 @@ from shardraft.raft.messages import (
 from shardraft.raft.ready import Ready, Refused, Role
 from shardraft.types import TERM_MAX
 from tests.raft.cluster import Cluster
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 TOO_LATE = TERM_MAX + 1
 

@@ -9,7 +9,7 @@ from shardraft.raft.messages import Heartbeat, RequestPreVote, TimeoutNow
 from shardraft.raft.ready import Role
 from shardraft.types import NEVER_US
 from tests.raft.cluster import Cluster, group
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 
 def receivers(cluster: Cluster, leader: int) -> list[int]:

@@ -9,7 +9,7 @@ from shardraft.raft.messages import AppendEntries, AppendEntriesReply
 from shardraft.raft.ready import Refused, Role
 from shardraft.types import TERM_MAX
 from tests.raft.cluster import Cluster
-from tests.raft.law import SHARD, Copy
+from tests.raft.invariants import SHARD, Copy
 
 
 def cluster_with_a_follower_behind(*, terms: int = 4) -> Cluster:

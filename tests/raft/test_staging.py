@@ -12,7 +12,7 @@ from shardraft.raft.ready import Role
 from shardraft.raft.reconfiguration import CatchUp
 from shardraft.types import NEVER_US
 from tests.raft.cluster import Cluster, group
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 
 def with_two_staging() -> Cluster:

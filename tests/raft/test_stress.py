@@ -42,7 +42,7 @@ def test_the_random_worlds_cover_changes_transfers_and_deletions() -> None:
     for world in worlds:
         world.live()
     said = [what for world in worlds for _, what in world.cluster.trace]
-    memberships = [membership for world in worlds for membership in world.cluster.law.memberships.values()]
+    memberships = [membership for world in worlds for membership in world.cluster.invariants.memberships.values()]
     assert sum(membership.is_joint for membership in memberships) >= 20
     assert sum(bool(membership.staging) for membership in memberships) >= 20
     assert sum(isinstance(what, TransferBegan) for what in said) >= 20

@@ -23,7 +23,7 @@ from shardraft.raft.ready import Ready, Refused, Role
 from shardraft.raft.role import RoleState
 from shardraft.raft.table import HANDLERS, STALE
 from tests.raft.cluster import Cluster
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 MESSAGES = get_args(RaftMessage)
 FORBIDDEN = {

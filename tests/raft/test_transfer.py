@@ -14,7 +14,7 @@ from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded
 from shardraft.raft.messages import TimeoutNow
 from shardraft.raft.ready import BecameLeader, ReadState, Role, TransferBegan, TransferGivenUp
 from tests.raft.cluster import Cluster
-from tests.raft.law import SHARD
+from tests.raft.invariants import SHARD
 
 MILLISECOND_US = 1000
 

@@ -41,7 +41,7 @@ from shardraft.raft.ready import (
 )
 from shardraft.types import Membership
 from tests.raft.cluster import Cluster
-from tests.raft.law import SHARD, Copy, Lost, Message, SnapshotDone
+from tests.raft.invariants import SHARD, Copy, Lost, Message, SnapshotDone
 
 
 def _votes(granted: bool) -> str:

@@ -1,6 +1,6 @@
 """A randomized test of one group, with message faults, crashes, partitions, clock drift and membership changes.
 
-``law.Law`` checks every step: one leader per term, elected by a quorum; one vote per replica and term; log matching;
+``invariants.Invariants`` checks every step: one leader per term, elected by a quorum; one vote per replica and term; log matching;
 one entry per committed index, durable on a quorum; no vote or acknowledgement before its write is durable; and one
 membership change at a time, with overlapping quorums.
 """
@@ -13,7 +13,7 @@ from shardraft.config import RaftConfig
 from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded
 from shardraft.raft.entry import Entry
 from tests.raft.cluster import Cluster, Node
-from tests.raft.law import Copy, SnapshotDone
+from tests.raft.invariants import Copy, SnapshotDone
 
 STEPS = 3_000
 MEMBERS_MAX = 6
@@ -140,7 +140,7 @@ class World:
             node.raft.read_index(context, node.now_us)
         except (NotLeader, Overloaded):
             return
-        self.reads[context] = self.cluster.law.commit_index
+        self.reads[context] = self.cluster.invariants.commit_index
 
     def change(self) -> None:
         """Propose a random membership change, which may be invalid, at a leader."""

@@ -33,7 +33,9 @@ def test_a_cluster_begins_with_equal_shards_numbered_from_one() -> None:
     shard_map = bootstrap(shards=8)
     assert (shard_map.cluster_id, shard_map.epoch, shard_map.partitioning) == (CLUSTER, 1, HASH)
     assert [shard.shard for shard in shard_map.shards] == [1, 2, 3, 4, 5, 6, 7, 8]
-    assert [sum(shard_map.shard_of_slot(slot) is shard for slot in range(1_024)) for shard in shard_map.shards] == [128] * 8
+    assert [sum(shard_map.shard_of_slot(slot) is shard for slot in range(1_024)) for shard in shard_map.shards] == [
+        128
+    ] * 8
 
 
 def test_bootstrap_rotates_the_first_voter_through_the_hosts() -> None:

@@ -27,7 +27,7 @@ from shardraft.sim.faults.parents import KINDS as TREE
 from shardraft.sim.faults.schedule import name_of
 from shardraft.sim.options import SimulationOptions, feature_flags
 from shardraft.sim.run import Simulation, shrink, simulate
-from tests.sim.kept import DIRECTORY, save
+from tests.sim.regression_files import DIRECTORY, save
 
 REPORT_SECONDS = 10.0
 POLL_SECONDS = 0.1

@@ -15,7 +15,7 @@ from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.sim.world import World
 from tests.sim.cluster import Cluster
-from tests.sim.test_watch_stories import take, watch
+from tests.sim.test_watches import take, watch
 
 SLOW_SNAPSHOTS = HostConfig(limits=Limits(snapshot_bytes_per_second_max=10_000, ready_grace_ms=2_000))
 

@@ -13,7 +13,7 @@ from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import Demand, decode_token
 from shardraft_router.core.watches.local_replica import ReplicaOptions
 from tests.sim.cluster import Cluster
-from tests.sim.test_watch_stories import LEARNER, SHORT_LOG, cut_logs, requests_to, take, watch
+from tests.sim.test_watches import LEARNER, SHORT_LOG, cut_logs, requests_to, take, watch
 
 ONE_SECOND = Demand(1_000_000)
 

@@ -14,7 +14,7 @@ from shardraft.sim.workloads.locks import refuse_lock_requests
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
 from tests.sim.cluster import Cluster
-from tests.sim.test_watch_stories import requests_to
+from tests.sim.test_watches import requests_to
 
 
 def started(hosts=1, **options):

@@ -11,7 +11,7 @@ import pytest
 from shardraft.cli.sim import sim_command
 from shardraft.sim.options import SimulationOptions, feature_flags
 from shardraft.sim.run import Simulation, simulate
-from tests.sim.kept import DIRECTORY, load, save
+from tests.sim.regression_files import DIRECTORY, load, save
 from tests.sim.soak import Soak, world_of
 
 

@@ -9,7 +9,7 @@ from shardraft.errors import Conflict, InvalidArgument
 from shardraft.requests import ErrorReply
 from shardraft.types import HostId
 from tests.sim.cluster import Cluster
-from tests.sim.test_stories import SMALL_LOG, fill
+from tests.sim.test_cluster_guarantees import SMALL_LOG, fill
 
 ELECTION_TIMEOUT_SECONDS = 1.0
 

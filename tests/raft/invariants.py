@@ -1,4 +1,4 @@
-"""The test cluster's disks and snapshot messages, and ``Law``, which checks Raft's safety invariants."""
+"""The test cluster's disks and snapshot messages, and ``Invariants``, which checks Raft's safety invariants."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def check_step(before: Membership, after: Membership) -> None:
         assert len(set(before.voters) ^ set(after.voters)) <= 1, f"two voters changed at once: {before}, {after}"
 
 
-class Law:
+class Invariants:
     """Checks the safety invariants that span all replicas and the entire run (Figure 3), after each event."""
 
     def __init__(self) -> None:
