@@ -4,8 +4,8 @@ Nothing happens automatically. A test takes each ``Ready``, completes writes, de
 step by step, or calls ``stabilize`` to run until no work is left. A disk contains exactly the completed writes; a crash
 loses the others. Replica n is on host n.
 
-``Invariants`` checks every outgoing message against the sender's disk, and every append and commit against those of all other
-replicas.
+``Invariants`` checks every outgoing message against the sender's disk, and every append and commit against those of
+all other replicas.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A randomized test of one group, with message faults, crashes, partitions, clock drift and membership changes.
 
-``invariants.Invariants`` checks every step: one leader per term, elected by a quorum; one vote per replica and term; log matching;
+``Invariants`` checks every step: one leader per term, elected by a quorum; one vote per replica and term; log matching;
 one entry per committed index, durable on a quorum; no vote or acknowledgement before its write is durable; and one
 membership change at a time, with overlapping quorums.
 """
