@@ -154,6 +154,10 @@ class PolledConnection:
                     self._destination = self._driver.destinations.of(self.endpoint)
                 except OSError as error:
                     self._fail(why_failed(error))
+                    self._driver.restart_local_host()
+                    return
+                if self._destination.connected is not None:
+                    self._greet(self._destination.connected)
                     return
                 self._lookup = _NameLookup(self._destination, self._driver, self._wake)
         if self._progress is _Progress.RESOLVING and self._lookup is not None and self._lookup.found is not None:
@@ -209,6 +213,13 @@ class PolledConnection:
             self._progress, self.due_us, self._failures = _Progress.UP, NEVER_US, 0
             self._decoder, self._queue = FrameDecoder(CLIENT_FRAME_BYTES_MAX), SendQueue()
             self._driver.connected(self, host, tier)
+
+    def _greet(self, connected: socket.socket) -> None:
+        """Begin the hello exchange on a connected socket that needs no TLS."""
+        self.socket, self._layers, self._addresses = connected, None, []
+        self._progress, self.due_us = _Progress.GREETING, now_us() + round(CONNECT_SECONDS_MAX * 1e6)
+        self._decoder = FrameDecoder(HELLO_BYTES_MAX)
+        self._unsent += self._driver.hello()
 
     def _dial(self) -> None:
         family, kind, protocol, _, address = self._addresses.pop(0)

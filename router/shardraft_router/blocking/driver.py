@@ -428,6 +428,11 @@ class BlockingDriver(Driver):
             if background is not None:
                 background.wake()
 
+    def restart_local_host(self) -> None:
+        """Restart the stopped host of a local store once the mutex is released, so that waiting calls can succeed."""
+        if self.destinations.local is not None:
+            self._after_unlock.append(self.destinations.local.restart_if_stopped)
+
     def start_thread(self, name: str, target: Callable[[], object], *, otherwise: Callable[[], object]) -> None:
         """Start a thread once the mutex is released. Calls ``otherwise`` if no thread can start, as in ``atexit``."""
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import anyio
 import anyio.to_thread
-from anyio.abc import ByteStream, TaskGroup
+from anyio.abc import ByteStream, SocketStream, TaskGroup
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ProtocolError
@@ -310,7 +310,10 @@ class AsyncConnection:
     async def _connect(self) -> tuple[ByteStream, int, int]:
         """Connect and exchange hellos. Returns the stream, and the peer's host id and tier."""
         destination = self._owner.destinations.of(self.endpoint)
-        stream = await self._reach(destination.address)
+        if destination.connected is None:
+            stream = await self._reach(destination.address)
+        else:
+            stream = await SocketStream.from_socket(destination.connected)
         try:
             self._layers = destination.begin_session()
             host, tier = await self._exchange_hellos(stream)

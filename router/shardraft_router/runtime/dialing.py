@@ -1,9 +1,9 @@
-"""How a router reaches an endpoint: directly or through a tunnel, with or without TLS."""
+"""How a router reaches an endpoint: directly, through a tunnel or over a Unix socket, with or without TLS."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import attrs
 
@@ -14,6 +14,8 @@ from shardraft.tunnel.urls import HOST_PLACEHOLDER, TunnelUrl
 from shardraft.types import Endpoint, is_url
 
 if TYPE_CHECKING:
+    import socket
+
     from shardraft.tunnel.websocket import WebSocket
 
 
@@ -42,6 +44,22 @@ class TunnelSession:
 Session: TypeAlias = TlsSession | TunnelSession
 
 
+class LocalHost(Protocol):
+    """The host of a local store (``shardraft.open_local``), which is the router's only endpoint."""
+
+    def connect(self) -> socket.socket | None:
+        """Return a non-blocking Unix socket that is connected to the host, or None if the host has only its TLS port.
+
+        This never waits. Raises ``OSError`` if the host is unreachable.
+        """
+
+    def credentials(self) -> Credentials:
+        """Return the credentials for the TLS port. Raises ``OSError``."""
+
+    def restart_if_stopped(self) -> None:
+        """Start the host again if no process supervises it. This may block briefly."""
+
+
 @attrs.frozen(slots=True)
 class Destination:
     """The target of one attempt to connect."""
@@ -52,6 +70,8 @@ class Destination:
     """The host to reach; None for any host behind ``url``."""
     url: TunnelUrl | None
     credentials: Credentials | None
+    connected: socket.socket | None = None
+    """A socket that is already connected to the host. The caller uses it instead of ``address``, and must close it."""
 
     def begin_session(self) -> Session | None:
         """Create the TLS or tunnel session; None for a direct connection without TLS. Raises ``OSError``."""
@@ -66,7 +86,10 @@ class Destinations:
     that are also among the endpoints.
     """
 
-    def __init__(self, endpoints: Sequence[str], credentials: Credentials | None) -> None:
+    def __init__(
+        self, endpoints: Sequence[str], credentials: Credentials | None, local: LocalHost | None = None
+    ) -> None:
+        self.local = local
         self.seeds = tuple(each for each in endpoints if HOST_PLACEHOLDER not in each)
         self._credentials = credentials
         self._urls = {each: TunnelUrl.parse(each) for each in endpoints if is_url(each)}
@@ -84,6 +107,9 @@ class Destinations:
             member = Endpoint.of(endpoint)
         except ValueError:
             raise OSError("the address is not usable") from None
+        if self.local is not None:
+            connected = self.local.connect() if endpoint in self.seeds else None
+            return Destination(member, member, None, None if connected else self.local.credentials(), connected)
         url = self._url_for(endpoint)
         return Destination(member if url is None else url.proxy_for(member), member, url, self._credentials)
 

@@ -24,7 +24,7 @@ from shardraft.wire.client import CapnpBatchCodec, encode_requests
 from shardraft.wire.hello import Hello, Role, decode_hello_reply, encode_hello
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
 from shardraft_router.core.locks.renewals import KeyRenewal
-from shardraft_router.runtime.dialing import Destinations, Session, TunnelSession
+from shardraft_router.runtime.dialing import Destinations, LocalHost, Session, TunnelSession
 from shardraft_router.runtime.dispatcher import Dispatcher, now_us
 from shardraft_router.runtime.waiting import Awaited, Child, Signal, Waiting
 
@@ -53,6 +53,7 @@ class Settings:
     zone: str | None = None
     limits: RouterLimits = attrs.field(factory=RouterLimits)
     credentials: Credentials | None = None
+    local: LocalHost | None = None
 
     def __attrs_post_init__(self) -> None:
         most, longest = self.in_flight_max, self.limits.timeout_ms_max / 1000
@@ -114,7 +115,7 @@ class Driver(ABC):
 
     def __init__(self, settings: Settings, waiting: Waiting, flush: Callable[[], object]) -> None:
         self._random = Random()
-        self.destinations = Destinations(settings.endpoints, settings.credentials)
+        self.destinations = Destinations(settings.endpoints, settings.credentials, settings.local)
         self.core = RouterCore(
             session=os.urandom(16),
             random=Random(),
