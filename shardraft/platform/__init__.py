@@ -8,6 +8,7 @@ The modules are independent of each other. For durability, start with ``files``.
 
 - ``clock``: a monotonic clock that includes suspension, and the CPU time of threads.
 - ``files``: syncs, preallocation, page cache eviction and the limit on open files. Needs a POSIX system.
+- ``pinned_directory``: a path that follows an open directory when it is renamed. Needs a POSIX system.
 - ``polling``: eventfd, poll and epoll, or portable substitutes.
 - ``process_groups``: runs a command so that it can be stopped together with its descendants.
 - ``processes``: fork hooks, and the environment for child processes.

@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +20,7 @@ from shardraft.errors import InvalidArgument, StorageError
 from shardraft.host.identity.rejoin import RejoinPlan
 from shardraft.host.ports import Recovered
 from shardraft.platform.files import raise_open_files_limit
+from shardraft.platform.pinned_directory import PinnedDirectory
 from shardraft.reporting import CANNOT_LISTEN
 from shardraft.server.boot import (
     is_first_start,
@@ -127,6 +128,7 @@ class ServerProcess:
         self._running: Running | None = None
         self._exit_code = 0
         self._is_stopping = False
+        self._cleanup = ExitStack()
 
     async def run(self) -> int:
         """Run until stopped. Raises ``StorageError`` or ``PortRefused``, wrapped in exception groups."""
@@ -134,6 +136,7 @@ class ServerProcess:
             trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals,
             trio.open_signal_receiver(signal.SIGHUP) as hangups,
             self._scope,
+            self._cleanup,
         ):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_signals, signals)
@@ -162,6 +165,9 @@ class ServerProcess:
     async def _serve(self, listeners: list[trio.SocketListener]) -> RejoinPlan | None:
         with self._long_check():
             store, recovered = await self._open_store()
+        # A host that rejoins closes its store and opens it again. It must find the same directory then.
+        pinned = self._cleanup.enter_context(PinnedDirectory(store.pinned_path))
+        self._options = attrs.evolve(self._options, data_dir=pinned.path)
         if reason := why_plain():
             self._telemetry.log("plain-python-build", reason=reason, remedy=FAST_BUILD_REMEDY)
         running = self._running = Running(

@@ -64,7 +64,7 @@ def open_voter_store(options: ServerOptions) -> tuple[DiskStore, Recovered]:
     cluster_id = _stored_cluster_id(options)
     store = open_store(options.data_dir, cluster_id=cluster_id, host=options.host, limits=options.config.limits)
     recovered = store.recover()
-    book = PeerBook(options.data_dir)
+    book = PeerBook(store.pinned_path, store.check_directory)
     shard_map = recovered.shard_map
     if shard_map is None:
         recovered = _persist_map(store, shard_map_of(options, cluster_id))
@@ -125,7 +125,7 @@ async def open_joining_store(
     if shard_map is None:
         fetched = fetched or await fetch_map()
         if _lost_its_disk(options, fetched):
-            write_record(options.data_dir, IdentityRecord(emptied_from=b""))
+            _save_record(store, IdentityRecord(emptied_from=b""))
         others = [address for address in fetched.hosts if address.host != options.host]
         own = HostAddress(options.host, str(options.address))
         shard_map = attrs.evolve(
@@ -189,15 +189,22 @@ def open_learner_store(options: ServerOptions, cluster_id: bytes | None) -> tupl
     return store, store.recover()
 
 
-def open_guard(options: ServerOptions, recovered: Recovered, book: PeerBook, random: Random) -> IdentityGuard:
+def _save_record(store: DiskStore, record: IdentityRecord) -> None:
+    store.check_directory()
+    write_record(store.pinned_path, record)
+
+
+def open_guard(
+    options: ServerOptions, store: DiskStore, recovered: Recovered, book: PeerBook, random: Random
+) -> IdentityGuard:
     """Load the directory's identity, or create it. Raises ``StorageError``."""
-    stored = read_record(options.data_dir)
+    stored = read_record(store.pinned_path)
     record = record_at_start(stored, recovered, has_met_peers=bool(book.incarnations.sorted_starts()))
     if record != stored:
-        write_record(options.data_dir, record)
+        _save_record(store, record)
     founders = tuple(host for host, _ in options.peers)
     policy = JoinPolicy(founders=founders, may_found=not options.no_bootstrap, may_rejoin=options.rejoin_if_empty)
-    save = partial(write_record, options.data_dir)
+    save = partial(_save_record, store)
     return IdentityGuard(options.host, record, policy, book.incarnations, book.check_start, save, random)
 
 

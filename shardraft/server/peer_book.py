@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -26,10 +26,12 @@ _AFTER_RESTORE: Final = {
 class PeerBook:
     """The file ``peers.json`` in the data directory. Writes are rare: mostly when a peer has restarted.
 
-    Raises ``StorageError`` if the file is damaged or has a newer format.
+    Raises ``StorageError`` if the file is damaged or has a newer format. ``check_directory`` is called before each
+    write, and raises ``StorageError`` to prevent it.
     """
 
-    def __init__(self, data_dir: Path) -> None:
+    def __init__(self, data_dir: Path, check_directory: Callable[[], None] = lambda: None) -> None:
+        self._check_directory = check_directory
         self._path = data_dir / _FILE_NAME
         self.peer_list: dict[HostId, str] | None = None
         """The --peer list of the last start, or None if none is stored.
@@ -89,6 +91,7 @@ class PeerBook:
             self._write()
 
     def _write(self) -> None:
+        self._check_directory()
         starts = {str(other): [of.incarnation, of.boot_nonce] for other, of in self.incarnations.sorted_starts()}
         content: dict[str, object] = {"format": _FORMAT_VERSION, "starts": starts}
         if self.peer_list is not None:

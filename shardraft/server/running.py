@@ -112,8 +112,8 @@ class Running:
 
     def _make_connections(self, recovered: Recovered) -> None:
         options, config = self._options, self._options.config
-        book = PeerBook(options.data_dir)
-        self._guard = open_guard(options, recovered, book, secrets.SystemRandom())
+        book = PeerBook(self._store.pinned_path, self._store.check_directory)
+        self._guard = open_guard(options, self._store, recovered, book, secrets.SystemRandom())
         self._address_checks = AddressChecks(
             self._identity, config, self._inbox.put, options.dialing, self._guard.expected_founding_id, options.via
         )
@@ -204,7 +204,7 @@ class Running:
         self._telemetry.log(
             "started",
             endpoint=str(self._options.address),
-            data_dir=str(self._options.data_dir),
+            data_dir=f"{self._options.data_dir}",
             cluster=identity.cluster_id,
             start=identity.incarnation,
             shards=len(self._host.replicas),
@@ -284,8 +284,9 @@ class Running:
             await self._inbox.sleep_coalesced(due_us, due_us + _POLL_SLACK_US)
 
     def _poll_disk(self) -> bool:
-        """Report the disk usage to the host if it has changed. Returns False if it cannot be read."""
+        """Report the disk usage to the host if it has changed. Returns False if the disk or the data is gone."""
         try:
+            self._store.check_directory()
             usage = self._store.disk_usage()
         except (OSError, StorageError) as error:
             self._on_failure(error)

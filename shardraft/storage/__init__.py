@@ -11,7 +11,7 @@ the error is a ``SnapshotFailed``, which affects only one snapshot.
 - ``snapshots``: creating and installing snapshots of a shard.
 - ``identity``: creating a data directory, and checking and advancing its identity at each start.
 - ``identity_record``: the file ``founding.json``.
-- ``directory``: the paths in a data directory, its lock, and atomic file replacement.
+- ``directory``: the paths in a data directory, its lock, keeping to it after a rename, and atomic file replacement.
 - ``environment``: a wrapper of LMDB that rejects all writes after a failed one.
 - ``layout``: the byte formats of LMDB keys and metadata records.
 - ``inspection``: checks of the files before they are opened, and their eviction from the page cache.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -11,6 +12,7 @@ import attrs
 
 from shardraft.errors import StorageError
 from shardraft.platform.files import sync
+from shardraft.platform.pinned_directory import PinnedDirectory
 
 IDENTITY_NAME: Final = "identity"
 STARTING_NAME: Final = "identity.starting"
@@ -92,9 +94,7 @@ class DirectoryLock:
         try:
             self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise StorageError(
-                f"{directory.path} cannot be used ({error.strerror}): make it a directory that this user may write"
-            ) from error
+            raise _unusable(directory.path, error) from error
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -109,6 +109,64 @@ class DirectoryLock:
 
     def release(self) -> None:
         os.close(self._file)
+
+
+class OpenDirectory:
+    """A locked data directory, whose paths keep leading to it if it is renamed or another directory takes its name.
+
+    A host opens, renames and deletes files by path as long as it runs. With ordinary paths it would do that in whatever
+    directory has the name by then, and corrupt both. Raises ``StorageError`` if the directory is unusable or in use.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._cleanup = ExitStack()
+        self._subdirectories: dict[Path, PinnedDirectory] = {}
+        try:
+            self.paths = DataDirectory(self._cleanup.enter_context(PinnedDirectory(path)).path)
+        except OSError as error:
+            raise _unusable(path, error) from error
+        try:
+            self._cleanup.callback(DirectoryLock(self.paths).release)
+        except BaseException:
+            self.close()
+            raise
+
+    def pin(self, subdirectory: Path) -> Path:
+        """Return a path that keeps leading to a subdirectory, even if it is moved out of the data directory.
+
+        That is how the contents of a mount point are replaced. If the subdirectory cannot be opened, its path is
+        returned unchanged, and the first use reports the error.
+        """
+        try:
+            pinned = self._subdirectories[subdirectory] = self._cleanup.enter_context(PinnedDirectory(subdirectory))
+        except OSError:
+            return subdirectory
+        return pinned.path
+
+    def check_contents(self) -> None:
+        """Raise ``StorageError`` unless the directory still contains the log and the state that were pinned."""
+        for path in (self.paths.log, self.paths.state):
+            try:
+                is_in_place = path in self._subdirectories and self._subdirectories[path].is_at(path)
+            except OSError as error:
+                raise StorageError(f"{path} cannot be read ({error.strerror}): check the disk") from error
+            if not is_in_place:
+                raise StorageError(explain_removal(path))
+
+    def close(self) -> None:
+        self._cleanup.close()
+
+
+def explain_removal(path: Path) -> str:
+    """Return the error message for a part of a data directory that disappeared while it was in use."""
+    return (
+        f"{path} was deleted or moved while the host was using it, so the host stops: "
+        "stop a host before you delete or replace its files"
+    )
+
+
+def _unusable(path: Path, error: OSError) -> StorageError:
+    return StorageError(f"{path} cannot be used ({error.strerror}): make it a directory that this user may write")
 
 
 def replace_file(path: Path, content: bytes) -> None:

@@ -13,6 +13,7 @@ import lmdb
 
 from shardraft.errors import StorageError
 from shardraft.platform.files import flush_drive_cache_at
+from shardraft.storage.directory import explain_removal
 from shardraft.storage.layout import FORMAT_KEY, IDENTITY_KEY, check_format, encode_format
 from shardraft.types import Identity
 from shardraft.wire.stored import decode_identity, encode_identity
@@ -186,6 +187,8 @@ class Environment:
 
 def explain_failure(path: Path, error: Exception) -> str:
     """Return the error message for a failed write to ``path``, after which nothing more may be written there."""
+    if isinstance(error, FileNotFoundError):
+        return explain_removal(path)
     if getattr(error, "code", getattr(error, "errno", 0)) == errno.ENOSPC or _disk_is_full(path):
         return f"the disk under {path} is full, {NO_DATA_LOST}: free some disk space and start the host again"
     return (

@@ -115,7 +115,8 @@ def _newest_meta(path: Path, head: bytes) -> tuple[int, int]:
 def dry_run(environment: Path) -> None:
     """Read the entire environment in a child process. Raises ``StorageError`` if the child fails or crashes."""
     finished = subprocess.run(
-        [sys.executable, "-m", "shardraft.storage.verify", str(environment)],
+        [sys.executable, "-m", "shardraft.storage.verify", "."],
+        cwd=environment,  # The path of a pinned directory is not valid in another program.
         env=child_environment(),
         stdin=subprocess.DEVNULL,
         capture_output=True,
@@ -147,7 +148,7 @@ def drop_cached(*directories: Path) -> None:
     for directory in directories:
         try:
             with os.scandir(directory) as found:
-                paths = [Path(one) for one in found if one.is_file() and one.name not in _LOCK_FILES]
+                paths = [directory / one.name for one in found if one.is_file() and one.name not in _LOCK_FILES]
         except OSError:
             continue
         for path in (*sorted(paths), directory):

@@ -26,9 +26,9 @@ from shardraft.platform.files import sync
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
-from shardraft.storage.directory import DataDirectory, DirectoryLock, rename_file
+from shardraft.storage.directory import DataDirectory, DirectoryLock, OpenDirectory, explain_removal, rename_file
 from shardraft.storage.identity import begin_incarnation, check_directory, mark_superseded
-from shardraft.storage.inspection import REPLACE_HOST, drop_cached, dry_run, inspect_data_file
+from shardraft.storage.inspection import DATA_NAME, REPLACE_HOST, drop_cached, dry_run, inspect_data_file
 from shardraft.storage.log.log import SegmentedLog, StoredLog
 from shardraft.storage.log.migration import migrate_log
 from shardraft.storage.snapshots.files import in_mib
@@ -78,10 +78,10 @@ def open_store(
     limits = limits or Limits()
     if map_bytes is None:
         map_bytes = max(MAP_SIZE_FACTOR * limits.state_bytes_max, MAP_BYTES_MIN)
-    paths = DataDirectory(directory)
     # Check before locking too, so that no lock file is left in a directory that is not this host's data directory.
-    check_directory(paths, cluster_id, host)
-    lock = DirectoryLock(paths)
+    check_directory(DataDirectory(directory), cluster_id, host)
+    opened = OpenDirectory(directory)
+    paths = opened.paths
     try:
         drop_cached(paths.path, paths.log, paths.state)
         current = check_directory(paths, cluster_id, host)
@@ -91,12 +91,12 @@ def open_store(
         if not has_full_length:
             dry_run(paths.state)
         nonce = boot_nonce if boot_nonce is not None else 1 + secrets.randbits(63)
-        return _open(paths, lock, current, map_bytes, nonce, limits)
+        return _open(directory, opened, current, map_bytes, nonce, limits)
     except (OSError, lmdb.Error) as error:
-        lock.release()
+        opened.close()
         raise StorageError(f"{directory} cannot be used ({error}): check the disk and its owner") from error
     except BaseException:
-        lock.release()
+        opened.close()
         raise
 
 
@@ -156,22 +156,23 @@ def _clear_snapshots(paths: DataDirectory) -> None:
 
 
 def _open(
-    paths: DataDirectory,
-    lock: DirectoryLock,
+    directory: Path,
+    opened: OpenDirectory,
     current: Identity,
     map_bytes: int,
     boot_nonce: int,
     limits: Limits,
 ) -> DiskStore:
-    log = SegmentedLog(paths.log)
-    state = StateEnvironment(paths.state, map_bytes)
+    paths = opened.paths
+    log = SegmentedLog(opened.pin(paths.log))
+    state = StateEnvironment(opened.pin(paths.state), map_bytes)
     try:
         log.check_format()
         state.check_format()
         log.inspect()
         identity = begin_incarnation(paths, current, (log, state), boot_nonce)
         paths.creating.unlink(missing_ok=True)
-        return DiskStore(paths, lock, identity, log, state, limits)
+        return DiskStore(directory, opened, identity, log, state, limits)
     except BaseException:
         log.close()
         state.close()
@@ -191,8 +192,8 @@ class DiskStore:
 
     def __init__(
         self,
-        paths: DataDirectory,
-        lock: DirectoryLock,
+        directory: Path,
+        opened: OpenDirectory,
         identity: Identity,
         log: SegmentedLog,
         state: StateEnvironment,
@@ -200,22 +201,24 @@ class DiskStore:
     ) -> None:
         self.identity = identity
         """The identity of the current incarnation."""
-        self.directory = paths.path
-        self._paths = paths
-        self._lock = lock
+        self.directory = directory
+        """The path by which the store was opened. It may lead elsewhere by now, so use ``pinned_path`` for files."""
+        self.pinned_path = opened.paths.path
+        """A path that leads to the store's directory until ``close``, even if that is renamed."""
+        paths = self._paths = opened.paths
+        self._opened = opened
+        snapshots = opened.pin(paths.snapshots)
         self._log = log
         self._state = state
         chunk_bytes, frame_bytes_max = limits.snapshot_chunk_bytes, limits.frame_bytes_max
-        self._outgoing = OutgoingSnapshots(
-            paths.snapshots, state, self.space_for_snapshots, chunk_bytes, frame_bytes_max
-        )
+        self._outgoing = OutgoingSnapshots(snapshots, state, self.space_for_snapshots, chunk_bytes, frame_bytes_max)
         self._limits = limits
         self._disk_free_bytes_min = limits.disk_free_bytes_min
         """The disk space that snapshots and idle merges must leave free for the log and the state."""
         if (disk_bytes := shutil.disk_usage(paths.path).total) < SMALL_DISK_BYTES:
             self._disk_free_bytes_min = min(limits.disk_free_bytes_min, disk_bytes // 4)
         self._incoming = IncomingSnapshots(
-            paths.snapshots, state, self.space_for_snapshots, self.space_for_state, chunk_bytes, frame_bytes_max
+            snapshots, state, self.space_for_snapshots, self.space_for_state, chunk_bytes, frame_bytes_max
         )
         # Bind the hot paths directly, which saves a method call each.
         self.get = state.get
@@ -356,7 +359,17 @@ class DiskStore:
 
     def mark_superseded(self, reason: str) -> None:
         """Permanently forbid starting from this directory, because other hosts have seen a later incarnation."""
+        self.check_directory()
         mark_superseded(self._paths, reason)
+
+    def check_directory(self) -> None:
+        """Raise ``StorageError`` if the log or the state was deleted, or was moved out of the data directory.
+
+        Call this before writing any other file in the directory, which may hold the files of another store by now.
+        """
+        self._opened.check_contents()
+        if not (data_file := self._state.path / DATA_NAME).exists():
+            raise StorageError(explain_removal(data_file))
 
     def free_bytes(self) -> int:
         """Return how many more bytes can be written, at least, before the disk or the LMDB map is full.
@@ -406,7 +419,7 @@ class DiskStore:
         self._incoming.close()
         self._log.close()
         self._state.close()
-        self._lock.release()
+        self._opened.close()
 
 
 def recover_shard(log: SegmentedLog, stored: StoredLog, state: MachineState, replica: ReplicaId) -> RecoveredShard:

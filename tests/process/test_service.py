@@ -1,5 +1,6 @@
 """A host under a service manager: notifications, SIGHUP and environment variables."""
 
+import shutil
 import signal
 import socket
 
@@ -55,3 +56,19 @@ def test_a_missing_manager_a_misspelt_variable_and_sighup_without_tls_are_only_l
     host.wait_for_event("nothing-to-reload")
     assert host.stop() == 0
     assert [event["event"] for event in host.events].count("started") == 1
+
+
+@pytest.mark.slow
+def test_a_host_follows_its_renamed_directory_and_stops_when_that_is_deleted(host, tmp_path):
+    host.start()
+    host.wait_for_event("started", data_dir=str(host.data_dir))
+    with open_router(str(host.endpoint)) as router:
+        router.put(b"before", b"1")
+        moved = host.data_dir.rename(tmp_path / "moved")
+        host.data_dir.mkdir()
+        for number in range(12):
+            router.put(b"%d" % number, bytes(200_000))
+        shutil.rmtree(moved / "state")
+        host.wait_for_event("failed", reason=f"{host.data_dir}/state was deleted or moved")
+    assert host.exit_code() == 1
+    assert not list(host.data_dir.iterdir())

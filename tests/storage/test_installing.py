@@ -118,7 +118,7 @@ def disks(monkeypatch: pytest.MonkeyPatch) -> dict[Path, int]:
     sizes: dict[Path, int] = {}
 
     def free_bytes(self: DataDirectory) -> int:
-        return sizes.get(self.path, 1 << 40) - used_bytes(self.path)
+        return sizes.get(self.path.resolve(), 1 << 40) - used_bytes(self.path)
 
     monkeypatch.setattr(DataDirectory, "free_bytes", free_bytes)
     return sizes

@@ -245,8 +245,7 @@ def test_every_run_is_read_when_an_environment_is_verified(
         records = sum(transaction.stat(state.database(name))["entries"] for name in names)
     assert len(names) <= DATABASES_MAX
     assert records > RUNS_MAX, "each run has a leaf"
-    disk_world.close(store)
-    assert read_environment(str(state.path)) == records
+    assert read_environment(str(disk_world.close(store) / "state")) == records
 
 
 @pytest.mark.parametrize("rows_max", [1, 2, 7, 1000])

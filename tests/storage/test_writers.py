@@ -128,3 +128,9 @@ def test_stop_times_out_if_a_thread_hangs(fd: int, monkeypatch: pytest.MonkeyPat
     assert writer.stop(STOP_SECONDS)
     os.close(reader)
     os.close(hung)
+
+
+def test_a_write_to_a_deleted_file_fails(writer: Writer, fd: int, tmp_path: Path) -> None:
+    (tmp_path / "file").unlink()
+    writer.write(fd, (b"lost",), 0)
+    assert finished(writer, 1) == [errno.ENOENT]

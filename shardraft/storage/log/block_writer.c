@@ -11,10 +11,12 @@
 #include <Python.h>
 
 #include <errno.h>
+#include <fcntl.h>
 #include <pthread.h>
 #include <signal.h>
 #include <stdint.h>
 #include <sys/eventfd.h>
+#include <sys/stat.h>
 #include <sys/uio.h>
 #include <time.h>
 #include <unistd.h>
@@ -54,6 +56,20 @@ typedef struct {
     Shared *shared;
 } BlockWriter;
 
+/* Returns ENOENT if the file was deleted, because a write to it succeeds but is lost when the file is closed. */
+static int check_not_deleted(int fd) {
+#ifdef STATX_NLINK
+    /* Prefer statx: after a query of the timestamps, Linux updates the inode with the next write. */
+    struct statx links;
+    if (statx(fd, "", AT_EMPTY_PATH, STATX_NLINK, &links) == 0 && (links.stx_mask & STATX_NLINK))
+        return links.stx_nlink == 0 ? ENOENT : 0;
+#endif
+    struct stat status;
+    if (fstat(fd, &status) != 0)
+        return errno;
+    return status.st_nlink == 0 ? ENOENT : 0;
+}
+
 static int write_all(Write *write) {
     struct iovec *place = write->places;
     int count = write->part_count;
@@ -78,7 +94,7 @@ static int write_all(Write *write) {
             place->iov_len -= written;
         }
     }
-    return 0;
+    return check_not_deleted(write->fd);
 }
 
 static void *run(void *argument) {

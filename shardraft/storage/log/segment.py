@@ -6,6 +6,7 @@ recovery distinguish a block that a crash tore from one that the disk corrupted 
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import time
@@ -158,7 +159,8 @@ def segment_numbers(directory: Path) -> list[int]:
 def write_all(fd: int, parts: tuple[bytes, ...], at: int) -> None:
     """Write the parts consecutively from offset ``at``. Raises ``OSError``.
 
-    They are durable on return if ``fd`` was opened with ``O_DSYNC``.
+    They are durable on return if ``fd`` was opened with ``O_DSYNC``. A write to a deleted file succeeds but is lost
+    when the file is closed, so it raises ``FileNotFoundError``.
     """
     written = files.write_parts(fd, parts, at)
     if written < sum(map(len, parts)):
@@ -168,6 +170,8 @@ def write_all(fd: int, parts: tuple[bytes, ...], at: int) -> None:
             at += written
             written = os.pwrite(fd, rest, at)
     files.flush_drive_cache(fd)
+    if os.fstat(fd).st_nlink == 0:
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
 
 
 @attrs.frozen(slots=True, eq=False)

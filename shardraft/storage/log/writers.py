@@ -39,7 +39,7 @@ class Writer(Protocol):
     def take_finished(self) -> list[int]:
         """Return the results of finished writes in submission order: 0 for success, or an ``errno``.
 
-        A result is withheld until all earlier writes have finished.
+        A result is withheld until all earlier writes have finished. A write to a deleted file fails with ``ENOENT``.
         """
         ...
 
