@@ -741,6 +741,8 @@ struct ReplicaReport {
   # The remaining time for which the shard stays on the same hosts as the other half of its split.
   retryMs @24 :UInt64;
   # The remaining time before the planner may split the shard again after a cancelled split.
+  splitObstacle @25 :Text;
+  # Why the replica cancelled the last split that it attempted as the leader; empty if that split succeeded.
 }
 
 struct SurveyReply {

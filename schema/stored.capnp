@@ -90,4 +90,7 @@ struct MachineState {
   # The shard's state of cross-shard transactions (shardraft/kv/transactions/table.py); from feature level 2. It has the
   # transactions that the shard coordinates and, as a participant, its holds, the results of the parts that it has
   # applied, and the coordinators' lists of open transactions.
+  inheritedSessions @23 :Data;
+  # One byte per record of `sessions`: 1 if the shard inherited the session in a split, else 0. Empty if all would be 0;
+  # from feature level 3.
 }

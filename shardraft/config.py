@@ -206,7 +206,8 @@ class Limits:
     twice."""
     sessions_max: int = 10_000
     """The maximum number of sessions per shard. A new session evicts the least recently used if that has been idle for
-    ``session_idle_ms_min``, and is otherwise refused as Overloaded. Must be the same on all hosts.
+    ``session_idle_ms_min``, and is otherwise refused as Overloaded. Must be the same on all hosts. From feature level
+    3, the sessions that a shard inherits in a split do not count.
     """
     session_idle_ms_min: int = 300_000
     """How long an idle session is safe from eviction. Must be the same on all hosts."""

@@ -36,6 +36,7 @@ _REMEDIES: Final = {
     "learner-stale": "find the slow or broken link with `shardraft tree`",
     "transactions-stuck": "repair the shard that they wait for, or the network between the leaders; they then finish",
     "split-stuck": "restore the quorum of that shard; the split then finishes by itself",
+    "split-cancelled": "remove the cause; an automatic split is tried again by itself (see `shardraft plan`)",
     "shard-dominant": "allow splits with `shardraft reshape --on`; first read its --help if you have routers of 0.1.0",
     "outdated-backup": "upgrade the program that makes backups, and take a new one",
     "disk-space": "free disk space on that machine, delete keys, or add a host",
@@ -104,7 +105,7 @@ def health_of(view: ClusterView, can_stop: HostId | None = None, state: ClusterS
     findings += [*conflict_findings(view), *domain_warnings(view)]
     findings += _stuck_transactions(view)
     if state is not None and not view.address_problem:
-        findings += [*_stuck_split(view, state), *_dominant_shard(state)]
+        findings += [*_stuck_split(view, state), *_cancelled_splits(state), *_dominant_shard(state)]
     # A conflict of founding ids causes unreachable hosts and missing replicas, so list it before those findings.
     findings.sort(key=lambda finding: (_WORST_FIRST.index(finding.severity), finding.code != _CONFLICT))
     worst: Severity = findings[0].severity if findings else "warning"
@@ -248,7 +249,7 @@ def _stuck_transactions(view: ClusterView) -> Iterator[Finding]:
 def _stuck_split(view: ClusterView, state: ClusterState) -> Iterator[Finding]:
     """Yield findings for splits that cannot finish because one of the two shards has no leader.
 
-    The placement coordinator finishes or cancels any other split within seconds.
+    The placement coordinator finishes or cancels any other split.
     """
     leaderless = {shard.shard for shard in view.shards if shard.leader == NO_HOST}
     if state.unfinished_split in leaderless:
@@ -260,6 +261,15 @@ def _stuck_split(view: ClusterView, state: ClusterState) -> Iterator[Finding]:
         if parent in splitting and child in leaderless:
             reason = f"shard {child} has not started since it was split from shard {parent}, whose replicas cannot move"
             yield _finding("degraded", "split-stuck", reason, (), [child])
+
+
+def _cancelled_splits(state: ClusterState) -> Iterator[Finding]:
+    """Yield a warning for each shard whose last split was cancelled, during the backoff and the next attempt."""
+    for shard in state.shards:
+        if shard.retry_ms or (shard.split_obstacle and state.unfinished_split == shard.shard):
+            cause = f", because {shard.split_obstacle.partition(':')[0]}" if shard.split_obstacle else ""
+            reason = f"the last split of shard {shard.shard} was cancelled{cause}"
+            yield _finding("warning", "split-cancelled", reason, (), [shard.shard])
 
 
 def _dominant_shard(state: ClusterState) -> Iterator[Finding]:

@@ -258,7 +258,8 @@ def _finish(replies: Sequence[HostReport], request: SplitRequest) -> Procedure[N
     except DeadlineExceeded as error:
         raise DeadlineExceeded(
             f"the split of shard {request.shard} is recorded but not finished, and no other split can start before it: "
-            "the cluster finishes it once that shard has a quorum (see shardraft health)",
+            "the cluster finishes it once that shard has a quorum and its open transactions have ended (see shardraft "
+            "health)",
             applied="unknown",
             shard=request.shard,
         ) from error

@@ -13,6 +13,7 @@ from shardraft.host.expiry import ExpiryTimer
 from shardraft.host.messages import DelegatedChunk, HashCheck, SnapshotChunkReply, SnapshotDelegationReply
 from shardraft.host.pending import Pending
 from shardraft.host.replica import AnswerableReads, HashChecker, Replica
+from shardraft.host.splits.durations import TransactionDurations
 from shardraft.host.splits.load import Load
 from shardraft.host.turn import ReplicaStopped
 from shardraft.kv.commands import DELETE, KEEP, ApplyResult, Batch, Refusal, level_of
@@ -168,6 +169,9 @@ class Voter(Replica):
         """The steps of the transaction entries that this replica proposed, so that applying need not decode them."""
         self.is_draining = False
         """Whether a split is waiting for open transactions to finish, so that no new one may take a hold."""
+        self.transaction_durations = TransactionDurations()
+        self.split_obstacle = ""
+        """Why the last split that this replica attempted as the leader was cancelled. Empty if it succeeded."""
         self.load = Load()
 
     @property

@@ -219,7 +219,7 @@ class ShardStateMachine:
         sessions = self._sessions
         if (
             batch.opens_session
-            and sessions.size_bytes >= self._limits.session_results_bytes_max
+            and sessions.own_bytes >= self._limits.session_results_bytes_max
             and batch.session not in sessions
         ):
             raise Overloaded(
@@ -244,10 +244,12 @@ class ShardStateMachine:
         """Return the cutoff time to propose for session expiry, or None if no session is due to expire.
 
         Sessions last used before the cutoff expire. It and ``now_us`` are in the log's time. Sessions expire sooner
-        once their results take half of ``session_results_bytes_max``.
+        once their results take half of ``session_results_bytes_max``, or inherited sessions take their number above
+        ``sessions_max``.
         """
         limits = self._limits
         is_full = self._sessions.size_bytes >= limits.session_results_bytes_max // 2
+        is_full = is_full or len(self._sessions) > limits.sessions_max
         before_us = now_us - (limits.session_idle_ms_min if is_full else limits.session_timeout_ms) * 1_000
         oldest_us = self._sessions.oldest_us()
         return before_us if oldest_us is not None and oldest_us < before_us else None
@@ -330,9 +332,11 @@ class ShardStateMachine:
         self.epoch = split.epoch
         self.key_range = KeyRange(self.key_range.start, split.boundary)
         self.splits = attrs.evolve(self.splits, child=split.child, split_index=index)
+        state = self.state()
         return attrs.evolve(
-            self.state(),
+            state,
             shard=split.child,
+            sessions=tuple([attrs.evolve(each, is_inherited=step.marks_sessions) for each in state.sessions]),
             key_range=KeyRange(split.boundary, end),
             membership=step.membership,
             last_replica=step.last_replica,

@@ -35,6 +35,8 @@ class SessionRecord:
     Empty positions mean 0, 1, 2 and so on. A sequence number has several results if its operations were applied in
     several entries. Those results are in the order of the entries.
     """
+    is_inherited: bool = False
+    """Whether the session was opened in an ancestor of this shard, and so does not count towards its limits."""
 
 
 @attrs.frozen(slots=True)
@@ -77,6 +79,8 @@ class Session:
     """The cached result of ``export``. Every change to the session must reset it to None."""
     size_bytes: int = _SESSION_BYTES
     """The session's stored size, including its results."""
+    inherited_bytes: int = 0
+    """The size that an inherited session had when the table was loaded; 0 for a session that this shard opened."""
 
     def use(self, time_us: int, answered_below: int) -> None:
         """Record that the session was used at ``time_us``, and drop the results below ``answered_below``."""
@@ -125,6 +129,7 @@ class Session:
                 self.last_used_us,
                 self.answered_below,
                 tuple((number, *group) for number in sorted(self.results) for group in self.results[number]),
+                self.inherited_bytes > 0,
             )
         return self.record
 
@@ -134,11 +139,16 @@ class Session:
         for sequence, positions, result in record.results:
             session.add_result(sequence, positions, result)
         session.record = record
+        session.inherited_bytes = session.size_bytes if record.is_inherited else 0
         return session
 
 
 class SessionTable:
-    """All sessions of one shard, ordered from least to most recently used."""
+    """All sessions of one shard, ordered from least to most recently used.
+
+    A router opens a session in each shard, but needs the session that a child inherits for the writes that it had sent
+    to the parent. If both counted towards the limits, each split would leave room for fewer routers.
+    """
 
     def __init__(self, records: Iterable[SessionRecord], limits: Limits) -> None:
         self._sessions_max = limits.sessions_max
@@ -153,6 +163,9 @@ class SessionTable:
         """
         self._others_bytes = sum(session.size_bytes for session in self._sessions.values())
         """The stored size of all sessions except ``_newest``, the only session whose size can change."""
+        inherited = [session.inherited_bytes for session in self._sessions.values() if session.inherited_bytes]
+        self._inherited_count = len(inherited)
+        self._inherited_bytes = sum(inherited)
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -165,6 +178,11 @@ class SessionTable:
         """The approximate stored size of all sessions."""
         return self._others_bytes + (self._newest.size_bytes if self._newest is not None else 0)
 
+    @property
+    def own_bytes(self) -> int:
+        """The approximate stored size of the sessions that this shard has opened. It may differ between replicas."""
+        return max(0, self.size_bytes - self._inherited_bytes)
+
     def admit(self, batch: Batch, time_us: int) -> Session | Refusal:
         """Return the session of ``batch``, opening it if necessary, or the reason why the batch must not be applied.
 
@@ -175,7 +193,7 @@ class SessionTable:
         if session is None:
             if not batch.opens_session:
                 return Refusal.SESSION_EXPIRED
-            if len(self._sessions) >= self._sessions_max and not self._evict_oldest(time_us - self._idle_us_min):
+            if not self._make_capacity(time_us - self._idle_us_min):
                 return Refusal.SESSIONS_FULL
             self._others_bytes = self.size_bytes
             session = self._sessions[batch.session] = Session(batch.session, time_us, batch.answered_below)
@@ -211,6 +229,17 @@ class SessionTable:
         oldest = next(iter(self._sessions.values()), None)
         return None if oldest is None else oldest.last_used_us
 
+    def _make_capacity(self, before_us: int) -> bool:
+        """Returns whether a session can be opened, after evicting one last used before ``before_us`` if necessary.
+
+        The inherited sessions that are older than the evicted session are evicted too.
+        """
+        own_count = len(self._sessions) - self._inherited_count
+        while self._sessions_max <= own_count == len(self._sessions) - self._inherited_count:
+            if not self._evict_oldest(before_us):
+                return False
+        return True
+
     def _evict_oldest(self, before_us: int) -> bool:
         """Evict the least recently used session if its last use was before ``before_us``. Returns whether it did.
 
@@ -226,6 +255,9 @@ class SessionTable:
 
     def _end(self, session_id: SessionId) -> None:
         session = self._sessions.pop(session_id)
+        if session.inherited_bytes:
+            self._inherited_count -= 1
+            self._inherited_bytes -= session.inherited_bytes
         if session is self._newest:
             self._newest = None
         else:

@@ -24,6 +24,11 @@ CANCEL: Final = 4
 effect.
 """
 
+INHERITED_SESSIONS_LEVEL: Final = 3
+"""The feature level that ``SplitStep.marks_sessions`` needs."""
+
+_MARKS_SESSIONS: Final = 0x80
+"""The bit of the encoded action that stores ``SplitStep.marks_sessions``."""
 _STEP: Final = struct.Struct("<BQII")
 """The fixed-size fields of an encoded ``SplitStep``: action | previous_epoch | last_replica | length of membership."""
 _STATE: Final = struct.Struct("<IQIQQ")
@@ -42,6 +47,8 @@ class SplitStep:
     """The child's initial Raft configuration, encoded."""
     last_replica: ReplicaId = 0
     """The child's initial ``MachineState.last_replica``."""
+    marks_sessions: bool = False
+    """Whether the child marks the parent's sessions as inherited, so that they do not count towards its limits."""
 
     @property
     def split(self) -> Split:
@@ -49,7 +56,8 @@ class SplitStep:
 
 
 def encode_split_step(step: SplitStep) -> bytes:
-    fields = _STEP.pack(step.action, step.previous_epoch, step.last_replica, len(step.membership))
+    action = step.action | _MARKS_SESSIONS if step.marks_sessions else step.action
+    fields = _STEP.pack(action, step.previous_epoch, step.last_replica, len(step.membership))
     return fields + step.membership + step.intent
 
 
@@ -57,7 +65,8 @@ def decode_split_step(payload: bytes) -> SplitStep:
     action, previous_epoch, last_replica, length = _STEP.unpack_from(payload)
     start = _STEP.size
     end = start + length
-    return SplitStep(action, payload[end:], previous_epoch, payload[start:end], last_replica)
+    action, marks_sessions = action & ~_MARKS_SESSIONS, bool(action & _MARKS_SESSIONS)
+    return SplitStep(action, payload[end:], previous_epoch, payload[start:end], last_replica, marks_sessions)
 
 
 @attrs.frozen(slots=True)

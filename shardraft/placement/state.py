@@ -90,6 +90,7 @@ class ShardState:
     load_boundary: bytes = b""
     together_ms: int = 0
     retry_ms: int = 0
+    split_obstacle: str = ""
 
     @property
     def hosts(self) -> set[HostId]:
@@ -244,4 +245,5 @@ def _with_splits(shard: ShardState, reports: _Reports, shard_map: ShardMap) -> S
         load_boundary=load_boundary,
         together_ms=max(report.together_ms for report in reports.values()),
         retry_ms=max(report.retry_ms for report in reports.values()),
+        split_obstacle=led.split_obstacle,
     )

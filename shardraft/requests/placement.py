@@ -126,6 +126,8 @@ class ReplicaReport:
     """The remaining time for which the shard stays on the same hosts as the other half of its split."""
     retry_ms: int = 0
     """The remaining time before the planner may split the shard again after a cancelled split."""
+    split_obstacle: str = ""
+    """Why the replica cancelled the last split that it attempted as the leader; empty if that split succeeded."""
 
 
 @attrs.frozen(slots=True)

@@ -26,6 +26,7 @@ def encode_snapshot(
     """Encode a snapshot as chunks, with its keys in ascending order. Equal snapshots have equal chunks."""
     sessions = tuple(
         (record.session, record.last_used_us, record.answered_below, _results_to_tuples(record))
+        + ((True,) if record.is_inherited else ())
         for record in state.sessions
     )
     fields: tuple[Any, ...] = (
@@ -143,8 +144,10 @@ def _state(fields: tuple[Any, ...], sessions: tuple[Any, ...]) -> MachineState:
         revision=revision,
         time_us=time_us,
         sessions=tuple(
-            SessionRecord(session, used_us, below, tuple((seq, at, BatchResult(*result)) for seq, at, *result in kept))
-            for session, used_us, below, kept in sessions
+            SessionRecord(
+                session, used_us, below, tuple((seq, at, BatchResult(*result)) for seq, at, *result in kept), *mark
+            )
+            for session, used_us, below, kept, *mark in sessions
         ),
         membership=membership,
         last_replica=last_replica,

@@ -125,6 +125,8 @@ def _write_report(builder: Any, report: ReplicaReport) -> None:
     builder.measuredBytes, builder.isMeasuring = report.measured_bytes, report.is_measuring
     builder.middle, builder.loadBoundary = report.middle, report.load_boundary
     builder.togetherMs, builder.retryMs = report.together_ms, report.retry_ms
+    if report.split_obstacle:
+        builder.splitObstacle = report.split_obstacle
     if report.operations_per_second is not None:
         builder.operationsPerSecond = report.operations_per_second
     _write_contacts(builder.init("followers", len(report.followers)), report.followers)
@@ -157,6 +159,7 @@ def _read_report(reader: Any) -> ReplicaReport:
         reader.loadBoundary,
         reader.togetherMs,
         reader.retryMs,
+        reader.splitObstacle,
     )
 
 

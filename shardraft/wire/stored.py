@@ -131,6 +131,8 @@ def encode_machine_state(state: MachineState, namespace: int = 0) -> bytes:
     message.home = namespace
     message.lineage = state.lineage
     message.splits = state.splits
+    if any(record.is_inherited for record in state.sessions):
+        message.inheritedSessions = bytes([record.is_inherited for record in state.sessions])
     if state.founding_id:
         message.foundingId = state.founding_id
     if state.transactions:
@@ -216,8 +218,10 @@ def _read_sessions(message: Any) -> tuple[SessionRecord, ...]:
     results = _read_results(message)
     sessions = []
     at = 0
-    for session, last_used_us, answered_below, count in _SESSION.iter_unpack(message.sessions):
-        sessions.append(SessionRecord(session, last_used_us, answered_below, tuple(results[at : at + count])))
+    rows = list(_SESSION.iter_unpack(message.sessions))
+    marks = message.inheritedSessions or bytes(len(rows))
+    for (session, last_used_us, answered_below, count), mark in zip(rows, marks, strict=True):
+        sessions.append(SessionRecord(session, last_used_us, answered_below, tuple(results[at : at + count]), mark > 0))
         at += count
     if at != len(results):
         raise ValueError("results without a session")

@@ -189,6 +189,7 @@ def test_a_split_is_retried_until_the_timeout_while_transactions_are_open():
     cluster.world.silenced.add(2)
     with pytest.raises(Conflict, match="open transactions"):
         admin.run(split(1, key_in(300)))
+    assert "cancelled, because it has open transactions" in findings(admin)["split-cancelled"].reason
 
     def heal_after_a_cancellation(event):
         if "trying again" in event.message:

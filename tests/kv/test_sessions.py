@@ -7,8 +7,10 @@ import pytest
 
 from shardraft.config import Limits
 from shardraft.kv.commands import Batch, BatchResult, Outcome, Refusal, Stored
-from shardraft.kv.sessions import SessionRecord
+from shardraft.kv.machine import MachineState
+from shardraft.kv.sessions import SessionRecord, SessionTable
 from shardraft.shards.keyspace import KeyRange
+from shardraft.wire.stored import decode_machine_state, encode_machine_state
 from tests.kv.replica import OTHER_SESSION, SESSION, Replica, batch_of, delete, outcomes_of, put
 
 WRITTEN, DELETED, MISSING = Outcome.WRITTEN, Outcome.DELETED, Outcome.MISSING
@@ -393,3 +395,38 @@ def test_a_retry_after_an_export_updates_the_next_export(replica: Replica) -> No
     replica.time_us = 70
     replica.apply(batch)
     assert [record.last_used_us for record in replica.machine.state().sessions] == [70]
+
+
+# Inherited sessions.
+
+
+def inheriting(count: int) -> SessionTable:
+    records = [SessionRecord(b"%16d" % number, 0, 0, (), True) for number in range(count)]
+    return SessionTable(records, Limits(sessions_max=1, session_idle_ms_min=IDLE_MS))
+
+
+def test_evicting_inherited_sessions_does_not_raise_the_limit() -> None:
+    table, later_us = inheriting(2), 1000 * IDLE_MS + 1
+    assert table.admit(batch_of(put(b"k")), 1) is not Refusal.SESSIONS_FULL
+    other = batch_of(put(b"k"), session=OTHER_SESSION)
+    assert (table.admit(other, 2), len(table)) == (Refusal.SESSIONS_FULL, 3)
+    assert (table.admit(other, later_us), len(table)) == (Refusal.SESSIONS_FULL, 1)
+    assert table.admit(other, later_us + 1) is not Refusal.SESSIONS_FULL
+
+
+def test_a_session_stays_inherited_through_a_retry_and_a_flush() -> None:
+    table = inheriting(1)
+    for session in (b"%16d" % 0, SESSION):
+        table.admit(batch_of(put(b"k"), session=session), 1)
+    state = MachineState(1, KeyRange(b"", b""), 1, sessions=table.export())
+    loaded = decode_machine_state(encode_machine_state(state))
+    assert [record.is_inherited for record in loaded.sessions] == [True, False]
+
+
+@pytest.mark.parametrize(("sessions_max", "is_early"), [(2, False), (1, True)])
+def test_inherited_sessions_expire_early_if_they_overfill_the_table(sessions_max: int, is_early: bool) -> None:
+    state = MachineState(1, KeyRange(b"", b""), 1, sessions=inheriting(2).export())
+    machine = Replica(Limits(sessions_max=sessions_max, session_idle_ms_min=IDLE_MS)).machine
+    machine.restore(state)
+    assert machine.expirable_before(1000 * IDLE_MS) is None
+    assert (machine.expirable_before(1000 * IDLE_MS + 1) is not None) == is_early

@@ -5,7 +5,7 @@ contain no tests, so this file imports nothing from ``tests``. A ``Scene`` ends 
 replica with the committed history.
 """
 
-from itertools import count
+from itertools import count, permutations
 
 import attrs
 
@@ -13,18 +13,24 @@ from shardraft.admin.backup import back_up
 from shardraft.admin.operations import request_leader
 from shardraft.admin.procedure import Send
 from shardraft.admin.recover import recover
+from shardraft.admin.splits import reshape, split
 from shardraft.config import HostConfig, Limits, PlannerConfig
+from shardraft.errors import ShardraftError
+from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import Consistency, ErrorReply, ReadRequest
 from shardraft.requests.placement import PushMapRequest
 from shardraft.requests.recovery import FetchRequest, ReplicaInfo
 from shardraft.requests.splits import RecordSplitRequest
+from shardraft.shards.keyspace import slot_of
 from shardraft.shards.lineage import SMALL_GAP
 from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import Split, encode_splits
 from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.network import LinkQuality
 from shardraft.sim.operators.procedures import SimAdmin
 from shardraft.sim.scenarios.disaster import Aftermath
 from shardraft.sim.snapshots import StagedSnapshot
+from shardraft_router.core.limits import RouterLimits
 from tests.sim.cluster import Cluster
 
 SCENARIOS = {}
@@ -226,6 +232,90 @@ def a_write_is_repeated_in_the_child(scene):
     scene.split()
     cluster.wait(write)
     scene.expect(write.error is None and write.revision == revision, "a repeated write did not get its first result")
+
+
+# Slow transactions.
+
+
+class DistantScene:
+    """Eight shards on hosts that are 120 ms apart, so that a transaction across all of them takes about two seconds."""
+
+    SLOTS = 1024
+    SHARDS = 8
+
+    def __init__(self, seed, log_bytes_max):
+        self.cluster = Cluster(shards=self.SHARDS, seed=seed, splits=True)
+        self.world = self.cluster.world
+        self.cluster.settle()
+        self.keys = {slot_of(key, self.SLOTS): key for key in [b"%d" % number for number in range(20_000)]}
+        self.admin = SimAdmin(self.world, [f"node{host}:7000" for host in (1, 2, 3)])
+        self.admin.run(reshape(True))
+        for one, other in permutations(self.world.processes, 2):
+            self.world.network.special[one, other] = LinkQuality(delay_us=60_000, jitter_us=5_000)
+        self.is_running = True
+        self.durations_us = []
+
+    def start_worker(self, number):
+        """Keep one transaction open at all times. It writes a key near the end of each founded shard."""
+        width = self.SLOTS // self.SHARDS
+        keys = [self.keys[end - 1 - number] for end in range(width, self.SLOTS + 1, width)]
+        began_us = 0
+
+        def begin():
+            nonlocal began_us
+            began_us = self.world.agenda.now_us
+            writes = [(PUT, key, b"%d" % began_us, ANY_REVISION) for key in keys]
+            client.core.write_atomic(writes, client.clock.now_us() + 50_000_000).waiter = None
+            client.pump()
+
+        def completed(call):
+            self.expect(call.error is None, f"a transaction failed beside splits: {call.error}")
+            self.durations_us.append(self.world.agenda.now_us - began_us)
+            if self.is_running:
+                self.world.agenda.after(0, begin)
+
+        client = self.world.add_client(RouterLimits(), completed)
+        begin()
+
+    def split_at(self, slot):
+        """Run ``shardraft split`` with its default timeout. Returns the error, or None if the shard was split."""
+        try:
+            self.admin.run(split(self.world.shard_map.locate(self.keys[slot])[0].shard, self.keys[slot]))
+        except ShardraftError as error:
+            return error
+        return None
+
+    expect = Scene.expect
+
+    def finish(self):
+        self.is_running = False
+        self.world.network.special.clear()
+        self.cluster.run(seconds=3)
+        self.cluster.settle()
+        for process in self.world.processes.values():
+            self.world.invariants.check_contents(process)
+
+
+@scenario(scene_class=DistantScene)
+def splits_finish_beside_slow_transactions(scene):
+    for number in range(4):
+        scene.start_worker(number)
+        scene.cluster.run(seconds=0.7)
+    scene.expect(min(scene.durations_us) > 1_200_000, "the transactions of this scenario must be slow")
+    for slot in (64, 192):  # In the coordinator, and in a participant.
+        error = scene.split_at(slot)
+        scene.expect(error is None, f"slow transactions prevent a split: {error}")
+
+
+@scenario(scene_class=DistantScene)
+def a_wide_transaction_finishes_beside_continuous_splits(scene):
+    scene.is_running = False
+    scene.start_worker(0)
+    for slot in range(900, 908):  # Each split moves the transaction's last key to a new shard.
+        scene.split_at(slot)
+        if scene.durations_us:
+            return
+    scene.expect(False, "continuous splits starve a wide transaction")
 
 
 # Backups and forced recoveries. ``test_split_recovery`` has more such tests.

@@ -18,7 +18,7 @@ def test_a_report_with_the_longest_boundaries_round_trips(load):
     host_report, key = samples.REPLIES["survey"], b"k" * (BOUNDARY_BYTES_MAX - 1)
     report = attrs.evolve(
         host_report.replicas[0], end=key + b"3", measured_bytes=1, middle=key + b"1", is_measuring=True,
-        operations_per_second=load, load_boundary=key + b"2", together_ms=2, retry_ms=3,
+        operations_per_second=load, load_boundary=key + b"2", together_ms=2, retry_ms=3, split_obstacle="why",
     )  # fmt: skip
     config = PlannerConfig(split_bytes=4, split_cooldown_ms=0, load_window_ms=6, busy_operations_per_second=7)
     reply = attrs.evolve(host_report, replicas=(report,) * 100, config=config, level=2)

@@ -215,6 +215,7 @@ class HostReporter:
             voter.load.boundary,
             self._timers.together_ms(voter.shard, now_us),
             self._timers.retry_ms(voter.shard, now_us),
+            voter.split_obstacle,
         )
 
 

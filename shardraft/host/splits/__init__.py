@@ -1,6 +1,7 @@
 """Splits shards, and measures their size and load for the planner (docs/protocol.md, "Splits").
 
 - ``leader``: a leader appends the entries that record, prepare and decide a split.
+- ``durations``: measures how long transactions stay open, which decides how long a split waits for them.
 - ``local``: every replica executes a committed split, and creates the child.
 - ``guards``: checks for an unfinished split, during which the parent's replicas must not change.
 - ``sizes``: estimates the size of each local shard, and decides which shards need a measurement.

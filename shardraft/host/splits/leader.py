@@ -13,9 +13,10 @@ from shardraft.errors import Conflict, InvalidArgument, NotLeader, Overloaded, S
 from shardraft.host.context import HostContext
 from shardraft.host.control.administration import next_replica
 from shardraft.host.pending import Pending
+from shardraft.host.splits.durations import DRAIN_US_MAX
 from shardraft.host.splits.guards import awaits_child
 from shardraft.host.voter import Voter
-from shardraft.kv.splits import CANCEL, DIVIDE, FLUSH, RECORD, SplitStep, encode_split_step
+from shardraft.kv.splits import CANCEL, DIVIDE, FLUSH, INHERITED_SESSIONS_LEVEL, RECORD, SplitStep, encode_split_step
 from shardraft.raft.entry import EntryKind
 from shardraft.raft.membership import encode_membership
 from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitRequest
@@ -27,10 +28,14 @@ FLUSH_US_MAX: Final = 5_000_000
 
 After this time the split proceeds without the flush, but is cancelled if that child is still not running.
 """
-DRAIN_US_MAX: Final = 250_000
-"""A split blocks new transactions for at most this long while open ones finish. If any remain, it is cancelled."""
+SESSION_BYTES_FACTOR_MAX: Final = 4
+"""A shard is not split while its sessions take more than this multiple of ``session_results_bytes_max``.
+
+Inherited sessions count towards no other limit, so rapid splits could otherwise accumulate them without bound.
+"""
 _POLL_US: Final = 10_000
 _HELD: Final = "a backup or recovery is running: try again when it has finished"
+_DELAYED: Final = "a transaction that the previous split aborted is running again: try again when it has finished"
 
 
 class _Attempt:
@@ -48,7 +53,7 @@ class _Attempt:
         """The deadline of the current phase."""
         self.is_decided = False
         """Whether ``DIVIDE`` or ``CANCEL`` has been appended. The outcome is known only once that entry is applied."""
-        self.obstacle = "it has open transactions: see `shardraft health`"
+        self.obstacle = "it has open transactions that take much longer than usual: see `shardraft health`"
         """The reason to report if the shard is not split."""
 
 
@@ -63,6 +68,8 @@ class SplitLeader:
         self._pending = context.pending
         self._addresses = context.addresses
         self._levels = context.levels
+        self._transactions = context.transactions
+        self._session_bytes_max = SESSION_BYTES_FACTOR_MAX * context.config.limits.session_results_bytes_max
         self._touch = context.touch
         self._recording: list[tuple[Pending, Voter, Index, bytes]] = []
         self._attempts: dict[ShardId, _Attempt] = {}
@@ -78,6 +85,8 @@ class SplitLeader:
                 raise InvalidArgument(f"a split is recorded in shard {REGISTER_SHARD}, with a later epoch")
             if self.are_splits_held(now_us):
                 raise Conflict(f"shard {split.parent} was not split: {_HELD}")
+            if self._transactions.are_splits_delayed(now_us) and voter.machine.splits.intent != request.intent:
+                raise Conflict(f"shard {split.parent} was not split: {_DELAYED}")
             index = self._append(voter, SplitStep(RECORD, request.intent, request.previous_epoch), now_us)
         except ShardraftError as error:
             error.shard = request.shard
@@ -166,10 +175,13 @@ class SplitLeader:
         has_outcome = voter.machine.epoch >= split.epoch
         if not has_outcome and not voter.stopped and voter.raft.leading is not None and voter.raft.term == attempt.term:
             return False
+        is_split = voter.machine.key_range.end == split.boundary or split in shard_map.splits
+        if has_outcome and attempt.is_decided:
+            voter.split_obstacle = "" if is_split else attempt.obstacle
         for pending in attempt.waiting:
             if not has_outcome:
                 self._fail_as_deposed(pending, voter)
-            elif voter.machine.key_range.end == split.boundary or split in shard_map.splits:
+            elif is_split:
                 self._pending.answer(pending, SplitReply(pending.request.request_id))
             else:
                 reason = attempt.obstacle if attempt.is_decided else "an earlier attempt was cancelled: try again"
@@ -185,6 +197,8 @@ class SplitLeader:
             self._cancel(attempt, _HELD, now_us)
         elif self._is_outdated(attempt.split):
             self._cancel(attempt, "the cluster was recovered meanwhile: try again", now_us)
+        elif machine.sessions.size_bytes > self._session_bytes_max > machine.sessions.own_bytes:
+            self._cancel(attempt, "it holds too many sessions from earlier splits: try again in a few minutes", now_us)
         elif not attempt.flush_index:
             attempt.flush_index = self._append(voter, SplitStep(FLUSH), now_us)
         elif machine.last_applied < attempt.flush_index:
@@ -196,10 +210,19 @@ class SplitLeader:
             if is_late or machine.flushed_index >= attempt.flush_index:
                 voter.is_draining, attempt.until_us = True, now_us + DRAIN_US_MAX
                 self._advance(attempt, now_us)
-        elif is_late or not (voter.proposed_steps or machine.is_in_transaction):
-            membership = encode_membership(voter.raft.membership)
-            self._append(voter, SplitStep(DIVIDE, attempt.intent, 0, membership, next_replica(voter) - 1), now_us)
-            attempt.is_decided = True
+        elif (
+            is_late
+            or voter.transaction_durations.has_overdue
+            or not (voter.proposed_steps or machine.is_in_transaction)
+        ):
+            self._divide(attempt, now_us)
+
+    def _divide(self, attempt: _Attempt, now_us: int) -> None:
+        """Append ``DIVIDE``. It cancels the split if the shard is still in a transaction when the entry is applied."""
+        voter, marks_sessions = attempt.voter, self._levels.in_use >= INHERITED_SESSIONS_LEVEL
+        membership, last_replica = encode_membership(voter.raft.membership), next_replica(voter) - 1
+        self._append(voter, SplitStep(DIVIDE, attempt.intent, 0, membership, last_replica, marks_sessions), now_us)
+        attempt.is_decided = True
 
     def _is_outdated(self, split: Split) -> bool:
         """Returns whether the map has reached the epoch of ``split`` without including it, as after a forced recovery.

@@ -19,12 +19,15 @@ class TransactionContext:
         self.pending = context.pending
         self.outbox = context.outbox
         self.addresses = context.addresses
+        self.levels = context.levels
         self.disk = context.disk_space
         self.messenger = Messenger(context)
         self.silent_since_us: dict[ShardId, int] = {}
         """For each unresponsive shard, when a transaction last failed because of it. Any message from the shard clears
         this.
         """
+        self.splits_delayed_until_us: dict[ShardId, int] = {}
+        """At the leader of the register shard: until when each coordinator has asked that no split is recorded."""
         self.committed = 0
         self.conflicted = 0
         self.aborted = 0

@@ -12,6 +12,7 @@ from shardraft.host.transactions.held_keys import HELD_RETRY_MS
 from shardraft.host.transactions.messages import OpenListRequest, Receipt, Vote
 from shardraft.host.transactions.participant import read_part
 from shardraft.host.transactions.proposals import Proposals
+from shardraft.host.transactions.restarts import Restarts
 from shardraft.host.turn import TransactionOutcomeLost
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import BatchResult
@@ -130,6 +131,7 @@ class Coordinator:
 
     def __init__(self, context: TransactionContext, voter: Voter, proposals: Proposals, now_us: int) -> None:
         self.open: dict[int, _Progress] = {}
+        self.restarts = Restarts(context, voter.shard)
         self._context = context
         self._voter = voter
         self._shard = voter.shard
@@ -237,6 +239,7 @@ class Coordinator:
         if progress.is_preparing:
             self._send_prepare(progress, now_us, is_retry=False)
             return
+        self.restarts.settled(progress.batch)
         own = part_to_apply(progress.batch, progress.positions[self._shard])
         if not progress.is_read:
             self._proposals.add(Commit(progress.number, own))
@@ -274,6 +277,8 @@ class Coordinator:
             self._abort(progress, LOST_RESULT)
         else:
             self._abort(progress, None, refusal_error(vote.status, shard, self._voter))
+            if vote.status is Status.WRONG_SHARD:
+                self.restarts.aborted(progress.batch, now_us)
 
     def _collect_values(self, progress: _Progress, shard: ShardId, vote: Vote) -> bool:
         """Record a shard's values for a snapshot read. Returns False, and aborts the read, if they exceed one reply."""
@@ -291,6 +296,8 @@ class Coordinator:
         win.
         """
         progress.is_preparing, progress.resend_us, progress.error = False, NEVER_US, error
+        if not isinstance(error, WrongShard):
+            self.restarts.settled(progress.batch)  # Retries that fail for other reasons must not delay splits forever.
         self._proposals.add(Abort(progress.number, result))
 
     # Phase two.
@@ -329,6 +336,8 @@ class Coordinator:
         self._context.messenger.send(self._shard, shard, OpenList(self._shard, self._machine.last_applied, numbers))
 
     def tick(self, now_us: int) -> None:
+        if not self.restarts.is_idle:
+            self.restarts.tick([progress.batch for progress in self.open.values() if progress.is_preparing], now_us)
         for shard in list(self._to_notify):
             self.send_open_list(shard)
         for progress in self.open.values():

@@ -7,7 +7,7 @@ from shardraft.host.pending import Pending
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.coordinator import Coordinator, refusal_error
 from shardraft.host.transactions.held_keys import key_held_error
-from shardraft.host.transactions.messages import Item, Receipt, Vote
+from shardraft.host.transactions.messages import DelaySplits, Item, Receipt, Vote
 from shardraft.host.transactions.participant import Participant, lacks_disk_space
 from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
@@ -54,7 +54,8 @@ class TransactionLeader:
 
     @property
     def is_idle(self) -> bool:
-        return self._queue.is_idle and self.proposals.is_idle and not self.voter.machine.transactions.is_active
+        has_work = not (self._queue.is_idle and self.proposals.is_idle and self.coordinator.restarts.is_idle)
+        return not has_work and not self.voter.machine.transactions.is_active
 
     def step_down(self) -> None:
         """Fail all waiting clients with ``NotLeader``, so that they retry at the next leader."""
@@ -67,8 +68,11 @@ class TransactionLeader:
 
     def tick(self, now_us: int) -> None:
         machine = self.voter.machine
-        for hold in machine.transactions.holds.values():
-            hold.age_us(now_us, machine.time_us)  # The first call starts measuring the hold's age.
+        # The first call of ``age_us`` starts measuring the hold's age.
+        ages_us = {each: hold.age_us(now_us, machine.time_us) for each, hold in machine.transactions.holds.items()}
+        for number, progress in self.coordinator.open.items():
+            ages_us[self.voter.shard, number] = now_us - progress.started_us
+        self.voter.transaction_durations.observe(ages_us, now_us)
         self.coordinator.tick(now_us)
         self._participant.tick(now_us)
         self.proposals.is_urgent = True
@@ -124,6 +128,8 @@ class TransactionLeader:
             self.coordinator.receipt(sender, item)
         elif isinstance(item, OpenList):
             self._participant.open_list(item)
+        elif isinstance(item, DelaySplits):
+            self._context.splits_delayed_until_us[sender] = now_us + item.duration_us
         else:
             self.coordinator.send_open_list(sender)
 

@@ -41,11 +41,25 @@ class OpenListRequest:
     """
 
 
-Item: TypeAlias = Prepare | Apply | OpenList | Vote | Receipt | OpenListRequest
+@attrs.frozen(slots=True)
+class DelaySplits:
+    """A coordinator's request that the register shard records no split for ``duration_us``. It has no reply.
+
+    It replaces the same coordinator's previous request.
+    """
+
+    duration_us: int
+
+
+Item: TypeAlias = Prepare | Apply | OpenList | Vote | Receipt | OpenListRequest | DelaySplits
+
+DELAY_SPLITS_LEVEL: Final = 3
+"""The feature level that ``DelaySplits`` needs."""
 
 _VOTE: Final = 32
 _RECEIPT: Final = 33
 _OPEN_LIST_REQUEST: Final = 34
+_DELAY_SPLITS: Final = 35
 
 
 def encode_item(item: Item) -> bytes:
@@ -61,6 +75,8 @@ def encode_item(item: Item) -> bytes:
         writer.result(item.result)
     elif isinstance(item, OpenListRequest):
         writer.header(_OPEN_LIST_REQUEST, 0, 0, 0)
+    elif isinstance(item, DelaySplits):
+        writer.header(_DELAY_SPLITS, 0, 0, item.duration_us)
     else:
         return encode_step(item)
     return writer.finish()
@@ -85,6 +101,8 @@ def _read_item(reader: Reader) -> Item:
         return Receipt(number, reader.result())
     if kind == _OPEN_LIST_REQUEST:
         return OpenListRequest()
+    if kind == _DELAY_SPLITS:
+        return DelaySplits(number)
     step = read_step(reader, header)
     if isinstance(step, (Prepare, Apply, OpenList)):
         return step

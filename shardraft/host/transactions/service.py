@@ -128,7 +128,11 @@ class Transactions:
                 del self._leaders[shard], self._changed[shard]
         self._tick_us = now_us + TICK_US if self._leaders else NEVER_US
 
-    # For backups and monitoring.
+    # For splits, backups and monitoring.
+
+    def are_splits_delayed(self, now_us: int) -> bool:
+        """Returns whether a coordinator is running a transaction again that a split has aborted (``restarts``)."""
+        return max(self._context.splits_delayed_until_us.values(), default=0) > now_us
 
     def pause(self, shard: ShardId, until_us: int) -> None:
         """Delay new writing transactions that ``shard`` coordinates until ``until_us``. 0 ends the pause.

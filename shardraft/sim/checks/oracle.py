@@ -59,10 +59,11 @@ class _Session:
     """The sequence numbers of the session's batches that had a key outside the shard's range. The client may retry such
     an atomic batch as a transaction.
     """
+    is_inherited: bool = False
 
-    def copy(self) -> _Session:
+    def copy(self, is_inherited: bool) -> _Session:
         applied = {sequence: set(positions) for sequence, positions in self.applied.items()}
-        return _Session(self.used_us, self.answered_below, applied, set(self.misdirected))
+        return _Session(self.used_us, self.answered_below, applied, set(self.misdirected), is_inherited)
 
 
 class ShardOracle:
@@ -99,6 +100,8 @@ class ShardOracle:
         self._codec = codec
         self._limits = limits
         self._sessions: dict[SessionId, _Session] = {}
+        self._marks_sessions = False
+        """Whether the latest split entry marks the child's sessions as inherited."""
         self._versions: dict[bytes, tuple[list[Index], list[tuple[Revision, bytes | None]]]] = {}
         self._written: dict[tuple[bytes, Revision], bytes | None] = {}
         self._revisions: list[Revision] = [0]
@@ -129,7 +132,7 @@ class ShardOracle:
         step = decode_split_step(entry.payload)
         if step.action not in (DIVIDE, CANCEL) or step.split.epoch <= self.epoch:
             return None
-        self.epoch = step.split.epoch
+        self.epoch, self._marks_sessions = step.split.epoch, step.marks_sessions
         return step.split if step.action == DIVIDE and self.transactions.is_idle else None
 
     def fork(self, split: Split) -> ShardOracle:
@@ -141,7 +144,7 @@ class ShardOracle:
         child.applied_index, child.revision, child.time_us = self.applied_index, self.revision, self.time_us
         child.epoch, child._revisions, child._origins = self.epoch, list(self._revisions), dict(self._origins)
         child.first_index = self.applied_index
-        child._sessions = {name: session.copy() for name, session in self._sessions.items()}
+        child._sessions = {name: session.copy(self._marks_sessions) for name, session in self._sessions.items()}
         child.changes = [change for change in self.changes if given.holds(change[0])]
         self.changes[:] = [change for change in self.changes if not given.holds(change[0])]
         child._written = {at: self._written.pop(at) for at in list(self._written) if given.holds(at[0])}
@@ -226,12 +229,13 @@ class ShardOracle:
         return session if batch.sequence in window else None
 
     def _make_session_capacity(self, time_us: int) -> bool:
-        if len(self._sessions) < self._limits.sessions_max:
+        if sum(not session.is_inherited for session in self._sessions.values()) < self._limits.sessions_max:
             return True
-        used_us, oldest = min((session.used_us, name) for name, session in self._sessions.items())
-        if time_us - used_us <= 1000 * self._limits.session_idle_ms_min:
-            return False
-        del self._sessions[oldest]
+        for used_us, oldest in sorted((session.used_us, name) for name, session in self._sessions.items()):
+            if time_us - used_us <= 1000 * self._limits.session_idle_ms_min:
+                return False
+            if not self._sessions.pop(oldest).is_inherited:
+                break
         return True
 
     def _apply_operation(self, batch: Batch, offset: int, revision: Revision) -> None:
