@@ -16,11 +16,13 @@ from anyio.lowlevel import RunVar
 from shardraft.errors import ShardraftError
 from shardraft.gateway.exchange import Problem, Receive, Scope, Send
 from shardraft.gateway.limits import GatewayLimits
+from shardraft.platform.names import why_timed_out
 from shardraft.tls.session import begins_tls
 from shardraft.tunnel.allow_list import AllowList
 from shardraft.tunnel.urls import TUNNEL_PATH
 from shardraft.types import Endpoint, is_endpoint
 from shardraft_router import Router
+from shardraft_router.runtime.connecting import connect_to_any, find_addresses
 from shardraft_router.runtime.driver import why_failed
 from shardraft_router.runtime.members import hosts_require_tls, member_addresses, refresh_members
 
@@ -190,7 +192,9 @@ async def _dial(candidates: list[str]) -> SocketStream:
     for candidate in map(Endpoint.of, candidates[:_CANDIDATES_MAX]):
         try:
             with anyio.fail_after(DIAL_SECONDS_MAX):
-                return await anyio.connect_tcp(candidate.host, candidate.port)
+                return await connect_to_any(await find_addresses(candidate.host), candidate.port)
+        except TimeoutError:
+            failures.append(f"{candidate} ({why_timed_out(candidate.host, 'timed out')})")
         except (OSError, ValueError) as error:
-            failures.append(f"{candidate} ({'timed out' if isinstance(error, TimeoutError) else why_failed(error)})")
+            failures.append(f"{candidate} ({why_failed(error)})")
     raise tunnel_refusal(502, f"the gateway cannot connect to {', '.join(failures)}")

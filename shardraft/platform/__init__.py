@@ -4,11 +4,12 @@ Features are detected by name where possible, because some Python builds and lib
 on Linux too. That also lets tests/platform exercise the fallbacks on Linux. This package imports nothing else from
 shardraft, and pure code must not import it.
 
-The modules are independent of each other. For durability, start with ``files``.
+For durability, start with ``files``.
 
 - ``clock``: a monotonic clock that includes suspension, and the CPU time of threads.
 - ``files``: syncs, preallocation, page cache eviction and the limit on open files. Needs a POSIX system.
 - ``pinned_directory``: a path that follows an open directory when it is renamed. Needs a POSIX system.
+- ``names``: name lookups that outlive an attempt to connect.
 - ``polling``: eventfd, poll and epoll, or portable substitutes.
 - ``process_groups``: runs a command so that it can be stopped together with its descendants.
 - ``processes``: fork hooks, and the environment for child processes.

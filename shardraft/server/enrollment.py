@@ -31,7 +31,7 @@ from shardraft.storage.log.clock import now_us
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import shake_hands_as_client
 from shardraft.transport.log_events import ConnectFailed, ConnectionRefused
-from shardraft.transport.sockets import why_not_connected
+from shardraft.transport.via import why_not_dialed
 from shardraft.types import Endpoint, HostId, is_endpoint
 from shardraft.wire.hello import HELLO_BYTES_MAX, HelloReply
 
@@ -201,7 +201,10 @@ class Enrollment:
             guard.probe_failed(address.host, error.code)
             return None
         except (OSError, trio.TooSlowError) as error:
-            record(ConnectFailed(address.endpoint, attempt, why_not_connected(error)))
+            reason = str(error)
+            if is_endpoint(address.endpoint):
+                reason = why_not_dialed(error, Endpoint.of(address.endpoint), self._context.via)
+            record(ConnectFailed(address.endpoint, attempt, reason))
             self._unreachable.add(address.host)
             guard.probe_failed(address.host)
             return None

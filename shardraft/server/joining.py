@@ -19,8 +19,8 @@ from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import shake_hands_as_client
 from shardraft.transport.log_events import ConnectFailed, ConnectionRefused
-from shardraft.transport.sockets import connect_tcp, why_not_connected
-from shardraft.transport.via import dial
+from shardraft.transport.sockets import connect_tcp
+from shardraft.transport.via import dial, why_not_dialed
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import Endpoint, Identity, is_endpoint
 from shardraft.wire.client import decode_reply, encode_request
@@ -94,7 +94,9 @@ async def _ask_in_turn(
             except ProtocolError as error:
                 telemetry.record_transport(ConnectionRefused(str(endpoint), error.code, str(error)))
             except (OSError, trio.TooSlowError) as error:
-                telemetry.record_transport(ConnectFailed(str(endpoint), attempt, why_not_connected(error)))
+                telemetry.record_transport(
+                    ConnectFailed(str(endpoint), attempt, why_not_dialed(error, endpoint, options.via))
+                )
         await trio.sleep(wait_seconds)
         wait_seconds = min(2 * wait_seconds, _WAIT_SECONDS_MAX)
 
@@ -206,8 +208,9 @@ class AddressChecks:
         except ProtocolError as error:
             raise Conflict(f"no host of this cluster answers at {endpoint}: {error}") from error
         except (OSError, trio.TooSlowError) as error:
+            reason = why_not_dialed(error, endpoint, self._via)
             raise Overloaded(
-                f"host {here.host} cannot reach host {request.host} at {endpoint} ({why_not_connected(error)}): "
+                f"host {here.host} cannot reach host {request.host} at {endpoint} ({reason}): "
                 "start it first, or correct the address",
                 retry_after_ms=RETRY_MS,
             ) from error

@@ -14,8 +14,8 @@ from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection, Readers
 from shardraft.transport.handshake import shake_hands_as_client
 from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed, Record
-from shardraft.transport.sockets import connect_tcp, why_not_connected
-from shardraft.transport.via import Connect, Dialed, dial
+from shardraft.transport.sockets import connect_tcp
+from shardraft.transport.via import Connect, Dialed, dial, why_not_dialed
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import Endpoint
 from shardraft.wire.hello import Hello, HelloReply
@@ -118,7 +118,9 @@ class Dialer:
                 return await dial(self.endpoint, self._via, self._credentials, self._connect)
         except (OSError, trio.TooSlowError) as error:
             self._failures += 1
-            self._record(ConnectFailed(str(self.endpoint), self._failures, why_not_connected(error)))
+            self._record(
+                ConnectFailed(str(self.endpoint), self._failures, why_not_dialed(error, self.endpoint, self._via))
+            )
             return None
 
     async def _serve(self, dialed: Dialed) -> None:

@@ -8,11 +8,12 @@ import socket
 import struct
 from contextlib import suppress
 from ipaddress import ip_address
-from typing import Final
+from typing import Any, Final
 
 import trio
 
 from shardraft.errors import InvalidArgument
+from shardraft.platform.names import Addresses, NameLookup, look_up
 from shardraft.platform.tcp import set_tcp_option, tcp_info
 from shardraft.types import Endpoint
 
@@ -87,11 +88,35 @@ class EagerListener(trio.abc.Listener[trio.SocketStream]):
         await self._listener.aclose()
 
 
+class SharedLookups(trio.abc.HostnameResolver):
+    """A resolver for trio whose lookups continue when an attempt to connect times out (``platform.names``)."""
+
+    async def getaddrinfo(
+        self,
+        host: bytes | None,
+        port: bytes | str | int | None,
+        family: int = 0,
+        type: int = 0,  # noqa: A002  # The name is trio's.
+        proto: int = 0,
+        flags: int = 0,
+    ) -> Addresses:
+        if host is None or not isinstance(port, int) or (family, type, flags) != (0, socket.SOCK_STREAM, 0):
+            return await trio.to_thread.run_sync(socket.getaddrinfo, host, port, family, type, proto, flags)
+        found = look_up(host.decode())
+        if isinstance(found, NameLookup):
+            found = await trio.to_thread.run_sync(found.wait, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))
+        return [(*kind, (address[0], port, *address[2:])) for *kind, address in found]
+
+    async def getnameinfo(self, sockaddr: Any, flags: int) -> tuple[str, str]:
+        return await trio.to_thread.run_sync(socket.getnameinfo, sockaddr, flags)
+
+
 async def connect_tcp(endpoint: Endpoint) -> trio.SocketStream:
     """Connect to ``endpoint``, resolving its name on every call.
 
     Raises only ``OSError``, even if the resolver raises another type, because the endpoint may come from another host.
     """
+    trio.socket.set_custom_hostname_resolver(SharedLookups())
     try:
         stream = await trio.open_tcp_stream(endpoint.host, endpoint.port)
     except OSError:

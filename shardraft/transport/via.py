@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeAlias
 import trio
 
 from shardraft.errors import ProtocolError
+from shardraft.platform.names import why_timed_out
 from shardraft.tls.credentials import Credentials
 from shardraft.transport.sockets import why_not_connected
 from shardraft.tunnel.urls import TunnelUrl
@@ -40,6 +41,14 @@ async def dial(endpoint: Endpoint, via: TunnelUrl | None, credentials: Credentia
     except (OSError, ProtocolError, trio.BrokenResourceError) as error:
         raise OSError(f"{why_not_connected(error)} (via {via})") from None
     return stream, websocket
+
+
+def why_not_dialed(error: Exception, endpoint: Endpoint, via: TunnelUrl | None) -> str:
+    """Return the reason why ``dial`` failed or timed out."""
+    reason = why_not_connected(error)
+    if not isinstance(error, trio.TooSlowError):
+        return reason
+    return why_timed_out((endpoint if via is None else via.proxy_for(endpoint)).host, reason)
 
 
 async def _upgrade(stream: trio.abc.Stream, websocket: WebSocket) -> None:

@@ -77,7 +77,13 @@ class ProcessCluster:
 
         Under load some replica always lags by a few entries, so pass a nonzero ``behind_max`` then.
         """
-        return eventually(lambda: self._ready_view(behind_max), within_seconds=READY_SECONDS_MAX)
+        try:
+            return eventually(lambda: self._ready_view(behind_max), within_seconds=READY_SECONDS_MAX)
+        except AssertionError as error:
+            error.add_note(repr(self.view()))
+            for host, process in self.processes.items():
+                error.add_note(f"{host} {'runs' if process.runs else 'has exited'}: {process.events[-8:]}")
+            raise
 
     def _ready_view(self, behind_max: int) -> ClusterView | None:
         view = self.view()

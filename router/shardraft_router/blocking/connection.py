@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ProtocolError
+from shardraft.platform.names import SLOW_LOOKUP_SECONDS
 from shardraft.platform.polling import READABLE, WRITABLE, unpatched
 from shardraft.platform.tcp import CONNECT_STARTED, NO_SIGPIPE, unsent_bytes
 from shardraft.types import NEVER_US, Endpoint
@@ -145,10 +146,12 @@ class PolledConnection:
 
     def tick(self, now: int) -> None:
         if now >= self.due_us:
-            if self._progress is not _Progress.DOWN:
+            if self._progress is _Progress.GREETING:
                 self._fail(f"no answer within {CONNECT_SECONDS_MAX:g} s")
                 return
-            self._progress, self.due_us = _Progress.RESOLVING, now + round(CONNECT_SECONDS_MAX * 1e6)
+            if self._progress is _Progress.RESOLVING and self._destination is not None:
+                self._driver.lookup_is_slow(self, self._destination.address.host)
+            self._progress, self.due_us = _Progress.RESOLVING, now + round(SLOW_LOOKUP_SECONDS * 1e6)
             if self._lookup is None:  # A slow lookup is not restarted.
                 try:
                     self._destination = self._driver.destinations.of(self.endpoint)

@@ -333,11 +333,14 @@ class RouterCore:
 
     # --- events from the driver
 
-    def host_connecting(self, endpoint: str) -> None:
-        """Record that the driver is reconnecting, so that requests to ``endpoint`` wait instead of failing at once."""
+    def host_connecting(self, endpoint: str, delay: str = "") -> None:
+        """Record that the driver is connecting, so that requests to ``endpoint`` wait instead of failing at once.
+
+        ``delay`` says what the attempt is waiting for, if it is slow.
+        """
         link = self._links.at(endpoint)
         if not link.up:
-            link.state = LinkState.CONNECTING
+            link.state, link.reason = LinkState.CONNECTING, delay or link.reason
 
     @property
     def founding_id(self) -> bytes:

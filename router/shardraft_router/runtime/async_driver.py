@@ -18,12 +18,14 @@ from anyio.abc import ByteStream, SocketStream, TaskGroup
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ProtocolError
-from shardraft.types import NEVER_US, Endpoint
+from shardraft.platform.names import SLOW_LOOKUP_SECONDS
+from shardraft.types import NEVER_US
 from shardraft.wire.client import decode_reply
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
-from shardraft_router.runtime.dialing import Session, TunnelSession
+from shardraft_router.runtime.connecting import connect_to_any, find_addresses
+from shardraft_router.runtime.dialing import Destination, Session, TunnelSession
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import CONNECT_SECONDS_MAX, Driver, LeaseScope, Settings, why_failed
 from shardraft_router.runtime.event_loops import Channel, new_loop_adapter
@@ -295,8 +297,10 @@ class AsyncConnection:
         Returns whether the attempt succeeded.
         """
         try:
+            destination = self._owner.destinations.of(self.endpoint)
+            addresses = [] if destination.connected else await self._find_addresses(destination.address.host)
             with anyio.fail_after(CONNECT_SECONDS_MAX):
-                stream, host, tier = await self._connect()
+                stream, host, tier = await self._connect(destination, addresses)
         except TimeoutError:
             self._reason = f"no answer within {CONNECT_SECONDS_MAX:g} s"
         except (OSError, anyio.BrokenResourceError, anyio.EndOfStream, ProtocolError) as error:
@@ -304,14 +308,21 @@ class AsyncConnection:
         else:
             await self._serve(stream, host, tier)
             return True
-        self._owner.disconnected(self, self._reason)
+        if not self._lifetime.cancel_called:
+            self._owner.disconnected(self, self._reason)
         return False
 
-    async def _connect(self) -> tuple[ByteStream, int, int]:
+    async def _find_addresses(self, name: str) -> list[str]:
+        """Look up ``name``, however long that takes. Each call that waits for the connection has its own deadline."""
+        with anyio.move_on_after(SLOW_LOOKUP_SECONDS):
+            return await find_addresses(name)
+        self._owner.lookup_is_slow(self, name)
+        return await find_addresses(name)
+
+    async def _connect(self, destination: Destination, addresses: list[str]) -> tuple[ByteStream, int, int]:
         """Connect and exchange hellos. Returns the stream, and the peer's host id and tier."""
-        destination = self._owner.destinations.of(self.endpoint)
         if destination.connected is None:
-            stream = await self._reach(destination.address)
+            stream = await self._reach(addresses, destination.address.port)
         else:
             stream = await SocketStream.from_socket(destination.connected)
         try:
@@ -322,21 +333,21 @@ class AsyncConnection:
             raise
         return stream, host, tier
 
-    async def _reach(self, address: Endpoint) -> ByteStream:
-        """Open a TCP connection. Raises ``OSError`` for any unusable address, whichever error the resolver raised.
+    async def _reach(self, addresses: list[str], port: int) -> ByteStream:
+        """Open a TCP connection. Raises ``OSError`` for any unusable address, whichever error the library raised.
 
         Addresses are received from other hosts, and an invalid address must not affect the other connections.
         """
         try:
-            return await self._try_to_reach(address)
+            return await self._try_to_reach(addresses, port)
         except OSError:
             raise
         except Exception:
             raise OSError("the address is not usable") from None
 
-    async def _try_to_reach(self, address: Endpoint) -> ByteStream:
+    async def _try_to_reach(self, addresses: list[str], port: int) -> ByteStream:
         try:
-            return await anyio.connect_tcp(address.host, address.port)
+            return await connect_to_any(addresses, port)
         except* KeyboardInterrupt:
             self._owner.interrupt()  # anyio connects in tasks of its own, which have no Ctrl-C protection.
         raise OSError("interrupted")
@@ -358,17 +369,20 @@ class AsyncConnection:
 
     async def _serve(self, stream: ByteStream, host: int, tier: int) -> None:
         channel = self._owner.channel(stream)
-        outbox = self._outbox = Outbox(channel, self._owner.signal())
         self._queue = SendQueue()
         try:
             async with anyio.create_task_group() as tasks:
+                if self._lifetime.cancel_called:
+                    return  # ``close`` was called after the hello arrived, but before this task ran.
+                outbox = self._outbox = Outbox(channel, self._owner.signal())
                 self._session = tasks.cancel_scope
                 self._owner.start_task(tasks, self._write, outbox, tasks.cancel_scope)
                 self._owner.connected(self, host, tier)
                 try:
                     await self._read(channel)
                 except anyio.get_cancelled_exc_class():
-                    if self._outbox is outbox:  # Otherwise the driver itself ended this connection.
+                    # ``close``, ``drop`` and the writer cancel one of these scopes. The event loop cancels neither.
+                    if not (self._lifetime.cancel_called or tasks.cancel_scope.cancel_called):
                         self._owner.loop_is_ending()
                     raise
                 # Notify the driver before the next await, so that it sends nothing more on the closed connection.
@@ -391,8 +405,10 @@ class AsyncConnection:
         try:
             while True:
                 data = await channel.receive()
+                if self._outbox is None:
+                    return  # The connection was ended after the data arrived, but before this task ran.
                 frames = decoder.feed(data if self._layers is None else self._layers.open(data))
-                if websocket is not None and websocket.has_output and self._outbox is not None:
+                if websocket is not None and websocket.has_output:
                     self.send(b"", now_us())  # Flushes the WebSocket's reply to a ping.
                 if frames:
                     self._owner.received(self, [decode_reply(frame) for frame in frames])

@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol
 import attrs
 
 from shardraft.errors import Applied, DeadlineExceeded, InvalidArgument, ProtocolError, Unavailable
+from shardraft.platform.names import describe_slow_lookup
 from shardraft.requests import ClientReply
 from shardraft.tls.credentials import Credentials
 from shardraft.wire.client import CapnpBatchCodec, encode_requests
@@ -31,7 +32,7 @@ from shardraft_router.runtime.waiting import Awaited, Child, Signal, Waiting
 RECEIVE_BYTES: Final = 256 << 10
 """The maximum number of bytes that one read from a socket returns."""
 CONNECT_SECONDS_MAX: Final = 2.0
-"""The timeout for connecting and exchanging hellos."""
+"""The timeout for connecting and exchanging hellos. It starts when the name lookup has finished."""
 RETRY_SECONDS_MIN: Final = 0.02
 RETRY_SECONDS_MAX: Final = 1.0
 """The cap of the reconnect backoff, which starts at ``RETRY_SECONDS_MIN``, doubles, and is jittered."""
@@ -440,6 +441,11 @@ class Driver(ABC):
     def bytes_received(self, connection: Connection) -> None:
         """Record that part of a reply arrived, which shows that the host is alive."""
         self.core.bytes_received(connection.endpoint, now_us())
+
+    def lookup_is_slow(self, connection: Connection, name: str) -> None:
+        """Record that a connection waits for the lookup of ``name``, so that a call that times out names the cause."""
+        if self._connections.get(connection.endpoint) is connection:
+            self.core.host_connecting(connection.endpoint, describe_slow_lookup(name))
 
     def disconnected(self, connection: Connection, reason: str) -> None:
         """Handle a lost connection, or a failed attempt to connect."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from shardraft.errors import ErrorCode, ProtocolError, ShardraftError, Unavailable
+from shardraft.errors import DeadlineExceeded, ErrorCode, ProtocolError, ShardraftError, Unavailable
 from shardraft.requests import (
     ClientReply,
     ErrorReply,
@@ -114,7 +114,9 @@ class HostCalls:
         for call in [*self.waiting, *self._sent]:
             if not call.done and call.deadline_us <= now_us:
                 certainty: Certainty = "unknown" if call.changes and call.sent else "no"
-                self._fail(call, deadline_exceeded(certainty, None, None))
+                reason = "" if call.sent else self._links.at(call.endpoint).reason
+                error = deadline_exceeded(certainty, None, None)
+                self._fail(call, DeadlineExceeded(f"{error}: {reason}", applied="no") if reason else error)
             elif not call.done and call.deadline_us < earliest:
                 earliest = call.deadline_us
         return earliest

@@ -1,0 +1,92 @@
+"""Name lookups that outlive an attempt to connect, so that a slow name server only delays connections.
+
+``getaddrinfo`` cannot be cancelled, and takes 5 s or more for every name when the first name server is down. So the
+attempts of a process share one lookup per name, and use the last slow answer while the next lookup runs. A fast answer
+is never reused: a restarted peer may have a new address.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from contextlib import suppress
+from typing import Any, Final, TypeAlias
+
+from shardraft.platform.processes import after_fork_in_child
+
+SLOW_LOOKUP_SECONDS: Final = 0.5
+"""A lookup that takes longer than this is slow."""
+SLOW_ANSWER_SECONDS_MAX: Final = 60.0
+"""How long the answer of a slow lookup may be reused."""
+
+Addresses: TypeAlias = list[Any]
+"""The result of ``socket.getaddrinfo`` for TCP, with port 0."""
+
+_RUNNING: Final[dict[str, NameLookup]] = {}
+_SLOW_ANSWERS: Final[dict[str, tuple[float, Addresses]]] = {}
+"""For each name whose last lookup was slow: when the answer expires, and the answer."""
+after_fork_in_child(_RUNNING.clear)  # The child does not inherit the threads.
+
+
+class NameLookup:
+    """One lookup, in a thread that does not delay the exit of the process."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._found: Addresses | OSError = OSError(f"cannot look up {name}")
+        self._finished = threading.Event()
+
+    def wait(self) -> Addresses:
+        """Block until the lookup has finished, and return its answer. Raises ``OSError``."""
+        self._finished.wait()
+        if isinstance(self._found, OSError):
+            raise self._found
+        return self._found
+
+    def run(self) -> None:
+        began = time.monotonic()
+        try:
+            self._found = socket.getaddrinfo(self._name, 0, type=socket.SOCK_STREAM)
+        except OSError as error:
+            self._found = error
+        except ValueError:
+            self._found = OSError("the address is not usable")
+        finally:
+            self._finish(began, time.monotonic())
+
+    def _finish(self, began: float, now: float) -> None:
+        for name, (expiry, _) in _SLOW_ANSWERS.copy().items():
+            if name == self._name or expiry <= now:
+                _SLOW_ANSWERS.pop(name, None)
+        if now - began > SLOW_LOOKUP_SECONDS and not isinstance(self._found, OSError):
+            _SLOW_ANSWERS[self._name] = now + SLOW_ANSWER_SECONDS_MAX, self._found
+        _RUNNING.pop(self._name, None)
+        self._finished.set()
+
+
+def look_up(name: str) -> Addresses | NameLookup:
+    """Return the addresses of ``name`` if they are known without waiting, and otherwise the lookup to wait for."""
+    with suppress(OSError, ValueError):
+        flags = 0 if name == "localhost" else socket.AI_NUMERICHOST  # Neither asks a name server.
+        return socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM, flags=flags)
+    expiry, answer = _SLOW_ANSWERS.get(name, (0.0, []))
+    new = NameLookup(name)
+    lookup = _RUNNING.setdefault(name, new)
+    if lookup is new:
+        try:
+            threading.Thread(target=lookup.run, name="shardraft-lookup", daemon=True).start()
+        except RuntimeError:  # No thread can start, as when the interpreter is exiting.
+            lookup.run()
+    return answer if answer and time.monotonic() < expiry else lookup
+
+
+def describe_slow_lookup(name: str) -> str:
+    """Return the reason for a delayed connection to ``name``."""
+    return f"the name server has not answered the lookup of {name} yet"
+
+
+def why_timed_out(name: str, otherwise: str) -> str:
+    """Return the reason for a timeout in connecting to ``name``: an unfinished lookup, else ``otherwise``."""
+    is_known = _SLOW_ANSWERS.get(name, (0.0, []))[0] > time.monotonic()
+    return describe_slow_lookup(name) if name in _RUNNING and not is_known else otherwise

@@ -1,0 +1,120 @@
+"""A slow name lookup delays a connection, but never prevents it."""
+
+import socket
+import threading
+
+import anyio
+import pytest
+import trio
+
+from shardraft.errors import DeadlineExceeded
+from shardraft.platform import names
+from shardraft.transport.sockets import connect_tcp
+from shardraft.transport.via import why_not_dialed
+from shardraft.types import Endpoint
+from shardraft_router import blocking, open_router
+from shardraft_router.blocking import connection
+from shardraft_router.runtime import async_driver
+from shardraft_router.runtime.connecting import connect_to_any
+from tests.router.server import serving
+
+NAME = "slow.test"
+
+
+class NameServer:
+    """Answers each lookup of ``NAME`` only when the test lets it."""
+
+    def __init__(self, resolve):
+        self.resolve, self.address, self.lookups = resolve, "127.0.0.1", 0
+        self.answers = threading.Semaphore(0)
+
+    def __call__(self, host, port, family=0, type=0, proto=0, flags=0):  # noqa: A002
+        if host in (NAME, NAME.encode()) and not flags & socket.AI_NUMERICHOST:
+            self.lookups += 1
+            assert self.answers.acquire(timeout=60)
+            host = self.address
+        return self.resolve(host, port, family, type, proto, flags)
+
+    def finish(self):
+        lookup = names._RUNNING.get(NAME)
+        self.answers.release()
+        if lookup is not None:
+            lookup.wait()
+
+
+@pytest.fixture
+def server(monkeypatch):
+    server = NameServer(socket.getaddrinfo)
+    monkeypatch.setattr(socket, "getaddrinfo", server)
+    monkeypatch.setattr(names, "_SLOW_ANSWERS", {})
+    for module in (names, async_driver, connection):
+        monkeypatch.setattr(module, "SLOW_LOOKUP_SECONDS", 0)
+    yield server
+    server.finish()
+
+
+def host_in(found):
+    return found[0][4][0]
+
+
+def test_attempts_share_a_lookup_and_use_its_slow_answer_until_the_next_one(server):
+    assert names.look_up(NAME) is names.look_up(NAME)
+    server.finish()
+    server.address = "127.0.0.2"
+    assert host_in(names.look_up(NAME)) == "127.0.0.1"
+    server.finish()
+    assert host_in(names.look_up(NAME)) == "127.0.0.2"
+
+
+@pytest.mark.parametrize(("limit", "seconds"), [("SLOW_LOOKUP_SECONDS", 3600), ("SLOW_ANSWER_SECONDS_MAX", 0)])
+def test_a_fast_or_old_answer_is_not_reused(server, monkeypatch, limit, seconds):
+    monkeypatch.setattr(names, limit, seconds)
+    names.look_up(NAME)
+    server.finish()
+    assert isinstance(names.look_up(NAME), names.NameLookup)
+
+
+@pytest.mark.trio
+async def test_a_host_uses_the_answer_that_came_too_late_for_its_last_attempt(server):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        endpoint = Endpoint(NAME, listener.getsockname()[1])
+        with pytest.raises(trio.TooSlowError) as timeout, trio.fail_after(0.01):  # noqa: PT012
+            await connect_tcp(endpoint)
+            await trio.sleep_forever()
+        names.look_up(NAME)
+        assert "name server" in why_not_dialed(timeout.value, endpoint, None)
+        server.finish()
+        await (await connect_tcp(endpoint)).aclose()
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["trio", "asyncio"])
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_a_router_names_the_lookup_and_then_uses_its_answer(server, is_blocking):
+    async def call(method, *arguments, **named):
+        if is_blocking:
+            return await anyio.to_thread.run_sync(lambda: method(*arguments, **named))
+        return await method(*arguments, **named)
+
+    async with serving(hosts=1, shards=1) as hosts:
+        router = (blocking.open_router if is_blocking else open_router)(hosts.endpoints[0].replace("127.0.0.1", NAME))
+        message = ""
+        with anyio.fail_after(30):
+            while f"the name server has not answered the lookup of {NAME}" not in message:
+                with pytest.raises(DeadlineExceeded) as timeout:
+                    await call(router.get, b"key", timeout_seconds=0.05)
+                message = str(timeout.value)
+        assert server.lookups == 1
+        server.answers.release()
+        assert await call(router.get, b"key") is None
+        await call(router.close if is_blocking else router.aclose)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["trio", "asyncio"])
+async def test_every_address_of_a_name_is_tried():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        await (await connect_to_any(["127.0.0.2", "127.0.0.1"], port)).aclose()
+        with pytest.raises(OSError, match="attempts failed"):
+            await connect_to_any(["127.0.0.2", "127.0.0.3"], port)
