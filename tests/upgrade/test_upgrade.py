@@ -28,16 +28,19 @@ ROUNDS = int(os.environ.get("UPGRADE_ROUNDS", "1"))
 WRITES_BETWEEN = 30
 SECONDS_MAX = 60.0
 LEARNER = 101
-SHORT_LOGS = """
+SHORT_LOGS = f"""
 [limits]
 log_bytes_max = 20000
 log_held_bytes_max = 20000
 flush_age_ms_max = 100
-copy_chunk_bytes = 16384
+copy_chunk_bytes = {16384 * ROUNDS}
 copy_keep_ms = 500
 log_hold_ms_max = 2000
 """
-"""Limits under which a host that was down briefly needs a snapshot transfer."""
+"""Limits under which a host that was down briefly needs a snapshot transfer.
+
+The data grows with each round, and each chunk waits for the disk, so more rounds need larger chunks.
+"""
 
 
 class Client:
