@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from typing import Any, Final
 
 from shardraft.config import CLIENT_BATCH_BYTES_MAX, CLIENT_OPERATIONS_MAX
@@ -16,7 +17,13 @@ from shardraft_router import Delete, Keep, Put
 
 BODY_BYTES_MAX: Final = 2 * CLIENT_BATCH_BYTES_MAX
 """The maximum size of a batch request's body. It is large enough for the largest batch encoded in base64."""
+BODY_DEPTH_MAX: Final = 8
+"""The most levels of nesting in a body. A valid one has three; the rest leaves room for a more precise error."""
+BODY_PARTS_MAX: Final = 24 * CLIENT_OPERATIONS_MAX
+"""The most strings, brackets and commas in a body. An operation with every field has 19."""
 
+_PARTS: Final = re.compile(rb'[^][{},"]*+(?:"(?:[^"\\]++|\\.)*+"?|([][{},])|\Z)', re.DOTALL)
+"""Skips to the next string, bracket or comma, and matches it. Group 1 is the bracket or comma."""
 _OPTIONS: Final = {
     "if_revision": p.IF_REVISION.syntax,
     "if_absent": p.IF_ABSENT.syntax,
@@ -49,6 +56,7 @@ async def write_batch(request: HttpRequest) -> HttpResponse:
 
 def parse_batch(body: bytes) -> list[Put | Delete | Keep]:
     """Parse the JSON body of a batch request. Raises ``InvalidArgument`` or ``TooLarge``."""
+    _check_structure(body)
     try:
         document = json.loads(body, object_pairs_hook=_unique_fields)
     except InvalidArgument:
@@ -68,6 +76,22 @@ def parse_batch(body: bytes) -> list[Put | Delete | Keep]:
         except InvalidArgument as error:
             raise InvalidArgument(f"operations[{position}]: {error}") from None
     return writes
+
+
+def _check_structure(body: bytes) -> None:
+    """Refuse a body with too many values or levels before it is parsed: parsed JSON can take 50 times its size."""
+    if not (encoding := json.detect_encoding(body)).startswith("utf-8"):
+        body = body.decode(encoding, "replace").encode()  # ``json.loads`` accepts UTF-16 and UTF-32 too.
+    depth = containers = 0
+    for count, part in enumerate(_PARTS.finditer(body)):
+        if part[1] in (b"[", b"{"):
+            depth, containers = depth + 1, containers + 1
+        elif part[1] in (b"]", b"}"):
+            depth -= 1
+        if depth > BODY_DEPTH_MAX:
+            raise InvalidArgument(f"the body nests more than {BODY_DEPTH_MAX} levels: a value must be a string")
+        if count > BODY_PARTS_MAX or containers > CLIENT_OPERATIONS_MAX + BODY_DEPTH_MAX:
+            raise TooLarge(f"the body has more elements than the largest batch, of {CLIENT_OPERATIONS_MAX} operations")
 
 
 def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

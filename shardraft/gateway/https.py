@@ -10,6 +10,7 @@ import logging
 import time
 from typing import Any, Final
 
+from shardraft.reporting import shown
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import TlsSession, begins_tls
 
@@ -28,7 +29,12 @@ class RefusalLog:
         self._minute, self._count = minute, self._count + 1 if minute == self._minute else 1
         if self._count <= LOGGED_PER_MINUTE_MAX:
             fields = {"remote": caller[0] if caller else "", "reason": reason}
-            logging.getLogger("shardraft").warning("caller-refused", extra={"fields": fields})
+            # Standard logging prints the message. Our own formatters print the event and its fields instead.
+            extra = {"event": "caller-refused", "fields": fields}
+            remote = fields["remote"] or "an unknown address"
+            logging.getLogger("shardraft").warning(
+                "refused a caller at %s: %s", remote, shown(reason.encode(errors="replace")), extra=extra
+            )
 
 
 class TlsTransport:

@@ -45,7 +45,7 @@ class _TextFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         fields = getattr(record, "fields", {})
         pairs = " ".join(f"{name}={_quoted(_plain(value))}" for name, value in fields.items())
-        line = f"{_time_of(record)} {record.levelname.lower():7} {record.getMessage()} {pairs}".rstrip()
+        line = f"{_time_of(record)} {record.levelname.lower():7} {_event_of(record)} {pairs}".rstrip()
         return f"{line}\n{self.formatException(record.exc_info)}" if record.exc_info else line
 
 
@@ -54,12 +54,16 @@ class _JsonFormatter(logging.Formatter):
         line: dict[str, object] = {
             "time": _time_of(record),
             "level": record.levelname.lower(),
-            "event": record.getMessage(),
+            "event": _event_of(record),
         }
         line.update({name: _plain(value) for name, value in getattr(record, "fields", {}).items()})
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
         return json.dumps(line)
+
+
+def _event_of(record: logging.LogRecord) -> str:
+    return getattr(record, "event", None) or record.getMessage()
 
 
 def _time_of(record: logging.LogRecord) -> str:

@@ -5,7 +5,8 @@ import json
 import pytest
 
 from shardraft.config import CLIENT_OPERATIONS_MAX
-from shardraft.gateway.batches import BODY_BYTES_MAX
+from shardraft.errors import InvalidArgument, TooLarge
+from shardraft.gateway.batches import BODY_BYTES_MAX, BODY_DEPTH_MAX, BODY_PARTS_MAX, parse_batch
 from tests.gateway.calling import head
 
 JSON = "application/json"
@@ -94,6 +95,29 @@ def test_the_body_and_its_headers_are_checked(call):
     batch(call, put("batched"), query="?if_absent=true").problem(400)
     assert call("GET", "/v1/kv/batched").status == 404
     assert call("POST", "/v1/batch", valid.encode("utf-8-sig"), content_type=f"{JSON}; charset=UTF-8").status == 200
+
+
+@pytest.mark.parametrize(
+    ("element", "count", "error"),
+    [
+        ("[" * BODY_DEPTH_MAX + "]" * BODY_DEPTH_MAX, 1, InvalidArgument),
+        ("{}", 2 * CLIENT_OPERATIONS_MAX, TooLarge),
+        ("0", 2 * BODY_PARTS_MAX, TooLarge),
+        ('""', BODY_PARTS_MAX, TooLarge),
+    ],
+)
+def test_too_many_elements_or_levels_are_refused_before_parsing(monkeypatch, element, count, error):
+    monkeypatch.setattr(json, "loads", None)
+    with pytest.raises(error):
+        parse_batch(f'{{"operations": [{",".join([element] * count)}]}}'.encode())
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_brackets_and_quotes_in_a_string_are_not_elements(encoding):
+    value = '[{,"\\' * BODY_PARTS_MAX
+    full = put("a", if_revision=1, if_absent=False, ttl_seconds=1, keep_ttl=False)
+    body = json.dumps({"operations": [put("a", value), *[full] * (CLIENT_OPERATIONS_MAX - 1)]})
+    assert parse_batch(body.encode(encoding))[0].value == value.encode()
 
 
 def test_an_oversized_batch_is_rejected(call):
