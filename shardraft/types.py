@@ -7,7 +7,7 @@ hosts are never compared.
 
 from __future__ import annotations
 
-from ipaddress import AddressValueError, IPv6Address
+from ipaddress import AddressValueError, IPv6Address, ip_address
 from typing import Final, TypeAlias
 from unicodedata import normalize
 
@@ -175,6 +175,16 @@ def is_endpoint(text: str) -> bool:
     except ValueError:
         return False
     return True
+
+
+def is_loopback(host: str) -> bool:
+    """Returns whether ``host`` is "localhost" or a loopback address. Any other name may resolve to another machine."""
+    if host == "localhost":
+        return True
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def is_url(text: str) -> bool:

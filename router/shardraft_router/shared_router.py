@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from shardraft.tunnel.headers import GivenHeaders, find_headers
 from shardraft_router import environment
 from shardraft_router.endpoints import Certificates, find_credentials, parse_endpoints
 from shardraft_router.router import Router
@@ -22,6 +23,7 @@ def open_router(
     in_flight_max: int = 4096,
     zone: str | None = None,
     certificates: Certificates = None,
+    tunnel_headers: GivenHeaders = None,
 ) -> SharedRouter:
     """Open a router for trio or asyncio: ``async with open_router("shardraft://h1:7001,h2:7001") as router``.
 
@@ -33,12 +35,17 @@ def open_router(
     waits for them within its own timeout. ``timeout_seconds`` (above 0, at most 60): the default for calls.
     ``in_flight_max``: the number of concurrent calls; further ones wait. ``zone``: where this program runs; not used
     yet. ``certificates``: the directory with the TLS certificates, by default ``SHARDRAFT_CERTIFICATES``; without one,
-    or with False, connections are not encrypted.
+    or with False, connections are not encrypted. ``tunnel_headers``: HTTP headers for an authenticating proxy in front
+    of a URL endpoint, as a mapping or the path of a file; by default ``SHARDRAFT_TUNNEL_HEADERS`` or
+    ``SHARDRAFT_TUNNEL_HEADERS_FILE``.
 
     An error in the body is never wrapped in an ExceptionGroup. Raises ``InvalidArgument`` for invalid arguments.
     """
     credentials, found = find_credentials(certificates), environment.initial_endpoints(endpoints)
-    drivers = LoopDrivers(Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials))
+    headers = find_headers(tunnel_headers)
+    drivers = LoopDrivers(
+        Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials, headers=headers)
+    )
     if endpoints is None:
         environment.track(drivers, certificates)
     return SharedRouter(drivers)

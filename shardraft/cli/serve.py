@@ -20,6 +20,7 @@ from shardraft.local.sizes import check_host_count
 from shardraft.shards.shard_map import Partitioning
 from shardraft.shards.splits import SHARDS_MAX
 from shardraft.tunnel.allow_list import AllowList
+from shardraft.tunnel.headers import HEADERS_FILE_VARIABLE, HEADERS_VARIABLE, find_headers
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import LEVEL_NOT_HELD, Endpoint, HostId
 
@@ -100,6 +101,12 @@ _via_option = click.option(
     help="Connect to other hosts and learners over WebSocket, through this proxy or gateway. {host} in the "
     "URL stands for the host name of each.",
 )
+_via_headers_option = click.option(
+    "--via-headers-file",
+    metavar="FILE",
+    help="A file with a line 'Name: value' for each header that the proxy of --via requires. It is read for each "
+    f"connection. Default: {HEADERS_VARIABLE} or {HEADERS_FILE_VARIABLE}.",
+)
 
 
 def serve_options(command: Decorated) -> Decorated:
@@ -125,6 +132,7 @@ def serve_options(command: Decorated) -> Decorated:
         ),
         log_format_option,
         log_level_option,
+        _via_headers_option,
         _via_option,
         tunnel_options,
         allowed_hosts_option,
@@ -308,6 +316,7 @@ def _serve(
         raise click.UsageError("--http-tunnel needs --http")
     if options["http_tunnel_allowed"] and not options["http_tunnel"]:
         raise click.UsageError("--http-tunnel-allow needs --http-tunnel")
+    _add_via_headers(options)
     if certificates is not None:
         options |= {"credentials": Credentials(certificates), "tls": tls or "require"}
     elif tls or options["http_certificates"]:
@@ -317,6 +326,25 @@ def _serve(
     if exit_with_parent:
         threading.Thread(target=_stop_when_input_ends, name="exit-with-parent", daemon=True).start()
     return run(ServerOptions(exit_with_parent=exit_with_parent, **options))
+
+
+def _add_via_headers(options: dict[str, Any]) -> None:
+    path = options.pop("via_headers_file")
+    if options["via"] is None:
+        if path is not None:
+            raise click.UsageError("--via-headers-file needs --via")
+        return
+    try:
+        headers = find_headers(path)
+    except InvalidArgument as error:
+        raise click.UsageError(str(error)) from None
+    if path is not None:  # The gateway's process reads the variables.
+        os.environ.pop(HEADERS_VARIABLE, None)
+        os.environ[HEADERS_FILE_VARIABLE] = os.path.abspath(os.path.expanduser(path))
+    peers = [endpoint for _, endpoint in options.get("peers", ())]
+    options["via"] = options["via"].with_headers(
+        headers, [*peers, *options.get("join", ()), *options.get("parents", ())]
+    )
 
 
 def _warn_of_unknown_variables(host: HostId, log_level: str, log_format: str) -> None:

@@ -7,7 +7,6 @@ import os
 import socket
 import struct
 from contextlib import suppress
-from ipaddress import ip_address
 from typing import Any, Final
 
 import trio
@@ -15,7 +14,7 @@ import trio
 from shardraft.errors import InvalidArgument
 from shardraft.platform.names import Addresses, NameLookup, look_up
 from shardraft.platform.tcp import set_tcp_option, tcp_info
-from shardraft.types import Endpoint
+from shardraft.types import Endpoint, is_loopback
 
 ACCEPTS_PER_PASS: Final = 16
 """Connections accepted per pass of the event loop. The rest wait in the kernel's backlog."""
@@ -36,21 +35,12 @@ def check_listen_address(host: str, *, insecure: bool) -> None:
     Any name other than "localhost" counts as reachable from outside, because its resolution can change. So does the
     empty name, which means every address. See docs/protocol.md, "Promises".
     """
-    if insecure or _is_loopback(host):
+    if insecure or is_loopback(host):
         return
     raise InvalidArgument(
         f"refusing to listen on {host or 'every address'}: anybody who can reach it could read and write everything; "
         "require TLS with --certificates (see shardraft certificates), or pass --insecure on a network that you trust"
     )
-
-
-def _is_loopback(host: str) -> bool:
-    if host == "localhost":
-        return True
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 async def open_listeners(endpoint: Endpoint, *, insecure: bool = False) -> list[trio.SocketListener]:

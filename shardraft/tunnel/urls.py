@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 import attrs
 
 from shardraft.errors import InvalidArgument
-from shardraft.types import Endpoint
+from shardraft.types import Endpoint, is_loopback
 
 if TYPE_CHECKING:
     from shardraft.tls.credentials import Credentials
+    from shardraft.tunnel.headers import TunnelHeaders
     from shardraft.tunnel.websocket import ClientWebSocket
 
 HOST_PLACEHOLDER: Final = "{host}"
@@ -27,6 +29,9 @@ class TunnelUrl:
     scheme: str
     authority: str
     path: str
+    headers: TunnelHeaders | None = attrs.field(default=None, eq=False)
+    trusted_names: frozenset[str] = attrs.field(default=frozenset(), eq=False)
+    """The only host names that get ``headers`` in place of ``{host}``. A member can advertise any other name."""
 
     @classmethod
     def parse(cls, text: str) -> TunnelUrl:
@@ -41,7 +46,10 @@ class TunnelUrl:
                 "http:// or https:// URL of a gateway started with --http-tunnel"
             )
         if set(text) & set("@?#"):
-            raise InvalidArgument("a tunnel URL cannot contain a user name, password, query or fragment")
+            raise InvalidArgument(
+                "a tunnel URL cannot contain a user name, password, query or fragment: to authenticate, set "
+                "SHARDRAFT_TUNNEL_HEADERS"
+            )
         try:
             url.proxy_for(Endpoint("localhost", 1))
         except OSError:
@@ -50,6 +58,19 @@ class TunnelUrl:
 
     def __str__(self) -> str:
         return f"{self.scheme}://{self.authority}{self.path}"
+
+    def with_headers(self, headers: TunnelHeaders | None, configured: Iterable[Endpoint]) -> TunnelUrl:
+        """Return this URL with ``headers`` for its proxy. ``configured`` are the members that the user has named."""
+        names = frozenset(each.host.lower() for each in configured)
+        return TunnelUrl(self.scheme, self.authority, self.path, headers, names)
+
+    def _why_withheld(self, member: Endpoint | None, proxy: Endpoint) -> str:
+        """Return the reason not to send ``headers`` to ``proxy``, or "" if they may be sent."""
+        if self.scheme != "https" and not is_loopback(proxy.host):
+            return "they are sent only over HTTPS or loopback"
+        if HOST_PLACEHOLDER in self.authority and (member is None or member.host.lower() not in self.trusted_names):
+            return "with {host} in the URL they go only to members that are named in the endpoints or options"
+        return ""
 
     def proxy_for(self, member: Endpoint | None) -> Endpoint:
         """Return the proxy address to connect to for ``member``. Raises ``OSError`` if the result is not a valid
@@ -71,7 +92,13 @@ class TunnelUrl:
 
         proxy = self.proxy_for(member)
         path = f"{self.path}/raft" if member is None else f"{self.path}/raft/{quote(str(member), safe=':')}"
+        withheld = "" if self.headers is None else self._why_withheld(member, proxy)
         try:
-            return ClientWebSocket(proxy, path, HttpsSession(proxy, credentials) if self.scheme == "https" else None)
+            headers = [] if self.headers is None or withheld else self.headers.read()
+        except InvalidArgument as error:
+            raise OSError(str(error)) from None
+        try:
+            https = HttpsSession(proxy, credentials) if self.scheme == "https" else None
+            return ClientWebSocket(proxy, path, https, headers, withheld)
         except ValueError as error:  # A name that IDNA cannot encode.
             raise OSError(f"{proxy} cannot be used in a URL: {error}") from None

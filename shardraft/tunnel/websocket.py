@@ -23,6 +23,7 @@ from websockets.server import ServerProtocol
 from websockets.uri import parse_uri
 
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.tunnel.headers import HEADERS_VARIABLE, Pairs, redact
 from shardraft.tunnel.https import HttpsSession
 from shardraft.types import Endpoint
 
@@ -43,6 +44,9 @@ first proxy.
 """
 BROWSERS_REFUSED: Final = "the tunnel refuses browsers: the request has an Origin header"
 
+_HOW_TO_AUTHENTICATE: Final = (
+    f"put its header, such as 'Authorization: Bearer TOKEN', in {HEADERS_VARIABLE} or in open_router's tunnel_headers"
+)
 _BINARY: Final = 0x82
 _MASKED: Final = 0x80
 _FAST_BYTES_MIN: Final = 8
@@ -224,15 +228,24 @@ class WebSocket:
 
 
 class ClientWebSocket(WebSocket):
-    """The client side of a WebSocket, which connects to ``path`` at ``proxy``."""
+    """The client side of a WebSocket, which connects to ``path`` at ``proxy``.
 
-    def __init__(self, proxy: Endpoint, path: str, https: HttpsSession | None) -> None:
+    The request includes ``headers``. ``withheld`` is the reason why configured headers were left out, if they were.
+    """
+
+    def __init__(
+        self, proxy: Endpoint, path: str, https: HttpsSession | None, headers: Pairs | None = None, withheld: str = ""
+    ) -> None:
         uri = parse_uri(f"{'ws' if https is None else 'wss'}://{proxy}{path}")
         protocol = ClientProtocol(uri, max_size=RECEIVED_MESSAGE_BYTES_MAX, logger=_LOGGER)
         super().__init__(protocol, https)
         self._proxy = proxy
+        self._headers = headers or []
+        self._withheld = withheld
         request = protocol.connect()
-        request.headers["User-Agent"] = "shardraft"
+        for name, value in self._headers:
+            request.headers[name] = value
+        request.headers.setdefault("User-Agent", "shardraft")
         protocol.send_request(request)
         self._take_control()
 
@@ -252,12 +265,34 @@ class ClientWebSocket(WebSocket):
             return rest
         response = response or self._feed_handshake(rest)
         if isinstance(response, Response) and response.status_code != 101:
-            text = f"{self._proxy} answered HTTP {response.status_code}: {_explain(response)}"
+            text = f"{self._proxy} answered HTTP {response.status_code}: {self._explain(response)}"
+            if self._withheld:
+                text += f" (the tunnel headers were not sent: {self._withheld})"
             raise ProtocolError(ErrorCode.UNAVAILABLE, text)
         if (error := self._protocol.handshake_exc) is not None:
-            text = f"the WebSocket handshake with {self._proxy} failed: {_printable(str(error))}"
+            text = f"the WebSocket handshake with {self._proxy} failed: {self._quote(error)}"
             raise ProtocolError(ErrorCode.UNAVAILABLE, text)
         return b""
+
+    def _quote(self, answer: object) -> str:
+        return _printable(redact(str(answer), self._headers))
+
+    def _explain(self, response: Response) -> str:
+        status = response.status_code
+        with suppress(ValueError, KeyError, TypeError, RecursionError):
+            problem = json.loads(response.body)
+            if problem["code"] == "tunnel_refused" or status >= 500:
+                return self._quote(problem["detail"])
+        if status >= 500:
+            return "the proxy cannot reach the host or gateway behind it"
+        if 300 <= status < 400:
+            return "redirects are not followed, so use the final URL, or authenticate if this leads to a login page"
+        if status in (401, 407) and self._headers:
+            return "authentication failed: the proxy rejected the tunnel headers, so check that they are current"
+        if status in (401, 407):
+            return "the proxy requires authentication" + ("" if self._withheld else f": {_HOW_TO_AUTHENTICATE}")
+        advice = "check the URL, that the gateway runs with --http-tunnel, and that proxies forward WebSocket upgrades"
+        return advice + (" and accept your authentication" if status == 403 else "")
 
 
 class ServerWebSocket(WebSocket):
@@ -287,18 +322,6 @@ class ServerWebSocket(WebSocket):
             raise _invalid(_printable(str(self._server.handshake_exc)))
         self.is_established = True
         return b""
-
-
-def _explain(response: Response) -> str:
-    with suppress(ValueError, KeyError, TypeError, RecursionError):
-        problem = json.loads(response.body)
-        if problem["code"] == "tunnel_refused" or response.status_code >= 500:
-            return _printable(str(problem["detail"]))
-    if response.status_code >= 500:
-        return "the proxy cannot reach the host or gateway behind it"
-    if 300 <= response.status_code < 400:
-        return "redirects are not followed, so use the final URL"
-    return "check the URL, that the gateway runs with --http-tunnel, and that proxies forward WebSocket upgrades"
 
 
 def _printable(text: str) -> str:

@@ -3,7 +3,7 @@
 import select
 import socket
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from random import Random
 
 import anyio
@@ -151,22 +151,28 @@ def test_a_proxy_can_declare_its_sub_path_in_a_header(call):
     assert call("GET", "/", Shardraft_Root="//elsewhere").status == 400
 
 
-def test_a_mounted_gateway_serves_the_tunnel(cluster):
-    app = FastAPI()
-    app.mount("/store", Gateway(cluster.endpoints, tunnel=True))
+@contextmanager
+def served_by_uvicorn(app):
     server = uvicorn.Server(uvicorn.Config(app, ws="websockets-sansio", log_config=None))
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        call = Caller(listener.getsockname()[1])
         thread = threading.Thread(target=server.run, args=([listener],))
+        call = Caller(listener.getsockname()[1])
         thread.start()
         try:
-            assert call.raw(upgrade("/store/raft", "Origin: http://localhost")).status == 403
-            with blocking.open_router(url_of(call) + "/store", timeout_seconds=60) as router:
-                router.put("mounted", LARGE)
-                assert router.get("mounted") == LARGE
+            yield call
         finally:
             server.should_exit = True
             thread.join()
+
+
+def test_a_mounted_gateway_serves_the_tunnel(cluster):
+    app = FastAPI()
+    app.mount("/store", Gateway(cluster.endpoints, tunnel=True))
+    with served_by_uvicorn(app) as call:
+        assert call.raw(upgrade("/store/raft", "Origin: http://localhost")).status == 403
+        with blocking.open_router(url_of(call) + "/store", timeout_seconds=60) as router:
+            router.put("mounted", LARGE)
+            assert router.get("mounted") == LARGE
 
 
 def test_with_tls_the_host_checks_the_caller_and_no_allow_list_is_needed():
@@ -189,3 +195,26 @@ def test_with_tls_the_host_checks_the_caller_and_no_allow_list_is_needed():
             cluster.kill(1)
             eventually(lambda: answering(router) == 1)
             assert router.admin.view().address_problem == "", "a dead voter is not a problem of addresses"
+
+
+def test_a_client_passes_authentication_around_a_mounted_gateway(cluster):
+    gateway = Gateway(cluster.endpoints, tunnel=True)
+
+    async def guarded(scope, receive, send):
+        if scope["type"] == "websocket" and (b"authorization", b"Bearer open") not in scope["headers"]:
+            await send({"type": "websocket.http.response.start", "status": 401, "headers": []})
+            await send({"type": "websocket.http.response.body", "body": b""})
+        else:
+            await gateway(scope, receive, send)
+
+    with served_by_uvicorn(guarded) as call:
+        url = url_of(call)
+        expect_failure(url, None, "requires authentication")
+        with blocking.open_router(url, tunnel_headers={"Authorization": "Bearer open"}) as router:
+            assert router.put(b"authenticated", b"yes")
+
+
+def test_standard_logging_shows_who_was_refused_and_why(cluster, caplog):
+    with served_by_uvicorn(Gateway(cluster.endpoints, tunnel=True)) as call:
+        assert call.raw(upgrade("/raft", "Origin: http://page.example")).status == 403
+    assert "refused a caller at 127.0.0.1: the tunnel refuses browsers" in caplog.text

@@ -23,6 +23,7 @@ from typing import (
 
 import shardraft_router as original
 from shardraft.platform.processes import after_fork_in_child
+from shardraft.tunnel.headers import GivenHeaders, find_headers
 from shardraft_router import environment
 from shardraft_router.blocking.bucket import Bucket, BucketScan, BucketTransaction, BucketWatch, check_plain_function
 from shardraft_router.blocking.driver import BlockingDriver
@@ -55,6 +56,7 @@ def open_router(
     in_flight_max: int = 4096,
     zone: str | None = None,
     certificates: Certificates = None,
+    tunnel_headers: GivenHeaders = None,
 ) -> BlockingRouter:
     """Open a router for all threads of this process and its forks. Arguments as in ``shardraft_router.open_router``.
 
@@ -62,7 +64,8 @@ def open_router(
     when the program exits.
     """
     credentials, found = find_credentials(certificates), environment.initial_endpoints(endpoints)
-    opened = _Opened(Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials))
+    headers = find_headers(tunnel_headers)
+    opened = _Opened(Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials, headers=headers))
     if endpoints is None:
         environment.track(opened, certificates)
     return BlockingRouter(opened, opened.current)
@@ -564,6 +567,7 @@ class BlockingRouter(_Twin[original.Router]):
     scan = _wrapping_result(BlockingScan, original.Router.scan)
     scan_page = _blocking(original.Router.scan_page)
     delete_prefix = _blocking(original.Router.delete_prefix)
+    delete_many = _blocking(original.Router.delete_many)
     add = _blocking(original.Router.add)
     watch = _wrapping_result(BlockingWatch, original.Router.watch)
     follow = _wrapping_result(BlockingWatch, original.Router.follow)

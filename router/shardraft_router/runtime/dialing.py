@@ -10,6 +10,7 @@ import attrs
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import TlsSession
+from shardraft.tunnel.headers import TunnelHeaders
 from shardraft.tunnel.urls import HOST_PLACEHOLDER, TunnelUrl
 from shardraft.types import Endpoint, is_url
 
@@ -79,6 +80,10 @@ class Destination:
         return tls if self.url is None else TunnelSession(self.url.websocket_to(self.member, self.credentials), tls)
 
 
+def _address_of(endpoint: str) -> Endpoint:
+    return TunnelUrl.parse(endpoint).proxy_for(None) if is_url(endpoint) else Endpoint.of(endpoint)
+
+
 class Destinations:
     """Chooses the ``Destination`` for each endpoint.
 
@@ -87,12 +92,17 @@ class Destinations:
     """
 
     def __init__(
-        self, endpoints: Sequence[str], credentials: Credentials | None, local: LocalHost | None = None
+        self,
+        endpoints: Sequence[str],
+        credentials: Credentials | None,
+        local: LocalHost | None = None,
+        headers: TunnelHeaders | None = None,
     ) -> None:
         self.local = local
         self.seeds = tuple(each for each in endpoints if HOST_PLACEHOLDER not in each)
         self._credentials = credentials
-        self._urls = {each: TunnelUrl.parse(each) for each in endpoints if is_url(each)}
+        named = [] if headers is None else list(map(_address_of, self.seeds))
+        self._urls = {each: TunnelUrl.parse(each).with_headers(headers, named) for each in endpoints if is_url(each)}
         self._current = next(iter(self._urls.values()), None)
         self._template = next((url for text, url in self._urls.items() if HOST_PLACEHOLDER in text), None)
 

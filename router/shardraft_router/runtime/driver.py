@@ -21,6 +21,7 @@ from shardraft.errors import Applied, DeadlineExceeded, InvalidArgument, Protoco
 from shardraft.platform.names import describe_slow_lookup
 from shardraft.requests import ClientReply
 from shardraft.tls.credentials import Credentials
+from shardraft.tunnel.headers import TunnelHeaders
 from shardraft.wire.client import CapnpBatchCodec, encode_requests
 from shardraft.wire.hello import Hello, Role, decode_hello_reply, encode_hello
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
@@ -55,6 +56,7 @@ class Settings:
     limits: RouterLimits = attrs.field(factory=RouterLimits)
     credentials: Credentials | None = None
     local: LocalHost | None = None
+    headers: TunnelHeaders | None = None
 
     def __attrs_post_init__(self) -> None:
         most, longest = self.in_flight_max, self.limits.timeout_ms_max / 1000
@@ -116,7 +118,7 @@ class Driver(ABC):
 
     def __init__(self, settings: Settings, waiting: Waiting, flush: Callable[[], object]) -> None:
         self._random = Random()
-        self.destinations = Destinations(settings.endpoints, settings.credentials, settings.local)
+        self.destinations = Destinations(settings.endpoints, settings.credentials, settings.local, settings.headers)
         self.core = RouterCore(
             session=os.urandom(16),
             random=Random(),
