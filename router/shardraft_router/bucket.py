@@ -96,6 +96,10 @@ class Bucket(Generic[Value]):
             self.raw_key(key), if_unchanged=if_unchanged, if_revision=if_revision, timeout_seconds=timeout_seconds
         )
 
+    async def delete_many(self, keys: Iterable[str], *, timeout_seconds: float | None = None) -> int:
+        """Delete ``keys``, not atomically, and return how many existed."""
+        return await self._router.delete_many(self._encoding.raw_keys(keys), timeout_seconds=timeout_seconds)
+
     async def keep(
         self,
         key: str,
@@ -115,11 +119,17 @@ class Bucket(Generic[Value]):
         )
 
     async def add(
-        self, key: str, amount: int = 1, *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
+        self,
+        key: str,
+        amount: int = 1,
+        *,
+        if_present: bool = False,
+        ttl_seconds: float | None = None,
+        timeout_seconds: float | None = None,
     ) -> int:
         """Add to a counter and return the total. It bypasses the codec: a counter is decimal text, and valid JSON."""
         return await self._router.add(
-            self.raw_key(key), amount, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds
+            self.raw_key(key), amount, if_present=if_present, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds
         )
 
     async def delete_prefix(self, prefix: str, *, timeout_seconds: float | None = None) -> int:

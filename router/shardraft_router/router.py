@@ -27,7 +27,7 @@ from shardraft_router.registration import Registration
 from shardraft_router.replica import Replica
 from shardraft_router.runtime.cluster_view import PROVE_AGES_MS, call_hosts, discover, request_statuses
 from shardraft_router.runtime.driver import Driver
-from shardraft_router.scan import Scan, delete_prefix, first_page
+from shardraft_router.scan import Scan, delete_many, delete_prefix, first_page
 from shardraft_router.transaction import Result, Transaction, transact
 from shardraft_router.values import (
     LINEARIZABLE,
@@ -277,6 +277,13 @@ class Router:
             raise _partial_write(group)
         return revisions
 
+    async def delete_many(self, keys: Iterable[Key], *, timeout_seconds: float | None = None) -> int:
+        """Delete ``keys``, not atomically, and return how many existed. After an error, some may have been deleted.
+
+        Nothing is sent unless every key is valid.
+        """
+        return await delete_many(self._driver, encode_keys(keys), timeout_seconds)
+
     async def batch(
         self, writes: Sequence[Put | Delete | Keep], *, timeout_seconds: float | None = None
     ) -> tuple[int, ...]:
@@ -370,17 +377,23 @@ class Router:
         return await transact(self._driver, function, timeout_seconds)
 
     async def add(
-        self, key: Key, amount: int = 1, *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
+        self,
+        key: Key,
+        amount: int = 1,
+        *,
+        if_present: bool = False,
+        ttl_seconds: float | None = None,
+        timeout_seconds: float | None = None,
     ) -> int:
         """Add ``amount`` to the decimal counter at ``key`` (0 if absent), and return the new total.
 
-        ``ttl_seconds`` applies only if this call creates the key. Each call is applied once, but if you repeat a call
-        whose outcome is unknown, it may be counted twice.
+        ``ttl_seconds`` applies only if this call creates the key. With ``if_present`` an absent key raises ``Conflict``
+        instead. Each call is applied once, but if you repeat a call whose outcome is unknown, it may be counted twice.
         """
         key = encode_key(key)
         ttl_ms = 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds)
         deadline_us = self._dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
-        call = self._core.additions.add(key, amount, ttl_ms, deadline_us)
+        call = self._core.additions.add(key, amount, ttl_ms, deadline_us, bool(if_present))
         await self._dispatcher.wait(call)
         if call.error is not None:
             raise call.error

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING
 
@@ -10,9 +10,10 @@ from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft_router.core import Scan as Cursor
-from shardraft_router.core.limits import check_scan
-from shardraft_router.core.prefix_deletion import PrefixDeletion
+from shardraft_router.core.limits import check_key, check_scan
+from shardraft_router.core.prefix_deletion import Deletion, PrefixDeletion
 from shardraft_router.core.scans import PAGE_BYTES_MAX, Row, ScanItem, ScanPage, cursor_after, item_of
+from shardraft_router.core.tasks import Steps
 from shardraft_router.readings import age_since
 
 if TYPE_CHECKING:
@@ -158,8 +159,21 @@ async def delete_prefix(driver: Driver, prefix: bytes, timeout_seconds: float | 
         raise InvalidArgument("an empty prefix would delete every key")
     await driver.await_map(driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds))
     deletion = PrefixDeletion(driver.core, prefix)
+    return await _run_deletion(driver, deletion, deletion.run(lambda: driver.begin(timeout_seconds)))
+
+
+async def delete_many(driver: Driver, keys: Sequence[bytes], timeout_seconds: float | None) -> int:
+    """See ``Router.delete_many``."""
+    for key in keys:
+        check_key(key, driver.limits)
+    deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
+    deletion = Deletion(driver.core)
+    return await _run_deletion(driver, deletion, deletion.delete(keys, deadline_us))
+
+
+async def _run_deletion(driver: Driver, deletion: Deletion, steps: Steps) -> int:
     try:
-        for call in deletion.run(lambda: driver.begin(timeout_seconds)):
+        for call in steps:
             if not call.done:
                 await driver.wait(call)
     except ShardraftError as error:

@@ -54,6 +54,10 @@ ANY_REVISION: Final = INTEGER_MAX
 """In ``Batch.conditions``: the operation is unconditional."""
 ABSENT: Final = 0
 """In ``Batch.conditions``: the key must be absent. Any other number is the revision that the key must have."""
+PRESENT: Final = INTEGER_MAX - 1
+"""In ``Batch.conditions``, only for an ``ADD``: the key must exist, at any revision."""
+PRESENT_LEVEL: Final = 3
+"""The feature level that ``PRESENT`` needs."""
 
 SESSION_BYTES: Final = 16
 
@@ -246,6 +250,8 @@ TRANSACTIONS_NOT_IN_USE: Final = (
 def level_of(batch: Batch) -> int:
     """Return the feature level that must be in use before ``batch`` may be appended."""
     kinds = batch.kinds
+    if ADD in kinds and PRESENT in batch.conditions:
+        return PRESENT_LEVEL
     if batch.cross_shard:
         return TRANSACTIONS_LEVEL
     if batch.groups:

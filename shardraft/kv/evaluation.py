@@ -10,6 +10,7 @@ from shardraft.kv.commands import (
     ANY_REVISION,
     DELETE,
     KEEP,
+    PRESENT,
     PUT,
     PUT_EXPIRING,
     Batch,
@@ -89,6 +90,8 @@ class Evaluation(Effects):
         condition = batch.conditions[index] if batch.conditions else ANY_REVISION
         found = None if kind == PUT and condition == ANY_REVISION else self._find(key)
         found_revision = 0 if found is None else found.revision
+        if kind == ADD and found is not None and condition == PRESENT:
+            condition = ANY_REVISION
         if condition not in (ANY_REVISION, found_revision) or (kind == KEEP and value and found is None):
             self.outcomes.append(Outcome.CONFLICT)
             self.found_revisions.append(found_revision)

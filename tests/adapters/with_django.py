@@ -4,11 +4,13 @@ import asyncio
 import json
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
+from shardraft import testing
 from shardraft_router import TooLarge
 from shardraft_router.adapters.django import TIMEOUT_SECONDS_MAX, ShardraftCache
 from tests.adapters.conftest import AWKWARD_KEYS, gunicorn, run_while_leader_is_killed
@@ -115,13 +117,49 @@ def test_async_increments_are_atomic(url):
     assert asyncio.run(count(ShardraftCache(url, {}))) == {"n": 20}
 
 
+def test_incr_never_revives_a_deleted_key(url):
+    cache = ShardraftCache(url, {})
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(50):
+            cache.set("n", 100)
+            increment = pool.submit(cache.incr, "n")
+            cache.delete_many(["n"])
+            assert isinstance(increment.exception(), ValueError) or increment.result() == 101
+            assert "n" not in cache
+
+
+def test_with_ignore_exceptions_an_outage_misses_logs_once_and_ends(caplog):
+    with testing.cluster(hosts=1, shards=2) as cluster:
+        url, params = f"shardraft://{cluster.endpoint}", {"OPTIONS": {"IGNORE_EXCEPTIONS": True}}
+        cache = ShardraftCache(url, params)
+        eventually(lambda: not cache.set_many({"n": 1}))
+        with pytest.raises(TooLarge):
+            cache.set("large", "x" * (1 << 20))
+        caplog.clear()
+        cluster.kill(1)
+        assert cache.get("n", "missing") == "missing"
+        other = ShardraftCache(url, params)
+        other._bucket = None  # The backend of another request must not even try.
+        assert other.get_or_set("n", 5) == 5
+        assert (other.get_many(["n"]), other.set_many({"n": 2}), other.incr("n")) == ({}, ["n"], None)
+        assert not any([other.add("n", 2), other.touch("n"), other.delete("n"), "n" in other, other.clear()])
+        cluster.restart(1)
+        eventually(lambda: cache.get("n") == 1)
+        assert [each.levelname for each in caplog.records].count("ERROR") == 1
+
+
 def test_options_and_limits(url):
     cache = ShardraftCache(url, {"OPTIONS": {"serializer": json, "timeout_seconds": 30}})
     cache.set("pair", (1, 2))
     assert cache.get("pair") == [1, 2]
     with pytest.raises(TypeError, match="not an integer"):
         cache.incr("pair")
+    cache.set_many({"large": 1, "small": 1})
     with pytest.raises(TooLarge):
         cache.set("large", "x" * (1 << 20))
+    assert cache.get_many(["large", "small"]) == {"small": 1}
+    with pytest.raises(TooLarge):
+        cache.set_many({"small": 2, "large": "x" * (1 << 20)})
+    assert "small" not in cache
     with pytest.raises(ImproperlyConfigured, match="pool_class"):
         ShardraftCache(url, {"OPTIONS": {"pool_class": ""}}).get("key")

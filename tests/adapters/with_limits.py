@@ -108,3 +108,17 @@ def test_an_outage_fails_the_check_and_raises_the_frameworks_error():
         assert not storage.check()
         with pytest.raises(StorageError):
             storage.incr("key", 60)
+
+
+def test_a_rejected_hit_does_not_revive_a_cleared_window(router, url, tmp_path, monkeypatch):
+    storage = storage_from_string(url)
+    add = type(storage._bucket).add
+
+    def add_among_others(bucket, name, amount, **options):
+        if amount < 0:
+            storage.reset()
+        return add(bucket, name, amount if amount < 0 else amount + 10, **options)
+
+    monkeypatch.setattr(type(storage._bucket), "add", add_among_others)
+    assert not storage.acquire_sliding_window_entry("key", 5, 3600)
+    assert list(router.scan(prefix=f"limits/{tmp_path.name}/")) == []

@@ -1,11 +1,13 @@
 """``add`` gives the same results whether it runs as a state machine operation or as a compare-and-set."""
 
+import attrs
 import pytest
 
-from shardraft.errors import DeadlineExceeded, InvalidArgument, Overloaded
-from shardraft.kv.commands import ADD, PUT_EXPIRING, Expiring
+from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, Overloaded
+from shardraft.kv.commands import ADD, PRESENT, PUT_EXPIRING, Expiring, level_of
 from shardraft.kv.counters import AMOUNT_MAX
 from shardraft_router.core import RouterLimits
+from tests.kv.replica import Op, batch_of
 from tests.router.cluster import FakeCluster, World, never, writes
 
 
@@ -126,3 +128,19 @@ def test_contending_routers_need_one_request_each():
         world.settle()
     assert [call.total for call in calls] == list(range(1, 1001))
     assert {len(world.sent) for world in worlds} == {1}
+
+
+@pytest.mark.parametrize("level", [1, 2, 3])
+def test_an_addition_with_if_present_never_creates_the_key(level):
+    world = world_at(level)
+    calls = [world.core.additions.add(b"n", 1, 0, world.deadline(10), each) for each in (True, True, False, True)]
+    world.pass_time(1)
+    assert [type(call.error) for call in calls[:2]] == [Conflict, Conflict]
+    assert [call.total for call in calls[2:]] == [1, 2]
+    assert world.cluster.stored(b"n").value == b"2"
+
+
+def test_only_level_3_has_an_add_with_a_condition():
+    batch = attrs.evolve(batch_of(Op(ADD, b"n", bytes(16))), conditions=(PRESENT,))
+    assert level_of(batch) == 3
+    assert level_of(attrs.evolve(batch, conditions=())) == 2

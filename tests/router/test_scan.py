@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 import anyio
 import pytest
 
-from shardraft.errors import DeadlineExceeded
-from shardraft.requests import ClientRequest, ScanRequest
+from shardraft.errors import DeadlineExceeded, InvalidArgument
+from shardraft.requests import ClientRequest, ScanRequest, WriteRequest
 from shardraft_router import Router, Stale, open_router
 from tests.router.server import FakeServer, serving
 
@@ -117,3 +117,16 @@ async def test_two_tasks_cannot_wait_for_the_same_entry(router: Router, server: 
         with pytest.raises(RuntimeError, match="another task"):
             await anext(entries)
         server.release()
+
+
+async def test_delete_many_sends_its_keys_together_and_counts_those_that_existed():
+    async with serving(shards=1) as server, open_router(server.endpoints) as router:
+        keys = [b"%d" % number for number in range(100)]
+        await router.put_many(dict.fromkeys(keys[:60], b"value"))
+        with pytest.raises(InvalidArgument):
+            await router.delete_many([keys[0], b""])
+        server.requests.clear()
+        assert await router.delete_many(keys) == 60
+        assert sum(isinstance(request, WriteRequest) for _, request in server.requests) <= 2
+        assert await router.delete_many([]) == 0
+        assert await router.get_many(keys) == {}

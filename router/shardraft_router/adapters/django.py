@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Iterable, Mapping, Sequence
-from functools import cached_property, partial
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cached_property, partial, wraps
+from inspect import signature
+from typing import Any, Final, TypeVar, cast
 
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
@@ -13,10 +14,59 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from shardraft_router.adapters.common import parse_url, segment, shared_router
-from shardraft_router.blocking import BYTES, Bucket, BucketTransaction, Conflict, InvalidArgument
+from shardraft_router.adapters.outages import Outage, is_outage
+from shardraft_router.blocking import (
+    BYTES,
+    Bucket,
+    BucketTransaction,
+    Conflict,
+    InvalidArgument,
+    PartialWrite,
+    ShardraftError,
+    TooLarge,
+)
 
 TIMEOUT_SECONDS_MAX: Final = 99 * 365 * 86400
 """A longer timeout means "never", since the cluster refuses TTLs above 100 years."""
+IGNORING_TIMEOUT_SECONDS: Final = 1.0
+"""The default of ``timeout_seconds`` with ``IGNORE_EXCEPTIONS``: the longest delay when an outage begins."""
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+_OUTAGES: Final[dict[tuple[str, ...], Outage]] = {}
+"""By ``LOCATION``. Django creates a backend for each thread or request, and they must share what they know."""
+
+
+def _during_an_outage(result: Callable[[Any], Any]) -> Callable[[Method], Method]:
+    """With ``IGNORE_EXCEPTIONS``, the method returns ``result(arguments)`` instead of waiting for a lost cluster."""
+
+    def decorate(method: Method) -> Method:
+        bind = signature(method).bind
+
+        @wraps(method)
+        def guarded(cache: ShardraftCache, /, *arguments: Any, **named: Any) -> Any:
+            outage = cache._outage
+            if outage is None:
+                return method(cache, *arguments, **named)
+            if not outage.is_active:
+                try:
+                    found = method(cache, *arguments, **named)
+                except ShardraftError as error:
+                    if not is_outage(error):
+                        raise
+                    outage.failed(method.__name__, error, cache._probe)
+                else:
+                    outage.succeeded(method.__name__)
+                    return found
+            return result(bind(cache, *arguments, **named).arguments)
+
+        return cast(Method, guarded)
+
+    return decorate
+
+
+_returns_none: Final = _during_an_outage(lambda _: None)
+_returns_false: Final = _during_an_outage(lambda _: False)
 
 
 class PickleSerializer:
@@ -30,7 +80,10 @@ class PickleSerializer:
 
 
 class ShardraftCache(BaseCache):
-    """``LOCATION`` is ``shardraft://HOSTS/NAMESPACE``. ``OPTIONS`` are ``serializer`` and those of ``open_router``."""
+    """``LOCATION`` is ``shardraft://HOSTS/NAMESPACE``.
+
+    ``OPTIONS`` are ``serializer``, ``IGNORE_EXCEPTIONS`` and those of ``open_router``.
+    """
 
     def __init__(self, location: str | Sequence[str], params: dict[str, Any]) -> None:
         super().__init__(params)
@@ -40,6 +93,10 @@ class ShardraftCache(BaseCache):
         if isinstance(serializer, str):
             serializer = import_string(serializer)
         self._serializer = serializer() if callable(serializer) else serializer
+        self._outage: Outage | None = None
+        if self._options.pop("IGNORE_EXCEPTIONS", False):
+            self._options.setdefault("timeout_seconds", IGNORING_TIMEOUT_SECONDS)
+            self._outage = _OUTAGES.setdefault(tuple(self._urls), Outage())
 
     @cached_property
     def _bucket(self) -> Bucket[bytes]:
@@ -56,6 +113,10 @@ class ShardraftCache(BaseCache):
             raise ImproperlyConfigured(f"CACHES: {error}") from error
         return router.bucket(f"{parsed[0][1]}{segment(str(self.key_prefix))}/", BYTES)
 
+    def _probe(self) -> None:
+        """Raise unless every shard that may hold keys of this cache answers."""
+        self._bucket.scan_page(prefix="#", limit=1)
+
     def _key(self, key: Any, version: int | None) -> str:
         return segment(self.make_and_validate_key(key, version=version))
 
@@ -70,33 +131,48 @@ class ShardraftCache(BaseCache):
             timeout = self.default_timeout
         return None if timeout is None or float(timeout) > TIMEOUT_SECONDS_MAX else max(0.0, float(timeout))
 
+    @_during_an_outage(lambda arguments: arguments.get("default"))
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         data = self._bucket.get(self._key(key, version))
         return default if data is None else self._serializer.loads(data)
 
+    @_during_an_outage(lambda _: {})
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self._key(key, version): key for key in keys}
         return {names[name]: self._serializer.loads(data) for name, data in self._bucket.get_many(names).items()}
 
+    @_returns_false
     def has_key(self, key: Any, version: int | None = None) -> bool:
         return self._bucket.get(self._key(key, version)) is not None
 
+    @_returns_none
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             self.delete(key, version)
-        else:
+            return
+        try:
             self._bucket.put(self._key(key, version), self._dumps(value), ttl_seconds=ttl)
+        except TooLarge:
+            self.delete(key, version)  # The caller meant to replace the old value, so it is outdated.
+            raise
 
+    @_during_an_outage(lambda arguments: list(arguments["data"]))
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             self.delete_many(data, version)
-        else:
-            items = {self._key(key, version): self._dumps(value) for key, value in data.items()}
+            return []
+        items = {self._key(key, version): self._dumps(value) for key, value in data.items()}
+        try:
             self._bucket.put_many(items, ttl_seconds=ttl)
+        except (TooLarge, PartialWrite) as error:
+            if not is_outage(error):
+                self.delete_many(data, version)  # One refused value keeps the others from being written too.
+            raise
         return []
 
+    @_returns_false
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return not self.has_key(key, version)
@@ -106,6 +182,7 @@ class ShardraftCache(BaseCache):
             return False
         return True
 
+    @_returns_false
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return self.delete(key, version)
@@ -117,33 +194,43 @@ class ShardraftCache(BaseCache):
             return False
         return True
 
+    @_returns_none
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         name = self._key(key, version)
-        reading = self._bucket.read(name)
-        if reading.value is None:
-            raise ValueError(f"Key '{key}' not found")
-        # Raise TypeError, because callers of ``incr`` take any ValueError to mean "key not found".
-        if not reading.value.removeprefix(b"-").isdigit():
-            raise TypeError(f"the value of key '{key}' is not an integer")
-        # If the key expires between ``read`` and ``add``, ``add`` creates it again. Pass the TTL, so that such a key
-        # still expires.
-        return self._bucket.add(name, delta, ttl_seconds=reading.ttl_seconds)
+        try:
+            return self._bucket.add(name, delta, if_present=True)
+        except Conflict:
+            raise ValueError(f"Key '{key}' not found") from None
+        except InvalidArgument as error:
+            # Raise TypeError, because callers of ``incr`` take any ValueError to mean "key not found".
+            if delta.bit_length() < 64:  # Otherwise ``delta`` itself was refused.
+                raise TypeError(f"the value of key '{key}' is not an integer") from error
+            raise
 
+    @_returns_false
     def delete(self, key: Any, version: int | None = None) -> bool:
         return self._bucket.delete(self._key(key, version)) is not None
 
+    @_returns_none
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        self._bucket.delete_many([self._key(key, version) for key in keys])
+
+    @_returns_none
     def clear(self) -> None:
         """Delete the keys of this namespace and ``KEY_PREFIX``, and no others."""
         self._bucket.delete_prefix("")
 
-    # Override Django's default ``aincr``, which would lose concurrent increments, and its default ``aget_many`` and
-    # ``aset_many``, which would make a round trip per key.
+    # Override Django's default ``aincr``, which would lose concurrent increments, and its defaults for many keys,
+    # which would make a round trip per key.
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         return await sync_to_async(self.incr)(key, delta, version)
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> Any:
         return await sync_to_async(self.get_many)(keys, version)
+
+    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        await sync_to_async(self.delete_many)(keys, version)
 
     async def aset_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None

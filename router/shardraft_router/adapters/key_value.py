@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Sequence
 from typing import Any
@@ -69,8 +68,7 @@ class ShardraftStore(BaseDestroyStore, BaseDestroyCollectionStore, BaseEnumerate
         return await self._bucket.delete(_name(collection, key)) is not None
 
     async def _delete_managed_entries(self, *, keys: Sequence[str], collection: str) -> int:
-        # The router sends concurrent deletes as one batch per shard.
-        return sum(await asyncio.gather(*(self._delete_managed_entry(key=key, collection=collection) for key in keys)))
+        return await self._bucket.delete_many([_name(collection, key) for key in keys])
 
     async def _get_collection_keys(self, *, collection: str, limit: int | None = None) -> list[str]:
         # Read each original key from its value, because a long key is stored under its hash.

@@ -6,6 +6,7 @@ Importing this module registers the scheme ``shardraft://``.
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from math import floor
 from typing import Any, ClassVar, Final
 
@@ -14,7 +15,7 @@ from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Sto
 from limits.storage.base import TimestampedSlidingWindow
 
 from shardraft_router.adapters.common import parse_url, segment, shared_router
-from shardraft_router.blocking import BucketTransaction, InvalidArgument, ShardraftError
+from shardraft_router.blocking import BucketTransaction, Conflict, InvalidArgument, ShardraftError
 
 MOVING_WINDOW_STEPS: Final = 500
 """The number of equal time intervals into which a moving window is divided.
@@ -60,8 +61,7 @@ class ShardraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport
         return self._bucket.delete_prefix("")
 
     def clear(self, key: str) -> None:
-        self._bucket.delete(segment(key))
-        self._bucket.delete(_moving_key(key))
+        self._bucket.delete_many([segment(key), _moving_key(key)])
 
     # --- fixed window: one counter that expires
 
@@ -110,15 +110,15 @@ class ShardraftStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport
         if self._bucket.add(name, amount, ttl_seconds=2 * expiry) <= allowed:
             return True
         # Concurrent hits used up the limit first. Undo the increment, because a rejected hit must not count.
-        self._bucket.add(name, -amount, ttl_seconds=2 * expiry)
+        with suppress(Conflict):  # The window was cleared meanwhile, and must not come back with a negative count.
+            self._bucket.add(name, -amount, if_present=True)
         return False
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         return self._sliding_window(key, expiry, time.time())
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
-        for name in self.sliding_window_keys(segment(key), expiry, time.time()):
-            self._bucket.delete(name)
+        self._bucket.delete_many(self.sliding_window_keys(segment(key), expiry, time.time()))
 
     def _sliding_window(self, key: str, expiry: int, now: float) -> tuple[int, float, int, float]:
         names = self.sliding_window_keys(segment(key), expiry, now)

@@ -201,6 +201,7 @@ class Bucket(Generic[Value]):
     follow = _streaming(BucketWatch[Value], original.Bucket.follow)
     delete = _blocking(original.Bucket.delete)
     keep = _blocking(original.Bucket.keep)
+    delete_many = _blocking(original.Bucket.delete_many)
     add = _blocking(original.Bucket.add)
     delete_prefix = _blocking(original.Bucket.delete_prefix)
 

@@ -64,7 +64,7 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``freshness``: read policies, and causal tokens.
 - ``scans``: ordered and unordered scans.
 - ``counters``: ``add``.
-- ``prefix_deletion``: ``delete_prefix``.
+- ``prefix_deletion``: ``delete_prefix`` and ``delete_many``.
 - ``tasks``: multi-step background work, as generators.
 - ``keys``: converting text keys to bytes.
 - ``limits``: limits, timeouts and argument checks.

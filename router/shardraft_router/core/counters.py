@@ -1,7 +1,8 @@
 """``add``: a router sums the additions that wait for one key into one write.
 
-From feature level 2 on, that write is an ``ADD``, which never conflicts. Otherwise, and for totals beyond 64 bits, the
-router reads the counter and writes it back with a condition.
+From feature level 2 on, that write is an ``ADD``, which never conflicts with other additions; with ``if_present`` it
+needs level 3. Otherwise, and for totals beyond 64 bits, the router reads the counter and writes it back with a
+condition.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError
-from shardraft.kv.commands import ABSENT, ADD, ADD_LEVEL, ANY_REVISION, PUT_EXPIRING, with_ttl
+from shardraft.kv.commands import ABSENT, ADD, ADD_LEVEL, ANY_REVISION, PRESENT, PRESENT_LEVEL, PUT_EXPIRING, with_ttl
 from shardraft.kv.counters import ADD_VALUE, AMOUNT_MAX, parse_counter
 from shardraft.requests import Consistency
 from shardraft.shards.shard_map import ShardMap
@@ -42,12 +43,13 @@ class AddCall(Call):
     ``write`` is the in-flight write that includes it.
     """
 
-    __slots__ = ("amount", "total", "ttl_ms", "write")
+    __slots__ = ("amount", "if_present", "total", "ttl_ms", "write")
 
-    def __init__(self, amount: int, ttl_ms: int, deadline_us: int) -> None:
+    def __init__(self, amount: int, ttl_ms: int, deadline_us: int, if_present: bool) -> None:
         super().__init__(deadline_us)
         self.amount = amount
         self.ttl_ms = ttl_ms
+        self.if_present = if_present
         self.total = 0
         self.write: SumWrite | None = None
 
@@ -100,14 +102,14 @@ class Additions:
         self._exchange = exchange
         self._waiting: dict[bytes, list[AddCall]] = {}
 
-    def add(self, key: Given, amount: Given, ttl_ms: int, deadline_us: int) -> AddCall:
+    def add(self, key: Given, amount: Given, ttl_ms: int, deadline_us: int, if_present: bool = False) -> AddCall:
         """Start an addition. ``ttl_ms`` applies only if this addition creates the key; 0 means no expiry."""
         check_key(key, self._exchange.limits)
         if isinstance(amount, bool) or not isinstance(amount, int):
             raise TypeError(f"an amount must be an int, not {type(amount).__name__}")
         if abs(amount) > AMOUNT_MAX:
             raise InvalidArgument("an amount must fit in 64 bits")
-        call = AddCall(amount, ttl_ms, deadline_us)
+        call = AddCall(amount, ttl_ms, deadline_us, if_present)
         self._exchange.expiry_us = min(self._exchange.expiry_us, deadline_us)
         if key not in self._waiting:
             self._waiting[key] = []
@@ -138,8 +140,12 @@ class Additions:
         return earliest
 
     def _live(self, key: bytes) -> list[AddCall]:
-        self._waiting[key] = [call for call in self._waiting[key] if not call.done]
-        return list(self._waiting[key])
+        """Return the oldest unfinished additions to ``key``, as many as have the same condition."""
+        calls = self._waiting[key] = [call for call in self._waiting[key] if not call.done]
+        for position, call in enumerate(calls):
+            if call.if_present != calls[0].if_present:
+                return calls[:position]
+        return list(calls)
 
     def _write_additions(self, key: bytes) -> Steps:
         core = self._core
@@ -151,8 +157,11 @@ class Additions:
                 if mapped.error is not None:
                     self._fail(calls, mapped.error)
                 continue
-            if _fit_one_add(calls) and core.level_in_use(ADD_LEVEL, self._tasks.now_us):
-                write = SumWrite(ADD, key, calls, ANY_REVISION, 0)
+            if_present = calls[0].if_present
+            if _fit_one_add(calls) and core.level_in_use(
+                PRESENT_LEVEL if if_present else ADD_LEVEL, self._tasks.now_us
+            ):
+                write = SumWrite(ADD, key, calls, PRESENT if if_present else ANY_REVISION, 0)
                 core.submit_write(write)
                 yield write
                 if self._settle(write):
@@ -163,7 +172,9 @@ class Additions:
                 self._fail(calls, read.error)
             elif (base := parse_counter(read.values[0])) is None:
                 self._fail(calls, InvalidArgument(f"the value of {key!r} is not a whole number in decimal digits"))
-            elif calls := self._live(key):
+            elif if_present and not read.revisions[0]:
+                self._fail(calls, Conflict(f"the counter {key!r} does not exist", found_revision=0, key=key))
+            elif (calls := self._live(key)) and calls[0].if_present == if_present:
                 write = SumWrite(PUT_EXPIRING, key, calls, read.revisions[0], base)
                 core.submit_write(write)
                 yield write

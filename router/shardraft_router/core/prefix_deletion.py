@@ -1,9 +1,9 @@
-"""``delete_prefix``: list a page of keys, delete them, and repeat."""
+"""Deletes many keys: those of a list (``delete_many``), or those with a prefix (``delete_prefix``)."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from shardraft.kv.commands import ANY_REVISION, DELETE
@@ -28,18 +28,47 @@ def is_protected(key: bytes, prefix: bytes, partitioning: Partitioning) -> bool:
     return match is not None and len(prefix) < match.end(1)
 
 
-class PrefixDeletion:
-    """One call of ``delete_prefix``; the shard map must be known. ``count`` is the number of keys deleted so far."""
+class Deletion:
+    """Independent deletes that are sent together. ``count`` is the number of keys deleted so far."""
+
+    def __init__(self, core: RouterCore) -> None:
+        self.count = 0
+        self._core = core
+        self._deletes: list[WriteCall] = []
+
+    @property
+    def may_have_deleted(self) -> bool:
+        return bool(self._deletes)
+
+    def delete(self, keys: Sequence[bytes], deadline_us: int) -> Steps:
+        """Delete ``keys``, and raise the first error."""
+        step = self._core.limits.batch_operations_max
+        for start in range(0, len(keys), step):
+            part = keys[start : start + step]
+            self._deletes = [self._core.write(DELETE, key, b"", ANY_REVISION, deadline_us) for key in part]
+            for call in self._deletes:
+                yield call
+                if call.error is not None:
+                    raise call.error
+                if call.revision:
+                    self.count += 1
+
+    def close(self) -> None:
+        """Cancel whatever is still in flight."""
+        for call in self._deletes:
+            self._core.cancel(call)
+
+
+class PrefixDeletion(Deletion):
+    """One call of ``delete_prefix``. The shard map must be known."""
 
     def __init__(self, core: RouterCore, prefix: bytes) -> None:
         shard_map = core.shard_map
         assert shard_map is not None
-        self.count = 0
-        self._core = core
+        super().__init__(core)
         self._prefix = prefix
         self._partitioning = shard_map.partitioning
         self._scan = PagedScan(core, shard_map, prefix_range(prefix), Consistency.LINEARIZABLE, None, keys_only=True)
-        self._deletes: list[WriteCall] = []
 
     def run(self, next_deadline_us: Callable[[], int]) -> Steps:
         """Delete all keys with the prefix, and raise the first error.
@@ -52,23 +81,8 @@ class PrefixDeletion:
                 yield page
             keys = [key for key, _ in self._scan.take() if not is_protected(key, self._prefix, self._partitioning)]
             if keys:
-                yield from self._delete(keys, next_deadline_us())
-
-    @property
-    def may_have_deleted(self) -> bool:
-        return bool(self._deletes)
-
-    def _delete(self, keys: list[bytes], deadline_us: int) -> Steps:
-        self._deletes = [self._core.write(DELETE, key, b"", ANY_REVISION, deadline_us) for key in keys]
-        for call in self._deletes:
-            yield call
-            if call.error is not None:
-                raise call.error
-            if call.revision:
-                self.count += 1
+                yield from self.delete(keys, next_deadline_us())
 
     def close(self) -> None:
-        """Cancel whatever is still in flight."""
         self._scan.close()
-        for call in self._deletes:
-            self._core.cancel(call)
+        super().close()
