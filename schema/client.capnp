@@ -583,6 +583,8 @@ struct StatusReply {
   # The host's failure domain; empty if it has none.
   formerLearners @13 :List(UInt32);
   # Learners that were this host's descendants in the read tree at some time since it started, but have left.
+  fenced @14 :List(UInt32);
+  # The hosts of the shard map that this host refuses permanently, because `recover` declared them lost.
 }
 
 struct Readiness {

@@ -120,6 +120,8 @@ struct Holding {
   # The first entry that may split the shard and is not applied; 0 if there is none.
   knowsEnd @17 :Bool;
   # Whether `end` is set; false from versions without splits.
+  start @18 :Data;
+  # The start of the key range. Always empty from 0.2.0 and earlier.
 }
 
 struct RescueReply {

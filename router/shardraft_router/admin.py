@@ -328,6 +328,7 @@ class Admin:
         *,
         backup: SavedBackup | None = None,
         allow_empty: bool = False,
+        repair: bool = False,
         on_progress: OnProgress = None,
         timeout_seconds: float | None = None,
     ) -> RecoveryPlan:
@@ -336,6 +337,8 @@ class Admin:
         Without ``lost``, returns the plan and changes nothing. Otherwise ``lost`` must name exactly the unreachable
         hosts, which are fenced permanently. ``backup``, from ``shardraft.storage.backup_file.read_backup``, is used
         where it is newer than every survivor. ``allow_empty`` lets a shard with no data left restart empty.
+
+        Shards that an earlier recovery left out of the shard map are added again. ``repair`` does so without ``lost``.
         """
         lost = list(lost)
         for host in lost:
@@ -348,6 +351,7 @@ class Admin:
             time.time_ns() // 1000,
             backup=backup,
             allow_empty=allow_empty,
+            repair=repair,
             founding_id=lambda: self._driver.core.founding_id,
             on_progress=on_progress,
         )

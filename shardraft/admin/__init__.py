@@ -14,6 +14,7 @@ Start with ``procedure``, then read ``operations``.
 - ``cut``: choosing snapshots that agree on transactions.
 - ``recover``: forced recovery of shards that lost their majority.
 - ``recover_splits``: the shard map that a recovery continues with.
+- ``recover_health``: findings and remedies after an interrupted or faulty recovery.
 - ``view``: the cluster view, built from status replies.
 - ``health``: the health verdict.
 """

@@ -7,11 +7,11 @@ from typing import Any, Final, Literal, TypeAlias
 
 import attrs
 
+from shardraft.admin.recover_health import FencedHosts, may_be_recovered, unreachable_ranges
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.placement.reshaping import dominant_shard
 from shardraft.placement.state import ClusterState
 from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, StatusReply, StuckTransactions, named
-from shardraft.shards.marks import DRAIN_LOST, MarkKind
 from shardraft.shards.splits import SPLITS_LEVEL
 from shardraft.types import NO_HOST, HostId, ShardId
 
@@ -23,7 +23,6 @@ LEARNER_AGE_SECONDS_MAX: Final = 30
 
 _WORST_FIRST: Final = ("unavailable", "degraded", "warning")
 _CONFLICT: Final = "founding-conflict"
-_LOST_REMEDY: Final = "`shardraft recover` fenced it, so it cannot return: replace or remove it with `shardraft member`"
 _REMEDIES: Final = {
     "cluster-unreachable": "check the endpoints and certificates, and that the hosts are running",
     "addresses-unreachable": "check again from the cluster's own network; the other hosts cannot be judged from here",
@@ -35,6 +34,7 @@ _REMEDIES: Final = {
     "learner-unreachable": "start it, or check the address that it advertises",
     "learner-stale": "find the slow or broken link with `shardraft tree`",
     "transactions-stuck": "repair the shard that they wait for, or the network between the leaders; they then finish",
+    "range-unreachable": "run `shardraft recover` and follow its advice; `--repair` loses nothing",
     "split-stuck": "restore the quorum of that shard; the split then finishes by itself",
     "split-cancelled": "remove the cause; an automatic split is tried again by itself (see `shardraft plan`)",
     "shard-dominant": "allow splits with `shardraft reshape --on`; first read its --help if you have routers of 0.1.0",
@@ -106,6 +106,7 @@ def health_of(view: ClusterView, can_stop: HostId | None = None, state: ClusterS
     findings += _stuck_transactions(view)
     if state is not None and not view.address_problem:
         findings += [*_stuck_split(view, state), *_cancelled_splits(state), *_dominant_shard(state)]
+    findings = _after_recovery(findings, view, state)
     # A conflict of founding ids causes unreachable hosts and missing replicas, so list it before those findings.
     findings.sort(key=lambda finding: (_WORST_FIRST.index(finding.severity), finding.code != _CONFLICT))
     worst: Severity = findings[0].severity if findings else "warning"
@@ -113,13 +114,13 @@ def health_of(view: ClusterView, can_stop: HostId | None = None, state: ClusterS
 
 
 def needs_planner_state(view: ClusterView) -> bool:
-    """Returns whether ``health_of`` could find a stuck split, or a shard that should be split.
+    """Returns whether ``health_of`` could find a stuck split, a shard that should be split, or an unreachable range.
 
     Only those findings need the planner's ``ClusterState``. Otherwise a health check need not collect host reports.
     """
     if view.shard_map is None or view.level.in_use < SPLITS_LEVEL:
         return False
-    return not view.all_led or not view.shard_map.is_reshaping
+    return not view.all_led or not view.shard_map.is_reshaping or may_be_recovered(view)
 
 
 def check_stop(view: ClusterView, host: HostId) -> StopCheck:
@@ -203,15 +204,24 @@ def _replicas(view: ClusterView) -> Iterator[Finding]:
 
 def _unreachable(view: ClusterView) -> Iterator[Finding]:
     voting = {host for shard in view.shards for host in shard.voting}
-    marks = view.shard_map.marks if view.shard_map else ()
-    lost = {mark.host for mark in marks if mark.kind is MarkKind.DRAIN and mark.value == DRAIN_LOST}
     for each in view.unreachable:
         if each.host != NO_HOST:
             kind = "learner" if each.is_learner else "host"
             severity: Severity = "degraded" if each.is_learner or each.host in voting else "warning"
             reason = f"{kind} {each.host} is unreachable ({each})"
-            finding = _finding(severity, f"{kind}-unreachable", reason, [each.host])
-            yield attrs.evolve(finding, remedy=_LOST_REMEDY) if each.host in lost else finding
+            yield _finding(severity, f"{kind}-unreachable", reason, [each.host])
+
+
+def _after_recovery(findings: list[Finding], view: ClusterView, state: ClusterState | None) -> list[Finding]:
+    """Return ``findings`` with remedies that allow for fenced hosts, and with a finding for keys without a shard."""
+    fenced = FencedHosts(view)
+    findings = [attrs.evolve(each, remedy=fenced.remedy(each.hosts, each.shards) or each.remedy) for each in findings]
+    ranges = unreachable_ranges(view, state)
+    return (
+        findings
+        if ranges is None
+        else [_finding("unavailable", "range-unreachable", ranges[0], (), ranges[1]), *findings]
+    )
 
 
 def _stale_learners(view: ClusterView) -> Iterator[Finding]:

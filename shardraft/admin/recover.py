@@ -21,7 +21,16 @@ from shardraft.admin.procedure import (
     request_all,
     request_one,
 )
-from shardraft.admin.recover_splits import POLL_US, final_inventory, push_ranges, recovered_map, settled_inventory
+from shardraft.admin.recover_splits import (
+    POLL_US,
+    block_splits,
+    final_inventory,
+    push_ranges,
+    recovered_map,
+    repair_map,
+    settled_inventory,
+    unmapped_shards,
+)
 from shardraft.config import CLIENT_TIMEOUT_MS_MAX
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, Unavailable, Unimplemented
 from shardraft.requests import AddressReply, AddressRequest
@@ -90,6 +99,8 @@ class RecoveryPlan:
     shards: tuple[ShardRecovery, ...]
     healthy_shards: tuple[ShardId, ...]
     unreachable_hosts: tuple[HostId, ...]
+    unmapped_shards: tuple[ShardId, ...] = ()
+    """The shards that an earlier recovery left out of the shard map. Adding them again loses nothing."""
 
 
 def recover(
@@ -99,12 +110,15 @@ def recover(
     *,
     backup: SavedBackup | None = None,
     allow_empty: bool = False,
+    repair: bool = False,
     on_progress: OnProgress = None,
     founding_id: Callable[[], bytes] = bytes,
 ) -> Procedure[RecoveryPlan]:
     """Force-recover the shards that have no quorum. If ``lost`` is empty, only return the plan.
 
-    If some shards fail, the others continue, and the first error is raised at the end.
+    With ``lost`` or ``repair``, the plan's ``unmapped_shards`` are added to the map. ``repair`` raises ``Conflict`` if
+    a shard has no quorum and ``lost`` is empty. If some shards fail, the others continue, and the first error is raised
+    at the end.
     """
     before = yield from settled_inventory(endpoints)
     if backup is not None and not may_match(backup.founding_id, founding_id()):
@@ -117,6 +131,11 @@ def recover(
         )
     if plan.shards and len(before.shard_map.shards) > 1:
         yield from report(on_progress, TRANSACTIONS_WARNING)
+    if plan.unmapped_shards and not plan.shards and (lost or repair):
+        yield from repair_map(before)
+    if plan.shards and repair and not lost:
+        shards = listed([step.shard for step in plan.shards], ",")
+        raise Conflict(f"shards {shards} have no quorum: start their hosts, or name those with --lost")
     if not plan.shards or not lost:
         return plan
     _check_lost(before, plan, lost, allow_empty)
@@ -128,16 +147,19 @@ def recover(
         yield from report(on_progress, f"waiting {wait_ms // 1000 + 1} s until clients stop retrying lost transactions")
         yield Sleep(1000 * wait_ms)
 
+    lost_shards = {step.shard for step in plan.shards}
+    yield from block_splits(before, lost_shards)
+    # The hold also cancels a split that only a lost register shard had recorded.
     yield from hold_splits(before, is_held=True)
     try:
         # Plan again: until they were fenced, the lost hosts could still have sent entries.
-        after = yield from final_inventory(before, plan.healthy_shards)
+        after = yield from final_inventory(before, lost_shards)
         for host, node in before.nodes.items():
             if host not in after.nodes:
                 raise Unavailable(f"{node.name} became unreachable and may have the newest data: start it, then retry")
         plan = plan_recovery(after, backup, wall_us)
         _check_lost(after, plan, lost, allow_empty)
-        if plan.shards:
+        if plan.shards or plan.unmapped_shards:
             yield from push_ranges(after, _map_for(after, backup))
         results = yield from _recover_shards(plan, after, backup, on_progress)
     except Exception:
@@ -307,7 +329,8 @@ def plan_recovery(found: Inventory, backup: SavedBackup | None, wall_us: int) ->
         # Replaying or recovering an ancestor shrinks its key range from the upper end. So the shards that need its data
         # are recovered first, highest range first.
         steps.insert(0 if step.request.staged_shard else len(steps), step)
-    return RecoveryPlan(tuple(steps), tuple(healthy), tuple(found.unreachable_hosts))
+    unmapped = tuple(sorted(unmapped_shards(found, found.shard_map)))
+    return RecoveryPlan(tuple(steps), tuple(healthy), tuple(found.unreachable_hosts), unmapped)
 
 
 def _map_for(found: Inventory, backup: SavedBackup | None) -> ShardMap:

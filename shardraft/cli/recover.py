@@ -17,7 +17,7 @@ from shardraft.cli.operating import Done, Report
 from shardraft.cli.terminal import progress
 from shardraft.errors import ShardraftError
 from shardraft.storage.backup_file import Backup
-from shardraft.types import NO_HOST, HostId
+from shardraft.types import NO_HOST, HostId, ShardId
 from shardraft_router.blocking import open_router
 
 
@@ -45,12 +45,16 @@ def host_ids(text: str) -> tuple[HostId, ...]:
     help="A backup of this cluster, used for shards where it is newer than every surviving replica.",
 )
 @click.option("--allow-empty", is_flag=True, help="Let a shard with no data left restart empty.")
+@click.option(
+    "--repair", is_flag=True, help="Add shards that an earlier recovery left out of the map; needs no --lost."
+)
 @json_option
 @target_options
 def recover_command(
     lost: tuple[tuple[HostId, ...], ...],
     path: Path | None,
     allow_empty: bool,
+    repair: bool,
     as_json: bool,
     endpoints: tuple[str, ...],
     timeout_seconds: float,
@@ -73,7 +77,7 @@ def recover_command(
     try:
         with open_router(target.endpoints, timeout_seconds=timeout_seconds) as router, ExitStack() as bar:
             show = _Printer(report, backup, bar).show
-            plan = router.admin.recover(named, backup=backup, allow_empty=allow_empty, on_progress=show)
+            plan = router.admin.recover(named, backup=backup, allow_empty=allow_empty, repair=repair, on_progress=show)
     except ShardraftError:
         if not report.exit_code:  # Errors of single shards have been printed already.
             raise
@@ -81,9 +85,11 @@ def recover_command(
         return report.end()
     for step in () if named else plan.shards:
         report.done(_describe(step, backup))
+    for shard in plan.unmapped_shards:
+        report.done(_describe_unmapped(shard, is_done=bool(named) or repair))
     if plan.shards and plan.healthy_shards:
         report.print_progress(f"left alone, since they have a quorum: shards {listed(plan.healthy_shards, ',')}")
-    report.print_progress(_next_step(plan))
+    report.print_progress(_next_step(plan, is_done=bool(named) or repair))
     return report.end()
 
 
@@ -113,8 +119,10 @@ class _Printer:
             self.report.done(_describe(step, self.backup))
 
 
-def _next_step(plan: RecoveryPlan) -> str:
+def _next_step(plan: RecoveryPlan, *, is_done: bool) -> str:
     unreachable = listed(plan.unreachable_hosts, ",")
+    if plan.unmapped_shards and not plan.shards:
+        return "the shard map is complete again" if is_done else "nothing was changed; to repair the map, add: --repair"
     if not plan.shards:
         advice = "; to replace a dead host, see shardraft member" if unreachable else ""
         return f"every shard has a quorum, so there is nothing to recover{advice}"
@@ -123,6 +131,11 @@ def _next_step(plan: RecoveryPlan) -> str:
     if unreachable:
         return f"nothing was changed; if the unreachable hosts are permanently lost, add: --lost {unreachable}"
     return "nothing was changed; every host is reachable: stop those with damaged replicas and name them with --lost"
+
+
+def _describe_unmapped(shard: ShardId, *, is_done: bool) -> Done:
+    verb = "added" if is_done else "would be added"
+    return Done(f"shard {shard}: {verb} to the shard map again", {"shard": shard, "added_to_map": is_done})
 
 
 def _describe(step: ShardRecovery, backup: Backup | None) -> Done:

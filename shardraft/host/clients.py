@@ -293,6 +293,7 @@ class Clients:
             self._readiness.probe(now_us),
             self._reporter.domain,
             tree.feed.former_descendants,
+            tuple([host for host in self._addresses.others if self._addresses.is_fenced(host)]),
         )
         self._outbox.reply(connection, reply)
 

@@ -318,13 +318,15 @@ class Host:
         if self.tree.learner is None:
             self.addresses.map_persisted(event)
             return
-        self.addresses.followed_map = event.shard_map
+        former, self.addresses.followed_map = self.addresses.followed_map, event.shard_map
         for replica in self.replicas.values():
             if event.shard_map.shard_by_id(replica.shard) is None:
                 # A forced recovery has undone the split that created this shard. The replica is deleted when the
                 # process next starts.
                 replica.serving = False
                 self.tree.feed.remove_shard(replica.shard)
+            elif former is not None and former.shard_by_id(replica.shard) is None:
+                self.tree.serve_again(replica.shard)
         for shard in event.shard_map.shards:
             if shard.shard not in self.replicas:
                 state = first_state(event.shard_map, shard)

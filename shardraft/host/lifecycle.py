@@ -150,8 +150,7 @@ class ReplicaLifecycle:
         """Build a voter for each replica that the store held at startup."""
         self._tombstones = {tombstone.shard: tombstone.replica for tombstone in recovered.tombstones}
         for stored in recovered.shards:
-            shard = self._shard_of(stored.shard)
-            assert shard is not None, "every stored shard must be in the host's shard map"
+            shard = self._shard_for(stored.state)
             if stored.replica or shard.membership.replica_on(self.host):
                 self._register(self._maker.voter(shard, stored, now_us, self._slot_bytes))
 
@@ -164,6 +163,14 @@ class ReplicaLifecycle:
         if self._addresses.shard_map is None:
             return None
         return self._addresses.shard_map.shard_by_id(shard)
+
+    def _shard_for(self, state: MachineState) -> Shard:
+        """Return the map's entry for the shard of ``state``, or a substitute without members if the map lacks it.
+
+        An *unmapped* shard came from a split that a forced recovery missed. Its replicas keep running, so that the next
+        recovery can add it to the map with its keys.
+        """
+        return self._shard_of(state.shard) or Shard(state.shard, state.key_range, UNKNOWN)
 
     def _register(self, voter: Voter) -> None:
         self._voters[voter.shard] = self._replicas[voter.shard] = voter
@@ -200,7 +207,7 @@ class ReplicaLifecycle:
         elif isinstance(message, RequestPreVote | RequestVote) and shard_map.ancestors_of(shard):
             # The shard came from a split that this host missed. Create the local replica even though no leader has
             # contacted it, because the candidate may need that replica's vote to become the shard's first leader.
-            self.create(shard, replica)
+            self.create(shard, replica, shard_map)
         elif not is_of_leader or (voter is not None and replica < voter.raft.replica):
             # Only a leader's message creates a replica, and a lower id belongs to a former replica of this host.
             return
@@ -213,7 +220,7 @@ class ReplicaLifecycle:
             else:
                 self._send_pre_vote(voter, host, message.from_replica)
         else:
-            self.create(shard, replica)
+            self.create(shard, replica, shard_map)
 
     def _may_create(self, shard: ShardId, replica: ReplicaId) -> bool:
         """Returns whether ``replica`` may be created.
@@ -227,18 +234,18 @@ class ReplicaLifecycle:
         lineage = [shard] if shard_map is None else [shard, *shard_map.ancestors_of(shard)]
         return replica > self.tombstone_of(shard) and not any(self.may_be_lost(each, replica) for each in lineage)
 
-    def create(self, shard: ShardId, replica: ReplicaId) -> None:
-        """Have the store create an empty replica of a shard in the map, unless one exists or ``_may_create`` fails."""
+    def create(self, shard: ShardId, replica: ReplicaId, shard_map: ShardMap) -> None:
+        """Have the store create an empty replica of a shard of ``shard_map``, unless one exists or ``_may_create``
+        fails.
+        """
         if shard not in self._voters and self._may_create(shard, replica):
-            assert self._addresses.shard_map is not None, "creating a replica requires a shard map"
-            self._creating[shard] = command = CreateReplica(replica, empty_state(self._addresses.shard_map, shard))
+            self._creating[shard] = command = CreateReplica(replica, empty_state(shard_map, shard))
             self._commands.append(command)
 
     def created(self, event: ReplicaCreated) -> None:
         """Start a new replica, which is now durable. It learns its group's configuration from the leader."""
         command = self._creating.pop(event.shard)
-        shard = self._shard_of(event.shard)
-        assert shard is not None, "a shard must never disappear from the shard map"
+        shard = self._shard_for(command.state)
         self._tombstones.pop(event.shard, None)
         stored = RecoveredShard(event.shard, HardState(), LogSummary(), command.state, command.replica)
         voter = self._maker.voter(shard, stored, event.now_us, self._slot_bytes)
@@ -404,7 +411,7 @@ class ReplicaLifecycle:
                 self._commands.append(RemoveReplica(shard, voter.raft.replica))
 
     def discard(self, shard: ShardId) -> None:
-        """Delete a learner's stored replica of a shard whose split was undone. That shard id is never used again."""
+        """Delete a learner's stored replica of a shard that its map lacks, because the shard's split was undone."""
         self._removing[shard] = NO_REPLICA
         self._commands.append(RemoveReplica(shard, NO_REPLICA))
 

@@ -272,6 +272,14 @@ class Tree:
         self.learner.adopt_map(shard_map)
         self._received_map = shard_map
 
+    def serve_again(self, shard: ShardId) -> None:
+        """Serve and feed a learner's replica again, because a repaired map has its shard again."""
+        assert self.learner is not None
+        replica = self.replicas[shard]
+        if not (self.learner.has_diverged(shard) or self.feed.holds(shard)):
+            replica.serving = not (replica.installing or replica.awaits_split_state)
+            self.add_fed(replica)
+
     def resume(self, replica: LearnerReplica) -> None:
         """Resume applying the entries of ``replica``, which had paused at a split."""
         self._behind[replica.shard] = replica

@@ -119,6 +119,8 @@ class ClusterState:
     """The lowest feature level that a host reports to be in use."""
     unfinished_split: ShardId = 0
     """The shard whose split has been recorded in shard 1, but neither carried out nor cancelled; 0 if there is none."""
+    narrowed: tuple[ShardId, ...] = ()
+    """The shards that have given up keys in a split that the map should have, but lacks."""
 
     @property
     def steward(self) -> HostId:
@@ -157,7 +159,13 @@ def state_of(replies: Sequence[HostReport]) -> ClusterState:
         is_reshaping=shard_map.is_reshaping,
         level=min(reply.level for reply in replies),
         unfinished_split=0 if unfinished is None else unfinished.parent,
+        narrowed=tuple(each.shard for each in ordered if _is_narrowed(each, reports[each.shard], shard_map.epoch)),
     )
+
+
+def _is_narrowed(shard: Shard, reports: _Reports, epoch: int) -> bool:
+    ends = [report.end for report in reports.values() if report.end and report.epoch <= epoch]
+    return any(shard.key_range.holds(end) for end in ends)
 
 
 def _host(address: HostAddress, replies: Sequence[HostReport], shard_map: ShardMap, config: PlannerConfig) -> HostState:

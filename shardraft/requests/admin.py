@@ -298,6 +298,8 @@ class StatusReply(AdminReply):
     domain: str = ""
     former_learners: tuple[HostId, ...] = ()
     """Learners that were this process's descendants in the read tree at some time since it started, but have left."""
+    fenced: tuple[HostId, ...] = ()
+    """The hosts of the shard map that this host refuses permanently, because ``recover`` declared them lost."""
 
 
 @attrs.frozen(slots=True)

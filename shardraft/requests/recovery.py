@@ -51,6 +51,8 @@ class ReplicaInfo:
     """Whether the shard was created by a split, and the replica votes but has no state yet."""
     split_index: Index = 0
     """The first entry after ``applied_index`` that may split the shard; 0 if there is none."""
+    start: bytes = b""
+    """The start of the key range. Always empty from 0.2.0 and earlier."""
 
     @property
     def rank(self) -> tuple[Index, Term, Index]:

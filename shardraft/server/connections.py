@@ -78,6 +78,7 @@ class Connections:
         self._inbox = inbox
         self._network = network
         host.fencing.is_connected = lambda peer: peer in network.peers
+        host.addresses.is_fenced = book.incarnations.is_fenced
         self._address_checks = address_checks
         self._record = record
         self.gate = Gate()

@@ -253,6 +253,14 @@ class ShardMap:
         """
         return shard not in self._by_id and shard < self.next_shard
 
+    def dropped_by(self, splits: tuple[Split, ...]) -> Split | None:
+        """Return the first split of this map that ``splits`` lacks, or None.
+
+        Splits are compared by child and boundary, because a repaired map lists a split again with a later epoch.
+        """
+        kept = {(split.child, split.boundary) for split in splits}
+        return next((split for split in self.splits if (split.child, split.boundary) not in kept), None)
+
     @property
     def may_split(self) -> bool:
         """Whether splits are or ever were allowed, so that one may have happened or be in progress."""

@@ -109,6 +109,7 @@ class PeerLinks:
         """Connect a newly started process to every peer that it can reach."""
         assert process.host is not None
         process.host.fencing.is_connected = lambda peer: self.are_connected(process.node, peer)
+        process.host.addresses.is_fenced = lambda peer: process.disk.store.known_starts.is_fenced(peer)
         for host in self._voters:
             if host != process.node:
                 self._connect_later(process.node, host)

@@ -296,11 +296,15 @@ class SimStore:
         self.level_hold = level
 
     def save_shard_map(self, shard_map: ShardMap) -> None:
-        """Persist the shard map, and create an empty replica of each local shard that has no state or tombstone."""
+        """Persist the shard map, and create an empty replica of each local shard that has no state.
+
+        A voter's tombstone prevents that. A learner's tombstone has no replica id, and is deleted.
+        """
         self.shard_map = shard_map
         for shard in shards_created_on(shard_map, self.identity.host):
             replica = shard.membership.replica_on(self.identity.host)
-            if shard.shard not in self.states and shard.shard not in self.tombstones:
+            if shard.shard not in self.states and not self.tombstones.get(shard.shard):
+                self.tombstones.pop(shard.shard, None)
                 self._create(shard.shard, replica, first_state(shard_map, shard))
 
     def _create(self, shard: ShardId, replica: ReplicaId, state: MachineState) -> None:

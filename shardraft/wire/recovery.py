@@ -118,6 +118,8 @@ def encode_recovery_reply(reply: RecoveryReply) -> bytes:
         item.transactionIndex, item.openTransactions = info.transaction_index, info.open_transactions
         item.unfilled, item.splitIndex = info.awaits_split_state, info.split_index
         _write_end(item, info.end)
+        if info.start:
+            item.start = info.start
     framed: bytes = message.to_bytes()
     return framed
 
@@ -152,6 +154,7 @@ def decode_recovery_reply(request_id: int, body: Any) -> ClientReply:
             _read_end(info),
             info.unfilled,
             info.splitIndex,
+            bytes(info.start),
         )
         for info in body.holdings
     ]

@@ -200,7 +200,7 @@ def _decode_map(request_id: int, reader: Any) -> ClientReply:
 def _encode_status(reply: StatusReply) -> bytes:
     address_bytes = sum(48 + 4 * len(child.endpoint) for child in reply.children)
     members = sum(32 * len(shard.membership.members) + 32 * len(shard.followers) for shard in reply.shards)
-    members += 4 * (len(reply.level.awaited) + len(reply.former_learners))
+    members += 4 * (len(reply.level.awaited) + len(reply.former_learners) + len(reply.fenced))
     texts = [reply.version, reply.room.reason, *[name for name, _ in reply.counters]]
     texts += [reply.build, reply.domain, reply.readiness.code, reply.readiness.reason, reply.readiness.conflict]
     texts += [shard.role + shard.following for shard in reply.shards]
@@ -237,6 +237,8 @@ def _encode_status(reply: StatusReply) -> bytes:
         readiness.conflict = reply.readiness.conflict
     if reply.former_learners:
         status.formerLearners = reply.former_learners
+    if reply.fenced:
+        status.fenced = reply.fenced
     if reply.counters:
         for item, (name, value) in zip(status.init("counters", len(reply.counters)), reply.counters, strict=True):
             item.name, item.value = name, value
@@ -295,6 +297,7 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
         _read_readiness(reader.readiness),
         reader.domain,
         tuple(reader.formerLearners),
+        tuple(reader.fenced),
     )
 
 

@@ -163,6 +163,8 @@ KNOWN = {
         "split-during-a-backup",
         "backup-ignores-a-split",
         "recovery-reuses-an-epoch",
+        "recovery-relies-on-its-hold",
+        "host-accepts-a-map-without-its-split",
         "vote-request-creates-no-child",
     ),
     "in-memory replicas": ("replica-age-from-a-polls-arrival", "replica-trusts-its-scan"),

@@ -5,17 +5,18 @@ contain no tests, so this file imports nothing from ``tests``. A ``Scene`` ends 
 replica with the committed history.
 """
 
+from contextlib import suppress
 from itertools import count, permutations
 
 import attrs
 
 from shardraft.admin.backup import back_up
-from shardraft.admin.operations import request_leader
+from shardraft.admin.operations import request_leader, set_mark
 from shardraft.admin.procedure import Send
 from shardraft.admin.recover import recover
 from shardraft.admin.splits import reshape, split
 from shardraft.config import HostConfig, Limits, PlannerConfig
-from shardraft.errors import ShardraftError
+from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import Consistency, ErrorReply, ReadRequest
 from shardraft.requests.placement import PushMapRequest
@@ -23,12 +24,14 @@ from shardraft.requests.recovery import FetchRequest, ReplicaInfo
 from shardraft.requests.splits import RecordSplitRequest
 from shardraft.shards.keyspace import slot_of
 from shardraft.shards.lineage import SMALL_GAP
+from shardraft.shards.marks import MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import Split, encode_splits
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.network import LinkQuality
 from shardraft.sim.operators.procedures import SimAdmin
 from shardraft.sim.scenarios.disaster import Aftermath
+from shardraft.sim.scenarios.paused_recovery import without_blocking
 from shardraft.sim.snapshots import StagedSnapshot
 from shardraft_router.core.limits import RouterLimits
 from tests.sim.cluster import Cluster
@@ -502,3 +505,94 @@ def the_new_epoch_is_above_those_that_cancelled_splits_have_used(scene):
     scene.recover()
     epoch = scene.cluster.process(scene.c).disk.store.shard_map.epoch
     scene.expect(epoch > scene.world.shard_map.epoch > late.epoch, "a recovery chose an epoch below one that was used")
+
+
+class PartialLossScene:
+    """Shard 1 is healthy on hosts 1 to 3. Shard 2 has lost hosts 4 and 5, and so its quorum.
+
+    A split of shard 1 at ``boundary`` moves ``key`` to shard 3.
+    """
+
+    boundary, child, survivors, lost = b"\x00\x10", 3, (1, 2, 3), (4, 5)
+
+    def __init__(self, seed=1, log_bytes_max=None, learners=()):
+        cluster = self.cluster = Cluster(spares=2, shards=2, learners=learners, seed=seed, splits=True)
+        self.world = cluster.world
+        cluster.settle()
+        self.endpoints = [cluster.process(host).endpoint for host in self.survivors]
+        self.run(set_mark(MarkKind.PLANNER_OFF, 0, 1))
+        cluster.change_members(add=4, remove=1, shard=2)
+        cluster.change_members(add=5, remove=3, shard=2)
+        located = [(key, *self.world.shard_map.locate(key)) for key in (b"key-%d" % each for each in range(20))]
+        self.key = next(key for key, shard, routing in located if shard.shard == 1 and routing >= self.boundary)
+        cluster.write(self.key, b"kept")
+        cluster.settle()
+        cluster.crash(*self.lost)
+        cluster.run(seconds=3)
+        self.world.invariants = Aftermath(self.world)
+
+    def run(self, procedure):
+        return SimAdmin(self.world, self.endpoints).run(procedure)
+
+    def recovery(self, lost=lost, **arguments):
+        return recover(self.endpoints, lost, WALL_US, **arguments)
+
+    def restart(self, *hosts):
+        self.cluster.crash(*hosts)
+        self.cluster.restart(*hosts)
+        self.cluster.run(seconds=5)
+
+    def try_to_split(self):
+        self.world.splitter.split(1, self.boundary)
+        self.cluster.run(seconds=2)
+
+    def paused_before_its_map(self, procedure):
+        """Return ``procedure`` with a pause in which the survivors restart, and shard 1 splits if it can."""
+        pauses = []
+
+        def pause(request):
+            if isinstance(request, PushMapRequest) and request.shard_map.epoch > SMALL_GAP and not pauses:
+                pauses.append(request)
+                self.restart(*self.survivors)
+                self.try_to_split()
+
+        return before_each_request(pause)(procedure)
+
+    def finish(self):
+        """Check that the replicas of shard 1 have the range that their maps give them, and that ``key`` is readable."""
+        self.cluster.run(seconds=5)
+        for host in self.survivors:
+            mapped = self.cluster.process(host).disk.store.shard_map.shard_by_id(1).key_range
+            if self.cluster.host(host).replicas[1].machine.key_range != mapped:
+                raise self.world.failure(f"the map of host {host} lacks a split")
+        read = self.cluster.get(self.key, via=1)
+        self.cluster.wait(read)
+        assert read.error is None
+        assert self.stored_values() == {b"kept"}
+
+    def stored_values(self):
+        """Return the values of ``key`` in the serving replicas of all running processes; None for one without any."""
+        routing, values = self.world.shard_map.routing_key(self.key), set()
+        for process in [each for each in self.world.processes.values() if each.is_up]:
+            machines = [each.machine for each in process.host.replicas.values() if each.serving]
+            owners = [each for each in machines if each.key_range.holds(routing)]
+            values.add(owners[0].get(routing).value if owners else None)
+        return values
+
+
+@scenario(scene_class=PartialLossScene)
+def a_paused_recovery_blocks_splits_through_restarts(scene):
+    try:
+        scene.run(scene.paused_before_its_map(scene.recovery()))
+    except InvalidArgument as error:
+        raise scene.world.failure(f"a shard was split during a recovery: {error}") from None
+    scene.try_to_split()
+    assert len(scene.cluster.process(1).disk.store.shard_map.splits) == 1
+
+
+@scenario(scene_class=PartialLossScene)
+def hosts_refuse_the_map_of_a_recovery_that_missed_a_split(scene):
+    with suppress(InvalidArgument):
+        scene.run(scene.paused_before_its_map(without_blocking(scene.recovery())))
+    assert scene.child in scene.cluster.host(1).replicas
+    assert [step.shard for step in scene.run(scene.recovery()).shards] == [2]

@@ -3,8 +3,6 @@
 import attrs
 import pytest
 
-from shardraft.admin.operations import host_reports, request_leader, set_mark
-from shardraft.admin.recover import recover
 from shardraft.errors import Conflict
 from shardraft.host.control.backups import FETCH_IDLE_US_MAX
 from shardraft.kv.transactions.steps import (
@@ -16,23 +14,16 @@ from shardraft.kv.transactions.steps import (
     part_to_apply,
     part_to_prepare,
 )
-from shardraft.placement.splits import starting_request
 from shardraft.raft.entry import EntryKind
-from shardraft.requests.placement import PushMapRequest
 from shardraft.requests.recovery import HoldSplitsRequest
-from shardraft.shards.marks import MarkKind
-from shardraft.sim.operators.procedures import SimAdmin
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.sim.scenarios.disaster import Aftermath
 from tests.kv.replica import batch_of, put
-from tests.sim.cluster import Cluster
 from tests.sim.split_scenarios import (
     CHILD,
     PARENT,
-    WALL_US,
     RecoveryScene,
-    before_each_request,
     lose_with_an_unconfirmed_end,
 )
 
@@ -70,38 +61,6 @@ def test_a_split_that_no_survivor_knows_to_be_committed_is_undone():
     assert shard_map.epoch > scene.world.shard_map.epoch
     assert shard_map.next_shard > CHILD
     assert scene.cluster.read(scene.high) == b"later"
-
-
-def test_a_healthy_shard_does_not_split_during_a_recovery_when_its_hosts_lose_the_hold():
-    cluster = Cluster(spares=2, shards=2, splits=True)
-    cluster.settle()
-    world, lost = cluster.world, [4, 5]
-    endpoints = [cluster.process(host).endpoint for host in (1, 2, 3)]
-    other, phases = SimAdmin(world, endpoints), []
-    other.run(set_mark(MarkKind.PLANNER_OFF, 0, 1))
-    cluster.change_members(add=4, remove=1, shard=2)
-    cluster.change_members(add=5, remove=3, shard=2)
-    cluster.settle()
-    cluster.crash(*lost)
-    cluster.run(seconds=3)
-    world.invariants = Aftermath(world)
-
-    def interfere(request):
-        if isinstance(request, HoldSplitsRequest) and not phases:
-            phases.append("recorded")
-            other.run(request_leader(1, starting_request(other.run(host_reports()), 1, b"\x00\x10", 1_000)))
-        elif isinstance(request, PushMapRequest) and phases == ["recorded"]:
-            phases.append("forgotten")  # As after a restart, or while the operator's machine is suspended.
-            for host in (1, 2, 3):
-                cluster.host(host).backups._split_holds_us.clear()
-            cluster.run(seconds=5)
-
-    SimAdmin(world, endpoints).run(before_each_request(interfere)(recover(endpoints, lost, WALL_US)))
-    cluster.run(seconds=5)
-    assert phases == ["recorded", "forgotten"]
-    for host in (1, 2, 3):
-        shard_map = cluster.process(host).disk.store.shard_map
-        assert cluster.host(host).replicas[1].machine.key_range == shard_map.shard_by_id(1).key_range
 
 
 @pytest.mark.parametrize("has_the_split", [False, True])

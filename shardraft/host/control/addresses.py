@@ -15,6 +15,7 @@ import attrs
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftError, Unavailable
 from shardraft.host.context import HostContext
 from shardraft.host.events import HostDiscovered, ShardMapPersisted
+from shardraft.host.splits.guards import pending_splits
 from shardraft.requests import AddressReply, AddressRequest, ErrorReply
 from shardraft.requests.placement import PushMapRequest
 from shardraft.shards.marks import Mark, MarkKind, newest, without_remaining_time
@@ -42,6 +43,8 @@ class AddressBook:
         """The hosts that an operator has removed since this process started. Their hellos do not add them again."""
         self.linked: set[HostId] = set()
         """The voter hosts that have an open connection to this host."""
+        self.is_fenced: Callable[[HostId], bool] = lambda host: False
+        """Returns whether ``recover`` has fenced a host. Set by the driver, which stores the fences."""
         self.changes = 0
         """The number of changes to the stored map since this process started."""
         self.marked_us = 0
@@ -137,6 +140,7 @@ class AddressBook:
             if pushed.cluster_id != stored.cluster_id:
                 raise ValueError("it belongs to another cluster")
             if pushed.epoch > stored.epoch:
+                self._check_splits_kept(stored, pushed)
                 stored = _with_ranges_of(pushed, stored, self.present or stored)
         except ValueError as error:
             refusal = InvalidArgument(f"host {self._host} refuses the map: {error}")
@@ -150,6 +154,21 @@ class AddressBook:
         self._store_changes(attrs.evolve(joined, shards=shards), pushed.marks, now_us)
         self._reply_when_durable(connection, request.request_id)
         return True
+
+    def _check_splits_kept(self, stored: ShardMap, pushed: ShardMap) -> None:
+        """Raises ``ValueError`` if ``pushed`` lacks a split that this host has made or is about to make.
+
+        No shard of such a map would serve the keys of the split's child. A split with a later epoch than ``pushed`` is
+        no obstacle, because it replaces that map.
+        """
+        pending = [split for voter in self._voters.values() for split in pending_splits(voter)]
+        lacking = [each for each in pending if each.epoch <= pushed.epoch and pushed.shard_by_id(each.child) is None]
+        dropped = stored.dropped_by(pushed.splits) or (lacking[0] if lacking else None)
+        if dropped is not None:
+            raise ValueError(
+                f"it lacks shard {dropped.child}, which was split from shard {dropped.parent}: "
+                "run shardraft recover again"
+            )
 
     def adopt_split(self, present: ShardMap, membership: Membership, index: Index) -> None:
         """Add the last split of the map ``present`` to the stored map, because a local replica has reached that split.

@@ -19,11 +19,12 @@ from shardraft.host.context import HostContext
 from shardraft.host.events import ChunkStaged, SnapshotInstalled, SnapshotNotStaged, SnapshotRejected
 from shardraft.host.ports import RecoveredShard
 from shardraft.host.replica import Replica
+from shardraft.host.splits.guards import unapplied_divisions
 from shardraft.host.turn import ForcedRecovery, InstallSnapshot, ShardForceRecovered, StageChunk
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import MachineImage
-from shardraft.kv.splits import DIVIDE, decode_split_step
-from shardraft.raft.entry import Entry, EntryKind
+from shardraft.kv.splits import decode_split_step
+from shardraft.raft.entry import Entry
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.requests import ErrorReply
@@ -108,7 +109,7 @@ class Recovery:
     def _replica_info(self, replica: Replica) -> ReplicaInfo:
         machine, log, former = replica.machine, replica.log, self.withdrawn.get(replica.shard)
         shard_map = self._addresses.shard_map
-        division = _next_division(replica) if shard_map is not None and shard_map.may_split else None
+        divisions = unapplied_divisions(replica) if shard_map is not None and shard_map.may_split else []
         held = ReplicaInfo(
             self._host,
             replica.shard,
@@ -123,7 +124,8 @@ class Recovery:
             open_transactions=machine.transactions.open_writes,
             end=(machine.key_range if former is None else former.key_range).end,
             awaits_split_state=replica.awaits_split_state,
-            split_index=0 if division is None else division.index,
+            split_index=divisions[0].index if divisions else 0,
+            start=machine.key_range.start,
         )
         if not isinstance(replica, Voter):
             return held
@@ -319,26 +321,15 @@ def _apply_in_recovery(voter: Voter, entry: Entry) -> None:
     voter.noticed_splits.pop(voter.shard, None)
 
 
-def _next_division(replica: Replica) -> Entry | None:
-    """Return the first unapplied ``DIVIDE`` entry, or None if there is none or a snapshot is being installed."""
-    index, log = replica.machine.last_applied + 1, replica.log
-    while index <= log.last_index and not replica.installing:
-        entries = log.entries(index, log.last_index + 1, _APPLY_BYTES_MAX)
-        for entry in entries:
-            if entry.kind == EntryKind.SPLIT and decode_split_step(entry.payload).action == DIVIDE:
-                return entry
-        index += len(entries)
-    return None
-
-
 def _replayable_index(voter: Voter, shard_map: ShardMap, kept: KeyRange) -> Index:
     """Return the index up to which ``voter`` can safely apply its log next.
 
     The replay must not split off keys of the range ``kept``, or make a split that ``shard_map`` does not have.
     """
-    entry = _next_division(voter)
-    if entry is None:
+    divisions = unapplied_divisions(voter)
+    if not divisions:
         return voter.log.last_index
+    entry = divisions[0]
     if entry.index > voter.machine.last_applied + 1:
         return entry.index - 1  # Whether the entry splits the shard depends on the state just before it.
     step = decode_split_step(entry.payload)

@@ -62,9 +62,12 @@ class KnownIncarnations:
         """Permanently reject ``host``, so that its votes and acknowledgements never count again."""
         self._starts[host] = FENCED
 
+    def is_fenced(self, host: HostId) -> bool:
+        return self._starts.get(host) == FENCED
+
     def check_not_fenced(self, host: HostId) -> None:
         """Raises ``ProtocolError`` (STALE_DISK) if ``host`` is fenced."""
-        if self._starts.get(host) == FENCED:
+        if self.is_fenced(host):
             raise ProtocolError(
                 ErrorCode.STALE_DISK,
                 f"host {host} was given up as lost by shardraft recover, and the cluster has gone on without it: "

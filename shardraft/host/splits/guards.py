@@ -1,12 +1,15 @@
-"""Detects an unfinished split, during which the parent must keep the replicas that hold the child's keys."""
+"""Detects an unfinished split, during which the parent must keep its replicas and the shard map must keep the child."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from shardraft.host.replica import Replica
 from shardraft.host.voter import Voter
-from shardraft.raft.entry import EntryKind
-from shardraft.types import ShardId
+from shardraft.kv.splits import DIVIDE, decode_split_step
+from shardraft.raft.entry import Entry, EntryKind
+from shardraft.shards.splits import Split
+from shardraft.types import NO_REPLICA, ShardId
 
 _SCANNED_BYTES_MAX: Final = 4 << 20
 
@@ -37,3 +40,29 @@ def is_splitting(leader: Voter, voters: dict[ShardId, Voter]) -> bool:
             return True
         index += len(entries)
     return awaits_child(leader, voters)
+
+
+def unapplied_divisions(replica: Replica) -> list[Entry]:
+    """Return the ``DIVIDE`` entries that ``replica`` has not applied; none while it installs a snapshot."""
+    index, log = replica.machine.last_applied + 1, replica.log
+    divisions: list[Entry] = []
+    while index <= log.last_index and not replica.installing:
+        entries = log.entries(index, log.last_index + 1, _SCANNED_BYTES_MAX)
+        steps = [entry for entry in entries if entry.kind == EntryKind.SPLIT]
+        divisions += [entry for entry in steps if decode_split_step(entry.payload).action == DIVIDE]
+        index += len(entries)
+    return divisions
+
+
+def pending_splits(voter: Voter) -> list[Split]:
+    """Return the splits in the log of ``voter`` that it has yet to make, and that are or can still be committed.
+
+    An uncommitted split of a leaderless shard is left out, because a forced recovery must be able to undo it. A staging
+    replica never notices that its leader is gone, so only its committed splits count.
+    """
+    if voter.stopped:
+        return []
+    is_led = voter.raft.leader != NO_REPLICA and voter.raft.is_electable()
+    entries = [entry for entry in unapplied_divisions(voter) if is_led or entry.index <= voter.commit_index]
+    splits = [decode_split_step(entry.payload).split for entry in entries]
+    return [split for split in splits if split.epoch > voter.machine.epoch]

@@ -195,7 +195,7 @@ class SplitLeader:
             self._cancel(attempt, "its replicas are being moved: try again afterwards", now_us)
         elif self.are_splits_held(now_us):
             self._cancel(attempt, _HELD, now_us)
-        elif self._is_outdated(attempt.split):
+        elif self._is_outdated(attempt.split, attempt.intent):
             self._cancel(attempt, "the cluster was recovered meanwhile: try again", now_us)
         elif machine.sessions.size_bytes > self._session_bytes_max > machine.sessions.own_bytes:
             self._cancel(attempt, "it holds too many sessions from earlier splits: try again in a few minutes", now_us)
@@ -224,14 +224,17 @@ class SplitLeader:
         self._append(voter, SplitStep(DIVIDE, attempt.intent, 0, membership, last_replica, marks_sessions), now_us)
         attempt.is_decided = True
 
-    def _is_outdated(self, split: Split) -> bool:
-        """Returns whether the map has reached the epoch of ``split`` without including it, as after a forced recovery.
+    def _is_outdated(self, split: Split, intent: bytes) -> bool:
+        """Returns whether the map has reached the epoch of ``split`` without including it, as after a forced recovery,
+        or has a split that ``intent`` lacks.
 
         Executing such a split would leave keys without a shard.
         """
         shard_map = self._addresses.shard_map
         assert shard_map is not None, "a leader's host must have a shard map"
-        return shard_map.epoch >= split.epoch and split not in shard_map.splits
+        if shard_map.epoch >= split.epoch:
+            return split not in shard_map.splits
+        return shard_map.dropped_by(decode_splits(intent)) is not None
 
     def _cancel(self, attempt: _Attempt, obstacle: str, now_us: int) -> None:
         self._append(attempt.voter, SplitStep(CANCEL, attempt.intent), now_us)

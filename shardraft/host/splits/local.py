@@ -103,18 +103,21 @@ class LocalSplits:
         shard, membership = step.split.child, decode_membership(step.membership)
         shard_map = self._shard_map()
         if step.split.epoch > shard_map.epoch:
-            shard_map = shard_map.with_splits(decode_splits(step.intent))
-            if self._tree.learner is None:
-                self._addresses.adopt_split(shard_map, membership, entry.index)
-            else:
-                self._tree.adopt_map(shard_map)
-        child = self._replicas.get(shard)
-        if shard_map.shard_by_id(shard) is None:
-            return True  # A forced recovery has undone the split.
+            splits = decode_splits(step.intent)
+            if self._tree.learner is not None:
+                self._tree.adopt_map(shard_map.with_splits(splits))
+            elif shard_map.dropped_by(splits) is None:
+                self._addresses.adopt_split(shard_map.with_splits(splits), membership, entry.index)
+            shard_map = self._shard_map()
+        child, is_mapped = self._replicas.get(shard), shard_map.shard_by_id(shard) is not None
         if not isinstance(parent, Voter):
-            return child is not None and not child.installing
+            # If the map lacks the child, a forced recovery has undone the split.
+            return not is_mapped or (child is not None and not child.installing)
         if membership.host_of(parent.raft.replica) == self._lifecycle.host:
-            self._lifecycle.create(shard, parent.raft.replica)
+            # A voter creates the child even if the map lacks it, because the store deletes keys that no replica owns.
+            # ``recover`` then adds the child to the map.
+            origin = shard_map if is_mapped else shard_map.with_splits(decode_splits(step.intent))
+            self._lifecycle.create(shard, parent.raft.replica, origin)
         return not self._lifecycle.is_changing(shard) and (child is None or not child.installing)
 
     def _shard_map(self) -> ShardMap:

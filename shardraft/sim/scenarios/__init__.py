@@ -2,6 +2,7 @@
 
 - ``addresses``: a learner starts late, and finally the entire cluster moves to new addresses (``--addresses``).
 - ``disaster``: a majority of the hosts is lost at the end, and an operator recovers the cluster (``--disaster``).
+- ``paused_recovery``: pauses in that recovery, during which survivors restart and shards split.
 - ``empty_disks``: a separate cluster is founded or upgraded, and then disks are emptied (``--empty-disks``).
 - ``enrollment``: the simulated hosts of ``empty_disks``, which run the real code for founding and rejoining.
 

@@ -14,13 +14,14 @@ from typing import Final
 from shardraft.admin.procedure import Progress
 from shardraft.admin.recover import RecoveryPlan, ShardRecovery, recover
 from shardraft.errors import ShardraftError
+from shardraft.host.events import RequestReceived
 from shardraft.host.replica import Replica
 from shardraft.host.turn import Turn
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.kv.machine import MachineImage
 from shardraft.raft.ready import LogWrite
 from shardraft.shards.shard_map import Shard, ShardMap
-from shardraft.shards.splits import Split
+from shardraft.shards.splits import REGISTER_SHARD, Split
 from shardraft.sim.checks.invariants import Invariants
 from shardraft.sim.checks.oracle import ShardOracle
 from shardraft.sim.failure import SimulationFailure
@@ -29,6 +30,7 @@ from shardraft.sim.network import both_ways
 from shardraft.sim.operators.procedures import SimAdmin
 from shardraft.sim.operators.splits import SPLITS_MAX, Splitter
 from shardraft.sim.process import Process
+from shardraft.sim.scenarios.paused_recovery import RecoveryPauses
 from shardraft.sim.workloads.recovery_clients import KEY_MARKER, RecoveryClients
 from shardraft.sim.world import World
 from shardraft.types import HostId, Index, ShardId
@@ -46,8 +48,8 @@ _WALL_US: Final = 1_800_000_000_000_000
 class Aftermath(Invariants):
     """The invariants that remain once a recovery may have left a gap in the committed history.
 
-    Votes and acknowledgements must be durable before they are sent, and hosts must agree on the ranges at each epoch.
-    ``Disaster`` checks everything else at the end.
+    Votes and acknowledgements must be durable before they are sent, hosts must agree on the ranges at each epoch, and
+    a voter host never drops a split from its map. ``Disaster`` checks everything else at the end.
     """
 
     def __init__(self, world: World) -> None:
@@ -56,11 +58,15 @@ class Aftermath(Invariants):
         self.stores.update(self._before.stores)
         self._no_history = ShardOracle(world.codec, world.config.limits)
         self._splits_by_epoch: dict[int, tuple[Split, ...]] = {}
+        self._voter_hosts = {each.node for each in world.voters()}
 
     def oracle(self, shard: ShardId) -> ShardOracle:
         """Return the shard's history up to the disaster, which is all that the disconnected clients can have seen."""
         is_new = self._before.splits.shard_map.shard_by_id(shard) is None
         return self._no_history if is_new else self._before.oracle(shard)
+
+    def record_request(self, host: HostId, event: RequestReceived) -> None:
+        return
 
     def check_written(self, host: HostId, write: LogWrite, *, is_learner: bool) -> None:
         return
@@ -81,6 +87,11 @@ class Aftermath(Invariants):
             and self._splits_by_epoch.setdefault(shard_map.epoch, shard_map.splits) != shard_map.splits
         ):
             raise SimulationFailure(f"recovery: {host} has other ranges at epoch {shard_map.epoch} than another host")
+        if shard_map is not None and host in self._voter_hosts:
+            former = self.stores[host].shard_map
+            dropped = None if former is None else former.dropped_by(shard_map.splits)
+            if dropped is not None:
+                raise SimulationFailure(f"recovery: host {host} accepts a map without shard {dropped.child}")
 
     def check_turn(self, process: Process, turn: Turn) -> None:
         for _, messages in turn.messages:
@@ -105,6 +116,7 @@ class Disaster:
         self._endpoints = [process.endpoint for process in self._survivors]
         self._fenced: list[HostId] = []
         self._clients = RecoveryClients(world)
+        self._pauses = None if world.splitter is None else RecoveryPauses(world, world.splitter, self._hosts)
 
     def run(self) -> int:
         """Lose a majority, recover, and check the result. Returns the number of replicas that were compared.
@@ -143,6 +155,8 @@ class Disaster:
     def _lose_majority(self) -> None:
         world = self._world
         world.heal()
+        if self._pauses is not None:
+            self._pauses.spare_register(self._lost)
         if world.options.locks or world.options.watchers or world.options.readers:
             self._start_clients()
         if world.splitter is not None and self._random.random() < 0.8:
@@ -278,17 +292,30 @@ class Disaster:
         admin, wall_us = SimAdmin(world, self._endpoints), _WALL_US + world.agenda.now_us
         try:
             plan: RecoveryPlan = admin.run(recover(self._endpoints, (), wall_us))
-            if not plan.shards:
+            if not plan.shards and not plan.unmapped_shards:
                 return True
+            if plan.unmapped_shards:
+                self._check_unmapped(plan)
             for step in plan.shards:
                 if attempt < _CRASHING_ATTEMPTS and random.random() < 0.5:
                     world.processes[step.host].crash_point = CrashPoint(random.choice(_CRASH_POINTS), 1, 100_000)
             lost = [host for host in plan.unreachable_hosts if host not in self._hosts]
-            admin.run(recover(self._endpoints, lost, wall_us, allow_empty=True, on_progress=partial(self._count, lost)))
+            count = partial(self._count, lost)
+            recovery = recover(self._endpoints, lost, wall_us, allow_empty=True, repair=True, on_progress=count)
+            if self._pauses is not None and attempt < _CRASHING_ATTEMPTS:
+                recovery = self._pauses.paused(recovery)
+            admin.run(recovery)
         except ShardraftError as error:
             world.record(f"recover failed: {error}")
             world.run(1.0)
         return False
+
+    def _check_unmapped(self, plan: RecoveryPlan) -> None:
+        """Check that the map lacks a shard only if the recovery could not block splits in the register shard."""
+        self._world.count("recovery repairs the map")
+        is_old_client = self._pauses is not None and self._pauses.is_old_client
+        if not is_old_client and REGISTER_SHARD in plan.healthy_shards and not self._was_recovered(REGISTER_SHARD):
+            raise self._world.failure(f"recovery: its map lacks shard {plan.unmapped_shards[0]}")
 
     def _count(self, lost: list[HostId], event: Progress) -> None:
         if isinstance(event.result, ShardRecovery):

@@ -100,6 +100,10 @@ def put_replica(
     transaction.put(REPLICA_PREFIX + shard_key(shard), encode_replica(replica, is_removed=is_removed), db=meta)
 
 
+def delete_replica(transaction: Transaction, meta: Database, shard: ShardId) -> None:
+    transaction.delete(REPLICA_PREFIX + shard_key(shard), db=meta)
+
+
 def read_replica(transaction: Transaction, meta: Database, shard: ShardId) -> ReplicaRecord | None:
     """Return the replica record of ``shard``. Raises ``StorageError`` if it is corrupt.
 

@@ -59,6 +59,7 @@ from shardraft.storage.state.namespaces import (
     AFTER_ALL_KEYS,
     FIRST_NAMESPACE,
     KeyNamespace,
+    delete_replica,
     gaps,
     namespace_end,
     put_replica,
@@ -494,10 +495,15 @@ class StateEnvironment(StateReader):
                 self._create_shard(transaction, shard, shard.membership.replica_on(host), shard_map)
 
     def _create_shard(self, transaction: Transaction, shard: Shard, replica: ReplicaId, shard_map: ShardMap) -> None:
-        """Create an empty state for a shard of the map, unless this host has the shard or a tombstone for it."""
+        """Create an empty state for a shard of the map, unless this host has the shard or a voter's tombstone for it.
+
+        A learner's tombstone has no replica id, and is deleted: a repaired map may have the shard again.
+        """
         if transaction.get(shard_key(shard.shard), db=self._machines) is not None:
             return
-        if read_replica(transaction, self.database(META), shard.shard) is None:
+        known = read_replica(transaction, self.database(META), shard.shard)
+        if known is None or not known.replica:
+            delete_replica(transaction, self.database(META), shard.shard)
             self._put_machine(transaction, first_state(shard_map, shard), self._namespace_for(transaction, shard.shard))
             if replica:
                 put_replica(transaction, self.database(META), shard.shard, replica, is_removed=False)

@@ -1,0 +1,68 @@
+"""What ``health`` reports about a forced recovery that was interrupted, or that left keys without a shard."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from shardraft.admin.procedure import listed
+from shardraft.admin.view import ClusterView
+from shardraft.placement.state import ClusterState
+from shardraft.requests.admin import named
+from shardraft.shards.lineage import SMALL_GAP
+from shardraft.shards.marks import DRAIN_LOST, MarkKind
+from shardraft.types import HostId, ShardId
+
+
+def may_be_recovered(view: ClusterView) -> bool:
+    """Returns whether a forced recovery may have chosen the ranges of the map. Each one skips ``SMALL_GAP`` epochs."""
+    return view.shard_map is not None and view.shard_map.epoch > SMALL_GAP
+
+
+def unreachable_ranges(view: ClusterView, state: ClusterState | None) -> tuple[str, Sequence[ShardId]] | None:
+    """Return why some keys have no shard in the map and the shards concerned, or None if all keys have one."""
+    if view.shard_map is None:
+        return None
+    # A shard with a higher id than the skipped ones comes from a split after the map was read.
+    unmapped = [shard.shard for shard in view.shards if view.shard_map.is_undone(shard.shard)]
+    if unmapped:
+        return (
+            f"the keys of {named('shard', unmapped)} are unreachable: a recovery left that range out of the map",
+            unmapped,
+        )
+    if state is not None and state.narrowed:
+        reason = f"keys that the map gives to {named('shard', state.narrowed)} are unreachable: the map lacks a split"
+        return reason, state.narrowed
+    return None
+
+
+def fenced_hosts(view: ClusterView) -> set[HostId]:
+    """Return the hosts that ``recover`` has fenced. Hosts of 0.2.0 report them only in the marks of their maps."""
+    marks = view.shard_map.marks if view.shard_map else ()
+    fenced = {mark.host for mark in marks if mark.kind is MarkKind.DRAIN and mark.value == DRAIN_LOST}
+    return fenced.union(*[reply.fenced for reply in view.hosts]) - {reply.host for reply in view.hosts}
+
+
+class FencedHosts:
+    """Corrects the remedies that would depend on a fenced host, or on a quorum that only ``recover`` can restore."""
+
+    def __init__(self, view: ClusterView) -> None:
+        self._fenced = fenced_hosts(view)
+        self._stranded = {
+            shard.shard for shard in view.shards if shard.voters and not shard.is_quorum(shard.voting - self._fenced)
+        }
+        """The shards that would have no quorum even if every host that is not fenced returned."""
+        self._lost = sorted(self._fenced & {each.host for each in view.unreachable})
+
+    def remedy(self, hosts: Sequence[HostId], shards: Sequence[ShardId]) -> str:
+        """Return the remedy for a finding about ``hosts`` and ``shards``, or "" if fencing does not affect it."""
+        fenced = [host for host in hosts if host in self._fenced]
+        if self._stranded and (fenced or self._stranded.intersection(shards)):
+            command = f"shardraft recover --lost {listed(self._lost, ',')}"
+            return f"a recovery fenced {named('host', self._lost)} and has not finished: run `{command}` again"
+        if not fenced:
+            return ""
+        cause = f"`shardraft recover` fenced {named('host', fenced)}, which cannot return"
+        others = [host for host in hosts if host not in self._fenced]
+        if others:
+            return f"{cause}: bring back {named('host', others)}"
+        return f"{cause}: replace or remove {'it' if len(fenced) == 1 else 'them'} with `shardraft member`"
