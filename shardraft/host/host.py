@@ -247,7 +247,7 @@ class Host:
                     self.proofs.received(event.host, 0, message, event.now_us)
             elif isinstance(message, TransactionMessage):
                 if is_accepted:
-                    self.transactions.received(message)
+                    self.transactions.received(event.host, message, event.now_us)
             else:
                 self.levels.notice_received(event.host, message)
                 is_accepted = event.host not in self.levels.blocked_until_level

@@ -6,7 +6,7 @@ delay, and notifies the host.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final
 
@@ -65,6 +65,8 @@ class PeerLinks:
         """Returns whether the versions of two hosts are compatible, so that they may connect."""
         self.on_connected: Callable[[Process, Process], None] = lambda one, other: None
         self._swallowed: dict[Direction, _Swallowed] = {}
+        self.half_open: dict[Direction, None] = {}
+        """The directions in which nothing arrives and reconnecting fails, while the receiver's end stays open."""
 
     def are_connected(self, one: HostId, other: HostId) -> bool:
         """Returns whether the link between the two hosts is up."""
@@ -79,7 +81,18 @@ class PeerLinks:
         if swallowed is not None:
             swallowed.sent += 1
             return False
-        return self.are_connected(source, target)
+        return self.are_connected(source, target) and (source, target) not in self.half_open
+
+    def leave_half_open(self, directions: Iterable[Direction]) -> None:
+        """Discard all frames in ``directions`` until ``reopen``, without notifying the receivers."""
+        self.half_open.update(dict.fromkeys(directions))
+
+    def reopen(self, directions: Iterable[Direction]) -> None:
+        """End ``leave_half_open``. Each sender's new connection replaces the one that its receiver still has."""
+        for source, target in [each for each in directions if each in self.half_open]:
+            del self.half_open[source, target]
+            if self.are_connected(source, target):
+                self._voters[target].take(PeerConnected, source)
 
     def swallow(self, source: HostId, target: HostId) -> bool:
         """Silently discard the frames from ``source`` to ``target`` until ``source`` reconnects.

@@ -381,6 +381,7 @@ class World:
         self.network.special.clear()
         self.network.bandwidths.clear()
         self.network.cut.clear()
+        self.peers.reopen(self.peers.half_open)
         self.step_filters.clear()
         self.silenced.clear()
         if self.upgrades is not None:

@@ -32,7 +32,7 @@ from tests.sim.regression_files import DIRECTORY, save
 REPORT_SECONDS = 10.0
 POLL_SECONDS = 0.1
 MOVES = ("give number twice", "remove beside stopped", "replace all others", "return unheard")
-LINKS = ("forget connections", "narrow link")
+LINKS = ("forget connections", "narrow link", "half open link")
 """``MOVES`` and ``LINKS`` are kinds of faults that are injected only if a simulation's ``kinds`` names them."""
 MEANWHILE = ("crash any", "crash leader", "isolate", "cut one way", "flap", "pause")
 

@@ -80,7 +80,7 @@ def test_a_learner_reconnects_when_only_its_messages_to_the_parent_are_lost() ->
     cluster.settle()
 
 
-@pytest.mark.parametrize(("seed", "kinds"), [(2, LINKS), (30, LINKS[:1])])
+@pytest.mark.parametrize(("seed", "kinds"), [(2, LINKS[:2]), (30, LINKS[:1])])
 def test_worlds_with_bad_links_recover(seed: int, kinds: tuple[str, ...]) -> None:
     report = Simulation(SimulationOptions(seed=seed, seconds=8.0, kinds=kinds)).run()
     assert report.acknowledged > 0

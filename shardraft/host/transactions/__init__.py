@@ -13,6 +13,7 @@ applied state in ``kv.transactions``.
 - ``proposals``: combines transaction steps into log entries.
 - ``messages``: the messages between coordinators and participants, and their encoding.
 - ``messenger``: routes those messages to the leader of another shard.
+- ``routes``: finds that leader, and a path through other hosts if the direct link does not work.
 - ``context``: the state that all local leaders share.
 - ``status``: stuck transactions and counters for the host's status.
 - ``reservations``: optional queues that reduce conflicts between optimistic transactions.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import IntEnum
 from typing import Final, TypeAlias
 
 import attrs
@@ -51,7 +52,18 @@ class DelaySplits:
     duration_us: int
 
 
-Item: TypeAlias = Prepare | Apply | OpenList | Vote | Receipt | OpenListRequest | DelaySplits
+class RouteSignal(IntEnum):
+    """The items with which hosts repair routes (``host.transactions.routes``). They never reach a shard."""
+
+    QUERY = 0
+    """Asks a neighboring host for a route to the shard's leader. It is the only item of its message."""
+    ANSWER = 1
+    """The leader is on ``from_host``, ``hops`` links from the sender. It is the only item of its message."""
+    NO_REPLY = 2
+    """The sending shard gets no replies, so the receiving host should search for a route back to it."""
+
+
+Item: TypeAlias = Prepare | Apply | OpenList | Vote | Receipt | OpenListRequest | DelaySplits | RouteSignal
 
 DELAY_SPLITS_LEVEL: Final = 3
 """The feature level that ``DelaySplits`` needs."""
@@ -60,6 +72,7 @@ _VOTE: Final = 32
 _RECEIPT: Final = 33
 _OPEN_LIST_REQUEST: Final = 34
 _DELAY_SPLITS: Final = 35
+_ROUTE_SIGNAL: Final = 36
 
 
 def encode_item(item: Item) -> bytes:
@@ -77,6 +90,8 @@ def encode_item(item: Item) -> bytes:
         writer.header(_OPEN_LIST_REQUEST, 0, 0, 0)
     elif isinstance(item, DelaySplits):
         writer.header(_DELAY_SPLITS, 0, 0, item.duration_us)
+    elif isinstance(item, RouteSignal):
+        writer.header(_ROUTE_SIGNAL, item, 0, 0)
     else:
         return encode_step(item)
     return writer.finish()
@@ -103,6 +118,8 @@ def _read_item(reader: Reader) -> Item:
         return OpenListRequest()
     if kind == _DELAY_SPLITS:
         return DelaySplits(number)
+    if kind == _ROUTE_SIGNAL:
+        return RouteSignal(flag)
     step = read_step(reader, header)
     if isinstance(step, (Prepare, Apply, OpenList)):
         return step

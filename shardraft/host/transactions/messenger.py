@@ -6,15 +6,30 @@ from typing import Final
 
 from shardraft.host.context import HostContext
 from shardraft.host.messages import TransactionMessage
-from shardraft.host.transactions.messages import Item, OpenListRequest, Receipt, decode_items, encode_item
+from shardraft.host.transactions.messages import (
+    Item,
+    OpenListRequest,
+    Receipt,
+    RouteSignal,
+    Vote,
+    decode_items,
+    encode_item,
+)
+from shardraft.host.transactions.routes import ANSWER, QUERY, Routes
 from shardraft.kv.transactions.steps import LOST_RESULT, Apply, OpenList
 from shardraft.types import NO_HOST, HostId, ShardId
 
 HOPS_MAX: Final = 2
-"""A message is forwarded at most this many times: to a voter of the shard, and from there to its leader."""
+"""A message is forwarded at most this many times to a guessed host: a voter of the shard, and from there its leader.
+
+On a known route it may also pass each other host once.
+"""
+UNANSWERED_US_MAX: Final = 100_000
+"""A route counts as broken if a retry has had no reply for this long when the next one is sent."""
 MESSAGE_BYTES_MAX: Final = 1 << 20
 """Items share a message up to this size. A larger item is sent alone."""
 _ABOVE_ALL_INDEXES: Final = 1 << 54
+_NO_REPLY: Final = encode_item(RouteSignal.NO_REPLY)
 
 
 class Messenger:
@@ -28,13 +43,16 @@ class Messenger:
         self._addresses = context.addresses
         self._outbox = context.outbox
         self._outgoing: dict[tuple[ShardId, ShardId], list[bytes]] = {}
-        self._last_sender: dict[ShardId, HostId] = {}
-        """The host from which each shard last sent a message, which is probably its leader."""
+        self._routes = Routes(context)
+        self._retried: set[tuple[ShardId, ShardId]] = set()
+        """The keys of ``_outgoing`` whose items include a retry."""
+        self._unanswered_us: dict[tuple[ShardId, ShardId], int] = {}
+        """By (sending shard, receiving shard), the time of the first retry since the last reply or search."""
         self._guesses: dict[tuple[ShardId, ShardId], int] = {}
 
     def send(self, sender: ShardId, receiver: ShardId, item: Item, *, is_retry: bool = False) -> None:
         if is_retry:
-            self._last_sender.pop(receiver, None)
+            self._retried.add((sender, receiver))
             shard_map = self._addresses.shard_map
             if shard_map is not None and shard_map.is_undone(receiver):
                 self._answer_for_undone(sender, receiver, item)
@@ -54,38 +72,82 @@ class Messenger:
         elif isinstance(item, OpenListRequest):
             self.inbox.append((receiver, sender, OpenList(receiver, _ABOVE_ALL_INDEXES, ())))
 
-    def flush(self) -> None:
+    def flush(self, now_us: int) -> None:
+        self._routes.expire(now_us)
         for (sender, receiver), items in self._outgoing.items():
+            if (sender, receiver) in self._retried and self._record_retry(sender, receiver, now_us):
+                self._routes.search(receiver, now_us)
+                items.append(_NO_REPLY)  # Either direction may be the broken one.
             start = size = 0
             for end, item in enumerate(items, 1):
                 size += len(item)
                 if end == len(items) or size + len(items[end]) > MESSAGE_BYTES_MAX:
-                    self._transmit(TransactionMessage(receiver, sender, self._host, 0, b"".join(items[start:end])))
+                    message = TransactionMessage(receiver, sender, self._host, 0, b"".join(items[start:end]))
+                    self._transmit(message, now_us)
                     start, size = end, 0
         self._outgoing.clear()
+        self._retried.clear()
 
-    def received(self, message: TransactionMessage) -> None:
-        sender, receiver = message.from_shard, message.shard
-        self._last_sender[sender] = message.from_host
+    def _record_retry(self, sender: ShardId, receiver: ShardId, now_us: int) -> bool:
+        """Returns whether the retries have been unanswered for so long that the route must be searched for."""
+        if not self._routes.detours:
+            # The leader may have changed, and any voter can forward to the new one. In a partition that is not so.
+            self._routes.leaders.pop(receiver, None)
+        if now_us - self._unanswered_us.setdefault((sender, receiver), now_us) < UNANSWERED_US_MAX:
+            return False
+        self._unanswered_us[sender, receiver] = now_us
+        return self._routes.can_search
+
+    def received(self, host: HostId, message: TransactionMessage, now_us: int) -> None:
+        """Handle a message from the neighboring ``host``, which may have forwarded it."""
+        routes, sender, receiver = self._routes, message.from_shard, message.shard
+        if message.payload == QUERY:
+            routes.queried(host, message, now_us, is_leader=self._leads(receiver))
+            return
+        if message.payload == ANSWER:
+            for waiting in routes.answered(host, message, now_us):
+                self._transmit(waiting, now_us)
+            return
+        routes.leaders[sender] = message.from_host
         self._guesses.pop((receiver, sender), None)
         if self._leads(receiver):
-            try:
-                self.inbox += [(sender, receiver, item) for item in decode_items(message.payload)]
-            except ValueError as error:
-                self._voters[receiver].raft.refuse(f"malformed message from host {message.from_host}: {error}")
-        elif message.hops < HOPS_MAX:
-            self._transmit(TransactionMessage(receiver, sender, message.from_host, message.hops + 1, message.payload))
+            self._accept(message, now_us)
+        elif message.hops < HOPS_MAX + (len(self._addresses.others) if routes.can_search else 0):
+            forwarded = TransactionMessage(receiver, sender, message.from_host, message.hops + 1, message.payload)
+            self._transmit(forwarded, now_us)
+
+    def _accept(self, message: TransactionMessage, now_us: int) -> None:
+        sender, receiver = message.from_shard, message.shard
+        try:
+            items = decode_items(message.payload)
+        except ValueError as error:
+            self._voters[receiver].raft.refuse(f"malformed message from host {message.from_host}: {error}")
+            return
+        for item in items:
+            if isinstance(item, RouteSignal):
+                self._routes.search(sender, now_us)
+                continue
+            # Only a reply shows that the route to the sender works. Its requests also arrive over a one-way link.
+            if self._unanswered_us and isinstance(item, (Vote, Receipt, OpenList)):
+                self._unanswered_us.pop((receiver, sender), None)
+            self.inbox.append((sender, receiver, item))
 
     def _leads(self, shard: ShardId) -> bool:
         voter = self._voters.get(shard)
         return voter is not None and voter.raft.leading is not None and not voter.stopped
 
-    def _transmit(self, message: TransactionMessage) -> None:
-        voter = self._voters.get(message.shard)
-        host = NO_HOST if voter is None or voter.stopped else voter.raft.leader_host
-        host = host or self._last_sender.get(message.shard, NO_HOST)
-        if host not in self._addresses.linked:
-            host = self._guess(message)
+    def _transmit(self, message: TransactionMessage, now_us: int) -> None:
+        routes, voter = self._routes, self._voters.get(message.shard)
+        leader = NO_HOST if voter is None or voter.stopped else voter.raft.leader_host
+        leader = leader or routes.leaders.get(message.shard, NO_HOST)
+        host = routes.next_hop(leader)
+        if host == NO_HOST:
+            if routes.detours or message.hops:
+                # A guess is likely to fail too. Waiting for retries would cost their delay once per participant.
+                routes.search(message.shard, now_us, message)
+            host = self._guess(message) if message.hops <= HOPS_MAX else NO_HOST
+        elif routes.is_due_for_search(leader, now_us):
+            routes.search(message.shard, now_us)
         if host != NO_HOST:
             self._outbox.to_host(host, message)
 

@@ -12,7 +12,7 @@ from shardraft.host.messages import TransactionMessage
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.leader import TransactionLeader
 from shardraft.host.voter import Voter
-from shardraft.types import NEVER_US, ShardId
+from shardraft.types import NEVER_US, HostId, ShardId
 
 TICK_US: Final = 50_000
 """The resolution of transaction retries and timeouts, and the longest delay of a cleanup step.
@@ -52,8 +52,8 @@ class Transactions:
         self._paused_until_us: dict[ShardId, int] = {}
         self._tick_us = NEVER_US
 
-    def received(self, message: TransactionMessage) -> None:
-        self._messenger.received(message)
+    def received(self, host: HostId, message: TransactionMessage, now_us: int) -> None:
+        self._messenger.received(host, message, now_us)
         self.deadline_us = 0
 
     def collect(self, voter: Voter, now_us: int) -> None:
@@ -103,7 +103,7 @@ class Transactions:
             is_paused = now_us < self._paused_until_us.get(shard, 0)
             if self._leader(shard, now_us) is leader and leader.propose(now_us, is_paused):
                 voters.append(leader.voter)
-        self._messenger.flush()
+        self._messenger.flush(now_us)
         self.deadline_us = 0 if self._messenger.inbox or self._changed else self._tick_us
         return voters
 

@@ -1,4 +1,4 @@
-"""Link faults other than cuts and losses: silently dropped connections, and low bandwidth.
+"""Link faults other than cuts and losses: silently dropped connections, half-open links, and low bandwidth.
 
 These faults are injected only if ``--kinds`` names them, so that they do not change the runs of other seeds.
 """
@@ -11,6 +11,9 @@ from typing import Final
 from shardraft.sim.faults.disks import Schedule
 from shardraft.sim.network import Direction, LinkQuality, Node, both_ways, show_directions
 
+HALF_OPEN: Final = "half open link"
+"""The name of the fault under which ``--transactions`` also checks progress."""
+
 _RATES: Final = (3_000, 10_000, 50_000)
 """Bytes per second. At these rates a snapshot chunk or a few batches take from 0.1 to more than 1 second."""
 
@@ -21,7 +24,27 @@ class LinkFaults:
     def __init__(self, schedule: Schedule) -> None:
         self._schedule = schedule
         self._world = schedule.world
-        self.kinds: tuple[Callable[[], bool | None], ...] = (self._forget_connections, self._narrow_link)
+        self.kinds: tuple[Callable[[], bool | None], ...] = (
+            self._forget_connections,
+            self._narrow_link,
+            self._half_open_link,
+        )
+
+    def _half_open_link(self) -> bool:
+        """For a while, discard the frames between two hosts, one way or both ways, while the receiving ends stay open.
+
+        The senders cannot reconnect, and the receivers see no sign of the fault except silence.
+        """
+        random, peers = self._schedule.random, self._world.peers
+        hosts = [process.node for process in self._world.voters()]
+        if len(hosts) < 2:
+            return False
+        one, other = random.sample(hosts, 2)
+        directions = both_ways([one], [other])[: random.randint(1, 2)]
+        self._world.record(f"half open: {show_directions(directions)}")
+        peers.leave_half_open(directions)
+        self._schedule.later((1_000_000, 10_000_000), lambda: peers.reopen(directions))
+        return True
 
     def _forget_connections(self) -> bool:
         """Silently discard the traffic of open connections between two random sets of nodes, as a middlebox might.

@@ -14,6 +14,7 @@ from typing import Final
 import attrs
 
 from shardraft.errors import Conflict, ShardraftError
+from shardraft.host.transactions.routes import ROUTES_LEVEL
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, TRANSACTIONS_LEVEL, with_ttl
 from shardraft.requests import Consistency
 from shardraft.requests.error_texts import OUTCOME_LOST
@@ -21,7 +22,9 @@ from shardraft.shards.keyspace import prefix_range
 from shardraft.sim.checks.transactions import Attempt, TransactionHistory
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.faults.links import HALF_OPEN
 from shardraft.sim.faults.schedule import Faults
+from shardraft.sim.network import both_ways, show_directions
 from shardraft.sim.operators.backups import BackupOperator
 from shardraft.sim.options import vary_router
 from shardraft.sim.workloads.transactions import SimTransaction, simulated_work
@@ -39,6 +42,8 @@ _WAVE_US: Final = 250_000
 _TTLS_MS: Final = (5, 30, 300)
 _TIMEOUTS_US: Final = (5_000, 100_000, 700_000, 3_000_000, 3_000_000)
 _HEALED_TIMEOUT_US: Final = 10_000_000
+_OUTAGE_US_MAX: Final = 5_000_000
+"""How long a broken link between two leaders may delay a transaction (docs/transactions.md)."""
 
 
 class CrossShardWorkload:
@@ -390,6 +395,44 @@ class CrossShardWorkload:
         self._spawn(clients[1], self._disturb(clients[1], keys[:2]))
         self._drain()
         self._backups.require_backup()
+        if HALF_OPEN in (world.options.kinds or ()):
+            self._check_half_open_links(clients[0])
+
+    def _check_half_open_links(self, client: SimClient) -> None:
+        """Check that a batch commits in time while the link between its leaders is half open, in each direction.
+
+        This runs after healing, because progress is promised only while each shard has a majority.
+        """
+        world, keys = self._world, self._keys[: min(2, self._size_max)]
+        shards = [world.shard_map.locate(key)[0].shard for key in keys]
+        for number, shard in enumerate(shards):  # One leader for both shards would need no link.
+            members = world.invariants.members.committed(shard)
+            world.operator.transfer(shard, sorted(map(members.host_of, members.voters))[-number])
+        world.run(0.5)
+        for chosen in (slice(0, 1), slice(1, 2), slice(0, 2)):
+            leaders = [world.leader_of(shard) for shard in shards]
+            hosts = sorted({leader.node for leader in leaders if leader is not None})
+            if len(hosts) < 2 or not self._tolerates_a_broken_link():
+                return
+            directions = both_ways(hosts[:1], hosts[1:])[chosen]
+            world.record(f"half open: {show_directions(directions)}")
+            world.peers.leave_half_open(directions)
+            deadline_us = world.agenda.now_us + _OUTAGE_US_MAX
+            self._spawn(client, self._overwrite(client, keys))
+            while self._tasks[client]:
+                if world.agenda.now_us > deadline_us:
+                    raise world.failure("transaction progress: a half-open link stops a batch across shards")
+                world.run(0.05)
+            self._drain()
+            world.count("transaction over a half-open link")
+            world.peers.reopen(directions)
+
+    def _tolerates_a_broken_link(self) -> bool:
+        """Returns whether all hosts are up and can search for routes, and each shard has at least three voters."""
+        world = self._world
+        if any(each.host is None or each.host.levels.in_use < ROUTES_LEVEL for each in world.voters()):
+            return False
+        return all(len(world.invariants.members.committed(each.shard).voters) >= 3 for each in world.shard_map.shards)
 
     def _aborted(self) -> int:
         return sum([each.host.transactions.aborted for each in self._world.voters() if each.host is not None])
