@@ -198,6 +198,7 @@ class Connections:
             return
         if hello.role is not Role.CLIENT:
             self._others[connection] = hello
+            connection.probe_while_idle()
         try:
             await self._serve(connection, hello)
         finally:

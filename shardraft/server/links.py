@@ -111,6 +111,7 @@ class LinkMonitor:
 
     def __init__(self, connection: Connection, reply: HelloReply) -> None:
         self._connection = connection
+        connection.probe_while_idle()
         self._seconds_max = connection.timing.unanswered_ms_max / 1000
         answers = reply.feature_level >= KEEPALIVE_LEVEL
         self._silence = Silence(connection.timing.unanswered_ms_max) if answers else None

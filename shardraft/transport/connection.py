@@ -18,7 +18,7 @@ from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import TlsSession, begins_tls
 from shardraft.transport.at_once import read_at_once
 from shardraft.transport.flow import NO_SOCKET, RECEIVE_BYTES, Flow, Reading, nothing
-from shardraft.transport.sockets import is_cut_off
+from shardraft.transport.sockets import is_cut_off, shorten_keepalive
 
 if TYPE_CHECKING:
     from shardraft.tunnel.websocket import WebSocket
@@ -294,6 +294,14 @@ class Connection:
         """Like ``fail``, but do not wait for queued data to be sent, because the peer is unresponsive."""
         self._linger_seconds = 0.0
         self.fail(fault)
+
+    def probe_while_idle(self) -> None:
+        """Apply ``unacknowledged_ms_max`` also while nothing is sent.
+
+        This is for connections between hosts, because a host takes an open connection as a sign that its peer is alive.
+        """
+        if self._socket is not None:
+            shorten_keepalive(self._socket, self.timing.unacknowledged_ms_max)
 
     def end_if_cut_off(self) -> None:
         """Close the connection if the peer's machine has stopped sending TCP acknowledgements.

@@ -134,6 +134,16 @@ def tune(stream: trio.SocketStream) -> None:
         set_tcp_option(stream, "TCP_KEEPCNT", _KEEPALIVE_PROBES_MAX)
 
 
+def shorten_keepalive(tcp: trio.socket.SocketType, unacknowledged_ms_max: int) -> None:
+    """Make the kernel close an idle connection after about ``unacknowledged_ms_max`` without an acknowledgement."""
+    seconds = unacknowledged_ms_max // 1000
+    if seconds < _KEEPALIVE_IDLE_SECONDS + _KEEPALIVE_INTERVAL_SECONDS * _KEEPALIVE_PROBES_MAX:
+        with suppress(OSError):
+            set_tcp_option(tcp, "TCP_KEEPIDLE", max(1, seconds - _TRIES_MIN))
+            set_tcp_option(tcp, "TCP_KEEPINTVL", 1)
+            set_tcp_option(tcp, "TCP_KEEPCNT", _TRIES_MIN)
+
+
 def is_cut_off(tcp: trio.socket.SocketType, unacknowledged_ms_max: int) -> bool:
     """Returns whether the kernel keeps retransmitting, and has had no acknowledgement for ``unacknowledged_ms_max``.
 

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from shardraft.platform.tcp import unsent_bytes
-from shardraft.transport.sockets import is_cut_off, is_dead_connection, tune
+from shardraft.transport.sockets import is_cut_off, is_dead_connection, shorten_keepalive, tune
 
 pytestmark = pytest.mark.trio
 
@@ -51,3 +51,14 @@ async def test_a_peer_that_does_not_read_is_not_considered_dead() -> None:
     assert not is_cut_off(ours.socket, 1)
     for stream in (ours, theirs, listener):
         await stream.aclose()
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="the options have other names on this system")
+@pytest.mark.parametrize(("limit_ms", "seconds"), [(1, 6), (10_000, 10), (44_000, 44), (10**9, 45)])
+async def test_an_idle_connection_gets_the_limit_for_unacknowledged_data(limit_ms, seconds):
+    with socket.socket() as tcp:
+        tune(tcp)
+        shorten_keepalive(tcp, limit_ms)
+        options = socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT
+        idle, interval, probes = (tcp.getsockopt(socket.IPPROTO_TCP, option) for option in options)
+    assert idle + interval * probes == seconds
