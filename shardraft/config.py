@@ -182,7 +182,9 @@ class Limits:
     replica_wait_ms_max: int = 250
     """How long a replica waits to satisfy a bounded or causal read before it returns TooStale or NotYet."""
     ready_grace_ms: int = 10_000
-    """A shard that has had no leader for this long no longer keeps a starting host from being ready."""
+    """A shard that has had no leader for this long, here and on the hosts that answer, no longer keeps a starting host
+    from being ready.
+    """
     turns_in_flight_max: int = 4
     """The maximum number of turns whose log write is not durable yet; at the limit, further log writes wait."""
     hash_check_entries: int = 256

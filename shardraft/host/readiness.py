@@ -9,7 +9,7 @@ from shardraft.errors import ShardraftError
 from shardraft.host.context import HostContext
 from shardraft.host.voter import Voter
 from shardraft.learner.ready import Following
-from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, Readiness, named
+from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, Readiness, StatusReply, named
 from shardraft.types import NO_HOST, ShardId
 
 LOG_WRITE_US_MAX: Final = 3_000_000
@@ -20,6 +20,10 @@ Leaders cannot detect such a slow disk, since the process still answers their he
 
 _READY: Final = Readiness(True)
 _CONFIRM_TIMEOUT_MS: Final = 1_000
+_ELECTION_US: Final = 2_000_000
+"""The peers are asked about a shard only after it has had no leader for this long, so a normal start asks nothing."""
+_PEER_STATUS_US_MIN: Final = 8_000_000
+"""A peer's report of a leader counts for at least this long, which covers a request that times out."""
 
 
 class ReadinessCheck:
@@ -37,6 +41,8 @@ class ReadinessCheck:
         """By shard, the replica id that this host had at startup."""
         self._blocks: dict[str, str] = {}
         self._confirming: set[ShardId] = set()
+        self._led_us: dict[ShardId, int] = {}
+        """When a peer last reported a leader for each shard in which a local voter was behind."""
         self._had_all_shards = False
         self.refusals: dict[str, str] = {}
         """Set by the driver: the endpoints that reject this process for a lasting reason, with that reason."""
@@ -76,6 +82,13 @@ class ReadinessCheck:
         behind = [voter.shard for voter in waiting if voter.raft.leader]
         if behind:
             return Readiness(False, CATCHING_UP, f"it is catching up on {named('shard', behind)}")
+        unreached = [voter.shard for voter in waiting if self._is_led_elsewhere(voter, now_us)]
+        if unreached:
+            reason = (
+                f"other hosts have a leader of {named('shard', unreached)}, but its messages do not arrive here: "
+                "check that they can connect to this host's advertised address"
+            )
+            return Readiness(False, CATCHING_UP, reason)
         if waiting:
             shards = named("shard", [voter.shard for voter in waiting])
             return Readiness(False, CATCHING_UP, f"it is waiting for a leader of {shards}")
@@ -97,6 +110,28 @@ class ReadinessCheck:
         status = self.status(now_us)
         self._had_all_shards |= status.ready is True
         return Readiness(status.ready, status.code, status.reason, self.conflict)
+
+    def needs_peer_status(self, now_us: int) -> bool:
+        """Returns whether the driver should pass the peers' status to ``peer_reported``.
+
+        Silence alone does not distinguish a stopped cluster from a working one that cannot reach this host.
+        """
+        silence_us = min(_ELECTION_US, self._grace_us // 4)
+        voters = self._voters.values()
+        return any(now_us - each.raft.clock.updated_us >= silence_us and self._is_behind(each) for each in voters)
+
+    def peer_reported(self, status: StatusReply, now_us: int) -> None:
+        """Record which shards have a leader according to another host, and count the local replica as a member."""
+        for shard in status.shards:
+            voter = self._voters.get(shard.shard)
+            if voter is None or not shard.leader or not self._is_behind(voter):
+                continue
+            if any(member.replica == voter.raft.replica for member in shard.membership.members):
+                self._led_us[shard.shard] = now_us
+
+    def _is_led_elsewhere(self, voter: Voter, now_us: int) -> bool:
+        led_us = self._led_us.get(voter.shard)
+        return led_us is not None and now_us - led_us < max(self._grace_us, _PEER_STATUS_US_MIN)
 
     def _confirmed(self, voter: Voter, age_us: int | None, error: ShardraftError | None) -> None:
         self._confirming.discard(voter.shard)
@@ -120,6 +155,13 @@ class ReadinessCheck:
 
     def _is_awaited(self, voter: Voter, now_us: int) -> bool:
         """Returns whether the process is unready because ``voter`` has not caught up with its leader yet."""
+        # The grace period starts at the last contact with a leader, so an election during a long snapshot transfer does
+        # not make the process ready.
+        is_in_grace = now_us - voter.raft.clock.updated_us < self._grace_us
+        return self._is_behind(voter) and (is_in_grace or self._is_led_elsewhere(voter, now_us))
+
+    def _is_behind(self, voter: Voter) -> bool:
+        """Returns whether ``voter`` may be needed for a majority, and is not known to have caught up."""
         raft, machine = voter.raft, voter.machine
         # A replica that was staging when the host stopped may have been promoted since.
         may_vote = self._recovered.get(voter.shard) == raft.replica and raft.replica in raft.membership.staging
@@ -127,8 +169,4 @@ class ReadinessCheck:
             return False
         # Also require an applied entry of the leader's term. Until a new leader has committed such an entry, its commit
         # index may be too low.
-        if 0 < raft.caught_up_term <= machine.last_applied_term and machine.last_applied >= raft.caught_up_index:
-            return False
-        # The grace period starts at the last contact with a leader, so an election during a long snapshot transfer does
-        # not make the process ready.
-        return now_us - raft.clock.updated_us < self._grace_us
+        return not 0 < raft.caught_up_term <= machine.last_applied_term or machine.last_applied < raft.caught_up_index

@@ -33,6 +33,7 @@ The network:
 - ``joining``: one-off requests to join a cluster or check an address.
 - ``enrollment``: probes for founding and rejoining a cluster.
 - ``peer_book``: persists the peers' incarnations and the last ``--peer`` list.
+- ``peer_leaders``: asks the peers whether shards that seem leaderless here have a leader, for readiness.
 - ``placement``: sends the placement coordinator's requests.
 - ``certificates``: checks and reloads the process's certificates.
 

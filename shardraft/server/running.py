@@ -27,6 +27,7 @@ from shardraft.server.joining import AddressChecks
 from shardraft.server.links import LinkContext, ParentLinks, PeerLinks
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
+from shardraft.server.peer_leaders import PeerLeaders
 from shardraft.server.placement import PlacementDriver
 from shardraft.server.systemd import notify
 from shardraft.server.telemetry import Telemetry
@@ -133,6 +134,7 @@ class Running:
         self._enrollment = Enrollment(
             self._host, self._guard, self._link_context(), self._peer_links, self._placement.ask_all, self._rejoin
         )
+        self._peer_leaders = PeerLeaders(self._host, self._placement.ask_all)
         self._connections.on_peer = self._enrollment.peer_connected
 
     def _rejoin(self, plan: RejoinPlan) -> None:
@@ -228,6 +230,7 @@ class Running:
                 nursery.start_soon(self._peer_links.run)
                 nursery.start_soon(self._placement.run)
                 nursery.start_soon(self._enrollment.run)
+                nursery.start_soon(self._peer_leaders.run)
 
     def _link_context(self) -> LinkContext:
         return LinkContext(
@@ -269,7 +272,7 @@ class Running:
             self._on_failure(StorageError(text))
 
     async def _poll_forever(self) -> None:
-        """About once a second, check disk space, certificates, links, placement and enrollment."""
+        """About once a second, check disk space, certificates, links, placement, enrollment and readiness."""
         due_us = now_us()
         while self._poll_disk():
             if self._certificates is not None:
@@ -279,6 +282,7 @@ class Running:
             self._parent_links.poll()
             self._placement.poll()
             self._enrollment.poll()
+            self._peer_leaders.poll()
             # Links measure silence by counting polls. So keep a steady rate, and do not catch up after a pause.
             due_us = max(due_us, now_us() - _POLL_SLACK_US) + POLL_US
             await self._inbox.sleep_coalesced(due_us, due_us + _POLL_SLACK_US)

@@ -84,3 +84,19 @@ def test_no_write_fails_although_one_host_needs_a_snapshot(cluster):
     for process in cluster.processes.values():
         process.stop()
     assert health(cluster) == (3, "unavailable")
+
+
+def test_a_host_is_not_ready_while_its_peers_dial_an_outdated_address(tmp_path):
+    cluster = ProcessCluster(tmp_path, shards=1, limits="[limits]\nready_grace_ms = 200\n")
+    try:
+        cluster.start()
+        cluster.wait_until_ready()
+        moved, advertised = cluster.processes[3], cluster.endpoints[3]
+        moved.stop()
+        cluster.endpoints[3] = free_endpoint()
+        moved.more_arguments = ("--listen", str(cluster.endpoints[3]), "--advertise", str(advertised))
+        moved.start()
+        eventually(lambda: (status := cluster.status(3)) and "advertised address" in status.readiness.reason)
+        assert not cluster.status(3).readiness.ready
+    finally:
+        cluster.destroy()

@@ -93,6 +93,47 @@ def test_hosts_can_be_started_one_by_one():
     await_ready(cluster, 2, seconds_max=3)
 
 
+def run_asking_peers(cluster, node, seconds):
+    """Run, and pass the other hosts' status to host ``node`` whenever it needs that, as its server does."""
+    for _ in range(seconds):
+        cluster.run(seconds=1)
+        check, clock = cluster.host(node).readiness, cluster.process(node).clock
+        if check.needs_peer_status(clock.now_us()):
+            for peer in set(cluster.holders()) - {node}:
+                check.peer_reported(ask(cluster, peer, StatusRequest(0)), clock.now_us())
+
+
+@pytest.mark.parametrize("ending", ["the peers connect", "the cluster stops"])
+def test_a_host_that_only_sees_a_working_cluster_is_not_ready(ending):
+    cluster = Cluster()
+    cluster.write(b"key", b"value")
+    cluster.crash(3)
+    cluster.world.peers.leave_half_open([(1, 3), (2, 3)])
+    cluster.restart(3)
+    run_asking_peers(cluster, 3, 30)
+    assert readiness(cluster, 3).code == "catching-up"
+    assert "other hosts have a leader of shard 1" in readiness(cluster, 3).reason
+    if ending == "the peers connect":
+        cluster.heal()
+        await_ready(cluster, 3, seconds_max=3)
+        assert not cluster.host(3).readiness.needs_peer_status(cluster.process(3).clock.now_us() + 10**7)
+    else:
+        cluster.crash(2)
+        run_asking_peers(cluster, 3, 13)
+        assert readiness(cluster, 3).ready
+
+
+def test_a_minority_of_hosts_becomes_ready_although_they_see_each_other():
+    cluster = Cluster(spares=2)
+    for host in (4, 5):
+        cluster.change_members(add=host)
+    cluster.crash(1, 2, 3, 4, 5)
+    for host in (1, 2):
+        cluster.restart(host)
+        run_asking_peers(cluster, host, 11)
+        assert readiness(cluster, host).ready
+
+
 def test_a_host_stays_ready_while_it_gains_and_loses_a_replica():
     cluster = Cluster(spares=1, config=SLOW_SNAPSHOTS)
     leave_host_3_behind(cluster)
