@@ -138,6 +138,14 @@ def test_the_manifests_match_the_kubernetes_schemas():
         kubernetes_validate.validate(manifest, kubernetes_validate.latest_version(), strict=True)
 
 
+def test_only_evictions_within_the_disruption_budget_replace_pods():
+    specs = {manifest["kind"]: manifest["spec"] for manifest in MANIFESTS}
+    assert specs["StatefulSet"]["updateStrategy"] == {"type": "OnDelete"}
+    assert specs["StatefulSet"]["podManagementPolicy"] == "Parallel"
+    assert specs["PodDisruptionBudget"]["maxUnavailable"] == 1
+    assert specs["PodDisruptionBudget"]["selector"] == specs["StatefulSet"]["selector"]
+
+
 def test_the_unit_starts_reloads_and_stops_with_two_hosts_on_one_machine(site):
     unit = settings(UNIT)
     files = {host: environment_file(host) for host in (1, 2, 3)} | {11: settings(MANUAL)}

@@ -38,8 +38,11 @@ spec:
   replicas: 3
   # The ordinal is the host id, and ids start at 1.
   ordinals: {start: 1}
-  # A majority must start together. Updates still replace one pod at a time.
+  # With OrderedReady, one pod that is down or has lost its volume would keep the later pods from starting.
   podManagementPolicy: Parallel
+  # RollingUpdate ignores the disruption budget, and would delete a healthy pod while another is down. To apply a
+  # changed template, evict the pods as docs/deployment.md shows.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app: shardraft}
   template:
