@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
+.PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-partitions test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
 
 help:
 	@echo "Everyday"
@@ -39,6 +39,7 @@ help:
 	@echo "  make upgrade         rolling upgrades from each earlier version, and back; ROUNDS=N"
 	@echo "  make test-bank       1,000 accounts keep their total in audits and backups while processes are killed; ROUNDS=N"
 	@echo "  make test-splits     one shard on three hosts grows to 16 or more on five, under load and with kill -9"
+	@echo "  make test-partitions hosts in network namespaces with cut links; reports the longest outages; needs root"
 	@echo "  make test-mounts     hosts on small and failing disks; needs root, and skips what cannot be mounted"
 	@echo "  make test-openapi    schemathesis and an OpenAPI validator against the HTTP gateway"
 	@echo "  make test-metrics    promtool, which must be installed, against /metrics and the dashboard"
@@ -74,6 +75,11 @@ test-slow: $(VENV)/developing
 
 test-planted: $(VENV)/developing
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m planted tests/planted
+
+# The tests create network namespaces, which needs root, so .ci/run leaves them out.
+test-partitions: $(VENV)/developing
+	command -v ip || { apt-get update && apt-get install --yes --no-install-recommends iproute2; }
+	$(BIN)/python -m pytest tests/partitions/scenarios.py
 
 # Each mounts file systems of its own, so "make test" leaves them out.
 test-mounts: $(VENV)/developing
