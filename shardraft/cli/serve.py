@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import logging
 import os
-import signal
-import sys
-import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -30,8 +26,6 @@ if TYPE_CHECKING:
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 DOMAIN_CHARS_MAX = 100
-STOP_SECONDS_MAX = 15.0
-"""The time that a process has to stop gracefully once its supervisor has exited. After that, it exits immediately."""
 
 allowed_hosts_option = click.option(
     "--http-allow-host",
@@ -309,6 +303,7 @@ def _serve(
     require_assertions("a host")
     from shardraft.server.app import run
     from shardraft.server.options import ServerOptions
+    from shardraft.server.supervision import stop_with_supervisor
     from shardraft.tls.credentials import Credentials
 
     _warn_of_unknown_variables(options["host"], options["log_level"], options["log_format"])
@@ -324,7 +319,7 @@ def _serve(
     if config_path is not None:
         options["config"] = config_of(config_path)
     if exit_with_parent:
-        threading.Thread(target=_stop_when_input_ends, name="exit-with-parent", daemon=True).start()
+        stop_with_supervisor()
     return run(ServerOptions(exit_with_parent=exit_with_parent, **options))
 
 
@@ -365,16 +360,3 @@ def config_of(path: Path) -> HostConfig:
         return read_config(path)
     except InvalidArgument as error:
         raise click.UsageError(f"--config: {error}") from None
-
-
-def _stop_when_input_ends() -> None:
-    """Stop gracefully when standard input ends, which happens when the supervisor exits for any reason.
-
-    A parent-death signal would not work, because it is tied to the thread that started this process.
-    """
-    while os.read(sys.stdin.fileno(), 4096):
-        pass
-    logging.getLogger("shardraft.cli").warning("the supervisor is gone; stopping")
-    os.kill(os.getpid(), signal.SIGTERM)
-    threading.Event().wait(STOP_SECONDS_MAX)
-    os._exit(1)

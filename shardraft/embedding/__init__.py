@@ -11,7 +11,11 @@ This module must import nothing, so that the supervisor stays small and starts q
 - ``host``: ``open_host`` and ``EmbeddedHost``.
 - ``local``: ``open_local`` and ``LocalStore``.
 - ``attachment``: the application's side of the locking protocol.
+- ``connector``: how the router of a local store reaches its host.
+- ``ports``: reserving the TLS port of a local store.
+- ``reaping``: reaping the supervisor in an application that is PID 1.
 - ``options``: storing and comparing options, and turning them into a command line.
 - ``supervisor``: the supervisor process.
 - ``host_process``: the supervisor's child, which runs the host.
+- ``local_host``: the certificates, sockets and options of a local store's host.
 """

@@ -18,18 +18,37 @@ from pathlib import Path
 from typing import Final
 
 from shardraft import __version__
-from shardraft.embedding.directory import SUPERVISOR_MODULE, Directory, Status, can_lock, locked, open_lock, try_lock
+from shardraft.embedding.directory import (
+    CANNOT_START,
+    PORT_VARIABLE,
+    SUPERVISOR_MODULE,
+    Directory,
+    Status,
+    can_lock,
+    is_file_at,
+    locked,
+    open_lock,
+    try_lock,
+)
 from shardraft.embedding.options import Options, StoredOptions, command_line, with_argument_names
+from shardraft.embedding.ports import LOOPBACK, reserve_any_port, reserve_port
+from shardraft.embedding.reaping import BACKGROUND_REAPER, ProcessGroups
 from shardraft.errors import InvalidArgument, ShardraftError, Unavailable
-from shardraft.local.layout import LOOPBACK, free_ports, port_is_free
 from shardraft.platform.processes import child_environment
 from shardraft.storage.directory import DataDirectory, sync_directory
-from shardraft.types import Endpoint, is_endpoint
+from shardraft.types import Endpoint
 
 CHECK_SECONDS: Final = 1.0
 """How often an application checks that the host or its supervisor is still running."""
 
-_HIDDEN_VARIABLES: Final = ("PYTHONOPTIMIZE", "PYTHONINSPECT", "NOTIFY_SOCKET", "SHARDRAFT_HOST_", "SHARDRAFT_LEARNER_")
+_HIDDEN_VARIABLES: Final = (
+    "PYTHONOPTIMIZE",
+    "PYTHONINSPECT",
+    "NOTIFY_SOCKET",
+    "SHARDRAFT_HOST_",
+    "SHARDRAFT_LEARNER_",
+    PORT_VARIABLE,
+)
 """Environment variables that the host does not inherit.
 
 The host needs assertions, must not notify systemd on the application's behalf, and must use only the given options.
@@ -50,13 +69,20 @@ class Attachment:
     A forked child inherits the attachment, and so also keeps the host running.
     """
 
-    def __init__(self, directory: Directory, options: Options) -> None:
-        self._directory = directory
+    def __init__(self, path: Path, options: Options) -> None:
+        self.directory = Directory(path)
+        """Open from the first ``try_attach`` until ``close``."""
         self._options = options
         self._users: int | None = None
         """The descriptor that holds a shared lock on ``users.lock``, which keeps the host running. None if detached."""
+        self._port: int | None = None
+        """The listening socket for a new supervisor. It is None between steps, so that no forked child inherits it."""
+        self._is_open = False
         self._is_detached = False
         self._has_joined = False
+        self._has_launched = False
+        """Whether this process has started a supervisor since it last found the host running."""
+        self._children = ProcessGroups()
         self.endpoint = ""
 
     def try_attach(self) -> bool:
@@ -64,33 +90,51 @@ class Attachment:
 
         Returns whether the host is serving.
         """
-        directory = self._directory
+        directory = self.directory
         with self._step():
             if self._is_detached:  # The caller was cancelled before its worker thread got here.
                 return False
-            _prepare(directory)
+            if not self._is_open:
+                _prepare(directory)
+                self._is_open = True
+            if reason := directory.why_replaced():
+                raise HostFailed(reason)
             with locked(directory.start_lock) as start:
                 if start is None or (self._users is None and not self._join()):
                     return False
                 status = self._ensure_supervisor()
                 if status.state != "running":
                     return False
+                directory.remember_data()
                 StoredOptions.read(directory).confirm(directory)
         if status.version != __version__:
             logging.getLogger("shardraft").warning(
                 "the host in %s runs shardraft %s, but this process has %s: close it in every process to upgrade it",
-                *(directory.path, status.version, __version__),
+                *(f"{directory.path}", status.version, __version__),
             )
         return True
 
+    def why_unusable(self) -> str:
+        """Return why this process must no longer start or reach a host in the directory, or "" if it may."""
+        users, directory = self._users, self.directory
+        if users is None:
+            return f"{directory.path} is closed"
+        if os.fstat(users).st_nlink == 0:
+            return f"{directory.path} was deleted while it was open: close it and open it again"
+        if reason := directory.why_replaced():
+            return reason
+        if not is_file_at(users, directory.users_lock):
+            return f"the files in {directory.path} were replaced while it was open: close it and open it again"
+        return ""
+
     def check(self) -> None:
-        """Raise if the host has failed, and restart it if it was killed together with its supervisor."""
+        """Raise if the host has failed, and restart it if it has no supervisor."""
         with self._step():
             if self._users is None:
                 return
-            if os.fstat(self._users).st_nlink == 0:
-                raise HostFailed(f"{self._directory.path} was deleted while it was open: close it and open it again")
-            with locked(self._directory.start_lock) as start:
+            if reason := self.why_unusable():
+                raise HostFailed(reason)
+            with locked(self.directory.start_lock) as start:
                 if start is not None:
                     self._ensure_supervisor()
 
@@ -106,7 +150,7 @@ class Attachment:
                 # Skip the check once the host has failed. The host would not be restarted, and taking ``start.lock``
                 # here could make a concurrent ``check`` return without raising the failure.
                 with suppress(ShardraftError):
-                    if self._directory.read_status().state not in ("failed", "invalid"):
+                    if not self._is_final(self.directory.read_status()):
                         self.check()
 
         threading.Thread(target=run, name="shardraft host check", daemon=True).start()
@@ -115,31 +159,51 @@ class Attachment:
         with _NO_FORK:
             users, self._users, self._is_detached = self._users, None, True
             if users is not None:
+                self._children.add_supervisor(self.directory.read_status().supervisor_pid)
                 os.close(users)  # Do not unlock explicitly: that would also release the lock of forked children.
 
     def is_released(self) -> bool:
         """Returns whether the host has stopped, or keeps running for other handles. Call this after ``detach``."""
-        directory = self._directory
-        if self._has_joined:
-            with _NO_FORK, suppress(OSError), locked(directory.start_lock) as start:
-                return start is not None and (can_lock(directory.alive_lock) or self._has_users())
+        directory = self.directory
+        with _NO_FORK, suppress(OSError):
+            # A deleted directory has no locks to test, and creating them could touch another store.
+            if self._has_joined and directory.is_reachable() and directory.start_lock.exists():
+                with locked(directory.start_lock) as start:
+                    if start is None:
+                        return False
+                    if not can_lock(directory.alive_lock):
+                        return self._has_users()
+                return self._children.reap()
         return True
+
+    def close(self) -> None:
+        """Free what ``is_released`` needed."""
+        with _NO_FORK:
+            self._has_joined = False
+            self.directory.close()
+        BACKGROUND_REAPER.take(self._children)
 
     @contextmanager
     def _step(self) -> Iterator[None]:
         try:
             with _NO_FORK:
-                yield
+                try:
+                    yield
+                finally:
+                    port, self._port = self._port, None
+                    if port is not None:
+                        os.close(port)
+                    self._children.reap()
         except OSError as error:
             # Pass on shardraft's own errors, and a TimeoutError raised by a signal handler.
             if isinstance(error, ShardraftError) or error.errno is None:
                 raise
-            raise HostFailed(
-                f"cannot use {self._directory.path}: {error}; it must be a writable directory on a local disk"
-            ) from error
+            name = self.directory.name
+            reason = str(error).replace(str(self.directory.path), str(name))
+            raise HostFailed(f"cannot use {name}: {reason}; it must be a writable directory on a local disk") from error
 
     def _has_users(self) -> bool:
-        path = self._directory.users_lock
+        path = self.directory.users_lock
         return not can_lock(path) and can_lock(path, shared=True)
 
     def _join(self) -> bool:
@@ -147,7 +211,7 @@ class Attachment:
 
         The result is False while the host is still stopping because its last handle was closed.
         """
-        directory, is_in_use = self._directory, self._has_users()
+        directory, is_in_use = self.directory, self._has_users()
         is_alive = not can_lock(directory.alive_lock)
         if is_alive and not is_in_use:
             return False
@@ -159,27 +223,49 @@ class Attachment:
             return False
         self._users, self._has_joined = users, True
         if not is_in_use:
-            stored.current, stored.endpoint = self._options, _choose_endpoint(self._options, stored.endpoint)
-            stored.write(directory)
+            endpoint = self._choose_endpoint(stored.endpoint)
+            if (stored.current, stored.endpoint) != (self._options, endpoint):
+                stored.current, stored.endpoint = self._options, endpoint
+                stored.write(directory)
         self.endpoint = stored.endpoint
         if not is_alive:
             # Clear an earlier failure, so that a process that newly opens the directory tries to start the host again.
             directory.write_status(Status("stopped"))
         return True
 
+    def _choose_endpoint(self, previous: str) -> str:
+        if self._options["kind"] == "local":
+            endpoint, self._port = reserve_any_port(previous)
+            return endpoint
+        listen = Endpoint.of(self._options["listen"])
+        return str(Endpoint("::1" if ":" in listen.host else LOOPBACK, listen.port) if listen.is_wildcard else listen)
+
+    def _is_final(self, status: Status) -> bool:
+        """Returns whether the host has failed in a way that a start from this process would not fix."""
+        if status.state == "failed" and status.reason.startswith(CANNOT_START):
+            return self._has_launched
+        return status.state in ("failed", "invalid")
+
     def _ensure_supervisor(self) -> Status:
-        directory = self._directory
+        directory = self.directory
         with locked(directory.alive_lock) as alive:
             status = directory.read_status()
             if alive is None:
+                self._children.add_supervisor(status.supervisor_pid)
+                if status.state == "running":
+                    self._has_launched = False
                 return status
             reason = status.reason and describe_failure(status, self._options)
             if status.state == "invalid":
                 raise InvalidArgument(f"cannot start the host in {directory.path}: {reason}")
-            if status.state == "failed":
+            if self._is_final(status):
                 raise HostFailed(f"the host in {directory.path} failed: {reason} (see {directory.log})")
             directory.write_status(Status("starting"))
-            _start_supervisor(directory, alive, command_line(directory, self._options, self.endpoint))
+            if self._options["kind"] == "local" and self._port is None:
+                self._port = reserve_port(self.endpoint)  # The port stays the same while there are users.
+            self._has_launched = True
+            arguments = command_line(Directory(directory.name), self._options, self.endpoint)
+            self._children.ids.add(_start_supervisor(directory.name, alive, self._port, arguments))
             return Status("starting")
 
 
@@ -194,8 +280,9 @@ def describe_failure(status: Status, options: Options) -> str:
 
 
 def _prepare(directory: Directory) -> None:
-    """Create the directory, and refuse one that is used for something else."""
-    directory.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    """Create and open the directory, and refuse one that is used for something else."""
+    directory.name.mkdir(mode=0o700, parents=True, exist_ok=True)
+    directory.open()
     names = sorted(os.listdir(directory.path))
     if directory.start_lock.exists() or directory.options.exists():
         return
@@ -208,32 +295,27 @@ def _prepare(directory: Directory) -> None:
         if name not in (directory.data.name, "lost+found") and not name.startswith("."):
             raise InvalidArgument(f"{directory.path} contains other files, such as {name!r}: use an empty directory")
     with suppress(PermissionError):  # The parent of a prepared directory need not be readable.
-        sync_directory(directory.path.parent)
+        sync_directory(directory.name.parent)
 
 
-def _choose_endpoint(options: Options, previous: str) -> str:
-    if options["kind"] != "local":
-        listen = Endpoint.of(options["listen"])
-        return str(Endpoint("::1" if ":" in listen.host else LOOPBACK, listen.port) if listen.is_wildcard else listen)
-    port = Endpoint.of(previous).port if is_endpoint(previous) else 0
-    return f"{LOOPBACK}:{port if port and port_is_free(port) else next(free_ports(()))}"
-
-
-def _start_supervisor(directory: Directory, alive: int, arguments: list[str]) -> None:
-    """Start the supervisor process, and return as soon as it has detached."""
-    launched = subprocess.run(
-        [_interpreter(), "-m", SUPERVISOR_MODULE, str(directory.path), str(alive), *arguments],
-        env={name: value for name, value in child_environment().items() if not name.startswith(_HIDDEN_VARIABLES)},
+def _start_supervisor(path: Path, alive: int, port: int | None, arguments: list[str]) -> int:
+    """Start the supervisor process, and return the id of its process group as soon as it has detached."""
+    environment = {name: value for name, value in child_environment().items() if not name.startswith(_HIDDEN_VARIABLES)}
+    with subprocess.Popen(
+        [_interpreter(), "-m", SUPERVISOR_MODULE, str(path), str(alive), *arguments],
+        env=environment if port is None else environment | {PORT_VARIABLE: str(port)},
         cwd="/",
         stdin=subprocess.DEVNULL,
-        capture_output=True,
-        pass_fds=[alive],
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        pass_fds=[alive] if port is None else [alive, port],
         start_new_session=True,  # Ctrl-C must reach only the application, which may still need the host.
-        check=False,
-    )
+    ) as launched:
+        errors = launched.communicate()[1]
     if launched.returncode:
-        reason = launched.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise HostFailed(f"cannot start the host in {directory.path}: {reason or f'exit code {launched.returncode}'}")
+        reason = errors.decode(errors="replace").strip().rpartition("\n")[2]
+        raise HostFailed(f"cannot start the host in {path}: {reason or f'exit code {launched.returncode}'}")
+    return launched.pid
 
 
 def _interpreter() -> str:
@@ -246,6 +328,8 @@ def _interpreter() -> str:
         for path in (Path(sys.executable or ""), installed):
             if "python" in path.name.lower() and path.exists():
                 return str(path)
+        if sys.executable and not os.path.exists(sys.executable):
+            raise HostFailed(f"cannot start a host, because {sys.executable} was removed: restart this program")
     raise HostFailed(
         "cannot start a host, because this program is frozen or has no Python executable: run `shardraft host` "
         "separately and connect with open_router"

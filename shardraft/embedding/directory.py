@@ -15,13 +15,19 @@ import fcntl
 import json
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
+
+from shardraft.platform.pinned_directory import PinnedDirectory
 
 SUPERVISOR_MODULE: Final = "shardraft.embedding.supervisor"
 STOP_SECONDS_MAX: Final = 15.0
 """A host that has not stopped this long after SIGTERM is killed."""
+PORT_VARIABLE: Final = "SHARDRAFT_EMBEDDED_PORT_DESCRIPTOR"
+"""The environment variable with which the supervisor and its host find the listening socket that they inherit."""
+CANNOT_START: Final = "cannot start the host process"
+"""Begins the reason of a failure that lies in the supervisor's release. A process of another release may succeed."""
 
 
 class Status(NamedTuple):
@@ -32,13 +38,26 @@ class Status(NamedTuple):
     supervisor_pid: int | None = None
     version: str = ""
     reason: str = ""
+    has_socket: bool = False
+    """Whether the host has a Unix socket. Version 0.2.0 has neither the socket nor this field."""
 
 
 class Directory:
-    """The paths inside the directory that was given to ``open_local`` or ``open_host``."""
+    """The paths inside the directory that was given to ``open_local`` or ``open_host``.
+
+    After ``open``, the paths keep leading to the same directory if it is renamed or another one takes its name.
+    """
 
     def __init__(self, path: Path) -> None:
+        self.name = path
+        """The path that the application gave. Unlike the other paths, it is valid in other processes."""
+        self._pinned: PinnedDirectory | None = None
+        self._data_status: os.stat_result | None = None
+        self._set_paths(path)
+
+    def _set_paths(self, path: Path) -> None:
         self.path = path
+        self.socket = path / "socket" / "host"
         self.data = path / "host"
         self.certificates = path / "certificates"
         self.log = path / "host.log"
@@ -48,9 +67,60 @@ class Directory:
         self.alive_lock = path / "alive.lock"
         self.start_lock = path / "start.lock"
 
+    def open(self) -> None:
+        self._pinned = PinnedDirectory(self.name)
+        self._set_paths(self._pinned.path)
+
+    @classmethod
+    def open_locked(cls, path: Path, alive: int) -> Directory:
+        """Open the directory whose ``alive.lock`` this process holds. Exits if ``path`` no longer leads to it."""
+        directory = cls(path)
+        with suppress(FileNotFoundError):
+            directory.open()
+            if is_file_at(alive, directory.alive_lock):
+                return directory
+        raise SystemExit(f"error: {path} was moved or replaced while it was open")
+
+    def close(self) -> None:
+        pinned, self._pinned = self._pinned, None
+        self._set_paths(self.name)
+        if pinned is not None:
+            pinned.close()
+
+    def is_reachable(self) -> bool:
+        """Returns whether the paths lead to the directory. Where /proc is not mounted, they do not after a rename."""
+        return self._pinned is None or self._pinned.is_at(self.path)
+
+    def remember_data(self) -> None:
+        """Record which directory ``data`` is, for ``why_replaced``. The host must have created it."""
+        if self._data_status is None:
+            with suppress(FileNotFoundError):
+                self._data_status = self.data.stat()
+
+    def why_replaced(self) -> str:
+        """Return an error message if the directory or its ``data`` is no longer at its path, or else ""."""
+        advice = "was moved or replaced while it was open: close it and open it again"
+        if self._pinned is not None and not self._pinned.is_at(self.name):
+            return f"{self.name} {advice}"
+        with suppress(FileNotFoundError):
+            if self._data_status is None or os.path.samestat(self.data.stat(), self._data_status):
+                return ""
+        return f"{self.data} {advice}"
+
+    def remove_socket(self) -> None:
+        """Remove the socket and its subdirectory. The caller must hold ``alive.lock``."""
+        with suppress(OSError):
+            if not self.is_reachable():
+                return
+            if self.socket.parent.is_symlink():
+                self.socket.parent.unlink()
+            else:
+                self.socket.unlink(missing_ok=True)
+                self.socket.parent.rmdir()
+
     def read_status(self) -> Status:
         try:
-            fields = json.loads(self.status.read_bytes())
+            fields = {"has_socket": False, **json.loads(self.status.read_bytes())}
             return Status(*(fields[name] for name in Status._fields))
         except (OSError, ValueError, KeyError, TypeError):
             return Status("stopped")
@@ -65,10 +135,27 @@ class Directory:
 def open_lock(path: Path) -> int:
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
-        # Avoid descriptors 0 to 2: a daemon that closed its standard streams overwrites them when it redirects them.
-        return fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, 3)
+        return duplicate(descriptor)
     finally:
         os.close(descriptor)
+
+
+def duplicate(descriptor: int) -> int:
+    # Avoid descriptors 0 to 2: a daemon that closed its standard streams overwrites them when it redirects them.
+    return fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, 3)
+
+
+def is_file_at(descriptor: int, path: Path) -> bool:
+    """Returns whether ``path`` leads to the open file."""
+    try:
+        return os.path.samestat(os.fstat(descriptor), path.stat())
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+
+
+def inherited_port() -> int | None:
+    """Return the descriptor of the listening socket that this supervisor or host has inherited, if any."""
+    return int(os.environ[PORT_VARIABLE]) if PORT_VARIABLE in os.environ else None
 
 
 def try_lock(descriptor: int, *, shared: bool = False) -> bool:

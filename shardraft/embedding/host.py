@@ -12,7 +12,7 @@ import anyio
 import anyio.to_thread
 
 from shardraft.embedding.attachment import Attachment, HostFailed, describe_failure
-from shardraft.embedding.directory import STOP_SECONDS_MAX, Directory
+from shardraft.embedding.directory import STOP_SECONDS_MAX, Directory, Status
 from shardraft.embedding.options import Options
 from shardraft.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from shardraft.platform.processes import process_exists
@@ -120,11 +120,13 @@ class EmbeddedHost:
     @property
     def pid(self) -> int | None:
         """The host's process id, which changes at each restart. None while it is not serving."""
-        status = self._directory.read_status()
+        status = self._read_status()
         return status.pid if status.state == "running" and status.pid and process_exists(status.pid) else None
 
     def check(self) -> None:
         """Raise ``HostFailed`` if the host has stopped and will not be restarted, as after a disk failure.
+
+        It is also raised if the directory was moved, replaced or deleted.
 
         If the host and its supervisor were both killed, this starts them again without waiting for the host.
         """
@@ -153,15 +155,21 @@ class EmbeddedHost:
         attachment, self._attachment = self._attachment, None
         if attachment is not None:
             attachment.detach()
-            _poll(attachment.is_released, _CLOSE_SECONDS)
+            try:
+                _poll(attachment.is_released, _CLOSE_SECONDS)
+            finally:
+                attachment.close()
 
     async def aclose(self) -> None:
         """The asynchronous form of ``close``, for trio and asyncio."""
         attachment, self._attachment = self._attachment, None
         if attachment is not None:
             attachment.detach()
-            with anyio.CancelScope(shield=True):
-                await _poll_async(attachment.is_released, _CLOSE_SECONDS)
+            try:
+                with anyio.CancelScope(shield=True):
+                    await _poll_async(attachment.is_released, _CLOSE_SECONDS)
+            finally:
+                attachment.close()
 
     def __enter__(self) -> Self:
         return self.start()
@@ -196,11 +204,14 @@ class EmbeddedHost:
     def _new_attachment(self) -> Attachment:
         if self._attachment is not None:
             raise RuntimeError(f"this handle on {self.path} is already open: call open_host or open_local for another")
-        self._attachment = Attachment(self._directory, self._options)
+        self._attachment = Attachment(self.path, self._options)
         return self._attachment
 
+    def _read_status(self) -> Status:
+        return (self._directory if self._attachment is None else self._attachment.directory).read_status()
+
     def _timeout_error(self) -> HostFailed:
-        reason = self._directory.read_status().reason
+        reason = self._read_status().reason
         return HostFailed(
             f"the host in {self.path} did not start within start_timeout_seconds={self._start_timeout_seconds:g}"
             f"{f'; its last message: {reason}' if reason else ''} (see {self._directory.log})"
@@ -209,7 +220,7 @@ class EmbeddedHost:
     def _explain(self, error: BaseException | None) -> None:
         """Add the host's failure reason to a router's error, which can only report that the host is unreachable."""
         if isinstance(error, Unavailable | DeadlineExceeded) and not isinstance(error, HostFailed):
-            status = self._directory.read_status()
+            status = self._read_status()
             if status.state in ("failed", "invalid"):
                 error.add_note(f"the host in {self.path} failed: {describe_failure(status, self._options)}")
 

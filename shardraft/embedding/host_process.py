@@ -1,6 +1,7 @@
-"""The supervisor's child, which runs ``shardraft host`` or ``learner``.
+"""The supervisor's child, which runs the host of a local store, ``shardraft host`` or ``shardraft learner``.
 
-It takes the same arguments as the supervisor.
+It takes the same arguments as the supervisor. They must stay as they are: after an upgrade in place, a running
+supervisor starts this module of another version.
 """
 
 from __future__ import annotations
@@ -8,35 +9,13 @@ from __future__ import annotations
 import os
 import runpy
 import select
-import shutil
 import sys
-from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
-from typing import Final
 
 from shardraft import __version__
 from shardraft.embedding.directory import SUPERVISOR_MODULE, Directory
-from shardraft.embedding.supervisor import log_line
-from shardraft.storage.directory import rename_file, sync_directory
-
-_CERTIFICATE_DAYS: Final = 36_500
-"""The validity of the certificates of ``open_local``: 100 years.
-
-The private keys are stored next to the data that they protect, so expiry would only cause an outage.
-"""
-
-
-def _create_certificates(folder: Path) -> None:
-    from shardraft.tls.authority import Authority  # Slow to import, and only the first start needs it.
-
-    temporary = folder.with_suffix(".tmp")
-    shutil.rmtree(temporary, ignore_errors=True)
-    temporary.mkdir(mode=0o700)
-    authority = Authority.create(temporary, "local", _CERTIFICATE_DAYS)
-    sync_directory(authority.issue("host", "host", host=1, days=_CERTIFICATE_DAYS))
-    sync_directory(authority.issue("admin", "admin", days=_CERTIFICATE_DAYS))
-    sync_directory(temporary)
-    rename_file(temporary, folder)
+from shardraft.embedding.supervisor import announce
 
 
 def _run_command(arguments: list[str]) -> int | str | None:
@@ -52,13 +31,19 @@ def _run_command(arguments: list[str]) -> int | str | None:
 
 
 def main() -> None:
-    path, _alive, kind, *arguments = sys.argv[1:]
-    directory = Directory(Path(path))
-    with suppress(BrokenPipeError):
-        os.write(2, log_line("info", f"starting version={__version__}\n").encode())
-    if kind == "local" and not directory.certificates.exists():
-        _create_certificates(directory.certificates)
-    code = _run_command(["learner" if kind == "learner" else "host", *arguments, "--exit-with-parent"])
+    path, alive, kind, *arguments = sys.argv[1:]
+    announce("info", f"starting version={__version__}")
+    code: int | str | None
+    if kind == "local":
+        from shardraft.embedding.local_host import serve
+
+        code = serve(Directory.open_locked(Path(path), int(alive)), arguments)
+    else:
+        # The command opens its data directory by path. So do the slow imports first, and check the path after them.
+        for module in ("shardraft.cli.serve", "shardraft.server.app"):
+            import_module(module)
+        Directory.open_locked(Path(path), int(alive)).close()
+        code = _run_command(["learner" if kind == "learner" else "host", *arguments, "--exit-with-parent"])
     if code == 0 and select.select([0], [], [], 0)[0]:
         # Standard input has ended, so the supervisor was killed. Application processes may still need the host, so exec
         # a new supervisor.

@@ -11,13 +11,13 @@ from typing import Any, Final, Self
 import attrs
 
 from shardraft.embedding.attachment import CHECK_SECONDS, HostFailed
-from shardraft.embedding.directory import Directory
+from shardraft.embedding.connector import Connector
 from shardraft.embedding.host import EmbeddedHost, StrPath, absolute
-from shardraft.tls.credentials import Credentials
-from shardraft_router import Router, open_router
+from shardraft_router import Router
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.twins import BlockingRouter, _Opened
 from shardraft_router.runtime.driver import Settings
+from shardraft_router.shared_router import LoopDrivers, SharedRouter
 
 
 def open_local(
@@ -44,8 +44,12 @@ def open_local(
     return LocalStore(host, Settings((), timeout_seconds, in_flight_max))
 
 
+def _connected_to(host: EmbeddedHost, settings: Settings) -> Settings:
+    return attrs.evolve(settings, endpoints=(host.endpoint,), local=Connector(host._attached()))
+
+
 class _OpenedWithHost(_Opened):
-    """Starts the host before the first connection, because its port and certificates are unknown until then."""
+    """Starts the host before the first connection, because its port is unknown until then."""
 
     def __init__(self, host: EmbeddedHost, settings: Settings) -> None:
         super().__init__(settings)
@@ -77,8 +81,7 @@ class _OpenedWithHost(_Opened):
             # Avoid ``start``, which would check the host from a background thread. Router calls check the host instead,
             # so that a forking server has no extra thread.
             self._host._attach()
-            credentials = Credentials(Directory(self._host.path).certificates / "admin")
-            self.settings = attrs.evolve(self.settings, endpoints=(self._host.endpoint,), credentials=credentials)
+            self.settings = _connected_to(self._host, self.settings)
             # Close the host at exit. Unlike an atexit handler, this finalizer is sure to run after the router's own
             # finalizer, which needs the host.
             self._at_exit = weakref.finalize(self, self._close_host)
@@ -119,22 +122,15 @@ class LocalStore(BlockingRouter):
         return self.start()
 
     def __exit__(self, *exception: Any) -> None:
-        try:
-            self.close()
-        finally:
-            self.host.__exit__(*exception)
+        self.host._explain(exception[1])
+        self.close()
 
     async def __aenter__(self) -> Router:
         settings = self._opened.settings
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(self.host)
             self._opened.is_async = True
-            opening = open_router(
-                self.host.endpoint,
-                timeout_seconds=settings.timeout_seconds,
-                in_flight_max=settings.in_flight_max,
-                certificates=Directory(self.host.path).certificates / "admin",
-            )
+            opening = SharedRouter(LoopDrivers(_connected_to(self.host, settings)))
             router = await stack.enter_async_context(opening)
             self._exit_stack = stack.pop_all()
         return router

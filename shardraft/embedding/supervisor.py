@@ -22,7 +22,15 @@ from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import IO, Final
 
-from shardraft.embedding.directory import STOP_SECONDS_MAX, Directory, Status, open_lock
+from shardraft.embedding.directory import (
+    CANNOT_START,
+    STOP_SECONDS_MAX,
+    Directory,
+    Status,
+    inherited_port,
+    is_file_at,
+    open_lock,
+)
 
 LOG_BYTES_MAX: Final = 16 << 20
 """At this size, ``host.log`` is rotated to ``host.log.1``."""
@@ -43,11 +51,18 @@ def log_line(level: str, text: str) -> str:
     return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(now))}.{int(now % 1 * 1000):03}Z {level:7} {text}"
 
 
+def announce(level: str, text: str) -> None:
+    """Send a log line from the host process to the supervisor, before the host's logging is set up."""
+    with suppress(BrokenPipeError):
+        os.write(2, log_line(level, f"{text}\n").encode())
+
+
 class Supervisor:
     def __init__(self, directory: Directory, alive: int, command: list[str]) -> None:
         self._directory = directory
         self._command = command
         self._alive = alive
+        self._port = inherited_port()
         self._users = open_lock(directory.users_lock)
         self._start = open_lock(directory.start_lock)
         self._log = RotatingFileHandler(directory.log, maxBytes=LOG_BYTES_MAX, backupCount=1, encoding="utf-8")
@@ -55,7 +70,8 @@ class Supervisor:
         self._spawning = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
         self._status = Status("starting")
-        self._has_served = False
+        self._served_version: str | None = None
+        """The version of the last host that served, or None if none has."""
         self._failure = ""
         self._last_line = ""
 
@@ -64,7 +80,11 @@ class Supervisor:
         try:
             outcome = self._keep_running()
         except OSError as error:
-            outcome = Status("failed", reason=f"cannot start the host process: {error}")
+            outcome = self._cannot_start(str(error))
+        if self._has_directory():
+            self._directory.remove_socket()  # A killed host has not removed it.
+        if self._port is not None:
+            os.close(self._port)  # The next user must find the port free.
         # Take ``start.lock``, so that application processes see the final status and the release of ``alive.lock`` and
         # ``users.lock`` as one atomic step.
         fcntl.flock(self._start, fcntl.LOCK_EX)
@@ -74,20 +94,35 @@ class Supervisor:
 
     def _keep_running(self) -> Status:
         delay = 0.0
-        while not self._unused.wait(delay) and not self._is_deleted():
+        while not self._unused.wait(delay) and self._has_directory():
+            if reason := self._directory.why_replaced():
+                return Status("failed", reason=reason)
             began = time.monotonic()
             code = self._run_host()
             ending = f"killed by signal {-code}" if code < 0 else f"exit code {code}"
+            if code > 0 and self._status.state != "running":
+                is_other_version = self._served_version not in (None, self._status.version)
+                if not self._failure or is_other_version:
+                    return self._cannot_start(f"{ending}: {self._last_line}")
             # A host that reports a failure reason, such as a failed disk, has a problem that a restart would hide or
             # repeat.
-            if self._failure or (code > 0 and not self._has_served):
-                reason = self._failure or f"{ending}: {self._last_line}"
-                return Status("invalid" if code == _EXIT_USAGE else "failed", reason=reason)
+            if self._failure:
+                return Status("invalid" if code == _EXIT_USAGE else "failed", reason=self._failure)
             if not self._unused.is_set():
                 self._publish(Status("starting", None, os.getpid(), reason=ending))
                 self._write_log(log_line("warning", f'restarting reason="{ending}"'))
             was_steady = time.monotonic() - began > RESTART_SECONDS_MAX
             delay = RESTART_SECONDS_MIN if was_steady or not delay else min(2 * delay, RESTART_SECONDS_MAX)
+        return Status("stopped")
+
+    def _cannot_start(self, reason: str) -> Status:
+        """Return the final status if the host's program does not run.
+
+        If it did before, its release was removed or changed. A user then starts a supervisor from its own release.
+        """
+        if self._served_version is None:
+            return Status("failed", reason=f"{CANNOT_START}: {reason}")
+        self._write_log(log_line("warning", f"release-unusable reason={json.dumps(reason)}"))
         return Status("stopped")
 
     def _run_host(self) -> int:
@@ -99,8 +134,7 @@ class Supervisor:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
-                pass_fds=[self._alive],
-                process_group=0,
+                pass_fds=[self._alive] if self._port is None else [self._alive, self._port],
             )
         self._publish(Status("starting", process.pid, os.getpid(), reason=self._status.reason))
         with process:
@@ -115,8 +149,11 @@ class Supervisor:
             level, event, fields = match.groups() if (match := _EVENT.fullmatch(line)) else ("", "", "")
             if event == "starting":
                 self._status = self._status._replace(version=fields.removeprefix("version="))
+            elif event == "socket-created":
+                self._status = self._status._replace(has_socket=True)
             elif event == "started":
-                self._has_served = True
+                self._served_version = self._status.version
+                self._directory.remember_data()
                 self._publish(self._status._replace(state="running", reason=""))
             elif event == "failed" and not self._failure:
                 self._failure = fields.partition("reason=")[2]
@@ -137,20 +174,20 @@ class Supervisor:
             time.sleep(STOP_SECONDS_MAX)
             self._process.kill()
 
-    def _is_deleted(self) -> bool:
-        """Returns whether the directory was deleted. Its path may then belong to a new store, which must not be
-        touched.
-        """
-        return os.fstat(self._alive).st_nlink == 0
+    def _has_directory(self) -> bool:
+        """Returns whether the paths still lead to this supervisor's files, and not to those of another store."""
+        return is_file_at(self._alive, self._directory.alive_lock)
 
     def _publish(self, status: Status) -> None:
         self._status = status
         with suppress(OSError):  # Keep supervising on a full disk: the host still serves reads and deletes.
-            if not self._is_deleted():
+            if self._has_directory():
                 self._directory.write_status(status)
 
     def _write_log(self, line: str) -> None:
-        self._log.handle(logging.makeLogRecord({"msg": line}))
+        with suppress(OSError):
+            if self._has_directory():  # A rotation renames files by path.
+                self._log.handle(logging.makeLogRecord({"msg": line}))
 
 
 def main() -> None:
@@ -162,8 +199,9 @@ def main() -> None:
         # the application has finished.
         signal.signal(number, lambda *_: None)
     command = [sys.executable, "-m", "shardraft.embedding.host_process", *sys.argv[1:]]
-    supervisor = Supervisor(Directory(Path(sys.argv[1])), int(sys.argv[2]), command)
-    if os.fork():  # Detach, so that the application has no child to reap.
+    alive = int(sys.argv[2])
+    supervisor = Supervisor(Directory.open_locked(Path(sys.argv[1]), alive), alive, command)
+    if os.fork():  # Detach, so that the application has no child to reap, unless it is PID 1 (``reaping``).
         os._exit(0)
     with open(os.devnull, "wb") as nowhere:
         os.dup2(nowhere.fileno(), 1)

@@ -36,6 +36,7 @@ Replicas:
 - ``voter``: a replica in a Raft group, and the requests that wait for it.
 - ``lifecycle``: creating and removing local replicas.
 - ``expiry``: when a leader expires keys and idle sessions.
+- ``local_time``: the log's time in a local store, which also runs while the store is closed.
 - ``rounds``: host-level heartbeats for quiescent groups.
 - ``tree``: the feed to children in the read tree, and a learner's links to its parents.
 

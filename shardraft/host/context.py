@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from shardraft.host.control.reports import HostReporter
     from shardraft.host.disk_space import DiskSpaceMonitor
     from shardraft.host.lifecycle import ReplicaLifecycle, ReplicaMaker
+    from shardraft.host.local_time import LocalTime
     from shardraft.host.readiness import ReadinessCheck
     from shardraft.host.reads.proofs import Proofs
     from shardraft.host.rounds import Rounds
@@ -67,6 +68,8 @@ class HostContext:
         It exceeds all numbers of earlier incarnations, so a delayed reply to an earlier incarnation is never mistaken
         for a current reply.
         """
+        self.local_time: LocalTime | None = None
+        """Set only in a local store."""
         self.outbox = Outbox()
         self.pending = PendingRequests(config.limits, self.outbox)
         self.reads = AnswerableReads(config.limits.turn_read_bytes_max, self.pending)

@@ -19,6 +19,7 @@ from shardraft.host.control.recovery import Recovery
 from shardraft.host.control.reports import HostReporter
 from shardraft.host.disk_space import DiskSpaceMonitor
 from shardraft.host.lifecycle import ReplicaLifecycle, ReplicaMaker
+from shardraft.host.local_time import LocalTime
 from shardraft.host.lock_queues import LockQueues
 from shardraft.host.messages import (
     Ask,
@@ -78,7 +79,8 @@ class Host:
     ``parents``.
 
     ``feature_level`` is the highest level that this version supports. The process does not raise its data directory
-    above ``level_hold``, even if the limit that an operator has stored is higher.
+    above ``level_hold``, even if the limit that an operator has stored is higher. Only the host of a local store has
+    ``local_time``.
     """
 
     def __init__(
@@ -95,10 +97,12 @@ class Host:
         parents: tuple[str, ...] = (),
         feature_level: int = FEATURE_LEVEL,
         level_hold: int = LEVEL_NOT_HELD,
+        local_time: LocalTime | None = None,
     ) -> None:
         self.host = recovered.identity.host
         self.config = config
         context = self._context = HostContext(self.host, recovered.identity.incarnation, config, store, codec)
+        context.local_time = local_time
         self.outbox, self.pending, self.reads = context.outbox, context.pending, context.reads
         self.flusher, self.commits = context.flusher, context.commits
         self.voters, self.replicas = context.voters, context.replicas

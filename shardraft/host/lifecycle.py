@@ -83,6 +83,9 @@ class ReplicaMaker:
         voter = Voter(self._context, raft, machine, now_us, slot_bytes)
         voter.history.load(state.history)
         voter.noticed_splits = self.noticed_splits
+        local_time, shard_map = self._context.local_time, self._context.addresses.shard_map
+        if local_time is not None and shard_map is not None:
+            local_time.add(voter, shard_map.ancestors_of(shard.shard), now_us)
         return voter
 
     def learner(self, stored: RecoveredShard) -> LearnerReplica:

@@ -6,7 +6,7 @@ shardraft, and pure code must not import it.
 
 For durability, start with ``files``.
 
-- ``clock``: a monotonic clock that includes suspension, and the CPU time of threads.
+- ``clock``: a monotonic clock that includes suspension, the identity of the boot, and the CPU time of threads.
 - ``files``: syncs, preallocation, page cache eviction and the limit on open files. Needs a POSIX system.
 - ``pinned_directory``: a path that follows an open directory when it is renamed. Needs a POSIX system.
 - ``names``: name lookups that outlive an attempt to connect.
@@ -15,5 +15,6 @@ For durability, start with ``files``.
 - ``processes``: fork hooks, and the environment for child processes.
 - ``signals``: fast replacement of Python's signal handlers.
 - ``tcp``: TCP options and queries that not every system has.
+- ``unix_sockets``: the limit on a socket's path, and the account of its peer. Needs a POSIX system.
 - ``working_directory``: calls a library although the working directory is deleted or inaccessible.
 """

@@ -24,3 +24,32 @@ def other_thread_cpu_seconds(thread_id: int) -> float:
     if sys.platform == "linux" and hasattr(time, "pthread_getcpuclockid"):
         return time.clock_gettime(time.pthread_getcpuclockid(thread_id))
     return time.process_time() - time.thread_time()
+
+
+def boot_id() -> str:
+    """Return a text that changes at each boot of the machine, or "" if the system provides none."""
+    if sys.platform == "darwin":
+        import ctypes
+
+        text = ctypes.create_string_buffer(64)
+        size = ctypes.c_size_t(len(text))
+        ctypes.CDLL(None).sysctlbyname(b"kern.bootsessionuuid", text, ctypes.byref(size), None, ctypes.c_size_t(0))
+        return text.value.decode()
+    return _read_kernel_file("/proc/sys/kernel/random/boot_id").strip()
+
+
+def namespace_offset_us() -> int:
+    """Return how far ``now_ns`` is ahead of the machine's boot clock, which a Linux time namespace can shift."""
+    for line in _read_kernel_file("/proc/self/timens_offsets").splitlines():
+        clock, seconds, nanoseconds = line.split()
+        if clock == "boottime":
+            return int(seconds) * 1_000_000 + int(nanoseconds) // 1000
+    return 0
+
+
+def _read_kernel_file(path: str) -> str:
+    try:
+        with open(path, "rb") as file:
+            return file.read().decode()
+    except OSError:
+        return ""

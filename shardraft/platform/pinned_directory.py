@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 from contextlib import suppress
 from pathlib import Path, PosixPath
@@ -24,7 +25,12 @@ class PinnedDirectory:
     """
 
     def __init__(self, path: Path) -> None:
-        self._descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        opened = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            # Avoid descriptors 0 to 2, which an application overwrites when it redirects its standard streams.
+            self._descriptor = fcntl.fcntl(opened, fcntl.F_DUPFD_CLOEXEC, 3)
+        finally:
+            os.close(opened)
         status = self._status = os.fstat(self._descriptor)
         fields = {"descriptor": self._descriptor, "device": status.st_dev, "inode": status.st_ino}
         candidates = (template.format(**fields) for template in _PATHS_BY_IDENTITY)

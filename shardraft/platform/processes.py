@@ -35,18 +35,25 @@ def process_exists(pid: int) -> bool:
 def child_environment() -> dict[str, str]:
     """Return an environment in which ``python -m shardraft`` runs this process's code, in any working directory.
 
-    The child's module path keeps the order of ``sys.path``, so that nothing next to our packages shadows the standard
-    library.
+    The child finds the packages that this process finds, including those that a packager such as PEX has put on
+    ``sys.path``, and in the same order. But the program's own modules must not shadow any library. So the working
+    directory is left out, the script's directory comes last, and other additions follow the standard library.
     """
     specs = [find_spec(package) for package in ("shardraft", "shardraft_router")]
     roots = [os.path.realpath(Path(spec.origin).parents[1]) for spec in specs if spec and spec.origin]
-    configured = _resolved(os.environ.get("PYTHONPATH", "").split(os.pathsep))
-    with suppress(OSError):
-        configured = [entry for entry in configured if entry != os.getcwd()]
-    libraries = [sysconfig.get_path("stdlib"), site.getusersitepackages(), *site.getsitepackages()]
-    wanted = {*roots, *configured, *_resolved(libraries)}
-    path = [entry for entry in _resolved(sys.path) if entry in wanted or entry.endswith("lib-dynload")]
-    path = [root for root in roots if root not in path] + path
+    working = _resolved([os.curdir])
+    configured = [each for each in _resolved(os.environ.get("PYTHONPATH", "").split(os.pathsep)) if each not in working]
+    stdlib = os.path.realpath(sysconfig.get_path("stdlib"))
+    libraries = {*roots, *configured, stdlib, *_resolved([site.getusersitepackages(), *site.getsitepackages()])}
+    script = getattr(sys.modules.get("__main__"), "__file__", None)
+    own = {*working, *(os.path.dirname(each) for each in _resolved([script] if script else []))} - libraries
+    found = _resolved([entry for entry in sys.path if isinstance(entry, str)])
+    standard = [at for at, entry in enumerate(found) if entry == stdlib or entry.endswith("lib-dynload")]
+    first = found[: max(standard, default=-1) + 1]
+    path = [root for root in roots if root not in found]
+    path += [entry for entry in first if entry in libraries or entry.endswith("lib-dynload")]
+    path += [entry for entry in found if entry not in own]
+    path += [entry for entry in found if entry not in working]
     return {**os.environ, "PYTHONSAFEPATH": "1", "PYTHONPATH": os.pathsep.join(dict.fromkeys(path))}
 
 

@@ -22,7 +22,7 @@ def pause_us_min(config: RaftConfig) -> int:
 class LogClock:
     """Measures how much of the log's time has passed since the last entry of one replica's log."""
 
-    __slots__ = ("_pause_us_min", "is_polled", "passed_us", "updated_us")
+    __slots__ = ("_pause_us_min", "is_polled", "offset_us", "passed_us", "updated_us")
 
     def __init__(self, config: RaftConfig, now_us: int) -> None:
         self._pause_us_min = pause_us_min(config)
@@ -33,10 +33,12 @@ class LogClock:
         If so, a long gap between two polls means that the process was paused, and the gap is not added to the log's
         time.
         """
+        self.offset_us: int | None = None
+        """In a local store, the log's time minus the host time. The log's time then has no outages."""
         self.passed_us = 0
         """The log's time since the last entry.
 
-        It never exceeds the host time since that entry was appended, so the log's time cannot run ahead of the hosts'
+        It never exceeds the time since that entry was appended, so the log's time cannot run ahead of the hosts'
         clocks.
         """
         self.updated_us = now_us
@@ -57,6 +59,11 @@ class LogClock:
             self.updated_us = now_us
             if gap_us <= self._pause_us_min:
                 self.passed_us += gap_us
+
+    def advance_to(self, passed_us: int, now_us: int) -> None:
+        """Set the log's time since the last entry, unless it is higher already."""
+        self.passed_us = max(self.passed_us, passed_us)
+        self.updated_us = now_us
 
     def add_interval(self, since_us: int, until_us: int) -> None:
         """Add an interval during which the leader was continuously active.

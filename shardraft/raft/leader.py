@@ -427,7 +427,10 @@ class Leader(RoleState):
     def update_clock(self) -> None:
         """Add the host time since the last update to the log's time, unless this process was paused."""
         raft = self.raft
-        if self.quiescence.is_quiescent and not raft.clock.is_polled:
+        offset_us = raft.clock.offset_us
+        if offset_us is not None and raft.is_sole_voter:
+            raft.clock.advance_to(raft.now_us + offset_us - self._last_time_us, raft.now_us)
+        elif self.quiescence.is_quiescent and not raft.clock.is_polled:
             raft.clock.add_interval(
                 0, raft.now_us
             )  # A quiescent leader does not run regularly, so a long gap is not a pause.

@@ -14,6 +14,9 @@ Startup and shutdown:
 - ``running``: assembles a host, serves, and shuts down gracefully.
 - ``collector``: garbage collector settings.
 - ``systemd``: notifications for the service manager.
+- ``supervision``: stops the process when its supervisor exits.
+- ``local_store``: the additions for the host of ``open_local``.
+- ``clock_record``: the file with which a local store counts the time while it is closed.
 - ``gateway_process``: supervises the HTTP gateway as a child process.
 
 The main loop:

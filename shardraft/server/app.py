@@ -183,6 +183,8 @@ class ServerProcess:
 
     async def _listen(self) -> list[trio.SocketListener]:
         options = self._options
+        if options.local is not None:
+            return []  # A local store's sockets are already listening.
         try:
             return await open_listeners(options.listen, insecure=options.may_listen_anywhere)
         except OSError as error:

@@ -20,7 +20,7 @@ from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import shake_hands_as_client
 from shardraft.transport.log_events import ConnectFailed, ConnectionRefused
 from shardraft.transport.sockets import connect_tcp
-from shardraft.transport.via import dial, why_not_dialed
+from shardraft.transport.via import Connect, dial, why_not_dialed
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import Endpoint, Identity, is_endpoint
 from shardraft.wire.client import decode_reply, encode_request
@@ -108,6 +108,7 @@ async def request_once(
     config: HostConfig,
     credentials: Credentials | None,
     via: TunnelUrl | None = None,
+    connect: Connect | None = None,
 ) -> Result:
     """Open a connection to ``endpoint``, run ``ask`` on it, and return the result.
 
@@ -121,7 +122,7 @@ async def request_once(
         results.append(await ask(connection))
 
     with trio.fail_after(timing.handshake_timeout_ms / 1000):
-        stream, websocket = await dial(endpoint, via, credentials, connect_tcp)
+        stream, websocket = await dial(endpoint, via, credentials, connect or connect_tcp)
         connection = Connection(
             stream,
             frame_bytes_max=frame_bytes_max,

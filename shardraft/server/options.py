@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
 import attrs
@@ -11,6 +12,14 @@ from shardraft.shards.shard_map import Partitioning
 from shardraft.tls.credentials import Credentials
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import LEVEL_NOT_HELD, Endpoint, HostId
+
+
+@attrs.frozen(slots=True)
+class LocalSockets:
+    """The listening sockets of a local store. Either is None if it could not be opened."""
+
+    unix: socket.socket | None
+    port: socket.socket | None
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -65,8 +74,10 @@ class ServerOptions:
     exit_with_parent: bool = False
     """Whether the process stops gracefully when its standard input, a pipe from its supervisor, closes.
 
-    ``cli`` watches the pipe and sends the process SIGTERM.
+    ``supervision`` watches the pipe and sends the process SIGTERM.
     """
+    local: LocalSockets | None = None
+    """Set only for the host of ``open_local`` (``local_store``). No command-line option corresponds to it."""
     config: HostConfig = attrs.field(factory=HostConfig)
 
     @property

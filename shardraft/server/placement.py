@@ -46,6 +46,8 @@ class PlacementDriver:
         self._listen = options.listen
         self._credentials = options.dialing
         self._via = options.via
+        unix = None if options.local is None else options.local.unix
+        self._own_socket: str | None = None if unix is None else unix.getsockname()
         host.reporter.domain = options.domain
         host.reporter.disk_bytes = shutil.disk_usage(options.data_dir).total
         self._telemetry = telemetry
@@ -138,8 +140,14 @@ class PlacementDriver:
 
         # A host may be unable to reach its own advertised address, so it connects to its listen address.
         endpoint, via = (self._listen, None) if host == self._host.host else (Endpoint.of(address.endpoint), self._via)
+        frame_bytes_max, path = config.limits.frame_bytes_max, self._own_socket
         try:
-            return await request_once(endpoint, config.limits.frame_bytes_max, ask, config, self._credentials, via)
+            if path is not None and host == self._host.host:
+                # A local store may lack its port, and a copy of the store may be listening there.
+                return await request_once(
+                    endpoint, frame_bytes_max, ask, config, None, connect=lambda _: trio.open_unix_socket(path)
+                )
+            return await request_once(endpoint, frame_bytes_max, ask, config, self._credentials, via)
         except (ProtocolError, OSError, trio.TooSlowError):
             return b""
 

@@ -25,6 +25,7 @@ from shardraft.server.enrollment import Enrollment
 from shardraft.server.inbox import Inbox
 from shardraft.server.joining import AddressChecks
 from shardraft.server.links import LinkContext, ParentLinks, PeerLinks
+from shardraft.server.local_store import LocalStoreService
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.peer_leaders import PeerLeaders
@@ -78,6 +79,7 @@ class Running:
         self._random = Random(secrets.randbits(64))
         self._inbox = Inbox(config.limits.inbox_events_max)
         self._network = Network()
+        self._local = None if options.local is None else LocalStoreService(options, recovered.identity, telemetry)
         self._host = Host(
             recovered=recovered,
             store=store,
@@ -89,6 +91,7 @@ class Running:
             is_learner=bool(options.parents),
             parents=tuple(str(parent) for parent in options.parents),
             level_hold=options.level_hold,
+            local_time=None if self._local is None else self._local.time,
         )
         telemetry.host_of = self._host_of
         self.rejoin_plan: RejoinPlan | None = None
@@ -168,13 +171,17 @@ class Running:
     async def serve(self, listeners: list[trio.SocketListener]) -> None:
         """Serve until ``request_stop``. Then transfer leaderships, finish requests, close connections and flush."""
         tune_collector()
+        self._record_clocks()
         async with trio.open_nursery() as background:
             background.start_soon(self._inbox.run_timer)
             background.start_soon(self._poll_forever)
             background.start_soon(self._run_links)
             await background.start(self._address_checks.run)
+            if self._local is not None:
+                await self._local.expire_overdue_keys(self._host, self._driver, lambda: self._stop_requested)
+            all_listeners = listeners if self._local is None else self._local.listeners(self._record)
             async with trio.open_nursery() as inbound:
-                await inbound.start(self._listener.serve, listeners)
+                await inbound.start(self._listener.serve, all_listeners)
                 self._log_started()
                 # Report readiness to systemd without waiting for a quorum. Otherwise an operator could not start the
                 # hosts one by one.
@@ -196,6 +203,11 @@ class Running:
         self._listener.stop()
         self._links.cancel()
         await driver.flush()
+        self._record_clocks()
+
+    def _record_clocks(self) -> None:
+        if self._local is not None:
+            self._local.record_clocks()
 
     async def close_disks(self) -> bool:
         """Stop the disk threads. Returns False if one of them hangs in a disk operation."""
@@ -278,6 +290,7 @@ class Running:
             if self._certificates is not None:
                 gauges = self._certificates.poll(self._listener.plain_connections)
                 self._host.outbox.counters.tls_gauges = gauges | {"tls_required": int(not self._options.takes_plain)}
+            self._record_clocks()
             self._peer_links.poll()
             self._parent_links.poll()
             self._placement.poll()

@@ -72,7 +72,7 @@ class Environment:
             # Never use writemap, which turns a full disk into SIGBUS. Never weaken LMDB's default sync, or a crash
             # could lose committed data.
             self.lmdb = lmdb.open(
-                str(path),
+                os.fsencode(path),  # LMDB would encode a string as UTF-8.
                 map_size=map_bytes,
                 create=create,
                 mode=0o600,

@@ -50,15 +50,24 @@ class Authority:
         self.cluster = str(clusters[0].value)
 
     @classmethod
-    def create(cls, folder: Path, cluster: str, days: float = 3650) -> Authority:
+    def create(
+        cls,
+        folder: Path,
+        cluster: str,
+        days: float = 3650,
+        begins: datetime | None = None,
+        *,
+        renews: Authority | None = None,
+    ) -> Authority:
+        """Create a CA in ``folder``. With ``renews``, it has that CA's key and name, and trusts its certificates."""
         if not re.fullmatch(CLUSTER_NAME, cluster):
             raise InvalidArgument(f"a cluster's name is 1 to 40 letters, digits, dots and dashes, not {cluster!r}")
         if (folder / CA_KEY).exists() or (folder / TRUSTED).exists():
             raise Conflict(f"there is a CA in {folder} already; a new one needs a folder of its own")
-        key = ec.generate_private_key(ec.SECP256R1())
+        key = renews._key if renews else ec.generate_private_key(ec.SECP256R1())
         # Make the name unique: CAs are looked up by name, and a cluster trusts two during a CA rotation.
-        name = _name(cluster, f"shardraft CA {secrets.token_hex(4)}")
-        builder = _builder(name, key, datetime.now(UTC), days, is_ca=True).issuer_name(name)
+        name = renews._name if renews else _name(cluster, f"shardraft CA {secrets.token_hex(4)}")
+        builder = _builder(name, key, begins or datetime.now(UTC), days, is_ca=True).issuer_name(name)
         _write(folder / CA_KEY, _pem_of(key), 0o600)
         _write(folder / TRUSTED, builder.sign(key, hashes.SHA256()).public_bytes(_PEM), 0o644)
         return cls(folder)

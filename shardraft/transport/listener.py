@@ -5,7 +5,7 @@ See docs/protocol.md, "Promises".
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import NoReturn, TypeAlias
 
@@ -16,6 +16,7 @@ from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.requests import ErrorReply
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import Admission, TlsAcceptor, refuse, shake_hands_as_server
+from shardraft.transport.local_listeners import OwnerListener
 from shardraft.transport.log_events import ClientCertificateEnds, ConnectionRefused, HandlerFailed, Record
 from shardraft.transport.sockets import EagerListener, remote_name, tune
 from shardraft.wire.client import encode_reply, refusal_of
@@ -52,17 +53,19 @@ class Listener:
         self._accepting = trio.CancelScope()
         self._connections: dict[int, Connection] = {}
         self._clients: set[Connection] = set()
+        self._owners: set[Connection] = set()
+        """The connections from an ``OwnerListener``, which need no TLS."""
         self._accepted = 0
         self._refusing = 0
 
     @property
     def plain_connections(self) -> int:
-        """The number of connections that do not use TLS."""
-        return sum(each.is_plain for each in self._connections.values())
+        """The number of connections over the network that do not use TLS."""
+        return sum(each.is_plain and each not in self._owners for each in self._connections.values())
 
     async def serve(
         self,
-        listeners: list[trio.abc.Listener[trio.abc.Stream]],
+        listeners: Sequence[trio.abc.Listener[trio.abc.Stream]],
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Accept and serve until ``stop`` or cancellation; closes the listeners. Returns once all connections ended."""
@@ -76,7 +79,9 @@ class Listener:
                             EagerListener(each) if isinstance(each, trio.SocketListener) else each for each in listeners
                         ]
                     accept = partial(trio.serve_listeners, handler_nursery=handlers)
-                    await nursery.start(accept, self.serve_stream, listeners)
+                    for listener in listeners:
+                        serve = partial(self.serve_stream, is_owner=isinstance(listener, OwnerListener))
+                        await nursery.start(accept, serve, [listener])
                     task_status.started()
 
     def stop(self) -> None:
@@ -85,7 +90,7 @@ class Listener:
         for connection in self._connections.values():
             connection.close()
 
-    async def serve_stream(self, stream: trio.abc.Stream) -> None:
+    async def serve_stream(self, stream: trio.abc.Stream, *, is_owner: bool = False) -> None:
         """Serve one accepted stream until it closes. Errors are recorded, and only cancellation propagates."""
         connection = self._connection(stream)
         if self._accepting.cancel_called:
@@ -97,6 +102,8 @@ class Listener:
         number = self._accepted
         self._accepted += 1
         self._connections[number] = connection
+        if is_owner:
+            self._owners.add(connection)
         try:
             await connection.run(self._run_connection)
         except ProtocolError as error:
@@ -106,6 +113,7 @@ class Listener:
             self._record(HandlerFailed(connection.remote, error))
         finally:
             del self._connections[number]
+            self._owners.discard(connection)
 
     def _connection(self, stream: trio.abc.Stream) -> Connection:
         if isinstance(stream, trio.SocketStream):
@@ -137,9 +145,10 @@ class Listener:
 
     async def _hello(self, connection: Connection) -> Hello:
         seconds = self._timing.handshake_timeout_ms / 1000
+        tls = None if connection in self._owners else self._tls
         try:
             with trio.fail_after(seconds):
-                return await shake_hands_as_server(connection, self._admit, self._tls)
+                return await shake_hands_as_server(connection, self._admit, tls)
         except trio.TooSlowError:
             error = ProtocolError(ErrorCode.DEADLINE_EXCEEDED, f"said no hello within {seconds:g} s")
             refuse(connection, error)

@@ -149,6 +149,8 @@ def is_cut_off(tcp: trio.socket.SocketType, unacknowledged_ms_max: int) -> bool:
 
     The kernel itself would keep retrying for about 15 minutes.
     """
+    if tcp.family == socket.AF_UNIX:
+        return False
     info = tcp_info(tcp, _TCP_STATE.size)
     return info is not None and is_dead_connection(info, unacknowledged_ms_max)
 

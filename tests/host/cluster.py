@@ -34,6 +34,7 @@ from shardraft.host.events import (
     StateFlushed,
 )
 from shardraft.host.host import Host
+from shardraft.host.local_time import LocalTime
 from shardraft.host.ports import install
 from shardraft.host.turn import (
     CreateReplica,
@@ -78,6 +79,8 @@ class Process:
         self.feature_level = FEATURE_LEVEL
         """The highest feature level that the host's version supports. A change takes effect at the next ``start``."""
         self.level_hold = LEVEL_NOT_HELD
+        self.local_time: LocalTime | None = None
+        """Makes the host that of a local store at the next ``start``."""
         self.raising: list[int] = []
         """The levels of the pending ``RaiseLevel`` commands, which wait here while ``is_raising`` is False."""
         self.is_raising = True
@@ -100,6 +103,7 @@ class Process:
             is_learner=self.is_learner,
             feature_level=self.feature_level,
             level_hold=self.level_hold,
+            local_time=self.local_time,
         )
 
 

@@ -189,7 +189,7 @@ async def test_a_child_starts_after_its_dependency_is_listening(tmp_path: Path, 
 
 
 async def test_children_end_when_their_supervisor_is_killed(tmp_path: Path) -> None:
-    child = "from shardraft.cli.serve import _stop_when_input_ends as f; print('up', flush=True); f()"
+    child = "from shardraft.server.supervision import stop_when_input_ends as f; print('up', flush=True); f()"
     program = f"""
         import os, sys, trio
         from pathlib import Path

@@ -1,0 +1,31 @@
+"""Stops a host whose supervisor has exited."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import sys
+import threading
+from typing import Final
+
+STOP_SECONDS_MAX: Final = 15.0
+"""The time that a process has to stop gracefully once its supervisor has exited. After that, it exits immediately."""
+
+
+def stop_with_supervisor() -> None:
+    """Start a thread that stops this process when its supervisor exits."""
+    threading.Thread(target=stop_when_input_ends, name="exit-with-parent", daemon=True).start()
+
+
+def stop_when_input_ends() -> None:
+    """Stop gracefully when standard input ends, which happens when the supervisor exits for any reason.
+
+    A parent-death signal would not work, because it is tied to the thread that started this process.
+    """
+    while os.read(sys.stdin.fileno(), 4096):
+        pass
+    logging.getLogger("shardraft.cli").warning("the supervisor is gone; stopping")
+    os.kill(os.getpid(), signal.SIGTERM)
+    threading.Event().wait(STOP_SECONDS_MAX)
+    os._exit(1)
