@@ -738,7 +738,7 @@ struct ReplicaReport {
   operationsPerSecond @21 :Int64 = -1;
   # From a leader: the shard's load in the last complete `loadWindowMs`; -1 if unknown.
   loadBoundary @22 :Data;
-  # From a leader: a boundary that divides the load of the last window evenly; empty if there is none.
+  # From a leader: a boundary at which a split would have spread the recent load; empty if there is none.
   togetherMs @23 :UInt64;
   # The remaining time for which the shard stays on the same hosts as the other half of its split.
   retryMs @24 :UInt64;

@@ -306,6 +306,8 @@ class Replica:
             # the request unanswered, so that the host requeues the scan and continues it at ``next_start``.
             pending.request = attrs.evolve(request, start=next_start)
             return _SCAN_BYTES + page.spent_bytes
+        if found:
+            self.scanned(request, found[-1][0])
         ttls_ms = [self.time_left_ms(stored) for _, stored in found]
         reply = ScanReply(
             request.request_id,
@@ -322,6 +324,9 @@ class Replica:
         )
         self._pending.answer(pending, reply)
         return _SCAN_BYTES + page.spent_bytes
+
+    def scanned(self, request: ScanRequest, last_key: bytes) -> None:
+        """Called for each page of a scan that has keys; the leader samples its load here."""
 
     def check_read(self, request: ReadRequest | ScanRequest) -> None:
         """Validate a read on arrival. Raises ``InvalidArgument`` or ``WrongShard``."""

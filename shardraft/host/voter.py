@@ -32,7 +32,7 @@ from shardraft.raft.messages import (
 )
 from shardraft.raft.progress import Progress, ProgressState
 from shardraft.raft.ready import RaftLogEvent, Ready, Reconfigured, Role, StateLost
-from shardraft.requests import FollowerStatus, ReadRequest, ScanRequest, WriteReply, WriteRequest
+from shardraft.requests import Consistency, FollowerStatus, ReadRequest, ScanRequest, WriteReply, WriteRequest
 from shardraft.shards.keyspace import SLOT_BYTES
 from shardraft.types import FEATURE_LEVEL, NEVER_US, NO_HOST, TERM_MAX, HostId, Index, ReplicaId, ShardId, Term
 
@@ -242,10 +242,9 @@ class Voter(Replica):
                 self._check_renewals(batch)
             self.expiry.before_write(len(batch.kinds), len(request.payload), now_us)
             if batch.cross_shard:
-                # The batch's keys may be in other shards, so count its operations without sampling a key.
-                self.load.operations += len(batch.kinds)
+                self.load.record_transaction(batch.keys, self.machine.key_range)
             else:
-                self.load.record(batch.keys)
+                self.load.record_batch(batch)
             if batch.cross_shard or (self.machine.transactions.holders and self._must_wait(batch)):
                 self.deferred.append((pending, batch))
             else:
@@ -324,7 +323,12 @@ class Voter(Replica):
         if isinstance(request, ReadRequest):
             self.load.record(request.keys)
         elif isinstance(request, ScanRequest):
-            self.load.record((request.start,))
+            self.load.operations += 1
+
+    def scanned(self, request: ScanRequest, last_key: bytes) -> None:
+        # The scan's start says little about where its work is: a queue's consumers always start at the queue's prefix.
+        if request.consistency is Consistency.LINEARIZABLE:
+            self.load.sample(last_key, last_key, 1)
 
     def read_snapshot(self, pending: Pending, keys: Sequence[bytes]) -> None:
         """Pass a snapshot read to ``host.transactions``. Its keys enter the log, so their length is checked first."""
@@ -332,7 +336,8 @@ class Voter(Replica):
             error = InvalidArgument(f"a key is longer than {self._limits.key_bytes_max} bytes", shard=self.shard)
             self._pending.fail(pending, error)
         else:
-            self.load.operations += 0 if self.raft.leading is None else len(keys)
+            if self.raft.leading is not None:
+                self.load.record_transaction(keys, self.machine.key_range)
             self.deferred.append((pending, None))
 
     def confirm(self, number: int) -> None:

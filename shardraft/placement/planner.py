@@ -603,7 +603,10 @@ def _obstacle_to_split(draft: _Draft, shard: ShardState, moved: set[ShardId]) ->
     if shard.measured_bytes >= state.config.split_bytes and not shard.middle:
         return "most of it is one key, tag or slot, which cannot be divided"
     if not split_boundary(shard):
-        return "no boundary has divided its load so far: a split does not help one hot key or ascending keys"
+        return (
+            "no boundary has divided its load so far: a split does not help one hot key or ascending keys, nor a "
+            "queue or batches that it would divide"
+        )
     if state.manual_ms:
         return "an operator's change has paused rebalancing"
     if shard.retry_ms:

@@ -121,7 +121,7 @@ class ReplicaReport:
     operations_per_second: int | None = None
     """From a leader: the shard's load in the last complete ``load_window_ms``; None if unknown."""
     load_boundary: bytes = b""
-    """From a leader: a boundary that divides the load of the last window evenly; empty if there is none."""
+    """From a leader: a boundary at which a split would have spread the recent load; empty if there is none."""
     together_ms: int = 0
     """The remaining time for which the shard stays on the same hosts as the other half of its split."""
     retry_ms: int = 0

@@ -180,7 +180,7 @@ def cancel(planned, request):
 @pytest.mark.parametrize(("keys", "shards"), [(100, 2), (1, 1)])
 def test_reads_split_a_shard_unless_they_are_for_one_key(keys, shards):
     planned, random = Planned(hosts=3, load_window_ms=500, busy_operations_per_second=100), Random(1)
-    for _ in range(5):
+    for _ in range(7):
         for _ in range(80):
             planned.get(random.choice(names(keys)))
         planned.coordinate(1)

@@ -6,7 +6,7 @@
 - ``guards``: checks for an unfinished split, during which the parent's replicas must not change.
 - ``sizes``: estimates the size of each local shard, and decides which shards need a measurement.
 - ``measuring``: walks a shard's keys to find its size and its middle.
-- ``load``: counts a leader's operations, and finds a boundary that divides them evenly.
+- ``load``: counts a leader's operations, and finds a boundary at which a split would reduce them.
 - ``timers``: the planner's cooldown after a split, and its backoff after a cancelled one.
 
 Start with ``leader``, then ``local``. The replicated state of splits is in ``kv.splits``.
