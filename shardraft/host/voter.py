@@ -17,7 +17,7 @@ from shardraft.host.splits.durations import TransactionDurations
 from shardraft.host.splits.load import Load
 from shardraft.host.turn import ReplicaStopped
 from shardraft.kv.commands import DELETE, KEEP, ApplyResult, Batch, Refusal, level_of
-from shardraft.kv.machine import ShardStateMachine
+from shardraft.kv.machine import MachineImage, ShardStateMachine
 from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWALS_LEVEL, RENEWED_BYTES_MAX
 from shardraft.kv.transactions.steps import Step, StepResult
 from shardraft.raft.core import Raft
@@ -408,6 +408,10 @@ class Voter(Replica):
             return ()
         taken, self._snapshots_wanted = self._snapshots_wanted, []
         return taken
+
+    def begin_flush(self) -> MachineImage:
+        self.machine.update_size()
+        return super().begin_flush()
 
     def compact(self, index: Index) -> None:
         self.raft.compact(index)

@@ -10,6 +10,7 @@ has no consensus, disk, network or clock, and its only time is the timestamp of 
 - ``sessions``: the session table, which deduplicates retries.
 - ``records``: the stored format of a key's value.
 - ``buffer``: applied writes that are not flushed yet.
+- ``size``: estimates the size of a shard from its write buffer.
 - ``scan``: merges the write buffer and the store into pages of sorted keys.
 - ``prefetch``: reads the keys of a large batch over several turns.
 - ``expiries``: the queue of keys by expiry time.

@@ -10,7 +10,8 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from enum import Enum
 from functools import partial
-from itertools import islice
+from itertools import compress, islice
+from operator import not_
 from typing import Final
 
 from shardraft.kv.records import Record
@@ -50,12 +51,13 @@ class Layer:
     keys, so they are sorted in bounded runs, which the scan merges as it reads.
     """
 
-    __slots__ = ("_runs", "_seen_keys", "_unsorted", "changes", "size_bytes")
+    __slots__ = ("_has_deletes", "_runs", "_seen_keys", "_unsorted", "changes", "size_bytes")
 
     def __init__(self) -> None:
         self.changes: dict[bytes, Record | None] = {}
         """The latest record of each key, or None if it was deleted. Keys are never removed."""
         self.size_bytes = 0
+        self._has_deletes = False
         self._runs: list[list[bytes]] = []
         self._unsorted: list[bytes] = []
         self._seen_keys = 0
@@ -67,12 +69,20 @@ class Layer:
         if not held.keys().isdisjoint(changes):
             self.size_bytes -= _bytes_of({key: held[key] for key in changes if key in held})
         held.update(changes)
+        self._has_deletes = self._has_deletes or None in changes.values()
         self.size_bytes += _bytes_of(changes)
 
     def put(self, keys: Sequence[bytes], values: Sequence[bytes], first_revision: Revision) -> None:
         """Add the puts of a batch, with consecutive revisions from ``first_revision``."""
         more_keys, more_bytes = put_records(self.changes, keys, values, first_revision)
         self.size_bytes += ENTRY_BYTES * more_keys + more_bytes
+
+    def live_bytes(self) -> int:
+        """Return the size of the keys and records, without the deleted keys."""
+        size_bytes, changes = self.size_bytes - ENTRY_BYTES * len(self.changes), self.changes
+        if self._has_deletes:
+            size_bytes -= sum(map(len, compress(changes, map(not_, changes.values()))))
+        return size_bytes
 
     def sort_keys(self, keys_max: int) -> int:
         """Sort about ``keys_max`` of the unsorted keys into runs. Returns the number of keys that remain unsorted."""

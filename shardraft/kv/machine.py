@@ -33,10 +33,11 @@ from shardraft.kv.commands import (
 from shardraft.kv.evaluation import Effects, Evaluation, evaluate
 from shardraft.kv.expiries import EXPIRY_BUDGET, ExpiredKeys, Expiries, ExpiryReader
 from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN, Prefetch
-from shardraft.kv.records import Record, stored_in
+from shardraft.kv.records import Record, row_bytes, stored_in
 from shardraft.kv.renewals import RENEWALS_LEVEL, REWRITTEN_VALUE_BYTES_MAX, Renewal, RenewalBuffer
 from shardraft.kv.scan import Page, Scan, read_page
 from shardraft.kv.sessions import OperationResult, Session, SessionRecord, SessionTable, join_results, split_result
+from shardraft.kv.size import SizeEstimate
 from shardraft.kv.splits import DIVIDE, FLUSH, RECORD, SplitState, SplitStep, decode_split_state, encode_split_state
 from shardraft.kv.transactions.table import EXPIRY_DELAY_MS, TransactionTable
 from shardraft.octets.functions import crc32, is_all, mix
@@ -163,6 +164,8 @@ class ShardStateMachine:
         self.hash_checks.clear()
         self.checked_index = 0
         self._buffer = WriteBuffer()
+        self.size = SizeEstimate(None if state.revision else 0)
+        """The shard's size. It is valid only if ``update_size`` is called before each ``begin_flush``."""
         self._prefetch: Prefetch | None = None
         self._renewals = RenewalBuffer()
         self.expiries = Expiries(state.shard, self._reader)
@@ -579,6 +582,23 @@ class ShardStateMachine:
         rows = [(key, self._renewals.apply_to(key, found)) for key, found in page.rows]
         return Page(rows, page.next_start, page.spent_bytes)
 
+    def adopt_size(self, size: SizeEstimate) -> None:
+        """Use ``size``, which a split has taken from the parent's estimate. The write buffer must be empty."""
+        self.size = size
+
+    def update_size(self) -> None:
+        """Add the changes since the last call to ``size``."""
+        self.size.update(self._buffer.layers()[-1], self._former_bytes)
+
+    def _former_bytes(self, key: bytes) -> int:
+        """Return the size of ``key`` and its record below the buffer's active layer; 0 if it is absent there."""
+        oldest = self._buffer.layers()[0].changes
+        if self._buffer.is_flushing and key in oldest:
+            record = oldest[key]
+            return 0 if record is None else len(key) + len(record)
+        stored = self._reader.get(self.shard, key)
+        return 0 if stored is None else row_bytes(key, stored)
+
     # Flushing.
 
     def begin_flush(self) -> MachineImage:
@@ -588,6 +608,7 @@ class ShardStateMachine:
         """
         image = MachineImage(self.state(), self._buffer.begin_flush(), self.expiries.begin_flush())
         self._flushing_index = self.last_applied
+        self.size.start_layer()
         return attrs.evolve(image, renewals=self._renewals.begin_flush(image.expiries))
 
     def end_flush(self) -> None:

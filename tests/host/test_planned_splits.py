@@ -5,13 +5,16 @@ from __future__ import annotations
 from itertools import combinations, count
 from random import Random
 
+import attrs
 import pytest
 
 from shardraft.config import HostConfig, Limits, PlannerConfig
 from shardraft.host.events import DiskSpace
 from shardraft.host.splits.measuring import HALF_SHARE_MIN, PAUSE_PER_WALK
 from shardraft.host.splits.sizes import REFRESH_US, REMEASURE_SHARE
+from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, PUT_EXPIRING, with_ttl
 from shardraft.kv.records import HEADER_BYTES
+from shardraft.kv.size import SizeEstimate
 from shardraft.kv.splits import CANCEL, SplitStep, encode_split_step
 from shardraft.placement.planner import describe, plan
 from shardraft.placement.splits import finishing_request, starting_request
@@ -22,6 +25,7 @@ from shardraft.requests.placement import HostReportRequest, PushMapRequest, map_
 from shardraft.shards.keyspace import Partitioning
 from shardraft.shards.marks import MarkKind
 from tests.host.cluster import Cluster, put_batch, write_request
+from tests.host.transacting import batch_of
 
 ROW_BYTES = 100
 BOTH = pytest.mark.parametrize("partitioning", list(Partitioning))
@@ -69,6 +73,15 @@ class Planned:
             batch = put_batch(1, items, session=b"%016d" % next(self.sequences))
             assert self.send_request(self.cluster.leader_of(shard), write_request(1, shard, batch)).result
         self.cluster.run(0.3)
+
+    def write(self, kind, keys, value=b""):
+        """Apply one operation to each of ``keys``, which must be in shard 1, without waiting for a flush."""
+        batch = batch_of(1, [(kind, key, value, ANY_REVISION) for key in keys], cross_shard=False)
+        batch = attrs.evolve(batch, session=b"%016d" % next(self.sequences))
+        assert self.send_request(self.cluster.leader_of(1), write_request(1, 1, batch)).result
+
+    def size(self):
+        return sum(shard.size_bytes for shard in self.shards())
 
     def get(self, key):
         shard = map_of(self.host_reports()).shard_of(key).shard
@@ -155,6 +168,62 @@ def test_a_shard_far_below_the_limit_is_seldom_measured_again():
     assert not planned.shards()[0].is_measuring
     planned.cluster.run(REFRESH_US / 1e6)
     assert planned.shards()[0].is_measuring
+
+
+def test_deletes_and_expiry_reduce_the_size_before_and_after_a_flush():
+    planned, keys = Planned(reshaping=False), names(4000)
+    planned.put(keys)
+    planned.write(DELETE, keys[:500])
+    assert planned.size() == 3500 * ROW_BYTES
+    planned.write(PUT_EXPIRING, keys[500:1000], with_ttl(1000, b"v" * (ROW_BYTES - HEADER_BYTES - 13)))
+    assert planned.size() == 3500 * ROW_BYTES
+    planned.cluster.run(3)
+    assert planned.size() == 3000 * ROW_BYTES
+
+
+@BOTH
+def test_the_size_does_not_jump_at_flushes_measurements_and_splits(partitioning):
+    planned, keys = Planned(partitioning, hosts=3, split_bytes=5000 * ROW_BYTES), names(8000)
+    for end in range(1000, 8001, 1000):
+        planned.put(keys[end - 1000 : end])
+        for _ in range(2):
+            assert planned.size() == pytest.approx(end * ROW_BYTES, rel=0.01)
+            planned.coordinate(1)
+    assert len(planned.shards()) > 1
+
+
+def test_a_shard_that_has_shrunk_since_its_measurement_is_not_split():
+    planned, keys = Planned(split_bytes=3000 * ROW_BYTES), names(3200)
+    planned.put(keys)
+    planned.shards()
+    planned.cluster.run(0.5)
+    assert planned.shards()[0].middle
+    planned.write(DELETE, keys[:300])
+    planned.coordinate(4)
+    assert len(planned.shards()) == 1
+
+
+def test_a_poor_estimate_is_corrected_by_a_measurement():
+    planned, keys = Planned(reshaping=False), names(2100)
+    planned.put(keys)
+    large = names(40, b"large")
+    planned.write(PUT, large[::2], b"v" * 50_000)
+    planned.cluster.run(0.3)
+    planned.write(DELETE, large)  # A sample cannot tell how many of these keys exist.
+    assert planned.shards()[0].is_measuring
+    planned.cluster.run(0.5)
+    assert planned.size() == 2100 * ROW_BYTES
+
+
+def test_a_guess_after_a_restart_is_corrected_once_the_shard_has_shrunk():
+    planned, keys = Planned(reshaping=False), names(4000)
+    planned.put(keys)
+    planned.cluster.leader_of(1).host.voters[1].machine.adopt_size(SizeEstimate(None))
+    assert not planned.shards()[0].is_measuring
+    planned.write(DELETE, keys[:1500])
+    assert planned.shards()[0].is_measuring
+    planned.cluster.run(0.5)
+    assert planned.size() == 2500 * ROW_BYTES
 
 
 def test_each_cancelled_split_doubles_the_wait_up_to_a_limit():

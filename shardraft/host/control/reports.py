@@ -189,6 +189,8 @@ class HostReporter:
         raft = voter.raft
         followers = followers_of(voter, now_us)
         measured = self._measuring.result_of(voter)
+        if measured is not None and size_bytes < self._config.planner.split_bytes <= measured.size_bytes:
+            measured = None  # Keys were deleted since, so the measurement must not cause a split.
         return ReplicaReport(
             voter.shard,
             raft.replica,

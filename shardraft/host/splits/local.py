@@ -15,6 +15,7 @@ from shardraft.host.context import HostContext
 from shardraft.host.events import SnapshotInstalled
 from shardraft.host.messages import SnapshotChunk
 from shardraft.host.replica import LearnerReplica, Replica
+from shardraft.host.splits.sizes import divide_size
 from shardraft.host.turn import InstallSnapshot, ShardSplit, SplitStates
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import MachineState
@@ -128,6 +129,7 @@ class LocalSplits:
 
     def _divide(self, parent: Replica, entry: Entry, step: SplitStep, now_us: int) -> None:
         state = parent.machine.divide(entry.index, entry.term, entry.time_us, entry.checksum, step)
+        child_size = divide_size(parent.machine, state.key_range, self._shard_map())
         self._flusher.mark_dirty(parent, now_us)
         self._outbox.log_events.append(ShardSplit(parent.shard, state.shard, state.epoch, entry.index))
         self._resume(parent)
@@ -138,6 +140,7 @@ class LocalSplits:
             is_allowed = child.raft.begin_restore(entry.index, entry.term)
             assert is_allowed, "the child replica must be empty before a split fills it"
         child.installing = child.is_being_filled = True
+        child.machine.adopt_size(child_size)
         narrowed = attrs.evolve(parent.machine.state(), history=parent.history.save())
         self._outbox.snapshots.append(
             InstallSnapshot(state.shard, _FILL, entry.index, entry.term, None, SplitStates(narrowed, state))
@@ -208,7 +211,9 @@ class LocalSplits:
         raft.advance(now_us)
         if raft.term < term:
             raft.become_follower(term, NO_REPLICA, "split from another shard")
+        size = child.machine.size
         child.machine.restore(state)
+        child.machine.adopt_size(size)
         raft.restore(index, term, decode_membership(state.membership), state.time_us)
         child.serving = not child.stopped
         self._touch(child)

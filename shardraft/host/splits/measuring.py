@@ -12,7 +12,7 @@ from shardraft.errors import InvalidArgument, NotLeader
 from shardraft.host.context import HostContext
 from shardraft.host.pending import Pending
 from shardraft.host.voter import Voter
-from shardraft.kv.records import HEADER_BYTES
+from shardraft.kv.records import row_bytes
 from shardraft.requests.splits import MeasureReply, MeasureRequest
 from shardraft.shards.boundaries import MiddleFinder, middle_slot, slots_in
 from shardraft.shards.keyspace import KeyRange, Partitioning
@@ -41,7 +41,7 @@ Otherwise a shard with one huge tag would keep splitting off tiny shards.
 class Measurement:
     """The result of scanning a shard to measure it.
 
-    The fields up to ``grown_bytes`` are recorded when the scan starts, so that later changes to the shard can be
+    The fields up to ``written_bytes`` are recorded when the scan starts, so that later changes to the shard can be
     detected.
     """
 
@@ -50,7 +50,6 @@ class Measurement:
     at_us: int
     revision: Revision
     written_bytes: int
-    grown_bytes: int
     size_bytes: int = 0
     keys: int = 0
     middle: bytes = b""
@@ -58,12 +57,13 @@ class Measurement:
 
 
 class _Walk:
-    def __init__(self, voter: Voter, partitioning: Partitioning, grown_bytes: int, now_us: int) -> None:
+    def __init__(self, voter: Voter, partitioning: Partitioning, now_us: int) -> None:
         self.voter = voter
         self.key_range = voter.machine.key_range
-        self.start = Measurement(
-            self.key_range, voter.raft.term, now_us, voter.machine.revision, voter.written_bytes, grown_bytes
-        )
+        self.start = Measurement(self.key_range, voter.raft.term, now_us, voter.machine.revision, voter.written_bytes)
+        voter.machine.update_size()
+        self.estimate = voter.machine.size
+        self.growth_bytes = self.estimate.growth_bytes
         self.next_start = self.key_range.start
         self.finder = MiddleFinder(partitioning)
         self.waiting: list[Pending] = []
@@ -74,8 +74,6 @@ class Measuring:
 
     def __init__(self, context: HostContext) -> None:
         self.deadline_us = NEVER_US
-        self.grown_bytes = 0
-        """The sum of all increases in the size of this host's stored state. Updated by ``ShardSizes``."""
         self.paused_until_us = 0
         """No automatic walk starts before this time. Requested walks are not affected."""
         self._split_bytes = context.config.planner.split_bytes
@@ -117,10 +115,15 @@ class Measuring:
             return None
         return measured
 
+    def measured_us(self, shard: ShardId) -> int | None:
+        """Return when the shard's latest finished walk began, in any term, or None if there was none."""
+        measured = self._results.get(shard)
+        return None if measured is None else measured.at_us
+
     def _walk_of(self, voter: Voter, now_us: int) -> _Walk:
         if not self._walks:
             self._stepped_us, self.deadline_us = now_us - _STEP_US, now_us
-        walk = _Walk(voter, self._shard_map().partitioning, self.grown_bytes, now_us)
+        walk = _Walk(voter, self._shard_map().partitioning, now_us)
         return self._walks.setdefault(voter.shard, walk)
 
     def _shard_map(self) -> ShardMap:
@@ -136,8 +139,9 @@ class Measuring:
         if self._voters.get(voter.shard) is not voter or not voter.serving:
             for pending in walk.waiting:
                 self._pending.fail(pending, NotLeader(leader=voter.raft.leader_host, shard=voter.shard))
-        elif voter.machine.key_range != walk.key_range:
-            self._walk_of(voter, now_us).waiting.extend(walk.waiting)  # The shard was split, so restart the walk.
+        elif voter.machine.key_range != walk.key_range or voter.machine.size is not walk.estimate:
+            # The shard was split, or a snapshot has replaced its state, so restart the walk.
+            self._walk_of(voter, now_us).waiting.extend(walk.waiting)
         elif _step(walk, keys_max):
             self._walks[voter.shard] = walk
         else:
@@ -149,6 +153,7 @@ class Measuring:
         shard, shard_map = walk.voter.shard, self._shard_map()
         middle, lower_bytes = walk.finder.middle()
         size_bytes = walk.finder.size
+        _correct_estimate(walk)
         smaller_bytes = min(lower_bytes, size_bytes - lower_bytes)
         is_to_split = size_bytes >= self._split_bytes and HALF_SHARE_MIN * smaller_bytes >= self._split_bytes
         measured = self._results[shard] = attrs.evolve(
@@ -171,11 +176,23 @@ def _step(walk: _Walk, keys_max: int) -> bool:
     """Read the next keys of ``walk``. Returns whether more keys remain."""
     page = walk.voter.machine.scan(walk.next_start, walk.key_range.end, keys_max, STEP_BYTES_MAX)
     for key, stored in page.rows:
-        walk.finder.add(key, len(key) + HEADER_BYTES + len(stored.value))
+        walk.finder.add(key, row_bytes(key, stored))
     if page.next_start is None:
         return False
     walk.next_start = page.next_start
     return True
+
+
+def _correct_estimate(walk: _Walk) -> None:
+    """Move the shard's estimated size into the interval that the finished ``walk`` allows.
+
+    The walk has missed the changes behind its position, which may be all or none of those that were applied meanwhile.
+    An estimate within that interval stays as it is, so that a measurement does not make a good estimate jump.
+    """
+    walk.voter.machine.update_size()
+    estimate, walked_bytes = walk.estimate, walk.finder.size
+    low, high = sorted([walked_bytes, walked_bytes + estimate.growth_bytes - walk.growth_bytes])
+    estimate.correct(min(max(estimate.size_bytes or 0, low), high))
 
 
 def _why_indivisible(measured: Measurement, shard_map: ShardMap) -> str:

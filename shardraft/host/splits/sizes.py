@@ -9,7 +9,10 @@ import attrs
 from shardraft.host.context import HostContext
 from shardraft.host.splits.measuring import Measurement
 from shardraft.host.voter import Voter
+from shardraft.kv.machine import ShardStateMachine
+from shardraft.kv.size import SizeEstimate
 from shardraft.shards.boundaries import slots_in
+from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import Partitioning, ShardMap
 from shardraft.types import Index, ShardId
 
@@ -27,7 +30,9 @@ If the state has not shrunk by the time that the deletion should have ended, new
 REMEASURE_SHARE: Final = 8
 """A shard is measured again only after more than 1 / ``REMEASURE_SHARE`` of its bytes or keys may have changed."""
 REFRESH_US: Final = 600_000_000
-"""The minimum interval between measurements of a shard, unless it may be due for an automatic split."""
+"""The minimum interval between measurements of a shard, unless it may be due for a split or its estimate is poor."""
+ERROR_SHARE: Final = 16
+"""A shard is measured once the standard error of its estimate exceeds 1 / ``ERROR_SHARE`` of its size."""
 
 
 @attrs.frozen(slots=True)
@@ -44,12 +49,10 @@ class _Sample:
 
 
 class ShardSizes:
-    """Estimates shard sizes. An exact count would cost every put a read, to get the size of the value that it
-    overwrites.
+    """Gives each local voter's ``SizeEstimate`` its base, and decides when a walk must correct it.
 
-    Small shards are read in full. The rest of the host's state size is divided among the other shards: by their slots
-    with hash partitioning, and otherwise by how much was written to each. A leader's measurement of a shard takes
-    precedence over this estimate.
+    Small shards are read in full. A shard without a base, as after a restart, gets a share of the host's state size: by
+    its slots with hash partitioning, and otherwise by how much was written to it.
     """
 
     def __init__(self, context: HostContext) -> None:
@@ -67,76 +70,94 @@ class ShardSizes:
         self._samples: dict[ShardId, _Sample] = {}
         self._swept_us = 0
         self._state_bytes = 0
+        self._started_us: int | None = None
+        """The time of the first estimate."""
 
     def estimate(self, state_bytes: int, shard_map: ShardMap, now_us: int) -> dict[ShardId, int]:
         """Update and return the estimated size of each local shard in bytes, including unflushed writes."""
-        self._measuring.grown_bytes += max(0, state_bytes - self._state_bytes)
+        self._started_us = now_us if self._started_us is None else self._started_us
         self._count_unswept(state_bytes, now_us)
-        state_bytes -= self.unswept_bytes
         self._samples = {shard: self._sample(voter) for shard, voter in self._voters.items()}
-        halvings = _halvings(shard_map)
         sizes: dict[ShardId, int] = {}
+        for shard, voter in self._voters.items():
+            machine, sample = voter.machine, self._samples[shard]
+            machine.update_size()
+            if voter.serving and not sample.row_bytes and not machine.is_flushing:
+                machine.size.correct(sample.read_bytes + machine.size.buffered_bytes)
+            if (size_bytes := machine.size.size_bytes) is not None:
+                sizes[shard] = size_bytes
+        if len(sizes) < len(self._voters):
+            self._guess_others(sizes, state_bytes - self.unswept_bytes, shard_map)
+        self.sizes = sizes
+        return sizes
+
+    def _guess_others(self, sizes: dict[ShardId, int], state_bytes: int, shard_map: ShardMap) -> None:
+        """Add the shards without a base to ``sizes``, by dividing the rest of ``state_bytes`` among them."""
+        halvings, is_known = _halvings(shard_map), state_bytes > 0
         weights: dict[ShardId, int] = {}
         for shard, sample in self._samples.items():
             machine = self._voters[shard].machine
-            sizes[shard] = sample.read_bytes + machine.buffer_bytes
-            state_bytes -= sample.read_bytes
-            if not sample.row_bytes:
+            state_bytes -= sizes[shard] - machine.size.buffered_bytes if shard in sizes else sample.read_bytes
+            if shard in sizes:
                 continue
-            if shard_map.partitioning is Partitioning.RANGE:
+            if not sample.row_bytes:
+                weights[shard] = 0
+            elif shard_map.partitioning is Partitioning.RANGE:
                 # The revision approximates the number of rows written. Both halves of a split inherit the parent's
                 # revision, so halve the weight for each split.
                 weights[shard] = 1 + (sample.row_bytes * machine.revision >> halvings.get(shard, 0))
             else:
                 weights[shard] = slots_in(machine.key_range, shard_map.slots) if shard_map.splits else 1
-        total = sum(weights.values())
+        total = max(1, sum(weights.values()))
         for shard, weight in weights.items():
-            sizes[shard] += max(0, state_bytes) * weight // total
-        for shard, voter in self._voters.items():
-            if (measured := self._measuring.result_of(voter)) is not None:
-                # A shard without a weight was read in full, which bounds its size more tightly than the growth of the
-                # host's state does.
-                bound = self._bound_by_host(voter, measured) if shard in weights else sizes[shard]
-                sizes[shard] = min(bound, measured.size_bytes + max(0, voter.written_bytes - measured.written_bytes))
-        self.sizes = sizes
-        return sizes
-
-    def _bound_by_host(self, voter: Voter, measured: Measurement) -> int:
-        """Return an upper bound of the shard's size: it cannot have grown by more than its host since ``measured``.
-
-        This prevents overwrites from being counted as growth.
-        """
-        return measured.size_bytes + self._measuring.grown_bytes - measured.grown_bytes + voter.machine.buffer_bytes
+            estimate, share = self._voters[shard].machine.size, max(0, state_bytes) * weight // total
+            sizes[shard] = max(0, self._samples[shard].read_bytes + share + estimate.buffered_bytes)
+            if is_known and weight:  # Otherwise the next report guesses again, with better information.
+                estimate.guess(sizes[shard])
 
     def to_measure(self, shard_map: ShardMap, split_bytes: int, now_us: int) -> list[Voter]:
-        """Return the local leaders whose shards need a measurement, largest first. Call ``estimate`` first."""
-        due: list[tuple[int, ShardId]] = []
-        for shard, voter in self._voters.items():
-            if voter.raft.leading is None or not voter.serving:
-                continue
-            measured, size_bytes = self._measuring.result_of(voter), self.sizes[shard]
-            if measured is None:
-                is_due = self._needs_first_walk(voter, shard_map, split_bytes)
-            elif shard_map.is_reshaping and size_bytes >= split_bytes:
-                is_due = _has_changed(voter, measured)
-            else:
-                is_due = _has_changed(voter, measured) and now_us - measured.at_us >= REFRESH_US
-            if is_due:
-                due.append((-size_bytes, shard))
-        return [self._voters[shard] for _, shard in sorted(due)]
+        """Return the local voters whose shards need a measurement: leaders first, then the largest first.
 
-    def _needs_first_walk(self, voter: Voter, shard_map: ShardMap, split_bytes: int) -> bool:
-        size_bytes, splits = self.sizes[voter.shard], voter.machine.splits
-        if not self._samples[voter.shard].row_bytes:
-            return shard_map.is_reshaping and size_bytes >= split_bytes
-        if splits.parent or splits.child:
-            return True  # A split may have divided the data unevenly, so the estimate is unreliable.
+        Call ``estimate`` first. Followers measure too, or the reported size would jump when one becomes the leader.
+        """
+        due: list[tuple[bool, int, ShardId]] = []
+        for shard, voter in self._voters.items():
+            if not voter.serving:
+                continue
+            leads = voter.raft.leading is not None
+            may_split = leads and shard_map.is_reshaping and self._may_be_large(voter, shard_map, split_bytes)
+            if may_split or self._is_poorly_estimated(voter, now_us):
+                due.append((not leads, -self.sizes[shard], shard))
+        return [self._voters[shard] for _, _, shard in sorted(due)]
+
+    def _may_be_large(self, voter: Voter, shard_map: ShardMap, split_bytes: int) -> bool:
+        """Returns whether the shard may have reached ``split_bytes``, and has no recent measurement."""
+        size_bytes, measured = self.sizes[voter.shard], self._measuring.result_of(voter)
+        if measured is not None:
+            return size_bytes >= split_bytes and _has_changed(voter, measured)
+        if voter.machine.size.guessed_bytes is None:
+            return size_bytes >= split_bytes
         size_bytes_max = max(size_bytes, self._state_bytes + voter.machine.buffer_bytes)
         if shard_map.partitioning is Partitioning.HASH:
             # Hashed keys spread evenly over the shards unless they share tags. So assume at most twice the estimate,
             # unless more was written to this shard, as happens when many keys have one tag.
             size_bytes_max = min(size_bytes_max, max(2 * size_bytes, voter.written_bytes))
-        return shard_map.is_reshaping and size_bytes_max >= split_bytes
+        return size_bytes_max >= split_bytes
+
+    def _is_poorly_estimated(self, voter: Voter, now_us: int) -> bool:
+        if not self._samples[voter.shard].row_bytes:
+            return False  # The shard was read in full.
+        size_bytes, estimate, splits = self.sizes[voter.shard], voter.machine.size, voter.machine.splits
+        if estimate.guessed_bytes is not None:
+            # A split may have divided the data unevenly. And deletes shrink a shard, but not the error of a guess.
+            has_shrunk = REMEASURE_SHARE * (estimate.guessed_bytes - size_bytes) > estimate.guessed_bytes
+            if splits.parent or splits.child or has_shrunk:
+                return True
+        if ERROR_SHARE * ERROR_SHARE * estimate.variance > size_bytes * size_bytes:
+            return True
+        # The samples may have missed rare large values, which the variance then does not show.
+        measured_us = self._measuring.measured_us(voter.shard) or self._started_us or 0
+        return REMEASURE_SHARE * estimate.replaced_bytes > size_bytes and now_us - measured_us >= REFRESH_US
 
     def _count_unswept(self, state_bytes: int, now_us: int) -> None:
         left_bytes = sum([size for shard, size in self.sizes.items() if shard not in self._voters])
@@ -164,6 +185,13 @@ class ShardSizes:
         finally:
             scan.close()
         return _Sample(index, end, read_bytes, 0)
+
+
+def divide_size(parent: ShardStateMachine, child_range: KeyRange, shard_map: ShardMap) -> SizeEstimate:
+    """Move a share of the size of ``parent``, which has just been split, to a new estimate for its child."""
+    if shard_map.partitioning is Partitioning.RANGE:
+        return parent.size.divide(1, 1)
+    return parent.size.divide(slots_in(parent.key_range, shard_map.slots), slots_in(child_range, shard_map.slots))
 
 
 def _has_changed(voter: Voter, measured: Measurement) -> bool:
