@@ -159,6 +159,13 @@ def test_a_shard_is_measured_again_only_after_enough_changes_and_a_pause():
     assert planned.shards()[0].is_measuring
 
 
+def test_the_pause_between_measurements_does_not_delay_a_split():
+    planned = Planned(split_bytes=100 * ROW_BYTES)
+    planned.cluster.leader_of(1).host.measuring.paused_until_us = planned.cluster.now_us + REFRESH_US
+    planned.put(names(100))
+    assert planned.shards()[0].is_measuring
+
+
 def test_a_shard_far_below_the_limit_is_seldom_measured_again():
     planned = Planned()
     planned.put(names(3000))

@@ -181,7 +181,7 @@ class HostReporter:
             voter.load.review(leadership, shard_map.partitioning, 1000 * config.load_window_ms, now_us)
         if self._timers.review(now_us):
             measuring.paused_until_us = 0  # Either half of a split shard may need another split, so measure now.
-        if measuring.may_start(now_us):
+        if measuring.is_idle:
             for voter in self._sizes.to_measure(shard_map, config.split_bytes, now_us)[:1]:
                 measuring.start(voter, now_us)
 

@@ -75,7 +75,7 @@ class Measuring:
     def __init__(self, context: HostContext) -> None:
         self.deadline_us = NEVER_US
         self.paused_until_us = 0
-        """No automatic walk starts before this time. Requested walks are not affected."""
+        """No automatic walk starts before this time, except a leader's first of a shard that is due for a split."""
         self._split_bytes = context.config.planner.split_bytes
         self._results: dict[ShardId, Measurement] = {}
         self._voters = context.voters
@@ -99,11 +99,9 @@ class Measuring:
     def is_walking(self, shard: ShardId) -> bool:
         return shard in self._walks
 
-    def may_start(self, now_us: int) -> bool:
-        """Returns whether an automatic walk may start: no walk is running, and the pause after the last one has
-        ended.
-        """
-        return not self._walks and now_us >= self.paused_until_us
+    @property
+    def is_idle(self) -> bool:
+        return not self._walks
 
     def start(self, voter: Voter, now_us: int) -> None:
         self._walk_of(voter, now_us)

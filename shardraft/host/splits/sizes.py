@@ -126,7 +126,12 @@ class ShardSizes:
                 continue
             leads = voter.raft.leading is not None
             may_split = leads and shard_map.is_reshaping and self._may_be_large(voter, shard_map, split_bytes)
-            if may_split or self._is_poorly_estimated(voter, now_us):
+            if now_us < self._measuring.paused_until_us:
+                # The pause after other walks must not delay a split.
+                is_due = may_split and self.sizes[shard] >= split_bytes and self._measuring.result_of(voter) is None
+            else:
+                is_due = may_split or self._is_poorly_estimated(voter, now_us)
+            if is_due:
                 due.append((not leads, -self.sizes[shard], shard))
         return [self._voters[shard] for _, _, shard in sorted(due)]
 
