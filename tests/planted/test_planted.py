@@ -160,6 +160,8 @@ KNOWN = {
         "split-during-a-transaction",
         "split-over-a-tombstone",
         "split-resets-the-vote",
+        "split-waits-a-fixed-time",
+        "splits-ignore-aborted-transactions",
         "split-during-a-backup",
         "backup-ignores-a-split",
         "recovery-reuses-an-epoch",
