@@ -87,9 +87,9 @@ async def measure_local_work(router: Router) -> list[str]:
     large, definition = Table(), Definition(Table)
     large.values = {f"key-{number}": VALUE for number in range(LARGE_STATE_KEYS)}
     began = time.process_time()
-    text, _ = definition.save(large)
+    text, _ = definition.snapshots.save(large)
     saved = time.process_time()
-    definition.restore(text)
+    definition.snapshots.restore(text, True)
     pauses = f"{saved - began:.2f} s to encode, {time.process_time() - saved:.2f} s to decode"
     return [f"CPU per bounded query: {query_us:.1f} us.", f"CPU for a state of {len(text) / 1e6:.0f} MB: {pauses}."]
 

@@ -6,15 +6,16 @@ import os
 from collections.abc import Callable
 from contextlib import closing
 from copy import deepcopy
-from typing import Generic, Self, TypeVar, TypeVarTuple
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
-from shardraft.errors import InvalidArgument
+from shardraft.errors import DeadlineExceeded, InvalidArgument, TooStale, Unavailable
 from shardraft_router.core.machines.definition import Definition
-from shardraft_router.core.machines.format import MachineKeys
+from shardraft_router.core.machines.format import CHECKED, MachineKeys
 from shardraft_router.core.machines.local_copy import LocalCopy
 from shardraft_router.core.machines.values import IMMUTABLE_SCALARS
 from shardraft_router.core.machines.writer import LogWriter
 from shardraft_router.core.tasks import Steps
+from shardraft_router.runtime.broadcast import Broadcast, wait_deadline_us
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import Driver
 from shardraft_router.values import LINEARIZABLE, ReadPolicy, consistency_of
@@ -22,6 +23,7 @@ from shardraft_router.values import LINEARIZABLE, ReadPolicy, consistency_of
 State = TypeVar("State")
 Result = TypeVar("Result")
 CommandArguments = TypeVarTuple("CommandArguments")
+Parameters = ParamSpec("Parameters")
 
 
 class Machine(Generic[State]):
@@ -48,7 +50,11 @@ class Machine(Generic[State]):
         timeout_us = driver.begin(timeout_seconds) - now_us()
         self._driver = driver
         self._definition = Definition(cls)
-        self._local = LocalCopy(driver.core, keys, self._definition, os.urandom(12).hex(), timeout_us, bool(repair))
+        writer_id = os.urandom(12).hex() + CHECKED
+        self._local = LocalCopy(driver.core, keys, self._definition, writer_id, timeout_us, bool(repair))
+        self._changed = Broadcast(driver)
+        self._local.listeners.append(self._changed.notify)
+        self._local.on_warning = driver.warn
         self._state_bytes_max = state_bytes_max
         self._writer: LogWriter | None = None
         self._closed = driver.signal()
@@ -82,6 +88,7 @@ class Machine(Generic[State]):
         self._closed.set()
         self._driver.dispatcher.flush_soon()
 
+    @overload
     async def do(
         self,
         command: Callable[[State, *CommandArguments], Result],
@@ -89,19 +96,49 @@ class Machine(Generic[State]):
         *arguments: *CommandArguments,
         call_id: str | None = None,
         timeout_seconds: float | None = None,
-    ) -> Result:
+    ) -> Result: ...
+
+    @overload
+    async def do(
+        self, command: Callable[..., Result], /, *arguments: object, call_id: str | None, **keywords: object
+    ) -> Result: ...
+
+    @overload
+    async def do(
+        self, command: Callable[..., Result], /, *arguments: object, timeout_seconds: float | None, **keywords: object
+    ) -> Result: ...
+
+    @overload
+    async def do(
+        self,
+        command: Callable[Concatenate[State, Parameters], Result],
+        /,
+        *arguments: Parameters.args,
+        **keywords: Parameters.kwargs,
+    ) -> Result: ...
+
+    async def do(  # type: ignore[misc]  # No single signature expresses all of the overloads.
+        self,
+        command: Callable[..., Any],
+        /,
+        *arguments: Any,
+        call_id: str | None = None,
+        timeout_seconds: float | None = None,
+        **keywords: Any,
+    ) -> Any:
         """Apply a ``@command`` method in every copy, and return its result or raise its exception.
 
         If ``call_id`` is among the last 10,000 used, the first call's outcome is repeated and nothing is applied. That
-        makes it safe to retry after an error whose ``applied`` is "unknown".
+        makes it safe to retry after an error whose ``applied`` is "unknown". Other keyword arguments go to the command.
+        A call that does not fit the command's signature raises ``TypeError``, and is not sent.
         """
         driver, writer = self._driver, self._check_open()
-        text = self._definition.encode_command(command, arguments, call_id)
+        text = self._definition.encode_command(command, arguments, call_id, keywords)
+        shape = None if keywords else self._definition.shape_of(command, arguments)
         deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
-        pending = writer.submit(text, deadline_us)
+        pending = writer.submit(text, deadline_us, shape)
         await driver.wait(pending.call)
-        result: Result = writer.result_of(pending)
-        return result
+        return writer.result_of(pending)
 
     async def query(
         self,
@@ -121,13 +158,61 @@ class Machine(Generic[State]):
         deadline_us = driver.dispatcher.begin(timeout_seconds)
         if not local.is_fresh(freshness, now_us()):
             await self._run(local.catch_up(freshness, deadline_us or await driver.wait_for_slot(timeout_seconds)))
-        result = function(local.state.instance)
-        if type(result) in IMMUTABLE_SCALARS:
-            return result
-        try:
-            return deepcopy(result)
-        except TypeError as error:
-            raise TypeError(f"the query's result cannot be copied ({error}): return data, such as a list") from None
+        return _copy_of(function(local.state.instance))
+
+    async def wait_for(
+        self,
+        predicate: Callable[[State], Result],
+        policy: ReadPolicy = LINEARIZABLE,
+        *,
+        timeout_seconds: float | None = None,
+    ) -> Result:
+        """Wait until ``predicate(state)`` is true, and return a copy of that result.
+
+        ``predicate`` first runs on a state as fresh as ``policy`` requires, and again after commands were applied. It
+        must not modify the state. Raises ``DeadlineExceeded`` after ``timeout_seconds``; None waits without a limit,
+        also through an outage.
+        """
+        driver, local = self._driver, self._local
+        self._check_open()
+        self._definition.check_query(predicate)
+        freshness, deadline_us = consistency_of(policy, driver.core), wait_deadline_us(timeout_seconds)
+        driver.begin(None)
+        while not local.is_fresh(freshness, now_us()):
+            try:
+                read_deadline_us = driver.dispatcher.begin(None) or await driver.wait_for_slot(None)
+                if timeout_seconds:  # Even a timeout of 0 needs time for this read.
+                    read_deadline_us = min(deadline_us, read_deadline_us)
+                await self._run(local.catch_up(freshness, read_deadline_us))
+                break
+            except (DeadlineExceeded, TooStale, Unavailable):
+                if now_us() >= deadline_us or driver.dispatcher.closed or local.error is not None:
+                    raise
+                await self._changed.wait(deadline_us)
+        tested = None
+        while local.error is None:
+            current = local.loads, local.state.position
+            if current != tested and (found := predicate(local.state.instance)):
+                return _copy_of(found)
+            tested = current
+            if now_us() >= deadline_us:
+                raise local.failure(DeadlineExceeded("timed out waiting for the predicate to become true"))
+            await self._changed.wait(deadline_us)
+        raise local.failure(local.error)
+
+    async def snapshot(self, *, timeout_seconds: float | None = None) -> None:
+        """Store a snapshot now. After a rollback, the earlier release then need not replay commands that it lacks.
+
+        Raises ``InvalidArgument`` if the snapshot would lose state.
+        """
+        driver, local, writer = self._driver, self._local, self._check_open()
+        deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
+        if local.error is not None:
+            raise local.failure(local.error)
+        pending = writer.request_snapshot(deadline_us)
+        await driver.wait(pending.call)
+        if pending.outcome is None:
+            raise pending.error or local.failure(pending.call.error or DeadlineExceeded("timed out storing a snapshot"))
 
     def _check_open(self) -> LogWriter:
         if self._local.is_closed:
@@ -143,3 +228,12 @@ class Machine(Generic[State]):
                     await self._driver.wait(call)
                 if call.error is not None:
                     raise call.error
+
+
+def _copy_of(result: Result) -> Result:
+    if type(result) in IMMUTABLE_SCALARS:
+        return result
+    try:
+        return deepcopy(result)
+    except TypeError as error:
+        raise TypeError(f"the query's result cannot be copied ({error}): return data, such as a list") from None

@@ -4,7 +4,7 @@ from shardraft.requests import Consistency
 from shardraft_router import command
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.machines.definition import Definition
-from shardraft_router.core.machines.format import MachineKeys
+from shardraft_router.core.machines.format import CHECKED, MachineKeys
 from shardraft_router.core.machines.local_copy import LocalCopy
 from shardraft_router.core.machines.writer import STATE_BYTES_MAX, LogWriter
 
@@ -30,10 +30,14 @@ class Table:
 
 
 class Copy:
-    def __init__(self, cluster, cls=Table, *, repair=False, state_bytes_max=STATE_BYTES_MAX):
+    def __init__(self, cluster, cls=Table, *, repair=False, state_bytes_max=STATE_BYTES_MAX, mark=CHECKED):
         self.cluster, self.definition = cluster, Definition(cls)
         self.client = cluster.world.add_client(RouterLimits())
-        self.local = LocalCopy(self.client.core, KEYS, self.definition, f"w{self.client.node}", TIMEOUT_US, repair)
+        self.local = LocalCopy(
+            self.client.core, KEYS, self.definition, f"w{self.client.node}{mark}", TIMEOUT_US, repair
+        )
+        self.warnings = []
+        self.local.on_warning = self.warnings.append
         self.writer = LogWriter(self.local, state_bytes_max, interval_bytes=1000)
         self.run(self.local.open())
 
@@ -42,9 +46,10 @@ class Copy:
             self.client.pump()
             self.cluster.wait(call)
 
-    def submit(self, method, *arguments, call_id=None, timeout_us=TIMEOUT_US):
-        text = self.definition.encode_command(method, arguments, call_id)
-        return self.writer.submit(text, self.client.clock.now_us() + timeout_us)
+    def submit(self, method, *arguments, call_id=None, timeout_us=TIMEOUT_US, **keywords):
+        text = self.definition.encode_command(method, arguments, call_id, keywords)
+        shape = None if keywords else self.definition.shape_of(method, arguments)
+        return self.writer.submit(text, self.client.clock.now_us() + timeout_us, shape)
 
     def do(self, method, *arguments, **options):
         pending = self.submit(method, *arguments, **options)

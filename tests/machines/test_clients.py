@@ -1,5 +1,6 @@
 """The trio, asyncio and blocking interfaces against a real host."""
 
+import logging
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
@@ -7,7 +8,18 @@ import anyio
 import pytest
 
 from shardraft import testing
-from shardraft_router import AtLeast, Bounded, Linearizable, Stale, Unavailable, blocking, command, open_router
+from shardraft_router import (
+    AtLeast,
+    Bounded,
+    DeadlineExceeded,
+    InvalidArgument,
+    Linearizable,
+    Stale,
+    Unavailable,
+    blocking,
+    command,
+    open_router,
+)
 from shardraft_router.core.machines.format import NAME_BYTES_MAX
 from tests.blocking.conftest import paused
 from tests.blocking.test_router import TimeLimit, handling, raise_time_limit
@@ -88,6 +100,9 @@ def test_misuse_raises_clear_errors_and_leaves_the_machine_usable(router):
         for misuse, message in [
             (lambda: table.do(Table.set, 1, object()), "argument of Awkward.set cannot be encoded"),
             (lambda: table.do(Awkward.return_object), "was applied, but its result"),
+            (lambda: table.do(Table.set, 1), "does not fit the signature of Awkward.set: missing .* 'value'"),
+            (lambda: table.do(Table.set, 1, 1, colour=1), "unexpected keyword argument 'colour'"),
+            (lambda: table.wait_for(Awkward.return_object), "pass it to do"),
             (lambda: table.do("set", 1, 1), "not a command"),
             (lambda: table.query(Awkward.return_object), "pass it to do"),
             (lambda: table.query(lambda state: state.rows.keys()), "cannot be copied"),
@@ -101,6 +116,78 @@ def test_misuse_raises_clear_errors_and_leaves_the_machine_usable(router):
         assert table.do(Table.set, 1, 1) == 1
     with pytest.raises(RuntimeError, match="is closed"):
         table.query(vars, Stale())
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_tasks_wait_for_a_predicate_without_polling_or_taking_call_slots(cluster, backend):
+    found, states = [], []
+
+    def has_job(table):
+        states.append(table.writes)
+        return table.rows.get("job")
+
+    async def work(table):
+        found.append(await table.wait_for(has_job))
+
+    async def main():
+        async with (
+            open_router(cluster.endpoints, timeout_seconds=60, in_flight_max=2) as router,
+            router.machine(f"waiting-{backend}", Table) as table,
+        ):
+            async with anyio.create_task_group() as tasks:
+                for _ in range(3):
+                    tasks.start_soon(work, table)
+                while len(states) < 3:
+                    await table.query(vars)
+                await table.do(Table.set, key="job", value=[1], call_id="job", timeout_seconds=60)
+            assert (found, states) == ([[1]] * 3, [0, 0, 0, 1, 1, 1])
+            found[0].clear()
+            assert await table.wait_for(has_job, timeout_seconds=0) == [1]
+
+    anyio.run(main, backend=backend)
+
+
+def test_a_waiting_thread_is_woken_by_another_copy_a_timeout_or_a_close(cluster, router):
+    with (
+        blocking.open_router(cluster.endpoints, timeout_seconds=60) as other,
+        other.machine("threads", Table) as writer,
+        ThreadPoolExecutor(2) as pool,
+        router.machine("threads", Table) as table,
+    ):
+        woken, closed = (pool.submit(table.wait_for, lambda state, key=key: state.rows.get(key)) for key in (1, 2))
+        writer.do(Table.set, 1, value="done")
+        assert woken.result(60) == "done"
+        for policy in (Stale(), Linearizable()):
+            with paused(cluster), pytest.raises(DeadlineExceeded):
+                table.wait_for(lambda state: False, policy, timeout_seconds=0.01)
+        with pytest.raises(InvalidArgument, match="timeout_seconds"):
+            table.wait_for(vars, timeout_seconds=-1)
+        eventually(lambda: table._find()[1]._changed._signals)
+        table.close()
+        assert isinstance(closed.exception(60), Unavailable)
+
+
+def test_a_warning_is_logged_and_is_also_issued_if_logging_is_not_configured(router, caplog, monkeypatch):
+    class Forgetful(Table):
+        def snapshot(self):
+            return {"writes": self.writes}
+
+        def restore(self, data):
+            self.writes = data["writes"]
+
+    def write(name):
+        with router.machine(name, Forgetful) as table:
+            for _ in range(2):
+                table.do(Table.set, 1, "x" * 2000)
+            with pytest.raises(InvalidArgument, match="no snapshot was stored"):
+                table.snapshot()
+
+    write("logged")
+    assert "machine 'logged': snapshot() and restore() do not reproduce Forgetful.rows" in caplog.text
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.getLogger(), "handlers", [])
+        with pytest.warns(RuntimeWarning, match="Forgetful.rows"):
+            write("warned")
 
 
 def test_a_machine_opens_without_a_with_statement(router):

@@ -190,10 +190,12 @@ def test_a_state_that_is_too_large_refuses_commands_and_loses_nothing(cluster):
 def test_a_state_that_cannot_be_encoded_is_recovered_by_adding_snapshot_methods(cluster):
     class Fixed(Faulty):
         def snapshot(self):
-            return {"writes": self.writes, "rows": self.rows | {"queue": list(self.rows.get("queue", ()))}}
+            rows = {key: list(row) if key == "queue" else row for key, row in self.rows.items()}
+            return {"writes": self.writes, "rows": rows}
 
         def restore(self, data):
-            vars(self).update(data)
+            self.writes = data["writes"]
+            self.rows = {key: deque(row) if key == "queue" else row for key, row in data["rows"].items()}
 
     copy = Copy(cluster, Faulty)
     copy.write_until_snapshot()
@@ -201,7 +203,8 @@ def test_a_state_that_cannot_be_encoded_is_recovered_by_adding_snapshot_methods(
     with pytest.raises(InvalidArgument, match=r"Faulty\.rows cannot be encoded: deque"):
         copy.write_until_snapshot()
     assert copy.state().writes + 1 == Copy(cluster, Fixed).do(Table.set, 1, 1)
-    assert Copy(cluster, Fixed).state().rows["queue"] == [1]
+    assert Copy(cluster, Fixed).state().rows["queue"] == deque([1])
+    assert copy.do(Table.set, 2, 2)
 
 
 @pytest.mark.parametrize("repair", [False, True])

@@ -103,8 +103,8 @@ def test_a_dataclass_with_slots_is_restored():
         items: list = field(default_factory=list)
         clear = command(lambda self: self.items.clear())
 
-    definition = Definition(Slotted)
-    assert definition.restore(definition.save(Slotted([1]))[0]) == Slotted([1])
+    codec = Definition(Slotted).snapshots
+    assert codec.restore(codec.save(Slotted([1]))[0], True).instance == Slotted([1])
 
 
 def test_a_state_is_encoded_and_refused_exactly_as_by_pack():

@@ -470,6 +470,7 @@ class BlockingMachine(_Twin[original.Machine[State]]):
     Commands and queries run inside the driver: one at a time, and never interrupted by a signal handler.
     """
 
+    @overload
     def do(
         self,
         command: Callable[[State, *CommandArguments], Result],
@@ -477,11 +478,40 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         *arguments: *CommandArguments,
         call_id: str | None = None,
         timeout_seconds: float | None = None,
-    ) -> Result:
+    ) -> Result: ...
+
+    @overload
+    def do(
+        self, command: Callable[..., Result], /, *arguments: object, call_id: str | None, **keywords: object
+    ) -> Result: ...
+
+    @overload
+    def do(
+        self, command: Callable[..., Result], /, *arguments: object, timeout_seconds: float | None, **keywords: object
+    ) -> Result: ...
+
+    @overload
+    def do(
+        self,
+        command: Callable[Concatenate[State, Arguments], Result],
+        /,
+        *arguments: Arguments.args,
+        **keywords: Arguments.kwargs,
+    ) -> Result: ...
+
+    def do(  # type: ignore[misc]  # No single signature expresses all of the overloads.
+        self,
+        command: Callable[..., Any],
+        /,
+        *arguments: Any,
+        call_id: str | None = None,
+        timeout_seconds: float | None = None,
+        **keywords: Any,
+    ) -> Any:
         """Apply a ``@command`` method in every local copy, and return its result or raise its exception."""
         self._opened.current()  # For an embedded store, this checks that its host is still running.
         driver, machine = self._find()
-        return driver.run(lambda: machine.do(command, *arguments, call_id=call_id, timeout_seconds=timeout_seconds))
+        return driver.run(machine.do, command, *arguments, call_id=call_id, timeout_seconds=timeout_seconds, **keywords)
 
     def query(
         self,
@@ -498,6 +528,21 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         driver, machine = self._find()
         policy = _evaluated(policy)
         return driver.run(lambda: machine.query(function, policy, timeout_seconds=timeout_seconds))
+
+    def wait_for(
+        self,
+        predicate: Callable[[State], Result],
+        policy: original.ReadPolicy = LINEARIZABLE,
+        *,
+        timeout_seconds: float | None = None,
+    ) -> Result:
+        """Wait until ``predicate(state)`` is true, and return a copy of that result. None waits without a limit."""
+        self._opened.current_for_local_reads()
+        driver, machine = self._find()
+        policy = _evaluated(policy)
+        return driver.run(lambda: machine.wait_for(predicate, policy, timeout_seconds=timeout_seconds))
+
+    snapshot = _blocking(original.Machine.snapshot)
 
     def close(self) -> None:
         """Close this process's local copy of the machine. The stored machine is not affected."""

@@ -7,6 +7,7 @@ anyio, so that ``shardraft_router.blocking`` can run the same coroutines without
 - ``async_driver``: the driver for trio and asyncio, with its tasks and connections.
 - ``dispatcher``: the compiled fast path of a call: deadline, call slot, waiting and waking.
 - ``waiting``: the ``Waiting`` contract for suspending and waking a caller, and ``Signal``.
+- ``broadcast``: wakes all callers that wait for a change of a machine or an in-memory replica.
 - ``event_loops``: the differences between trio and asyncio, and ``Waiting`` for asyncio.
 - ``waiting_trio``: ``Waiting`` for trio.
 - ``wait_slots``: reusable objects in which trio tasks wait.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -241,6 +242,13 @@ class Driver(ABC):
     def log(self, level: int, message: str, *arguments: object) -> None:
         """Log to the client's logger."""
         LOGGER.log(level, message, *arguments)
+
+    def warn(self, message: str) -> None:
+        """Log a warning that the program's author must see. If logging is not configured, issue it as a warning too."""
+        self.log(logging.WARNING, "%s", message)
+        if all(isinstance(each, logging.NullHandler) for each in (*LOGGER.handlers, *logging.getLogger().handlers)):
+            with suppress(RuntimeWarning):  # The "error" filter must not raise an exception inside the core.
+                warnings.warn(message, RuntimeWarning, stacklevel=1)
 
     def lease_scope(self) -> LeaseScope:
         """Begin the body of a lock in the calling task."""

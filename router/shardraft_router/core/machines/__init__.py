@@ -6,6 +6,9 @@ These modules are not compiled, so their classes must not inherit from other cla
 - ``writer``: appends commands to the log, and stores snapshots.
 - ``state``: applies log entries to an instance of the class.
 - ``definition``: wraps the application's class.
+- ``signatures``: checks a call against the parameters of its command.
+- ``snapshots``: saves and restores an instance, also across releases of the class.
+- ``comparison``: finds state that a snapshot would lose.
 - ``storage``: reads and writes the machine's keys.
 - ``format``: the stored keys and records.
 - ``values``: Python values as JSON.

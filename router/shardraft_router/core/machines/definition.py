@@ -1,14 +1,16 @@
-"""The program's class: its commands, and how an instance is saved and restored."""
+"""The program's class, and how calls of its commands are checked and encoded."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
-from zlib import crc32
 
 from shardraft.errors import InvalidArgument
-from shardraft_router.core.machines.values import encode_state, from_json, pack, to_json
+from shardraft_router.core.machines.format import KEYWORDS
+from shardraft_router.core.machines.signatures import CommandSignature
+from shardraft_router.core.machines.snapshots import SnapshotCodec
+from shardraft_router.core.machines.values import pack, to_json
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -37,18 +39,22 @@ class Definition:
         self._names = {member: name for name, member in members if name in self.commands}
         self.version = getattr(cls, "snapshot_version", 1)
         hooks = [callable(getattr(cls, name, None)) and name not in self.commands for name in ("snapshot", "restore")]
-        self._has_hooks = all(hooks)
+        has_hooks = all(hooks)
         if not self.commands:
             raise TypeError(f"{cls.__name__} has no commands: mark the methods that change it with @command")
-        if any(hooks) and not self._has_hooks:
+        if any(hooks) and not has_hooks:
             raise TypeError(f"{cls.__name__} must define both snapshot() and restore(), or neither")
         if type(self.version) is not int or self.version < 1:
             raise TypeError(f"{cls.__name__}.snapshot_version must be a positive int")
-        if not self._has_hooks and issubclass(cls, dict | list | set | bytearray):
+        if not has_hooks and issubclass(cls, dict | list | set | bytearray):
             raise TypeError(f"{cls.__name__} has state outside its attributes: define snapshot() and restore()")
-        self.check_round_trip(self.save(cls())[0])
+        self.signatures = {name: CommandSignature(cls, method) for name, method in self.commands.items()}
+        self.snapshots = SnapshotCodec(cls, has_hooks)
 
-    def encode_command(self, method: Any, arguments: tuple[Any, ...], call_id: str | None) -> str:
+    def encode_command(
+        self, method: Any, arguments: tuple[Any, ...], call_id: str | None, keywords: Mapping[str, Any] | None = None
+    ) -> str:
+        """Return a call as JSON. Raises TypeError if it cannot be encoded, or does not fit the command's signature."""
         name, owner = self._names.get(method), self.cls.__name__
         if name is None:
             given = getattr(method, "__qualname__", method)
@@ -60,57 +66,23 @@ class Definition:
             if not 0 < len(call_id) <= CALL_ID_CHARACTERS_MAX:
                 raise InvalidArgument(f"call_id must have 1 to {CALL_ID_CHARACTERS_MAX} characters")
         try:
-            return to_json([name, call_id, *map(pack, arguments)])
+            call = [name, call_id, *map(pack, arguments)]
+            if keywords:
+                call = [name + KEYWORDS, *call[1:], pack(dict(keywords), depth=-1)]
         except TypeError as error:
             raise TypeError(f"an argument of {owner}.{name} cannot be encoded: {error}") from None
+        if mismatch := self.signatures[name].mismatch(arguments, keywords or {}):
+            raise TypeError(f"the call does not fit the signature of {owner}.{name}: {mismatch}")
+        return to_json(call)
+
+    def shape_of(self, method: Any, arguments: tuple[Any, ...]) -> tuple[str, int] | None:
+        """Return the name and argument count of a call if an earlier release of the command may not accept that count.
+
+        A release can change the count compatibly only with an optional parameter.
+        """
+        name = self._names[method]
+        return (name, len(arguments)) if self.signatures[name].has_optional_parameters else None
 
     def check_query(self, function: Any) -> None:
         if hasattr(function, _MARK):
             raise TypeError(f"{function.__qualname__} is a command and would change only this copy: pass it to do()")
-
-    def save(self, instance: Any) -> tuple[str, dict[str, int]]:
-        """Return the state as JSON, and a hash of each attribute.
-
-        The hashes detect divergence between local copies. They are per attribute so that copies can be compared even if
-        their versions of the class have different attributes.
-        """
-        if self._has_hooks:
-            data = instance.snapshot()
-            try:
-                text = encode_state(data)
-            except TypeError as error:
-                raise TypeError(f"the result of {self.cls.__name__}.snapshot() cannot be encoded: {error}") from None
-            return text, {"snapshot()": crc32(text.encode())}
-        parts = {}
-        seen: set[int] = set()
-        for name, value in _attributes(instance).items():
-            try:
-                parts[name] = encode_state(value, seen)
-            except TypeError as error:
-                remedy = "define snapshot() and restore() to convert it"
-                raise TypeError(f"{self.cls.__name__}.{name} cannot be encoded: {error}; {remedy}") from None
-        text = ",".join(f"{to_json(name)}:{part}" for name, part in parts.items())
-        return f"{{{text}}}", {name: crc32(part.encode()) for name, part in parts.items()}
-
-    def restore(self, text: str) -> Any:
-        instance, data = self.cls(), from_json(text)
-        if self._has_hooks:
-            instance.restore(data)
-        else:
-            for name, value in data.items():
-                object.__setattr__(instance, name, value)
-        return instance
-
-    def check_round_trip(self, text: str) -> None:
-        """Raise TypeError if ``restore`` does not reproduce the saved state ``text``.
-
-        The log before a snapshot is deleted, so a faulty ``restore`` must be detected before the snapshot is stored.
-        """
-        if self._has_hooks and self.save(self.restore(text))[0] != text:
-            raise TypeError(f"{self.cls.__name__}.restore() does not reproduce the state that snapshot() returned")
-
-
-def _attributes(instance: object) -> dict[str, Any]:
-    state: Any = object.__getstate__(instance)
-    in_dict, in_slots = state if isinstance(state, tuple) else (state, None)
-    return {**(in_dict or {}), **(in_slots or {})}

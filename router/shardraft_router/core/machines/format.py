@@ -15,6 +15,18 @@ FORMAT: Final = 1
 NAME_BYTES_MAX: Final = 200
 """The longest name of a machine. Each key contains the name twice, and must fit in the key size limit."""
 ENTRY_HEADER_BYTES_MAX: Final = 128
+CHECKED: Final = "+"
+"""Ends the id of a writer that checks each call against the signature of its command.
+
+Version 0.2.0 accepts any writer id, so it can read these entries.
+"""
+KEYWORDS: Final = "(**keywords)"
+"""Ends the name of a command whose last argument is a dictionary of keyword arguments.
+
+Version 0.2.0 knows no command of such a name, so it raises ``Outdated`` instead of misreading the call.
+"""
+CONFIRMATION: Final = 0
+"""The number of an entry that only makes other copies compare checksums. Every version skips it otherwise."""
 
 
 class MachineKeys:
@@ -90,11 +102,18 @@ def decode_entry(key: bytes, value: bytes) -> LogEntry:
     entry = LogEntry(*_decode(key, value, [str, int, int, int, int, list]))
     for command in entry.commands:
         match command:
-            case [str(), str() | None, *_]:
+            case [str(name), str() | None, *_] if not name.endswith(KEYWORDS):
+                pass
+            case [str(), str() | None, *_, dict()]:
                 pass
             case _:
                 raise _invalid(key)
     return entry
+
+
+def has_no_commands(entry: bytes) -> bool:
+    """Returns whether an encoded entry has no commands, without decoding it."""
+    return entry.endswith(b",[]]")
 
 
 def decode_manifest(key: bytes, value: bytes) -> Manifest:

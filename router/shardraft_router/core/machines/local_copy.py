@@ -18,7 +18,7 @@ from shardraft_router.core.exchange import FINAL_ERRORS
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.machines.definition import Definition
 from shardraft_router.core.machines.errors import Diverged, Outdated
-from shardraft_router.core.machines.format import MachineKeys
+from shardraft_router.core.machines.format import MachineKeys, Manifest, has_no_commands
 from shardraft_router.core.machines.state import MachineState
 from shardraft_router.core.machines.storage import MachineStorage, finished
 from shardraft_router.core.tasks import Steps
@@ -26,6 +26,8 @@ from shardraft_router.core.watches.cohorts import Watcher
 
 _RETRY_US: Final = 200_000
 _REPAIR_POLL_US: Final = 1_000_000
+_HASHED_CHECKPOINTS: Final = 4
+"""How many of the last checkpoints in a loaded log are hashed. Hashing all would make a long log slow to load."""
 _SLICE_BYTES: Final = 64 << 10
 """After applying this many bytes of the log, the task yields so that the router's other work can run."""
 
@@ -46,6 +48,9 @@ class LocalCopy:
         self.error: ShardraftError | None = None
         """The error that stopped this copy. While it is set, ``state`` must not be used."""
         self.on_change: Callable[[], None] = lambda: None
+        self.on_warning: Callable[[str], None] = lambda _: None
+        self.listeners: list[Callable[[], None]] = []
+        """Called after ``on_change``, whenever the state or ``error`` may have changed."""
         self.loads = 0
         self.is_closed = False
         self.is_repairing = repair
@@ -55,6 +60,7 @@ class LocalCopy:
         self._idle = Call(NEVER_US)
         self._waiting: dict[Call, Callable[[], bool]] = {}
         self._is_loading = True
+        self._warnings: set[str] = set()
         self._repairs = 0
         self._slice_bytes = 0
         self._fresh_us = UNPROVED_US
@@ -78,6 +84,15 @@ class LocalCopy:
         own, label = copy(error), f"{self.keys.label}: "
         own.args, own.applied, own.__cause__ = (label + str(error).removeprefix(label),), applied, error.__cause__
         return own
+
+    def warn(self, problem: str) -> None:
+        """Report ``problem``, unless this copy has reported it before."""
+        if problem not in self._warnings:
+            self._warnings.add(problem)
+            self.on_warning(f"{self.keys.label}: {problem}")
+
+    def warn_of_loss(self, loss: str) -> None:
+        self.warn(f"{loss}. Until then this copy stores no snapshots, and the log grows")
 
     def spawn(self, steps: Steps) -> None:
         """Run ``steps`` in the core until this copy is closed."""
@@ -103,6 +118,8 @@ class LocalCopy:
 
     def notify(self) -> None:
         self.on_change()
+        for listener in self.listeners:
+            listener()
         for timer, condition in list(self._waiting.items()):
             if self.error is not None or condition():
                 self.core.tasks.wake(timer)
@@ -183,11 +200,21 @@ class LocalCopy:
                 if manifest.repairs > self._repairs:
                     return
                 if manifest.position > self.state.manifest.position:
-                    self.state.snapshot_stored(manifest)
+                    yield from self._adopt(manifest)
             elif change.value is not None and change.revision > self.state.position:
                 yield from self._apply(self.state, change.key, change.value, change.revision)
         if isinstance(watcher.error, FINAL_ERRORS):
             raise watcher.error
+
+    def _adopt(self, manifest: Manifest) -> Steps:
+        snapshot = None
+        if self.state.needs_snapshot_to_compare(manifest):
+            snapshot = yield from self.storage.read_snapshot(manifest)
+        if lacking := self.state.snapshot_stored(manifest, snapshot):
+            self.warn(
+                f"another release stored a snapshot without the current value of {', '.join(lacking)}, so a restart "
+                "would lose that value. Change a new attribute only after all copies have it"
+            )
 
     def _load(self) -> Steps:
         """Build a new state from storage. Queries use the previous state until then, so they never go back in time."""
@@ -197,6 +224,10 @@ class LocalCopy:
         self._repairs = stored.manifest.repairs
         state = MachineState(self._definition, self.writer, stored.manifest, stored.snapshot)
         state.is_repairing = is_repairing
+        checkpoints = [revision for _, value, revision, _ in stored.entries if has_no_commands(value)]
+        state.hashes_from = min(checkpoints[-_HASHED_CHECKPOINTS:], default=0)
+        if state.restored.problem:
+            self.warn_of_loss(state.restored.problem)
         for key, value, revision, _ in stored.entries:
             yield from self._apply(state, key, value, revision)
         self.state, self.error, self._is_loading, self.is_repairing = state, None, False, is_repairing

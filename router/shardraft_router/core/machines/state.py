@@ -7,9 +7,12 @@ from collections import OrderedDict
 from typing import Any, Final, TypeAlias
 from zlib import crc32
 
+import attrs
+
 from shardraft_router.core.machines.definition import Definition
 from shardraft_router.core.machines.errors import Diverged, Outdated
-from shardraft_router.core.machines.format import LogEntry, Manifest, decode_entry
+from shardraft_router.core.machines.format import CHECKED, KEYWORDS, LogEntry, Manifest, decode_entry
+from shardraft_router.core.machines.snapshots import CARRIED, WHOLE, Restored, with_carried
 from shardraft_router.core.machines.values import pack, pack_exception, to_json
 
 CALL_IDS_MAX: Final = 10_000
@@ -34,6 +37,15 @@ Outcome: TypeAlias = list[Any]
 """The outcome of a command: a list with one packed result, or the longer list that ``pack_exception`` returns."""
 
 
+@attrs.frozen(slots=True)
+class Capture:
+    """A snapshot that was taken at a checkpoint. It must not be stored if ``loss`` names state that it lacks."""
+
+    manifest: Manifest
+    snapshot: bytes
+    loss: str
+
+
 class MachineState:
     """The state after the entry whose revision is ``position``. It is unusable once ``apply`` has raised."""
 
@@ -48,14 +60,21 @@ class MachineState:
         """
         self.exceptions: dict[int, Exception] = {}
         """The exceptions that the local writer's last entry raised, with their tracebacks, by command index."""
-        self.captured: tuple[Manifest, bytes] | Exception | None = None
+        self.captured: Capture | Exception | None = None
         """The snapshot taken at this process's last checkpoint entry, or the exception raised while taking it."""
         self.is_repairing = False
+        self.is_checkpoint_checked = True
+        """False if the last checkpoint's writer runs version 0.2.0, which may have skipped a call."""
+        self.repeated_calls = 0
+        """The number of commands that were not run because their call id was known."""
+        self.hashes_from = 0
+        """Other writers' checkpoints before this revision are not hashed, because later ones supersede them."""
         self._definition = definition
         self._writer = writer
         self._calls: OrderedDict[str, Outcome] = OrderedDict()
         self._hashes: dict[str, int] = {}
-        self.instance = self._restore(snapshot) if manifest.position else definition.cls()
+        self.restored = self._restore(snapshot) if manifest.position else Restored(definition.cls())
+        self.instance = self.restored.instance
         self._checksums = OrderedDict({self.position: self.checksum})
 
     def apply(self, key: bytes, value: bytes, revision: int) -> None:
@@ -71,26 +90,32 @@ class MachineState:
             _remember(self.writers, entry.writer, (entry.number, self._run_all(key, entry)), WRITERS_MAX)
             # Of several concurrent checkpoints, only the first takes effect.
             if not entry.commands and entry.position >= self.checkpoint:
-                self._take_checkpoint(entry.writer == self._writer)
+                self._take_checkpoint(entry.writer)
         _remember(self._checksums, revision, self.checksum, _CHECKSUMS_KEPT)
 
     def _run_all(self, key: bytes, entry: LogEntry) -> list[Outcome]:
         outcomes: list[Outcome] = []
         exceptions = {}
-        for name, call_id, *arguments in entry.commands:
+        for stored_name, call_id, *arguments in entry.commands:
             outcome = self._calls.get(call_id)
-            if outcome is None:
+            if outcome is not None:
+                self.repeated_calls += 1
+            else:
+                keywords = arguments.pop() if stored_name.endswith(KEYWORDS) else {}
+                name = stored_name.removesuffix(KEYWORDS)
                 if name not in self._definition.commands:
                     owner = self._definition.cls.__name__
                     raise Outdated(f"{key!r} calls {name!r}, which is not a command of {owner}: upgrade this program")
                 try:
-                    outcome = [self._run(name, arguments)]
+                    outcome = [self._run(name, arguments, keywords)]
                 except (MemoryError, RecursionError, SystemExit) as error:
                     # These errors depend on the process: another local copy may have completed the command. So they
                     # cannot be recorded as the command's outcome.
                     remedy = "Reopen the machine; if it happens again, delete that key and open it with repair=True"
                     raise Diverged(f"{type(error).__name__} in command {name!r} of {key!r}. {remedy}") from error
                 except Exception as error:
+                    if isinstance(error, TypeError) and entry.writer.endswith(CHECKED):
+                        self._check_signature(key, name, arguments, keywords)
                     outcome, exceptions[len(outcomes)] = pack_exception(error), error
                 if call_id is not None:
                     _remember(self._calls, call_id, outcome, CALL_IDS_MAX)
@@ -101,8 +126,17 @@ class MachineState:
         self.checksum = crc32(to_json([outcome[0] for outcome in outcomes]).encode(), self.checksum)
         return outcomes
 
-    def _run(self, name: str, arguments: list[Any]) -> Any:
-        result = self._definition.commands[name](self.instance, *arguments)
+    def _check_signature(self, key: bytes, name: str, arguments: list[Any], keywords: dict[str, Any]) -> None:
+        """Raise ``Outdated`` if a call that fitted its writer's class does not fit this one.
+
+        The writer's copy has applied such a call, so this copy's TypeError is not the call's result.
+        """
+        if mismatch := self._definition.signatures[name].mismatch(arguments, keywords):
+            command = f"{self._definition.cls.__name__}.{name}"
+            raise Outdated(f"{key!r} has a call that {command} cannot run ({mismatch}): upgrade this program") from None
+
+    def _run(self, name: str, arguments: list[Any], keywords: dict[str, Any]) -> Any:
+        result = self._definition.commands[name](self.instance, *arguments, **keywords)
         try:
             return pack(result)
         except TypeError as error:
@@ -110,20 +144,24 @@ class MachineState:
 
     # --- snapshots
 
-    def _take_checkpoint(self, is_local: bool) -> None:
-        self.checkpoint, self._hashes = self.position, {}
+    def _take_checkpoint(self, writer: str) -> None:
+        is_local = writer == self._writer
+        self.checkpoint, self._hashes, self.is_checkpoint_checked = self.position, {}, writer.endswith(CHECKED)
         self.bytes_before_checkpoint += self.bytes_since_checkpoint
         self.bytes_since_checkpoint = self.entries_since_checkpoint = 0
+        if self.position < self.hashes_from and not is_local:
+            return
         try:
-            text, self._hashes = self._definition.save(self.instance)
+            text, self._hashes = self._definition.snapshots.save(self.instance)
             if is_local:
-                self._definition.check_round_trip(text)
                 self.captured = self._capture(text)
         except Exception as error:  # The state is intact, and the checkpoint's writer reports the problem.
             if is_local:
                 self.captured = error
 
-    def _capture(self, text: str) -> tuple[Manifest, bytes]:
+    def _capture(self, saved: str) -> Capture:
+        text, hashes = with_carried(saved, self._hashes, self.restored.carried)
+        loss = self._definition.snapshots.find_loss(self.instance, saved, text)
         writers, bytes_left = [], SAVED_RESULTS_BYTES_MAX
         for writer, (number, outcomes) in reversed(self.writers.items()):
             size = len(to_json(outcomes))
@@ -140,33 +178,52 @@ class MachineState:
             size=len(snapshot),
             crc=crc32(snapshot),
             version=self._definition.version,
-            hashes=self._hashes,
+            hashes=hashes,
         )
-        return manifest, snapshot
+        return Capture(manifest, snapshot, self.restored.problem or loss)
 
-    def _restore(self, snapshot: bytes) -> Any:
+    def _restore(self, snapshot: bytes) -> Restored:
         self._check_version(self.manifest)
         header, text = snapshot.decode().split("\n")
         self.checksum, self.bytes_before_checkpoint, writers, calls = json.loads(header)
         self.writers.update({writer: (number, outcomes) for writer, number, outcomes in writers})
         self._calls.update(calls)
         try:
-            return self._definition.restore(text)
+            return self._definition.snapshots.restore(text, self.manifest.version == self._definition.version)
         except Exception as error:
             raise Outdated(f"{self._definition.cls.__name__} cannot restore the stored snapshot: {error!r}") from error
 
-    def snapshot_stored(self, manifest: Manifest) -> None:
-        """Adopt the manifest of a new snapshot.
+    def needs_snapshot_to_compare(self, manifest: Manifest) -> bool:
+        """Returns whether ``manifest`` has only a hash of the whole state, where this copy has one for each field."""
+        has_fields = any(name.startswith(WHOLE) for name in self._hashes) and WHOLE not in self._hashes
+        return has_fields and WHOLE in manifest.hashes and self._is_comparable(manifest)
 
-        Raises ``Diverged`` if its hashes differ from this copy's at that checkpoint.
+    def snapshot_stored(self, manifest: Manifest, snapshot: bytes | None = None) -> list[str]:
+        """Adopt the manifest of a new snapshot, and return the changed fields of this copy that the snapshot lacks.
+
+        Raises ``Diverged`` if its hashes differ from this copy's at that checkpoint. If ``snapshot`` is given, they are
+        computed from it.
         """
         self._check_version(manifest)
         self.manifest = manifest
-        if (manifest.position, manifest.version) != (self.checkpoint, self._definition.version) or self.is_repairing:
-            return
+        if not self._is_comparable(manifest):
+            return []
+        codec, owner = self._definition.snapshots, self._definition.cls.__name__
+        hashes = manifest.hashes if snapshot is None else codec.hashes_of(snapshot.decode().split("\n")[1])
         for name, own in self._hashes.items():
-            if manifest.hashes.get(name, own) != own:
-                raise Diverged(f"{self._definition.cls.__name__}.{name} differs between copies. {_NOT_DETERMINISTIC}")
+            if hashes.get(name, own) != own:
+                raise Diverged(f"{owner}.{name} differs between copies. {_NOT_DETERMINISTIC}")
+        if hashes.keys().isdisjoint(self._hashes):  # The writer's class saves its state in another form.
+            return []
+        return [
+            f"{owner}.{name}"
+            for name, own in self._hashes.items()
+            if name not in hashes and own != hashes.get(name + CARRIED, codec.initial_hashes.get(name))
+        ]
+
+    def _is_comparable(self, manifest: Manifest) -> bool:
+        is_same = (manifest.position, manifest.version) == (self.checkpoint, self._definition.version)
+        return is_same and not self.is_repairing
 
     def _check_version(self, manifest: Manifest) -> None:
         if manifest.version > self._definition.version:

@@ -84,19 +84,23 @@ class MachineStorage:
         value, _ = yield from self._get(self._keys.manifest)
         return self.check_manifest(value)
 
+    def read_snapshot(self, manifest: Manifest) -> Generator[Call, None, bytes | None]:
+        """Return the snapshot of ``manifest``, or None if it has been deleted since."""
+        snapshot = b"".join(row[1] for row in (yield from self._scan(self._keys.chunks_at(manifest.position))))
+        return snapshot if (len(snapshot), crc32(snapshot)) == (manifest.size, manifest.crc) else None
+
     def load(self, is_repairing: bool) -> Generator[Call, None, StoredMachine]:
         keys = self._keys
         for _ in range(_LOAD_ATTEMPTS):
             manifest = yield from self.read_manifest()
-            chunks = yield from self._scan(keys.chunks_at(manifest.position))
+            snapshot = yield from self.read_snapshot(manifest)
             last_name, head = yield from self._get(keys.head)
             rows = yield from self._scan(keys.log)
             if (yield from self.read_manifest()).trimmed <= manifest.position:
                 break
         else:
             raise Overloaded("snapshots are replaced faster than this process can load them: try again")
-        snapshot = b"".join(row[1] for row in chunks)
-        if (len(snapshot), crc32(snapshot)) != (manifest.size, manifest.crc):
+        if snapshot is None:
             raise Diverged(f"the snapshot under {keys.chunks!r} was changed or deleted: restore a backup")
         last = next((row[2] for row in rows if row[0] == keys.log + (last_name or b"")), None)
         if last not in (None, head - 1) or head < manifest.position:

@@ -29,6 +29,10 @@ _TAGS: Final[dict[str, Callable[[Any], object]]] = {
 }
 
 
+def is_tag(key: str) -> bool:
+    return key in _TAGS
+
+
 def _untag(value: dict[str, Any]) -> object:
     if len(value) == 1:
         ((tag, content),) = value.items()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Generator
 from contextlib import suppress
 from typing import Any, Final
 
@@ -10,9 +11,10 @@ from shardraft.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgum
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Call
 from shardraft_router.core.exchange import FINAL_ERRORS
-from shardraft_router.core.machines.format import ENTRY_HEADER_BYTES_MAX, LogEntry, Manifest
+from shardraft_router.core.machines.format import CONFIRMATION, ENTRY_HEADER_BYTES_MAX, LogEntry, Manifest
 from shardraft_router.core.machines.local_copy import LocalCopy
 from shardraft_router.core.machines.state import Outcome
+from shardraft_router.core.machines.storage import finished
 from shardraft_router.core.machines.values import unpack, unpack_exception
 from shardraft_router.core.tasks import Steps
 
@@ -42,10 +44,12 @@ class PendingCommand:
     ``call`` is done once it has an outcome or an error, at the deadline, or when it is cancelled.
     """
 
-    __slots__ = ("call", "error", "outcome", "text")
+    __slots__ = ("call", "error", "outcome", "shape", "text")
 
-    def __init__(self, text: str, call: Call) -> None:
+    def __init__(self, text: str, call: Call, shape: tuple[str, int] | None) -> None:
         self.text = text
+        self.shape = shape
+        """See ``Definition.shape_of``."""
         self.call = call
         self.outcome: Outcome | None = None
         self.error: Exception | None = None
@@ -65,20 +69,32 @@ class LogWriter:
         self._queue: deque[PendingCommand] = deque()
         self._in_flight: list[PendingCommand] = []
         self._number = 0
+        self._is_confirming = False
+        """Whether the results of the entry in flight must wait for ``_confirm``."""
+        self._confirmed: dict[tuple[str, int], int] = {}
+        """For each shape of call, the checkpoint after which the log has such a call and its confirmation."""
         self._idle = Call(NEVER_US)
         self._refusal: tuple[int, ShardraftError] | None = None
         """The position at which the state could not be saved, and why."""
+        self._snapshot_requests: list[PendingCommand] = []
         local.on_change = self._copy_changed
         local.spawn(self._run())
 
-    def submit(self, text: str, deadline_us: int) -> PendingCommand:
+    def submit(self, text: str, deadline_us: int, shape: tuple[str, int] | None = None) -> PendingCommand:
         local = self._local
         if local.error is not None:
             raise local.failure(local.error)
         if len(text) > self._bytes_max():
             raise local.failure(TooLarge(f"a command of {len(text)} bytes exceeds the limit of {self._bytes_max()}"))
-        pending = PendingCommand(text, self._tasks.timer(deadline_us))
+        pending = PendingCommand(text, self._tasks.timer(deadline_us), shape)
         self._queue.append(pending)
+        self._tasks.wake(self._idle)
+        return pending
+
+    def request_snapshot(self, deadline_us: int) -> PendingCommand:
+        """Store a snapshot of all commands so far. The request has an outcome once that is done."""
+        pending = PendingCommand("", self._tasks.timer(deadline_us), None)
+        self._snapshot_requests.append(pending)
         self._tasks.wake(self._idle)
         return pending
 
@@ -101,10 +117,10 @@ class LogWriter:
     def _copy_changed(self) -> None:
         local = self._local
         if local.error is not None:
-            self._fail([*self._in_flight, *self._queue], local.error)
+            self._fail([*self._in_flight, *self._queue, *self._snapshot_requests], local.error)
             self._queue.clear()
             self._tasks.wake(self._idle)
-        elif self._in_flight:
+        elif self._in_flight and not self._is_confirming:
             number, outcomes = local.state.writers.get(local.writer, (0, None))
             if number == self._number and outcomes is not None:
                 for index, (pending, outcome) in enumerate(zip(self._in_flight, outcomes, strict=True)):
@@ -121,9 +137,12 @@ class LogWriter:
         if self._local.is_repairing:
             yield from self._repair()
         while True:
-            while not self._queue:
+            while not self._queue and not self._snapshot_requests:
                 self._idle = Call(NEVER_US)
                 yield self._idle
+            if self._snapshot_requests:
+                yield from self._serve_snapshot_requests()
+                continue
             if self._refusal is not None and self._local.state.manifest.position > self._refusal[0]:
                 self._refusal = None
             # Take a due snapshot before sending commands, or programs that exit after one command would never finish a
@@ -147,18 +166,52 @@ class LogWriter:
 
     def _send(self, commands: list[PendingCommand]) -> Steps:
         self._in_flight = commands
+        deadline_us = max(pending.call.deadline_us for pending in commands)
+        shapes = [pending.shape for pending in commands if pending.shape is not None]
+        self._is_confirming, before = bool(shapes), self._repeat_count()
         try:
-            yield from self._append(commands, max(pending.call.deadline_us for pending in commands))
+            revision = yield from self._append(commands, deadline_us)
+            checkpoint = self._local.state.checkpoint
+            if any(self._confirmed.get(shape) != checkpoint for shape in shapes):
+                were_all_run = before == self._repeat_count()
+                yield from self._confirm(revision, deadline_us)
+                if were_all_run and checkpoint < revision:
+                    self._confirmed.update(dict.fromkeys(shapes, checkpoint))
         except ShardraftError as error:
             self._fail(self._in_flight, error)
         else:
+            self._is_confirming = False
             self._copy_changed()
             lost = Compacted("the command was applied, but this copy fell too far behind to learn its result")
             self._fail(self._in_flight, lost)
         self._in_flight = []
 
-    def _append(self, commands: list[PendingCommand], deadline_us: int) -> Steps:
-        """Write an entry and wait until it is applied here. The router's session makes the write exactly-once."""
+    def _repeat_count(self) -> tuple[int, int]:
+        return self._local.loads, self._local.state.repeated_calls
+
+    def _confirm(self, revision: int, deadline_us: int) -> Steps:
+        """Stop every copy of version 0.2.0 that could not run the entry at ``revision``, before it is acknowledged.
+
+        Such a copy takes the TypeError for the call's result. It raises ``Diverged`` at an entry with the checksum of
+        the real results. One confirmation per shape and checkpoint reaches every copy that replays such a call.
+        """
+        local, state = self._local, self._local.state
+        name = f"{local.writer}-{self._number}-confirmation".encode()
+        entry = LogEntry(local.writer, CONFIRMATION, state.manifest.repairs, state.position, state.checksum, [])
+        value = entry.encode([])
+        write = yield from finished(local.storage.append(name, value, deadline_us))
+        local.appended(local.keys.log + name, value, write.revisions[0])
+        yield from local.wait_until(lambda: local.state.position >= write.revisions[0], deadline_us)
+        checkpoint = local.state.checkpoint
+        if revision < checkpoint < write.revisions[0] and not local.state.is_checkpoint_checked:
+            # Such a copy took a snapshot before the confirmation. The snapshot's hashes show whether it has the call.
+            yield from local.wait_until(lambda: local.state.manifest.position >= checkpoint, deadline_us)
+
+    def _append(self, commands: list[PendingCommand], deadline_us: int) -> Generator[Call, None, int]:
+        """Write an entry, wait until it is applied here, and return its revision.
+
+        The router's session makes the write exactly-once.
+        """
         local, state = self._local, self._local.state
         self._number += 1
         name = f"{local.writer}-{self._number}".encode()
@@ -174,6 +227,7 @@ class LogWriter:
             raise write.error
         local.appended(local.keys.log + name, value, write.revisions[0])
         yield from local.wait_until(lambda: local.state.position >= write.revisions[0], deadline_us)
+        return write.revisions[0]
 
     # --- snapshots
 
@@ -187,13 +241,29 @@ class LogWriter:
 
     def _try_snapshot(self) -> Steps:
         try:
-            yield from self._snapshot()
+            if loss := (yield from self._snapshot()):
+                self._local.warn_of_loss(loss)
         except ShardraftError as error:
             # After a temporary error the log just grows until the next checkpoint.
             if isinstance(error, FINAL_ERRORS):
                 self._refusal = self._local.state.checkpoint, error
 
-    def _snapshot(self) -> Steps:
+    def _serve_snapshot_requests(self) -> Steps:
+        requests = list(self._snapshot_requests)
+        try:
+            while not all(pending.call.done for pending in requests):
+                with suppress(Conflict):
+                    if loss := (yield from self._snapshot()):
+                        raise InvalidArgument(f"no snapshot was stored: {loss}")
+                    for pending in requests:
+                        pending.outcome = [None]
+                        self._tasks.wake(pending.call)
+        except ShardraftError as error:
+            self._fail(requests, error)
+        del self._snapshot_requests[: len(requests)]
+
+    def _snapshot(self) -> Generator[Call, None, str]:
+        """Take a checkpoint and store its snapshot. If that would lose state, return the loss and store nothing."""
         local = self._local
         yield from self._append([], local.storage.deadline_us())
         captured, local.state.captured = local.state.captured, None
@@ -202,17 +272,20 @@ class LogWriter:
         if isinstance(captured, Exception):
             problem = f"{type(captured).__name__}: {captured}"
             raise InvalidArgument(f"commands are refused because the state cannot be saved ({problem})") from captured
-        manifest, snapshot = captured
+        manifest, snapshot = captured.manifest, captured.snapshot
         if manifest.size > self._state_bytes_max:
             raise TooLarge(
                 f"commands are refused because the state has {manifest.size} bytes: "
                 f"reopen it with a higher state_bytes_max (now {self._state_bytes_max})"
             )
+        if captured.loss:
+            return captured.loss
         yield self._tasks.sleep(1)  # Updates the core's time, so that encoding does not count towards timeouts.
         yield from local.storage.store_snapshot(manifest, snapshot)
         trimmed = self._tasks.sleep(_TRIM_WAIT_US)
         local.spawn(self._trim(manifest, trimmed))
         yield trimmed
+        return ""
 
     def _trim(self, manifest: Manifest, trimmed: Call) -> Steps:
         with suppress(ShardraftError):
@@ -225,7 +298,8 @@ class LogWriter:
             yield from local.wait_until(lambda: local.loads > 0, NEVER_US)
             while local.is_repairing:
                 with suppress(Conflict):
-                    yield from self._snapshot()
+                    if loss := (yield from self._snapshot()):
+                        raise InvalidArgument(f"a repair would lose state: {loss}")
                     yield from local.wait_until(lambda: not local.is_repairing, local.storage.deadline_us())
         except ShardraftError as error:
             local.stop(local.error or error)

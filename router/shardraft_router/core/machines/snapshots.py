@@ -1,0 +1,272 @@
+"""Saves and restores an instance of the application's class, also across releases with different attributes.
+
+A *field* is a named part of a snapshot: an attribute, or a key of the dictionary that ``snapshot()`` returns.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+from collections import deque
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+from zlib import crc32
+
+import attrs
+
+from shardraft_router.core.machines.comparison import Comparison
+from shardraft_router.core.machines.values import encode_state, from_json, is_tag, to_json
+
+FIELDS_MAX: Final = 256
+FIELD_NAME_CHARACTERS_MAX: Final = 200
+"""A result of ``snapshot()`` with more keys or longer keys is hashed as a whole, which bounds the manifest's size."""
+WHOLE: Final = "snapshot()"
+"""The name of the hash of a whole result of ``snapshot()``. Version 0.2.0 stores no other for such a class."""
+CARRIED: Final = " (carried)"
+"""Ends the name of the hash of a field that the snapshot's writer copied from an earlier snapshot."""
+
+
+@attrs.frozen(slots=True)
+class Restored:
+    """An instance that was restored from a snapshot."""
+
+    instance: Any
+    carried: dict[str, str] = attrs.field(factory=dict)
+    """The JSON of the fields that only another release knows. Later snapshots keep them for that release."""
+    problem: str = ""
+    """Why the instance may lack stored state. A copy with a problem stores no snapshots."""
+
+
+class SnapshotCodec:
+    """Converts instances of ``cls`` to JSON and back. Raises TypeError for a class whose state cannot be saved."""
+
+    def __init__(self, cls: type[Any], has_hooks: bool) -> None:
+        self._cls = cls
+        self._has_hooks = has_hooks
+        self._excluded, self._stored_names = _declarations(cls)
+        initial = cls()
+        data = initial.snapshot() if has_hooks else self._fields_of(initial)
+        # A dictionary that starts empty is a collection, whose keys are data rather than fields.
+        self._initial_fields = list(data) if not has_hooks or _has_fields(data) else []
+        text, self.initial_hashes = self.save(initial)
+        self._checked_restore(text, text)
+
+    # --- saving
+
+    def save(self, instance: Any) -> tuple[str, dict[str, int]]:
+        """Return the state as JSON, and a hash of each field.
+
+        The hashes detect divergence between local copies. They are per field so that copies can be compared even if
+        their versions of the class have different attributes.
+        """
+        if self._has_hooks:
+            return self._encode_result(instance.snapshot())
+        parts = {}
+        seen: set[int] = set()
+        for name, value in self._fields_of(instance).items():
+            try:
+                parts[name] = encode_state(value, seen)
+            except TypeError as error:
+                remedy = "define snapshot() and restore() to convert it"
+                raise TypeError(f"{self._cls.__name__}.{name} cannot be encoded: {error}; {remedy}") from None
+        return _join(parts), {name: crc32(part.encode()) for name, part in parts.items()}
+
+    def _encode_result(self, data: Any) -> tuple[str, dict[str, int]]:
+        try:
+            if self._initial_fields and _has_fields(data):
+                parts = {name: encode_state(value) for name, value in data.items()}
+                return _join(parts), {_hash_name(name): crc32(part.encode()) for name, part in parts.items()}
+            text = encode_state(data)
+        except TypeError as error:
+            raise TypeError(f"the result of {self._cls.__name__}.snapshot() cannot be encoded: {error}") from None
+        return text, {WHOLE: crc32(text.encode())}
+
+    def hashes_of(self, text: str) -> dict[str, int]:
+        """Return the hashes of a stored result of ``snapshot()``."""
+        return self._encode_result(from_json(text))[1]
+
+    def _fields_of(self, instance: Any) -> dict[str, Any]:
+        attributes = self._kept_attributes(instance)
+        fields = {self._stored_names.get(name, name): value for name, value in attributes.items()}
+        if len(fields) < len(attributes):
+            raise TypeError(f"{self._cls.__name__}.snapshot_names gives two attributes the same name")
+        return fields
+
+    def _kept_attributes(self, instance: object) -> dict[str, Any]:
+        state: Any = object.__getstate__(instance)
+        in_dict, in_slots = state if isinstance(state, tuple) else (state, None)
+        attributes = {**(in_dict or {}), **(in_slots or {})}
+        return {name: value for name, value in attributes.items() if name not in self._excluded}
+
+    # --- checking a snapshot before it replaces the log
+
+    def find_loss(self, instance: Any, saved: str, stored: str) -> str:
+        """Return what a restart from the snapshot ``stored`` would lose of ``instance``, or "" if nothing.
+
+        ``saved`` is the result of ``save``, without carried fields. Raises TypeError if ``restore()`` does not even
+        reproduce that.
+        """
+        if not self._has_hooks:
+            return ""
+        restored = self._checked_restore(saved, stored)
+        before, after = self._parts_of(instance), self._parts_of(restored)
+        comparison = Comparison(instance, restored)
+        for name, value in before.items():
+            if difference := comparison.difference(value, after[name]) if name in after else "it is not restored":
+                return (
+                    f"snapshot() and restore() do not reproduce {self._cls.__name__}.{name}: {difference}. "
+                    "Correct them, or list the attribute in snapshot_excludes if it need not survive"
+                )
+        return ""
+
+    def _checked_restore(self, saved: str, stored: str) -> Any:
+        restored = self._instance_from(from_json(stored))
+        if self._has_hooks and self.save(restored)[0] != saved:
+            raise TypeError(f"{self._cls.__name__}.restore() does not reproduce the state that snapshot() returned")
+        return restored
+
+    def _parts_of(self, instance: Any) -> dict[str, Any]:
+        parts = self._kept_attributes(instance)
+        containers: tuple[Any, ...] = (dict, list, set, bytearray, deque)
+        for container in containers:
+            if isinstance(instance, container):
+                parts[f"<{container.__name__} items>"] = container(instance)
+        return parts
+
+    # --- restoring
+
+    def restore(self, text: str, is_same_version: bool) -> Restored:
+        data = from_json(text)
+        if not self._has_hooks:
+            return Restored(self._instance_from(data), problem=self._find_renamed_attribute(data))
+        names = set(data) if self._initial_fields and _has_fields(data) else set()
+        instance = self._instance_from(data)
+        unknown = names.difference(self._initial_fields, self._excluded)
+        unused = self._unused_fields(text, unknown, instance) if unknown else {}
+        missing = [name for name in self._initial_fields if name not in names]
+        if not unknown or not missing:
+            return Restored(instance, unused if is_same_version else {})
+        # A ``restore()`` that copies every key to an attribute reads a former name without using it.
+        former = unused.keys() | self._unassigned(unknown & self._kept_attributes(instance).keys())
+        if not former:
+            return Restored(instance)
+        hashes = self.save(instance)[1]
+        reset = [name for name in missing if hashes.get(_hash_name(name)) == self.initial_hashes[_hash_name(name)]]
+        return Restored(instance, problem=self._rename_problem(former, reset, "read the former key in restore()"))
+
+    def _instance_from(self, data: Any) -> Any:
+        instance = self._cls()
+        if self._has_hooks:
+            instance.restore(data)
+            return instance
+        attribute_of = {stored: name for name, stored in self._stored_names.items()}
+        attributes = {name: value for name, value in data.items() if name not in attribute_of}
+        attributes.update({name: data[stored] for stored, name in attribute_of.items() if stored in data})
+        for name, value in attributes.items():
+            if name not in self._excluded:
+                object.__setattr__(instance, name, value)
+        return instance
+
+    def _unused_fields(self, text: str, names: set[str], instance: Any) -> dict[str, str]:
+        """Return the JSON of those fields in ``names`` that ``restore()`` does not read nor ``snapshot()`` return."""
+        produced = instance.snapshot()
+        if not isinstance(produced, dict) or names <= produced.keys():
+            return {}
+        data = _RecordingDict(from_json(text))
+        fields = {name: encode_state(value) for name, value in data.items() if name in names and name not in produced}
+        with suppress(Exception):
+            self._instance_from(data)
+        return {name: part for name, part in fields.items() if name not in data.keys_read}
+
+    def _find_renamed_attribute(self, data: dict[str, Any]) -> str:
+        unknown = self._unassigned(data.keys() - {*self._initial_fields, *self._stored_names.values(), *self._excluded})
+        if not unknown:
+            return ""
+        assigned = _assigned_attributes(self._cls) or set()
+        known = {*self._initial_fields, *(self._stored_names.get(name, name) for name in assigned - self._excluded)}
+        return self._rename_problem(unknown, known - data.keys(), "declare snapshot_names = {new name: former name}")
+
+    def _unassigned(self, names: set[str]) -> set[str]:
+        """Return those ``names`` that the class never assigns. Commands may assign more than ``__init__``."""
+        assigned = _assigned_attributes(self._cls) if names else None
+        if assigned is None:
+            return set()
+        return {name for name in names - assigned if not inspect.isdatadescriptor(getattr(self._cls, name, None))}
+
+    def _rename_problem(self, unknown: Iterable[str], reset: Iterable[str], remedy: str) -> str:
+        former, new = (", ".join(map(repr, sorted(names))) for names in (unknown, reset))
+        if not former or not new:
+            return ""
+        return (
+            f"{self._cls.__name__} does not use {former} of the stored snapshot, and starts {new} from the initial "
+            f"value. After a rename, {remedy}; after a removal, list the former name in snapshot_excludes"
+        )
+
+
+def with_carried(text: str, hashes: dict[str, int], carried: Mapping[str, str]) -> tuple[str, dict[str, int]]:
+    """Add the ``carried`` fields to a result of ``SnapshotCodec.save``."""
+    added = {name: part for name, part in carried.items() if _hash_name(name) not in hashes}
+    if not added or WHOLE in hashes:
+        return text, hashes
+    added_hashes = {_hash_name(name) + CARRIED: crc32(part.encode()) for name, part in added.items()}
+    return f"{text[:-1]},{_join(added)[1:]}", hashes | added_hashes
+
+
+class _RecordingDict(dict[str, Any]):
+    """Records which keys ``restore()`` looks up."""
+
+    def __init__(self, data: dict[str, Any]) -> None:
+        super().__init__(data)
+        self.keys_read: set[str] = set()
+
+    def __getitem__(self, key: str) -> Any:
+        self.keys_read.add(key)
+        return super().__getitem__(key)
+
+    def get(self, key: str, default: Any = None, /) -> Any:
+        self.keys_read.add(key)
+        return super().get(key, default)
+
+    def pop(self, key: str, /, *default: Any) -> Any:
+        self.keys_read.add(key)
+        return super().pop(key, *default)
+
+
+def _declarations(cls: type[Any]) -> tuple[frozenset[str], dict[str, str]]:
+    excluded, names = getattr(cls, "snapshot_excludes", ()), getattr(cls, "snapshot_names", {})
+    if not isinstance(excluded, tuple | list | set | frozenset) or not all(isinstance(each, str) for each in excluded):
+        raise TypeError(f'{cls.__name__}.snapshot_excludes must be a tuple of attribute names, such as ("cache",)')
+    if not isinstance(names, Mapping) or not all(isinstance(each, str) for each in (*names, *names.values())):
+        raise TypeError(f"{cls.__name__}.snapshot_names must be a dict from an attribute's name to its former name")
+    return frozenset(excluded), dict(names)
+
+
+def _assigned_attributes(cls: type[Any]) -> set[str] | None:
+    """Return the attributes that the methods of ``cls`` assign, or None if they compute names with ``setattr``."""
+    members = [member for base in cls.__mro__ for member in vars(base).values() if inspect.isfunction(member)]
+    codes = [getattr(each, "__code__", None) for member in members for each in (member, inspect.unwrap(member))]
+    names: set[str] = set()
+    while codes:
+        if inspect.iscode(code := codes.pop()):
+            if "setattr" in code.co_names:
+                return None
+            names.update(each.argval for each in dis.get_instructions(code) if each.opname == "STORE_ATTR")
+            codes += code.co_consts
+    return names
+
+
+def _has_fields(data: Any) -> bool:
+    return (
+        type(data) is dict
+        and 0 < len(data) <= FIELDS_MAX
+        and all(type(name) is str and len(name) <= FIELD_NAME_CHARACTERS_MAX and not is_tag(name) for name in data)
+    )
+
+
+def _hash_name(field: str) -> str:
+    return f"{WHOLE}[{to_json(field)}]"
+
+
+def _join(parts: Mapping[str, str]) -> str:
+    return "{" + ",".join(f"{to_json(name)}:{part}" for name, part in parts.items()) + "}"

@@ -1,0 +1,347 @@
+"""Releases of a class with different commands and attributes share a machine, on a simulated cluster."""
+
+from functools import wraps
+
+import pytest
+
+from shardraft_router import Diverged, InvalidArgument, Outdated, command
+from shardraft_router.core.machines.definition import Definition
+from shardraft_router.core.machines.snapshots import FIELD_NAME_CHARACTERS_MAX, FIELDS_MAX, WHOLE
+from tests.machines.simulated import KEYS, Copy, Table, stored
+from tests.sim.cluster import Cluster
+
+
+def passing_through(method):
+    return wraps(method)(lambda self, *arguments, **keywords: method(self, *arguments, **keywords))
+
+
+class Decorated(Table):
+    set = command(passing_through(Table.set))
+
+
+class Urgent(Table):
+    @command
+    def set(self, key, value, urgent=False):
+        return super().set(key, value.upper() if urgent else value)
+
+
+class Hooked(Table):
+    def snapshot(self):
+        return {"rows": self.rows, "writes": self.writes}
+
+    def restore(self, data):
+        self.rows, self.writes = data["rows"], data["writes"]
+
+
+class Pausing(Hooked):
+    def __init__(self):
+        super().__init__()
+        self.paused = False
+
+    @command
+    def pause(self):
+        self.paused = True
+
+    def snapshot(self):
+        return {**super().snapshot(), "paused": self.paused}
+
+    def restore(self, data):
+        super().restore(data)
+        self.paused = data.get("paused", False)
+
+
+class Renamed:
+    def __init__(self):
+        self.entries = {}
+        self.writes = 0
+
+    @command
+    def set(self, key, value):
+        self.entries[key] = value
+        self.writes += 1
+        return self.writes
+
+
+class RenamedKey(Renamed):
+    def snapshot(self):
+        return {"entries": self.entries, "writes": self.writes}
+
+    def restore(self, data):
+        self.entries, self.writes = data.get("entries", {}), data["writes"]
+
+
+class RenamedWithVars(RenamedKey):
+    def snapshot(self):
+        return vars(self)
+
+    def restore(self, data):
+        vars(self).update(data)
+
+
+class MigratedKey(RenamedKey):
+    def restore(self, data):
+        self.entries, self.writes = data.get("entries", data.get("rows")), data["writes"]
+
+
+class Declared(Renamed):
+    snapshot_names = {"entries": "rows"}  # noqa: RUF012
+
+
+@pytest.fixture
+def cluster():
+    return Cluster(hosts=1)
+
+
+def fill(copy):
+    """Write enough for several checkpoints."""
+    for _ in range(6):
+        copy.do(copy.definition.commands["set"], "filler", "x" * 1100)
+
+
+# --- commands
+
+
+@pytest.mark.parametrize("old_class", [Table, Decorated])
+@pytest.mark.parametrize(("arguments", "keywords"), [((True,), {}), ((), {"urgent": True})])
+def test_a_copy_that_cannot_run_a_call_is_outdated_and_the_write_stays(cluster, old_class, arguments, keywords):
+    old, new = Copy(cluster, old_class), Copy(cluster, Urgent)
+    new.do(Urgent.set, 1, value="fits")
+    assert old.state().rows == {1: "fits"}
+    new.do(Urgent.set, 1, "tea", *arguments, **keywords)
+    for use in (old.state, old.write_until_snapshot, lambda: Copy(cluster, old_class, repair=True)):
+        with pytest.raises(Outdated, match=r"\.set cannot run"):
+            use()
+    assert Copy(cluster, Urgent).state().rows == {1: "TEA"}
+
+
+def test_an_unchecked_call_that_does_not_fit_is_replayed_as_a_type_error(cluster):
+    unchecked = Copy(cluster, mark="")
+    unchecked.run([unchecked.writer.submit('["set",null,1]', 1 << 60).call])
+    assert Copy(cluster).do(Table.set, 1, 1) == 1
+
+
+def test_a_type_error_inside_a_command_is_its_result(cluster):
+    copy = Copy(cluster, Decorated)
+    with pytest.raises(TypeError, match="unhashable"):
+        copy.do(Table.set, [], 1)
+    with pytest.raises(TypeError, match="does not fit"):
+        copy.do(Table.set, 1)
+    assert copy.do(Table.set, 1, 1) == 1
+
+
+def test_a_decorator_may_supply_an_argument(cluster):
+    class Supplied(Table):
+        set = command(wraps(Table.set)(lambda self, key: Table.set(self, key, "supplied")))
+
+    class SuppliedToAny(Table):
+        set = command(wraps(Table.set)(lambda self, *arguments: Table.set(self, *arguments, "supplied")))
+
+    for cls in (Supplied, SuppliedToAny):
+        Copy(cluster, cls).do(cls.set, cls.__name__)
+    assert Copy(cluster, Supplied).state().rows == {"Supplied": "supplied", "SuppliedToAny": "supplied"}
+
+
+def test_keywords_keep_their_names_order_and_types(cluster):
+    class Named(Table):
+        @command
+        def update(self, /, **rows):
+            self.rows.update(rows)
+
+    copy = Copy(cluster, Named)
+    copy.do(Named.update, **{"$set": (1,)})
+    copy.do(Named.update, z=b"", command={2})
+    assert repr(Copy(cluster, Named).state().rows) == repr({"$set": (1,), "z": b"", "command": {2}})
+
+
+def test_a_shape_of_call_is_confirmed_once_per_checkpoint_and_not_by_a_repeated_call(cluster):
+    def confirmations():
+        return sum(key.endswith(b"confirmation") for key, *_ in stored(cluster, KEYS.log))
+
+    copy, counts = Copy(cluster, Urgent), []
+    for arguments, call_id in [((), "id"), ((), None), ((True,), "id"), ((True,), None), ((True,), None)]:
+        copy.do(Urgent.set, 1, "", *arguments, call_id=call_id)
+        counts.append(confirmations())
+    assert counts == [1, 1, 2, 3, 3]
+    copy.write_until_snapshot()
+    before = confirmations()
+    copy.do(Urgent.set, 1, "", True)
+    assert confirmations() == before + 1
+
+
+def test_a_call_is_not_acknowledged_if_an_unchecked_copy_saves_a_state_without_it(cluster):
+    old, new = Copy(cluster, mark=""), Copy(cluster, Urgent)
+    old.local.state._check_signature = lambda *_: None  # Version 0.2.0 lacks this check.
+    old.do(Table.set, "filler", "x" * 2000)
+    new.writer._is_snapshot_due = lambda: False
+    append, store = old.local.storage.append, old.local.storage.store_snapshot
+    confirm = new.writer._confirm
+
+    def confirm_after_a_checkpoint(*arguments):
+        while not old.local.state.checkpoint:
+            yield new.local.core.tasks.sleep(1000)
+        yield from confirm(*arguments)
+
+    def store_after_the_confirmation(*arguments):
+        yield old.local.core.tasks.sleep(1_000_000)
+        yield from store(*arguments)
+
+    def append_with_an_earlier_position(name, value, deadline_us):
+        fields = value.split(b",")
+        return append(name, b",".join([*fields[:4], b"0", b"0", *fields[6:]]), deadline_us)
+
+    new.writer._confirm, old.local.storage.store_snapshot = confirm_after_a_checkpoint, store_after_the_confirmation
+    old.local.storage.append = append_with_an_earlier_position
+    pending = new.submit(Urgent.set, 1, "tea", True)
+    new.client.pump()
+    cluster.run(seconds=0.2)
+    old.submit(Table.set, 2, 2)
+    old.client.pump()
+    new.run([pending.call])
+    with pytest.raises(Diverged, match="rows differs") as raised:
+        new.writer.result_of(pending)
+    assert raised.value.applied == "unknown"
+
+
+# --- snapshots that lose state
+
+
+class Forgetful(Table):
+    def snapshot(self):
+        return {"writes": self.writes}
+
+    def restore(self, data):
+        self.writes = data["writes"]
+
+
+def test_a_snapshot_that_loses_state_is_reported_once_and_the_log_is_kept(cluster):
+    copy = Copy(cluster, Forgetful)
+    copy.do(Table.set, 1, "kept")
+    fill(copy)
+    assert len(copy.warnings) == 1
+    assert "do not reproduce Forgetful.rows" in copy.warnings[0]
+    assert not stored(cluster, KEYS.chunks)
+    assert Copy(cluster, Forgetful).state().rows[1] == "kept"
+    with pytest.raises(InvalidArgument, match="a repair would lose state"):
+        Copy(cluster, Forgetful, repair=True)
+    fixed = Copy(cluster, Hooked)
+    fixed.write_until_snapshot()
+    assert (Copy(cluster, Hooked).state().rows[1], fixed.warnings) == ("kept", [])
+
+
+def test_loading_a_long_log_hashes_only_its_last_checkpoints(cluster):
+    saves = []
+
+    class Counting(Forgetful):
+        def snapshot(self):
+            saves.append(self.writes)
+            return super().snapshot()
+
+    copy = Copy(cluster, Forgetful)
+    for _ in range(2):
+        fill(copy)
+    Copy(cluster, Counting)
+    assert [writes for writes in saves if writes] == [8, 9, 10, 11]
+
+
+@pytest.mark.parametrize("base", [Table, Forgetful])
+def test_excluded_attributes_need_not_survive(cluster, base):
+    cls = type("Caching", (base,), {"snapshot_excludes": ("rows",)})
+    copy = Copy(cluster, cls)
+    copy.do(Table.set, 1, "cached")
+    copy.write_until_snapshot()
+    assert (1 in Copy(cluster, cls).state().rows, copy.warnings) == (False, [])
+
+
+# --- attributes
+
+
+def test_a_class_with_hooks_gains_an_attribute_that_survives_a_rollback(cluster):
+    old, new = Copy(cluster, Hooked), Copy(cluster, Pausing)
+    for copy in (new, old, new, old):
+        copy.write_until_snapshot()
+    new.do(Pausing.pause)
+    new.write_until_snapshot()
+    rolled_back = Copy(cluster, Hooked)
+    for _ in range(2):
+        rolled_back.write_until_snapshot()
+    assert new.state().paused
+    assert Copy(cluster, Pausing).state().paused
+    assert new.warnings == rolled_back.warnings == []
+
+
+def test_a_new_attribute_that_an_old_copy_does_not_maintain_is_reported(cluster):
+    class Eager(Pausing):
+        @command
+        def set(self, key, value):
+            self.paused = True
+            return super().set(key, value)
+
+    old, new = Copy(cluster, Hooked), Copy(cluster, Eager)
+    old.write_until_snapshot()
+    new.state()
+    assert 'without the current value of Eager.snapshot()["paused"]' in new.warnings[0]
+
+
+def test_copies_with_different_attributes_still_compare_the_others(cluster):
+    old, new = Copy(cluster, Hooked), Copy(cluster, Pausing)
+    new.local.state.instance.rows["modified by a query"] = 1
+    old.write_until_snapshot()
+    with pytest.raises(Diverged, match=r'snapshot\(\)\["rows"\] differs'):
+        new.state()
+
+
+@pytest.mark.parametrize(
+    ("old_class", "careless", "careful"),
+    [(Table, Renamed, Declared), (Hooked, RenamedKey, MigratedKey), (Hooked, RenamedWithVars, MigratedKey)],
+)
+def test_a_rename_is_reported_and_loses_nothing(cluster, old_class, careless, careful):
+    old = Copy(cluster, old_class)
+    old.do(Table.set, 1, "before")
+    old.write_until_snapshot()
+    copy = Copy(cluster, careless)
+    assert "does not use 'rows' of the stored snapshot, and starts 'entries'" in copy.warnings[0]
+    copy.do(Renamed.set, 2, "after")
+    fill(copy)
+    fixed = Copy(cluster, careful)
+    fill(fixed)
+    assert {1: "before", 2: "after"}.items() <= Copy(cluster, careful).state().entries.items()
+    assert "entries" in str(fixed.local.state.manifest.hashes) or careful is Declared
+    assert not fixed.warnings
+
+
+def test_a_declared_rename_runs_beside_the_old_class_and_rolls_back(cluster):
+    old, new = Copy(cluster), Copy(cluster, Declared)
+    old.write_until_snapshot()
+    fill(new)
+    rolled_back = Copy(cluster)
+    assert rolled_back.state().rows == old.state().rows == new.state().entries
+    assert old.warnings == new.warnings == rolled_back.warnings == []
+
+
+def test_a_declared_removal_and_an_attribute_that_a_command_creates_are_not_renames():
+    class Lazy(Table):
+        @command
+        def remember(self):
+            self.last = 1
+
+    def problem(cls):
+        return Definition(cls).snapshots.restore('{"rows":{},"last":1}', True).problem
+
+    assert problem(Table)
+    assert not problem(Lazy)
+    assert not problem(type("Removed", (Table,), {"snapshot_excludes": ["last"]}))
+
+
+@pytest.mark.parametrize(
+    ("names", "is_whole"),
+    [
+        (map(str, range(FIELDS_MAX)), False),
+        (map(str, range(FIELDS_MAX + 1)), True),
+        (["n" * FIELD_NAME_CHARACTERS_MAX], False),
+        (["n" * (FIELD_NAME_CHARACTERS_MAX + 1)], True),
+    ],
+)
+def test_a_result_with_too_many_or_too_long_keys_is_hashed_as_a_whole(names, is_whole):
+    data = dict.fromkeys(names)
+    cls = type("Wide", (Table,), {"snapshot": lambda self: data, "restore": lambda self, data: None})
+    assert (WHOLE in Definition(cls).snapshots.initial_hashes) == is_whole
