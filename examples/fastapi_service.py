@@ -17,13 +17,14 @@ from collections.abc import AsyncIterator
 
 from fastapi import Depends, FastAPI, HTTPException, Request
 
-from shardraft_router import Bounded, ShardraftError, open_router
+from shardraft_router import ShardraftError, Stale, open_router
 
 REQUESTS_PER_MINUTE = 10
 REPORT_SECONDS = 1
+OUTAGE_SECONDS = 3
 
 router = open_router()
-flags = router.bucket("flags/")
+flags = router.bucket("flags/").open_replica(Stale())  # In memory, so it answers during an outage.
 
 
 async def report_forever() -> None:
@@ -43,16 +44,24 @@ async def report_forever() -> None:
 @contextlib.asynccontextmanager
 async def lifespan(_app: FastAPI) -> AsyncIterator[None]:
     # The job ends before the router closes, so that it can release its lock.
-    async with router, asyncio.TaskGroup() as tasks:
+    async with router, flags, asyncio.TaskGroup() as tasks:
         job = tasks.create_task(report_forever())
         yield
         job.cancel()
 
 
+async def count(key: str, ttl_seconds: float | None = None) -> int:
+    """Add to a counter. In an outage, which makes the replica's age grow, requests are served without counting."""
+    if flags.age_seconds is not None and flags.age_seconds < OUTAGE_SECONDS:
+        with contextlib.suppress(ShardraftError):
+            return await router.add(key, ttl_seconds=ttl_seconds, timeout_seconds=OUTAGE_SECONDS)
+    return 0
+
+
 async def rate_limit(request: Request) -> None:
     """A caller's first request creates its counter, which expires a minute later."""
     caller = request.client.host if request.client else "unknown"
-    if await router.add(f"rate/{caller}", ttl_seconds=60) > REQUESTS_PER_MINUTE:
+    if await count(f"rate/{caller}", ttl_seconds=60) > REQUESTS_PER_MINUTE:
         raise HTTPException(429, "too many requests", headers={"Retry-After": "60"})
 
 
@@ -61,6 +70,5 @@ app = FastAPI(lifespan=lifespan)
 
 @app.get("/greet/{name}", dependencies=[Depends(rate_limit)])
 async def greet(name: str) -> str:
-    await router.add("greetings")
-    shout = await flags.read("shout", Bounded(1))  # Any replica may answer, at most one second behind.
-    return f"HELLO, {name.upper()}!" if shout.value else f"Hello, {name}"
+    await count("greetings")
+    return f"HELLO, {name.upper()}!" if await flags.get("shout") else f"Hello, {name}"

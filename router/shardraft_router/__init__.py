@@ -21,7 +21,7 @@ values implicitly, and never retries a write in a way that could apply it twice.
 - ``registration``: keys that the router keeps renewing.
 - ``replica``: in-memory replicas of a prefix.
 - ``machine``: replicated instances of a program's own class.
-- ``bucket``, ``bucket_values``: typed views of a prefix, and their codecs and results.
+- ``bucket``, ``bucket_values``, ``bucket_replica``: typed views of a prefix, their codecs and results, and replicas.
 - ``admin``: cluster administration.
 - ``endpoints``: parses endpoints, and finds the default cluster and certificates.
 - ``environment``: lets the pytest fixture redirect routers to its own cluster.
@@ -83,6 +83,7 @@ if TYPE_CHECKING:
     )
     from shardraft_router.admin import Admin
     from shardraft_router.bucket import Bucket, BucketScan, BucketTransaction, BucketWatch
+    from shardraft_router.bucket_replica import BucketReplica
     from shardraft_router.bucket_values import (
         BYTES,
         JSON,
@@ -149,6 +150,7 @@ __all__ = [
     "BucketScan",
     "BucketTransaction",
     "BucketWatch",
+    "BucketReplica",
     "BucketChange",
     "BucketItem",
     "BucketPage",
@@ -220,6 +222,7 @@ _MODULES: Final = {
     "shardraft_router.shared_router": "open_router",
     "shardraft_router.registration": "Registration",
     "shardraft_router.bucket": "Bucket BucketScan BucketTransaction BucketWatch",
+    "shardraft_router.bucket_replica": "BucketReplica",
     "shardraft_router.bucket_values": "BucketChange BucketItem BucketPage BucketReading Codec BYTES JSON TEXT",
     "shardraft_router.conditions": "UNCONDITIONAL UnconditionalWriteWarning",
     "shardraft_router.readings": "Reading",

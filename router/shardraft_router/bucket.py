@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Generic, Self
 
+from shardraft_router.bucket_replica import BucketReplica
 from shardraft_router.bucket_values import BucketChange, BucketEncoding, BucketItem, BucketPage, BucketReading, Value
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision
+from shardraft_router.core.watches.local_replica import REPLICA_BYTES_MAX
 from shardraft_router.scan import Scan, ScanItems
 from shardraft_router.transaction import Result, Transaction
 from shardraft_router.values import LINEARIZABLE, ReadPolicy
@@ -202,6 +205,27 @@ class Bucket(Generic[Value]):
         keys = self._encoding.selection(prefix, start, end, key)
         raw = self._router.follow(**keys, timeout_seconds=timeout_seconds, outage_seconds_max=outage_seconds_max)
         return BucketWatch(raw, self._encoding)
+
+    def open_replica(
+        self,
+        policy: ReadPolicy | None = None,
+        *,
+        prefix: str = "",
+        age_seconds_max: float = 1.0,
+        bytes_max: int = REPLICA_BYTES_MAX,
+        cache_file: str | os.PathLike[str] | None = None,
+        timeout_seconds: float | None = None,
+    ) -> BucketReplica[Value]:
+        """Keep the bucket's keys, or those that begin with ``prefix``, in memory. See ``Router.open_replica``."""
+        raw = self._router.open_replica(
+            self.raw_key(prefix),
+            policy,
+            age_seconds_max=age_seconds_max,
+            bytes_max=bytes_max,
+            cache_file=cache_file,
+            timeout_seconds=timeout_seconds,
+        )
+        return BucketReplica(raw, self._encoding)
 
     async def transact(
         self, function: Callable[[BucketTransaction[Value]], Awaitable[Result]], *, timeout_seconds: float | None = None

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterable
 from copy import copy
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
 from shardraft.errors import InvalidArgument, Unreachable
@@ -12,8 +15,11 @@ from shardraft.requests import Consistency
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.core.watches.local_replica import REPLICA_AGE_US_MIN, LocalReplica, ReplicaOptions
-from shardraft_router.readings import Reading, age_since, direct_reading, direct_value, read_locally
+from shardraft_router.readings import SERVED_LOCALLY, Reading, age_since, direct_reading, direct_value, read_locally
+from shardraft_router.runtime.broadcast import Broadcast, wait_deadline_us
 from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.runtime.replica_cache import CachedState, CacheFile
+from shardraft_router.runtime.replica_saver import ReplicaSaver
 from shardraft_router.values import Bounded, ReadPolicy, consistency_of
 
 if TYPE_CHECKING:
@@ -21,6 +27,10 @@ if TYPE_CHECKING:
     from shardraft_router.runtime.driver import Driver
 
 _YIELD_SECONDS: Final = 0.001
+_YIELD_INTERVAL_US: Final = 20_000
+"""How often reads of cached state let other tasks run, so that a task that reads in a loop cannot prevent loading."""
+ANSWER_WAIT_US: Final = 1_000_000
+"""How long a replica waits for any host to answer before it uses cached state."""
 
 
 class Replica:
@@ -40,6 +50,7 @@ class Replica:
         age_seconds_max: float,
         bytes_max: int,
         timeout_seconds: float | None,
+        cache_file: str | os.PathLike[str] | None = None,
     ) -> None:
         self._prefix = encode_key(prefix, "prefix")
         self._policy = Bounded(age_seconds_max) if policy is None else policy
@@ -49,7 +60,14 @@ class Replica:
         self._router = router
         self._bytes_max = bytes_max
         self._timeout_seconds = timeout_seconds
+        self._cache_path = None if cache_file is None else Path(cache_file).absolute()
         self._local: LocalReplica | None = None
+        self._saver: ReplicaSaver | None = None
+        self._cached: CachedState | None = None
+        """The state for ``Stale()`` reads until ``_local`` is loaded: from the file, or from before a fork."""
+        self._inherited: CachedState | None = None
+        """The state from before a fork. It becomes ``_cached`` if no host answers by ``_answer_due_us``."""
+        self._answer_due_us = self._yield_due_us = self._version = 0
 
     def __repr__(self) -> str:
         return f"<Replica of {self._prefix!r}>"
@@ -58,15 +76,79 @@ class Replica:
         """Load the keys and return this replica. ``async with`` calls this, and ``aclose`` at its end."""
         if self._local is not None and not self._local.is_closed:
             raise RuntimeError(f"{self._local.label} is already open")
+        cached = await self._read_cache_file(self._router._driver)
+        if self._local is not None and not self._local.is_closed:
+            raise RuntimeError(f"{self._local.label} was opened by another caller")
         local = self._start(self._router)
         try:
-            if not await self._driver.wait_until(self._changed, now_us() + local.options.open_timeout_us):
-                raise _open_timeout(local) from local.load_error
+            await self._load(local, cached)
+            if self._saver is not None and local.is_loaded:
+                await self._saver.save()
             self._check_open()
         except BaseException:
             local.close()
             raise
         return self
+
+    async def _load(self, local: LocalReplica, cached: CachedState | None) -> None:
+        """Wait for the first load, or fall back on the cache file."""
+        driver, deadline_us = self._driver, now_us() + local.options.open_timeout_us
+        if cached is not None and local.options.policy is Consistency.STALE:
+            answer_due_us = min(deadline_us, self._answer_due_us)
+            if await driver.wait_until(self._changed, answer_due_us):
+                return
+            if local.shards and await driver.wait_until(self._changed, deadline_us):
+                return
+            if local.is_loaded or local.is_closed:
+                return
+            self._cached, local.is_opening = cached, False
+            self._drop_foreign_state()
+            if self._cached is not None:
+                driver.log(logging.WARNING, "%s serves its cache file until it can load from a host", local.label)
+                return
+        if not await driver.wait_until(self._changed, deadline_us):
+            raise _open_timeout(local) from local.load_error
+
+    async def _read_cache_file(self, driver: Driver) -> CachedState | None:
+        if self._cache_path is None:
+            return None
+        file = CacheFile(self._cache_path, self._prefix, driver.endpoints)
+        try:
+            cached = await driver.run_blocking(partial(file.load, self._bytes_max))
+        except (OSError, ValueError) as error:
+            driver.warn(f"the replica of {self._prefix!r} ignores its cache file {str(file.path)!r}: {error}")
+            return None
+        return cached if isinstance(cached, CachedState) else None
+
+    def _restart(self, router: Router) -> None:
+        """Start again on a new driver, as after a fork. The previous state is kept in case no host answers."""
+        local, state = self._local, self._cached or self._inherited
+        # An odd version means that another thread was changing the state at the fork.
+        if local is not None and local.is_loaded and not local.version & 1:
+            store = local.store
+            state = CachedState.copy_of(self._driver.core, store.values, local.shards.values(), store.size_bytes)
+        if self._start(router).options.policy is Consistency.STALE:
+            self._inherited = state
+
+    def _updated(self, local: LocalReplica, saver: ReplicaSaver | None, updates: Broadcast) -> None:
+        if self._local in (local, None):
+            self._inherited = None
+            self._drop_foreign_state()
+            if local.is_loaded or local.is_closed:
+                self._cached = None
+            self._version += local.is_loaded
+        if saver is not None and local.is_loaded:
+            saver.changed()
+        elif saver is not None and local.is_closed:
+            saver.close()
+        updates.notify()
+
+    def _drop_foreign_state(self) -> None:
+        if self._cached is not None and self._cached.is_foreign_to(self._driver.core):
+            self._cached = None
+            self._driver.warn(f"the replica of {self._prefix!r} dropped its cached state, which is of another cluster")
+            if self._saver is not None:
+                self._saver.discard()
 
     def _start(self, router: Router) -> LocalReplica:
         """Start loading in the background."""
@@ -88,6 +170,11 @@ class Replica:
         options = ReplicaOptions(self._prefix, freshness, self._age_us_max, self._bytes_max, timeout_us)
         local = driver.core.open_replica(options, on_change)
         self._router, self._driver, self._changed, self._local = router, driver, changed, local
+        self._cached = self._inherited = self._saver = None
+        self._answer_due_us, self._updates = now_us() + ANSWER_WAIT_US, Broadcast(driver)
+        if self._cache_path is not None:
+            self._saver = ReplicaSaver(driver, local, CacheFile(self._cache_path, self._prefix, driver.endpoints))
+        local.on_update = partial(self._updated, local, self._saver, self._updates)
         driver.run_until(closed, 0)
         driver.dispatcher.flush_soon()
         return local
@@ -111,7 +198,31 @@ class Replica:
     @property
     def size_bytes(self) -> int:
         """The estimated memory use that counts towards ``bytes_max``."""
-        return 0 if self._local is None else self._local.store.size_bytes
+        local, cached = self._local, self._cached
+        return 0 if local is None else (cached or local.store).size_bytes
+
+    @property
+    def version(self) -> int:
+        """A number that grows whenever the keys in memory change. Pass it to ``wait_for_change``."""
+        return self._version
+
+    async def wait_for_change(self, since: int | None = None, *, timeout_seconds: float | None = None) -> bool:
+        """Wait until the keys in memory change. Returns False after ``timeout_seconds``; None waits without a limit.
+
+        With ``since``, an earlier ``version``, it returns at once if they have changed since then. It also returns
+        False if the replica is closed meanwhile, and raises ``RuntimeError`` if it is closed already.
+        """
+        if since is not None and type(since) is not int:
+            raise TypeError(f"since must be a replica's version, not {since!r}: pass a timeout as timeout_seconds")
+        local, deadline_us = self._check_open(), wait_deadline_us(timeout_seconds)
+        seen, updates = self._version if since is None else since, self._updates
+        while self._version == seen and not local.is_closed:
+            await updates.wait(deadline_us)
+            if now_us() >= deadline_us:
+                break
+        if local.error is not None:
+            raise copy(local.error)
+        return self._version != seen
 
     async def get(
         self, key: Key, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
@@ -131,6 +242,8 @@ class Replica:
         if policy is None and (reading := direct_reading(self._local, key, None)) is not None:
             return reading
         local, freshness = await self._begin(policy, timeout_seconds)
+        if (cached := self._cached_for(local, freshness, [key])) is not None:
+            return Reading(cached.values.get(key), cached.revisions.get(key), 0, None, SERVED_LOCALLY, 0, None, key)
         reading = read_locally(local, key, freshness, now_us())
         if reading is None:
             reading = await self._router.read(key, policy or self._policy, timeout_seconds=timeout_seconds)
@@ -143,8 +256,9 @@ class Replica:
         """The values of those ``keys`` that exist. They come either all from memory or all from the cluster."""
         wanted = encode_keys(keys)
         local, freshness = await self._begin(policy, timeout_seconds)
-        values, now = local.store.values, now_us()
-        if all(local.shard_for(key, freshness, now) for key in wanted):
+        cached = self._cached_for(local, freshness, wanted)
+        values, now = (cached or local.store).values, now_us()
+        if cached is not None or all(local.shard_for(key, freshness, now) for key in wanted):
             return {key: values[key] for key in wanted if key in values}
         return await self._router.get_many(wanted, policy or self._policy, timeout_seconds=timeout_seconds)
 
@@ -153,6 +267,8 @@ class Replica:
     ) -> dict[bytes, bytes]:
         """All keys under the prefix with their values, as a new dictionary in no particular order."""
         local, freshness = await self._begin(policy, timeout_seconds)
+        if (cached := self._cached_for(local, freshness, [])) is not None:
+            return dict(cached.values)
         now = now_us()
         if local.is_loaded and all(local.satisfies(shard, freshness, now) for shard in local.shards.values()):
             return dict(local.store.values)
@@ -163,11 +279,31 @@ class Replica:
 
     async def _begin(self, policy: ReadPolicy | None, timeout_seconds: float | None) -> tuple[LocalReplica, Freshness]:
         local = self._check_open()
-        self._driver.begin(timeout_seconds)
+        deadline_us = self._driver.begin(timeout_seconds)
         if local.is_starved(now_us()):  # Otherwise a task that reads in a loop would never see a change.
             await self._driver.sleep(_YIELD_SECONDS)
             local = self._check_open()
-        return local, consistency_of(self._policy if policy is None else policy, self._driver.core)
+        freshness = consistency_of(self._policy if policy is None else policy, self._driver.core)
+        if freshness is Consistency.STALE and not local.is_loaded:
+            await self._prepare_cached_read(deadline_us)
+            local = self._check_open()
+        return local, freshness
+
+    async def _prepare_cached_read(self, deadline_us: int) -> None:
+        while self._inherited is not None:
+            if now_us() >= (due_us := min(deadline_us, self._answer_due_us)):
+                self._cached, self._inherited = self._inherited, None
+            else:
+                await self._updates.wait(due_us)
+        if self._cached is not None and now_us() >= self._yield_due_us:
+            self._yield_due_us = now_us() + _YIELD_INTERVAL_US
+            await self._driver.sleep(_YIELD_SECONDS)
+        self._drop_foreign_state()
+
+    def _cached_for(self, local: LocalReplica, freshness: Freshness, keys: list[bytes]) -> CachedState | None:
+        """Return the cached state if it may answer a read of ``keys``."""
+        is_usable = self._cached is not None and freshness is Consistency.STALE and all(map(local.covers, keys))
+        return self._cached if is_usable else None
 
     def _check_open(self) -> LocalReplica:
         local = self._local

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, overload
 
@@ -460,15 +461,17 @@ class Router:
         *,
         age_seconds_max: float = 1.0,
         bytes_max: int = REPLICA_BYTES_MAX,
+        cache_file: str | os.PathLike[str] | None = None,
         timeout_seconds: float | None = None,
     ) -> Replica:
         """Keep the keys under ``prefix`` in memory: ``async with router.open_replica("flags/") as flags``.
 
         Its reads use ``policy``, by default ``Bounded(age_seconds_max)``. With ``Stale()`` they continue through an
         outage, and opening needs no quorum. Above ``bytes_max`` of memory, opening and reading raise ``TooLarge``.
+        The state is saved in ``cache_file``, from which a ``Stale()`` replica opens when no host answers.
         ``timeout_seconds`` is for opening. See docs/replicas.md.
         """
-        return Replica(self, prefix, policy, age_seconds_max, bytes_max, timeout_seconds)
+        return Replica(self, prefix, policy, age_seconds_max, bytes_max, timeout_seconds, cache_file)
 
     # --- state machines
 

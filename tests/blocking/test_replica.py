@@ -24,8 +24,10 @@ from shardraft_router.blocking import (
     Unimplemented,
     open_router,
 )
+from tests.blocking.conftest import paused
 from tests.blocking.test_router import run_program
 from tests.eventually import eventually
+from tests.rules import ROOT
 
 
 def test_reads_come_from_memory_when_their_policy_allows(router):
@@ -117,6 +119,52 @@ def test_a_task_that_only_reads_still_sees_changes(cluster, router, backend):
             await replica.get(backend)
 
     anyio.run(main, backend=backend)
+
+
+def test_every_waiting_thread_sees_the_next_change_and_none_is_missed(router):
+    with ThreadPoolExecutor(3) as pool, router.open_replica("wait/", age_seconds_max=0.1) as replica:
+        version = replica.version
+        router.put("outside", b"1")
+        assert not replica.wait_for_change(timeout_seconds=0.05)
+        waiting = [pool.submit(replica.wait_for_change, version) for _ in range(3)]
+        router.put("wait/a", b"1")
+        assert [each.result(60) for each in waiting] == [True] * 3
+        assert replica.get("wait/a") == b"1"
+        assert replica.wait_for_change(version, timeout_seconds=0)
+        with pytest.raises(TypeError, match="timeout_seconds"):
+            replica.wait_for_change(0.5)
+        closed = pool.submit(replica.wait_for_change)
+        eventually(lambda: replica._inner._updates._signals)
+    assert closed.result(60) is False
+
+
+def test_a_buckets_replica_has_its_codec_and_relative_keys(router):
+    bucket = router.bucket("typed/")
+    revision = bucket.put("ui/theme", {"dark": True})
+    bucket.put("other", 1)
+    with bucket.open_replica(Stale(), prefix="ui/") as replica:
+        replica.get("ui/theme").clear()
+        assert replica.get_all() == replica.get_many(["ui/theme", "ui/absent"]) == {"ui/theme": {"dark": True}}
+        reading, version = replica.read("ui/theme"), replica.version
+        assert (reading.revision, reading.raw.served_by, replica.get("other")) == (revision, "local", 1)
+        bucket.delete("ui/theme", if_unchanged=reading)
+        assert replica.wait_for_change(version, timeout_seconds=60)
+        assert (replica.get("ui/theme"), replica.size_bytes) == (None, 0)
+
+
+def test_the_manuals_feature_flag_example_answers_during_an_outage(cluster, tmp_path, monkeypatch):
+    example = (ROOT / "docs" / "replicas.md").read_text().split("```python\n")[1].split("```")[0]
+    setup, _, rest = example.partition("\nassert ")
+    monkeypatch.setenv("SHARDRAFT_ENDPOINT", cluster.endpoint)
+    monkeypatch.chdir(tmp_path)
+    running, restarted = {}, {}
+    exec(setup, running)
+    with running["router"], paused(cluster):
+        exec("\n".join(line for line in setup.splitlines() if ".put(" not in line), restarted)
+        with restarted["router"]:
+            eventually(lambda: running["flags"].age_seconds > 1)
+            for names in (running, restarted):
+                exec(f"assert {rest}", names)
 
 
 FORKING = """

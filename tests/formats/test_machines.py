@@ -5,19 +5,34 @@ from pathlib import Path
 
 import pytest
 
+from shardraft_router import Outdated
 from shardraft_router.core.machines.format import FORMAT
 from tests.machines.simulated import EVERY_TYPE, Copy, Table
+from tests.machines.test_releases import Pausing, Urgent
 from tests.sim.cluster import Cluster
 
 
-@pytest.mark.parametrize("version", range(1, FORMAT + 1))
-def test_a_stored_machine_opens(version):
+def cluster_with(sample):
     cluster = Cluster(hosts=1)
-    for line in Path(__file__).with_name(f"machine-{version}.jsonl").read_text().splitlines():
+    for line in Path(__file__).with_name(sample).read_text().splitlines():
         revision, key, value = json.loads(line)
         while (written := cluster.write(key.encode(), value.encode())) < revision:
             pass
         assert written == revision
+    return cluster
+
+
+def test_checked_calls_keywords_confirmations_and_carried_fields_open():
+    cluster = cluster_with("machine-1-checked.jsonl")
+    state = Copy(cluster, type("Both", (Pausing, Urgent), {})).state()
+    assert (state.rows[1], state.rows[2], state.paused) == ("POSITION", "KEYWORD", True)
+    with pytest.raises(Outdated, match="cannot run"):
+        Copy(cluster, Pausing)
+
+
+@pytest.mark.parametrize("version", range(1, FORMAT + 1))
+def test_a_stored_machine_opens(version):
+    cluster = cluster_with(f"machine-{version}.jsonl")
     copy = Copy(cluster)
     assert repr(copy.state().rows) == repr({"in the snapshot": EVERY_TYPE, "in the log": EVERY_TYPE})
     assert copy.do(Table.set, 0, 0, call_id="returned") == 1

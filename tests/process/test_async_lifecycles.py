@@ -288,12 +288,15 @@ async def test_two_workers_of_the_fastapi_example_share_flags_limit_and_job(clus
     example = ROOT / "examples" / "fastapi_service.py"
     assert len(example.read_text().splitlines()) < 80
     monkeypatch.setenv("SHARDRAFT_ENDPOINT", cluster.endpoint)
-    first, second = (runpy.run_path(str(example))["app"] for _ in range(2))
+    workers = [runpy.run_path(str(example)) for _ in range(2)]
+    first, second, flags = workers[0]["app"], workers[1]["app"], workers[1]["flags"]
     async with asyncio.timeout(60), first.router.lifespan_context(first):
         async with second.router.lifespan_context(second):
             await wait_for_contenders(router, b"report", 2)
             assert await http_get(first, "/greet/Ada") == (200, b'"Hello, Ada"')
+            version = flags.version
             await router.put("flags/shout", b"true")
+            await flags.wait_for_change(version)
             assert await http_get(second, "/greet/Ada") == (200, b'"HELLO, ADA!"')
             assert [(await http_get(app, "/greet/Ada"))[0] for app in [first, second] * 5] == [200] * 8 + [429] * 2
         async with router.follow(key="{report}/latest") as reports:

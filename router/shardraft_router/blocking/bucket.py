@@ -12,6 +12,7 @@ from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, cast
 
 from shardraft_router import bucket as original
+from shardraft_router.blocking.replica import BucketReplica
 from shardraft_router.bucket_values import BucketChange, BucketEncoding, BucketItem, Value
 from shardraft_router.transaction import Result
 
@@ -36,6 +37,7 @@ class _AwaitableRouter:
     def __init__(self, router: BlockingRouter) -> None:
         self._router = router
         self.scan, self.watch, self.follow = router.scan, router.watch, router.follow  # These are not awaited.
+        self.open_replica = router.open_replica
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -70,7 +72,7 @@ def _blocking(
 def _streaming(
     kind: Callable[[Any, Any], Result], method: Callable[Concatenate[Any, Arguments], Any]
 ) -> Callable[Concatenate[Any, Arguments], Result]:
-    """Wrap a ``Bucket`` method that returns a scan or a watch, so that it returns the blocking class ``kind``."""
+    """Wrap a ``Bucket`` method that returns a scan, watch or replica, to return the blocking class ``kind``."""
 
     @wraps(method)
     def twin(self: Bucket[Any], /, *arguments: Any, **named: Any) -> Result:
@@ -199,6 +201,7 @@ class Bucket(Generic[Value]):
     scan = _streaming(BucketScan[Value], original.Bucket.scan)
     watch = _streaming(BucketWatch[Value], original.Bucket.watch)
     follow = _streaming(BucketWatch[Value], original.Bucket.follow)
+    open_replica = _streaming(BucketReplica[Value], original.Bucket.open_replica)
     delete = _blocking(original.Bucket.delete)
     keep = _blocking(original.Bucket.keep)
     delete_many = _blocking(original.Bucket.delete_many)

@@ -1,11 +1,12 @@
-"""``Replica`` for blocking code."""
+"""``Replica`` and ``BucketReplica`` for blocking code."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, NoReturn, Self
+from typing import TYPE_CHECKING, Generic, NoReturn, Self
 
 from shardraft_router import replica
+from shardraft_router.bucket_values import BucketEncoding, BucketReading, Value
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.readings import direct_reading, direct_value
 from shardraft_router.values import Causal, consistency_of
@@ -80,7 +81,7 @@ class Replica:
 
     def _restart(self, driver: BlockingDriver, router: Router) -> None:
         if self._opened_with not in (None, driver):
-            self._inner._start(router)
+            self._inner._restart(router)
             self._opened_with = driver
 
     @property
@@ -123,3 +124,82 @@ class Replica:
     def get_all(self, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> dict[bytes, bytes]:
         """All keys under the prefix with their values, as a new dictionary in no particular order."""
         return self._driver(policy).run(self._inner.get_all, policy, timeout_seconds=timeout_seconds)
+
+    @property
+    def version(self) -> int:
+        """A number that grows whenever the keys in memory change. Pass it to ``wait_for_change``."""
+        return self._inner.version
+
+    def wait_for_change(self, since: int | None = None, *, timeout_seconds: float | None = None) -> bool:
+        """Wait until the keys in memory change. See ``shardraft_router.Replica.wait_for_change``."""
+        return self._driver().run(self._inner.wait_for_change, since, timeout_seconds=timeout_seconds)
+
+
+class BucketReplica(Generic[Value]):
+    """A ``Replica`` with a bucket's keys and values. Each read decodes its values, so callers may modify them."""
+
+    def __init__(self, raw: Replica, encoding: BucketEncoding[Value]) -> None:
+        self._raw = raw
+        self._encoding = encoding
+
+    def __repr__(self) -> str:
+        return repr(self._raw)
+
+    def open(self) -> Self:
+        """Load the keys and return this replica. ``with`` calls this, and ``close`` at its end."""
+        self._raw.open()
+        return self
+
+    def close(self) -> None:
+        """Stop following the keys and free the memory. It may be called more than once."""
+        self._raw.close()
+
+    def __enter__(self) -> Self:
+        return self.open()
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @property
+    def age_seconds(self) -> float | None:
+        """See ``Replica.age_seconds``."""
+        return self._raw.age_seconds
+
+    @property
+    def size_bytes(self) -> int:
+        """See ``Replica.size_bytes``."""
+        return self._raw.size_bytes
+
+    @property
+    def version(self) -> int:
+        """See ``Replica.version``."""
+        return self._raw.version
+
+    def wait_for_change(self, since: int | None = None, *, timeout_seconds: float | None = None) -> bool:
+        """See ``Replica.wait_for_change``."""
+        return self._raw.wait_for_change(since, timeout_seconds=timeout_seconds)
+
+    def get(self, key: str, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> Value | None:
+        """The value of ``key``, or None if it is absent. ``policy`` defaults to that of the replica."""
+        raw_key = self._encoding.raw_key(key)
+        raw = self._raw.get(raw_key, policy, timeout_seconds=timeout_seconds)
+        return self._encoding.decode_optional(raw_key, raw)
+
+    def read(
+        self, key: str, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
+    ) -> BucketReading[Value]:
+        """The value of ``key`` with its revision."""
+        raw_key = self._encoding.raw_key(key)
+        raw = self._raw.read(raw_key, policy, timeout_seconds=timeout_seconds)
+        return BucketReading(self._encoding.decode_optional(raw_key, raw.value), raw.revision, raw)
+
+    def get_many(
+        self, keys: Iterable[str], policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
+    ) -> dict[str, Value]:
+        """The values of those ``keys`` that exist."""
+        found = self._raw.get_many(self._encoding.raw_keys(keys), policy, timeout_seconds=timeout_seconds)
+        return self._encoding.decode_many(found)
+
+    def get_all(self, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> dict[str, Value]:
+        """All keys of the replica with their values, in no particular order."""
+        return self._encoding.decode_many(self._raw.get_all(policy, timeout_seconds=timeout_seconds))

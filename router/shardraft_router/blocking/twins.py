@@ -27,7 +27,7 @@ from shardraft.tunnel.headers import GivenHeaders, find_headers
 from shardraft_router import environment
 from shardraft_router.blocking.bucket import Bucket, BucketScan, BucketTransaction, BucketWatch, check_plain_function
 from shardraft_router.blocking.driver import BlockingDriver
-from shardraft_router.blocking.replica import Replica
+from shardraft_router.blocking.replica import BucketReplica, Replica
 from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
 from shardraft_router.core.keys import Key
@@ -39,7 +39,7 @@ from shardraft_router.runtime.waiting import Signal
 from shardraft_router.values import LINEARIZABLE
 
 __all__ = ["open_router", "Router", "Admin", "Scan", "Watch", "Transaction", "Lease", "Registration", "Machine"]
-__all__ += ["Bucket", "BucketScan", "BucketTransaction", "BucketWatch", "Replica"]
+__all__ += ["Bucket", "BucketScan", "BucketTransaction", "BucketWatch", "BucketReplica", "Replica"]
 
 Inner = TypeVar("Inner")
 Result = TypeVar("Result")

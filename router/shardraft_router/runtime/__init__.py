@@ -15,6 +15,7 @@ anyio, so that ``shardraft_router.blocking`` can run the same coroutines without
 - ``block_ownership``: detects whether trio can safely cancel an ``async with`` block.
 - ``dialing``: chooses the address, tunnel and TLS session for an endpoint.
 - ``connecting``: name lookups and TCP connections on an event loop.
+- ``replica_cache``, ``replica_saver``: the cache file of an in-memory replica, and saving it in the background.
 - ``procedures``: runs the procedures of ``shardraft.admin``.
 - ``cluster_view``: collects the maps, statuses and reports of all hosts.
 - ``members``: the cluster's addresses, for a gateway's tunnel.

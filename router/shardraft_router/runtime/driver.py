@@ -151,6 +151,11 @@ class Driver(ABC):
         return ",".join(self._endpoints) + (", closed" if self.dispatcher.closed else "")
 
     @property
+    def endpoints(self) -> tuple[str, ...]:
+        """The endpoints with which the router was opened."""
+        return self._endpoints
+
+    @property
     def limits(self) -> RouterLimits:
         return self.core.limits
 

@@ -56,6 +56,10 @@ class ReplicaOptions:
     open_timeout_us: int = _PAGE_TIMEOUT_US
 
 
+def _ignore() -> None:
+    pass
+
+
 class ReplicaPoller(Poller):
     """Chooses hosts and fails over as for watches, but passes whole pages to one replica."""
 
@@ -101,6 +105,10 @@ class LocalReplica:
         self.load_error: ShardraftError | None = None
         """Why the last attempt to load failed. Loading is retried."""
         self.reloads = 0
+        self.is_opening = True
+        """False once the caller no longer waits for the first load."""
+        self.on_update: Callable[[], object] = _ignore
+        """Called when the shard map is first known, when the replica has loaded, changed or closed."""
         self.version = 0
         """A sequence lock (seqlock) counter, which is odd while the data that readers see is being changed.
 
@@ -146,6 +154,7 @@ class LocalReplica:
             self.store, self.shards = ReplicaStore(), {}
             self._watcher.close()
             self._on_change()
+            self.on_update()
 
     # --- reading
 
@@ -288,12 +297,14 @@ class LocalReplica:
             self.direct_until_ns = 0
             self._exchange.frontier.saw(shard.shard, shard.staged_index)  # Causal tokens must cover local reads.
         self.version += 1
-        self.store.publish(shard)
+        has_changed = self.store.publish(shard)
         self.version += 1
         self._check_size()
         if not self.is_loaded and not self.is_closed and all(each.is_loaded for each in self.shards.values()):
-            self.is_loaded = True
+            self.is_loaded = has_changed = True
             self._on_change()
+        if has_changed and self.is_loaded:
+            self.on_update()
 
     def _check_size(self) -> None:
         limit = self.options.bytes_max
@@ -329,13 +340,14 @@ class LocalReplica:
             for shard in self._shard_map.shards_over(span):
                 self.shards[shard.shard] = ReplicaShard(shard, span)
                 self._tasks.spawn(self._load(self.shards[shard.shard]))
+            self.on_update()
 
     def _timeout_us(self) -> int:
         """Return the timeout for one request.
 
         While the replica opens, requests time out early enough for their error to explain why opening failed.
         """
-        return _PAGE_TIMEOUT_US if self.is_loaded else self.options.open_timeout_us // 2 + 1
+        return _PAGE_TIMEOUT_US if self.is_loaded or not self.is_opening else self.options.open_timeout_us // 2 + 1
 
     def _load(self, shard: ReplicaShard) -> Steps:
         must_wait = shard.staged_index > 0

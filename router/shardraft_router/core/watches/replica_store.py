@@ -89,9 +89,11 @@ class ReplicaStore:
             shard.staged[key] = (value, revision)
             self.staged_bytes += _size_of(key, value)
 
-    def publish(self, shard: ReplicaShard) -> None:
-        values = self.values
+    def publish(self, shard: ReplicaShard) -> bool:
+        """Make the staged changes visible. Returns whether any key changed, which a reload need not cause."""
+        values, has_changed = self.values, False
         for key, (value, revision) in shard.staged.items():
+            has_changed = has_changed or shard.revisions.get(key) != revision or values.get(key) != value
             self.size_bytes += _size_of(key, value) - _size_of(key, values.get(key))
             if value is None:
                 del values[key], shard.revisions[key]
@@ -102,6 +104,7 @@ class ReplicaStore:
         shard.is_inherited = False
         # A forced recovery makes indexes jump above ``NUMBERS_GAP``, so a shard below it has never been recovered.
         shard.token_index_min = min(shard.token_index_min, 0 if shard.index < NUMBERS_GAP else shard.index)
+        return has_changed
 
     def discard_staged(self, shard: ReplicaShard) -> None:
         for key, (value, _) in shard.staged.items():
