@@ -178,11 +178,11 @@ def test_a_call_is_not_acknowledged_if_an_unchecked_copy_saves_a_state_without_i
 
     def confirm_after_a_checkpoint(*arguments):
         while not old.local.state.checkpoint:
-            yield new.local.core.tasks.sleep(1000)
+            yield new.local.core.tasks.timer(new.client.clock.now_us() + 1000)
         yield from confirm(*arguments)
 
     def store_after_the_confirmation(*arguments):
-        yield old.local.core.tasks.sleep(1_000_000)
+        yield old.local.core.tasks.timer(old.client.clock.now_us() + 1_000_000)
         yield from store(*arguments)
 
     def append_with_an_earlier_position(name, value, deadline_us):
