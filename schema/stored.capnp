@@ -3,8 +3,9 @@
 #
 # Every stored value begins with an envelope of 8 bytes, little-endian:
 #
-#     checksum u32 | format u8 | kind u8 | reserved u16
+#     checksum u32 | format u8 | kind u8 | flags u16
 #
+# `flags` is 0, except in the shard map of a backup file (shardraft/storage/backup_file.py).
 # The checksum is the CRC-32 of everything after it. `format` is the version of the kind's format, currently 1. A newer
 # format is refused with an error, and never interpreted. The envelope is followed by:
 #

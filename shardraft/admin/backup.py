@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol, TypeVar, runtime_checkable
 
 from shardraft.admin.cut import CutPoint, notify, pin_cut, read_indexes
 from shardraft.admin.inventory import Inventory, Node, fetch_snapshot, hold_splits, take_inventory
@@ -50,6 +50,14 @@ class BackupSink(Protocol[Result_co]):
         """Release resources, and discard the backup if it is unfinished. The caller of ``back_up`` must call this."""
 
 
+@runtime_checkable
+class RecordsStaleness(Protocol):
+    """An optional method of a ``BackupSink``. Sinks that were written for version 0.2.0 lack it."""
+
+    def record_stale(self, stale: bool) -> None:
+        """Record whether the backup is taken with ``stale``. Called before ``begin``."""
+
+
 def back_up(
     endpoints: Sequence[str],
     sink: BackupSink[Result],
@@ -72,6 +80,8 @@ def back_up(
     founding = founding_id()
 
     def begin(shard_map: ShardMap) -> None:
+        if isinstance(sink, RecordsStaleness):
+            sink.record_stale(stale)
         sink.begin(shard_map, wall_us, founding)
 
     yield from _Backup(found, sink, begin, stale, on_progress).run()

@@ -34,6 +34,10 @@ _NO_TEXT: Final = {
     b"BZh9": "compressed with bzip2: unpack it first",
     b"\x28\xb5\x2f\xfd": "compressed with zstd: unpack it first",
 }
+_BACKUP: Final = re.compile(rb"shardraft backup.\x00{3}", re.DOTALL)
+"""Matches the magic and the format version at the start of a backup file."""
+_START_BYTES: Final = 20
+"""How many bytes are read to recognize the kind of a file."""
 
 # The letters of Western European languages, as the contents of a regex character class. ``_ODD`` uses them to match
 # text that is implausible in Windows-1252. A file with such text is not accepted as Windows-1252.
@@ -85,6 +89,11 @@ def open_text(
     """
     offset = file.tell() if file.seekable() else None
     data, start, packing = _unpacked(file)
+    if _BACKUP.match(start):
+        raise UnreadableSource(
+            "this is a backup: use shardraft restore, or shardraft export --from FILE to get keys for an import"
+        )
+    start = start[:4]
     if start in _NO_TEXT:
         raise UnreadableSource(f"this is {_NO_TEXT[start]}")
     marked = next((name for mark, name in _MARKS if start.startswith(mark)), None)
@@ -100,10 +109,10 @@ def open_text(
 
 
 def _unpacked(file: io.BufferedIOBase) -> tuple[io.BufferedReader[_Rewound], bytes, str]:
-    start, packing = file.read(4), ""
+    start, packing = file.read(_START_BYTES), ""
     if start.startswith(b"\x1f\x8b"):
         file = gzip.GzipFile(fileobj=io.BufferedReader(_Rewound(start, file)), mode="rb")
-        start, packing = file.read(4), ", gzip"
+        start, packing = file.read(_START_BYTES), ", gzip"
     return io.BufferedReader(_Rewound(start, file)), start, packing
 
 

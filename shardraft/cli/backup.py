@@ -31,6 +31,11 @@ from shardraft.storage.backup_file import Backup, BackupFile, read_backup
 from shardraft_router.blocking import open_router
 
 _STANDARD_STREAM: Final = Path("-")
+_STALENESS: Final = {
+    False: "taken without --stale",
+    True: "taken with --stale, so it may lack recent writes and contain only part of a cross-shard transaction",
+    None: "the file does not record whether it was taken with --stale",
+}
 
 
 def _temporary_path() -> Path:
@@ -112,11 +117,14 @@ def backup_command(
         for each in backup.shards
     ]
     value = {"file": str(path), "cluster": cluster, "taken": taken_at(backup), "bytes": backup.size_bytes, "keys": keys}
+    founding_id = backup.founding_id.hex() or None
+    origin = "no founding id" if founding_id is None else f"founding id {founding_id}"
     summary = (
-        json_of({**value, "shards": shards})
+        json_of({**value, "founding_id": founding_id, "stale": backup.stale, "shards": shards})
         if as_json
         else f"{'the backup' if is_stream else path} is intact: {keys:,} keys in {len(shards)} shards, "
-        f"{backup.size_bytes / 1e6:,.1f} MB, of cluster {cluster} at {taken_at(backup)}"
+        f"{backup.size_bytes / 1e6:,.1f} MB, of cluster {cluster} at {taken_at(backup)}; {origin}; "
+        f"{_STALENESS[backup.stale]}"
     )
     if is_stream and not check:
         print(summary, file=sys.stderr)

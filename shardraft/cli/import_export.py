@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -29,7 +30,7 @@ from shardraft.bulk.records import (
     record_line,
 )
 from shardraft.bulk.tables import QUOTINGS
-from shardraft.cli.common import bytes_of, print_done, standard_output, target_of, target_options, with_router
+from shardraft.cli.common import Target, bytes_of, print_done, standard_output, target_of, target_options, with_router
 from shardraft.cli.escaping import escape_if_terminal
 from shardraft.cli.output_files import replace_on_success
 from shardraft.cli.terminal import progress
@@ -37,10 +38,13 @@ from shardraft.reporting import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, line
 from shardraft.shards.keyspace import LOCKS
 
 if TYPE_CHECKING:
+    from shardraft.storage.backup_file import Backup
     from shardraft_router import Router
 
 Sink: TypeAlias = Callable[[bytes, bytes, float | None], bool]
 """Writes one exported key, with its value and remaining TTL. Returns False if the key had to be skipped."""
+Take: TypeAlias = Callable[[bytes, bytes, float | None], None]
+"""Receives one key that was read for an export, with its value and remaining TTL."""
 
 _PREVIEW_BYTES: Final = 80
 _LOCK_KEY: Final = re.compile(re.escape(LOCKS) + rb".*[0-9a-f]{32}\Z", re.DOTALL)
@@ -239,9 +243,16 @@ def _report_failures(task: Import, written: str) -> int:
 @click.option(
     "--stale", is_flag=True, help="Allow stale data: read from a learner or any other replica, without a quorum."
 )
+@click.option(
+    "--from",
+    "source",
+    type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path),
+    metavar="BACKUP",
+    help="Read the keys from this backup file, or - for standard input; needs no cluster.",
+)
 @target_options
 def export_command(
-    file: str, prefix: str, excluded: tuple[str, ...], stale: bool, endpoints: tuple[str, ...], timeout_seconds: float
+    file: str, prefix: str, excluded: tuple[str, ...], stale: bool, source: Path | None, **options: Any
 ) -> int:
     """Write all keys and values as JSON lines, or as a directory; "import" takes them back.
 
@@ -251,39 +262,85 @@ def export_command(
 
     An empty directory, or a new one named with a slash at its end, gets a file for each key, without
     the --prefix.
+
+    With --from, the keys and their TTLs are those in a backup. To get deleted keys back:
+
+    \b
+    shardraft export users.jsonl --from monday.backup --prefix users/
+    shardraft import users.jsonl
     """
     start = bytes_of(prefix, is_base64=False)
     warnings = ImportWarnings()
+    if source is None:
+        read = partial(_read_cluster, target_of(options["endpoints"], options["timeout_seconds"]), start, stale)
+    else:
+        read = partial(_read_backup, _backup_to_export(source, file, start, stale, warnings), start)
+    written = failed = 0
 
-    async def export(router: Router, sink: Sink) -> tuple[int, int]:
-        from shardraft_router import Linearizable, Stale
+    def take(key: bytes, value: bytes, ttl_seconds: float | None) -> None:
+        nonlocal written, failed
+        advance(len(key) + len(value))
+        if excluded and is_excluded(os.fsdecode(key), excluded):
+            warnings.add(EXCLUDED, key)
+        elif ttl_seconds is not None and _LOCK_KEY.search(key):
+            warnings.add("left out: the keys of locks, which nobody would hold after an import", key)
+        elif sink(key, value, ttl_seconds):
+            written += 1
+        else:
+            failed += 1
 
-        count = written = 0
-        # A progress bar would overwrite records that go to the same terminal.
-        is_on_screen = file == "-" and os.isatty(1)
-        with nullcontext(lambda _: None) if is_on_screen else progress("exporting", None) as advance:
-            async with router.scan(prefix=start, ordered=False, policy=Stale() if stale else Linearizable()) as pages:
-                async for item in pages.items():
-                    advance(len(item.key) + len(item.value))
-                    if excluded and is_excluded(os.fsdecode(item.key), excluded):
-                        warnings.add(EXCLUDED, item.key)
-                    elif item.ttl_seconds is not None and _LOCK_KEY.search(item.key):
-                        warnings.add("left out: the keys of locks, which nobody would hold after an import", item.key)
-                    else:
-                        count += 1
-                        written += sink(item.key, item.value, item.ttl_seconds)
-        return written, count - written
-
-    target = target_of(endpoints, timeout_seconds)
     is_directory = file != "-" and (file.endswith("/") or Path(file).is_dir())
-    with _into_directory(Path(file), start, warnings) if is_directory else _into_lines(file) as sink:
-        written, failed = with_router(target, lambda router: export(router, sink))
+    # A progress bar would overwrite records that go to the same terminal.
+    is_on_screen = file == "-" and os.isatty(1)
+    with (
+        _into_directory(Path(file), start, warnings) if is_directory else _into_lines(file) as sink,
+        nullcontext(lambda _: None) if is_on_screen else progress("exporting", None) as advance,
+    ):
+        read(take)
     if file != "-":
         print(f"exported {_keys(written)} to {file}", file=sys.stderr)
     _report_warnings(warnings)
     if failed:
         print(f"error: incomplete export: {_keys(failed)} cannot be files; JSON lines hold any key", file=sys.stderr)
     return EXIT_REFUSED if failed else 0
+
+
+def _read_cluster(target: Target, prefix: bytes, stale: bool, take: Take) -> None:
+    async def scan(router: Router) -> None:
+        from shardraft_router import Linearizable, Stale
+
+        async with router.scan(prefix=prefix, ordered=False, policy=Stale() if stale else Linearizable()) as pages:
+            async for item in pages.items():
+                take(item.key, item.value, item.ttl_seconds)
+
+    with_router(target, scan)
+
+
+def _backup_to_export(source: Path, file: str, prefix: bytes, stale: bool, warnings: ImportWarnings) -> Backup:
+    """Verify the backup before anything is written, and warn if it may contain only part of a transaction."""
+    from shardraft.admin.backup import STALE_WARNING
+    from shardraft.cli.backup import checked_backup
+
+    if stale:
+        raise click.UsageError("--stale chooses the replicas of a cluster, and --from reads a file: give only one")
+    if str(source) != "-":
+        if not source.is_file():
+            raise click.UsageError("--from must be a regular file; use - for a pipe")
+        if file != "-" and Path(file).exists() and source.samefile(file):
+            raise click.UsageError("the export would overwrite the backup: name another file")
+    backup = checked_backup(source)
+    if backup.stale:
+        print(STALE_WARNING, file=sys.stderr)
+    if backup.stale is not False:  # In a consistent backup, only transactions that aborted still hold keys.
+        for key in backup.keys_in_transactions():
+            if key.startswith(prefix):
+                warnings.add("warning: the backup lacks the writes of an unfinished transaction to these keys", key)
+    return backup
+
+
+def _read_backup(backup: Backup, prefix: bytes, take: Take) -> None:
+    for item in backup.items(prefix):
+        take(*item)
 
 
 @contextmanager
@@ -324,9 +381,9 @@ def _staged_directory(path: Path) -> Iterator[Path]:
     if path.exists():
         yield path
         return
-    partial = path.with_name(f".{path.name}.{os.getpid()}")
+    staged = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        yield partial
-        partial.replace(path)
+        yield staged
+        staged.replace(path)
     finally:
-        shutil.rmtree(partial, ignore_errors=True)
+        shutil.rmtree(staged, ignore_errors=True)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +29,7 @@ from shardraft.errors import StorageError
 from shardraft.local.layout import LayoutOptions, ensure_layout
 from shardraft.server.config_file import read_config
 from shardraft.shards.shard_map import HostAddress
+from shardraft.storage.ownership import ROOT, inherit_owner, nearest_existing
 from shardraft.storage.restore import Restore, check_vacant, discard, finish
 from shardraft.types import Endpoint, HostId
 
@@ -74,6 +78,8 @@ def restore_command(path: Path, data_dir: Path, config_path: Path | None, as_jso
     The cluster has a new id, so hosts, learners and clients of the old one cannot mix with it. Keys keep their
     revisions, and new revisions are far above all that were ever given out.
 
+    If root restores into a directory of another user, the files get that owner.
+
     If FILE is -, the backup is read from standard input into a temporary file in TMPDIR.
     """
     _check_options(**wanted)
@@ -83,6 +89,7 @@ def restore_command(path: Path, data_dir: Path, config_path: Path | None, as_jso
     if host is not None or not any(data_dir.glob("host-*/restoring")):
         check_vacant(data_dir)
     backup = checked_backup(path)
+    existing = nearest_existing(data_dir)
     if is_local:
         partitioning = backup.shard_map.partitioning.name.lower()
         layout = ensure_layout(data_dir, LayoutOptions(wanted["hosts"], len(backup.shards), partitioning=partitioning))
@@ -102,7 +109,9 @@ def restore_command(path: Path, data_dir: Path, config_path: Path | None, as_jso
         else Restore.from_ticket(backup, addresses, ticket, now_us)
     )
     directories = {host: data_dir} if host is not None else {each: data_dir / f"host-{each}" for each in ids}
-    _fill(restore, directories, limits)
+    _fill(restore, directories, limits, partial(inherit_owner, existing, data_dir.resolve()))
+    if not is_local:
+        _report_owner(data_dir)
     if as_json:
         value = {"cluster": restore.cluster_id.hex(), "ticket": restore.ticket, "start": restore.start}
         print_done(json_of({**value, "hosts": [{"id": n, "data_dir": str(at)} for n, at in directories.items()]}))
@@ -127,7 +136,7 @@ def _check_options(
         raise click.UsageError("--peer names a host twice")
 
 
-def _fill(restore: Restore, directories: dict[HostId, Path], limits: Limits) -> None:
+def _fill(restore: Restore, directories: dict[HostId, Path], limits: Limits, set_owner: Callable[[], None]) -> None:
     """Restore the data directory of each host. If one fails, the restored data of all of them is discarded."""
     try:
         for host, directory in directories.items():
@@ -135,10 +144,24 @@ def _fill(restore: Restore, directories: dict[HostId, Path], limits: Limits) -> 
             with progress(f"host {host}", size_bytes) as advance:
                 restore.fill(directory, host, limits, advance)
             print(f"host {host}: {size_bytes / 1e6:,.1f} MB in {directory}", file=sys.stderr)
+        set_owner()
     except BaseException:
         for directory in directories.values():
             with suppress(OSError, StorageError):
                 discard(directory)
+        with suppress(OSError):
+            set_owner()  # The directory's owner must be able to run the restore again.
         raise
     for directory in directories.values():
         finish(directory)
+
+
+def _report_owner(data_dir: Path) -> None:
+    """If root ran the restore, say who owns the files, because no other user can start a host from them."""
+    if os.geteuid() != ROOT:
+        return
+    if (owner := data_dir.stat().st_uid) == ROOT:
+        advice = f"root; if the host runs as another user, run: chown -R USER: {shlex.quote(str(data_dir))}"
+    else:
+        advice = f"user {owner}, like the directory that contains them"
+    print(f"the restored files belong to {advice}", file=sys.stderr)

@@ -249,7 +249,9 @@ def host_command(
     ids = sorted(number for number, _ in peers)
     if len(set(ids)) != len(ids):
         raise click.UsageError(f"--peer names a host twice: {', '.join(map(str, ids))}")
-    check_host_count(len(ids))
+    # Only founding restricts the number of hosts. A restore accepts any number.
+    if not options["no_bootstrap"] and not _is_restored(options["data_dir"]):
+        check_host_count(len(ids))
     if host not in ids:
         raise click.UsageError(f"--peer must name this host too: --peer {host}={options['advertise'] or listen}")
     return _serve(
@@ -274,6 +276,17 @@ def learner_command(**options: Any) -> int:
     Clients discover its address and read from it. If it listens on 0.0.0.0, that requires --advertise.
     """
     return _serve(**options)
+
+
+def _is_restored(data_dir: Path) -> bool:
+    """Returns whether a restore wrote ``data_dir``, or may have: the host itself reports an unreadable directory."""
+    from shardraft.storage.directory import DataDirectory
+
+    paths = DataDirectory(data_dir)
+    try:
+        return paths.restored.exists() or paths.restoring.exists()
+    except OSError:
+        return True
 
 
 def _checked_domain(label: str) -> str:

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from shardraft.cli.common import json_of, json_option, print_done
-from shardraft.config import Limits
-
-if TYPE_CHECKING:
-    pass
 
 
 @click.command("shrink")
@@ -27,12 +23,18 @@ def shrink_command(data_dir: Path, as_json: bool) -> int:
     """Return the disk space of deleted keys to the file system, on one stopped host.
 
     A running host reuses that space for new keys, but its state file never shrinks. This command rewrites the file,
-    and needs as much free space as the live keys take. An interruption leaves the old file intact. Leave the host idle
-    for two minutes before stopping it, so that all deleted keys have been purged.
+    and needs as much free space as the live keys take. It is safe to interrupt, and the files keep their owner.
     """
-    from shardraft.storage.store import shrink_state
+    from shardraft.storage.shrink import shrink_state
 
-    before, after = shrink_state(data_dir, Limits())
+    result = shrink_state(data_dir)
+    before, after, unapplied = result.bytes_before, result.bytes_after, result.unapplied_entries
     line = f"{data_dir}: state {before / 1e6:,.1f} MB -> {after / 1e6:,.1f} MB"
-    print_done(json_of({"bytes_before": before, "bytes": after}) if as_json else line)
+    print_done(json_of({"bytes_before": before, "bytes": after, "unapplied_entries": unapplied}) if as_json else line)
+    if unapplied:
+        print(
+            "warning: the log has entries that only the host can apply, so the keys that they delete still take space: "
+            "start the host, stop it with SIGTERM, and run shardraft shrink again",
+            file=sys.stderr,
+        )
     return 0

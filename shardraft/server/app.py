@@ -39,6 +39,7 @@ from shardraft.server.systemd import notify
 from shardraft.server.telemetry import Telemetry, log_to_stderr
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.inspection import DATA_NAME, REPLACE_HOST
+from shardraft.storage.limits_file import write_limits
 from shardraft.storage.store import DiskStore
 from shardraft.transport.sockets import check_listen_address, open_listeners, why_not_connected
 from shardraft.types import Endpoint
@@ -168,6 +169,7 @@ class ServerProcess:
         # A host that rejoins closes its store and opens it again. It must find the same directory then.
         pinned = self._cleanup.enter_context(PinnedDirectory(store.pinned_path))
         self._options = attrs.evolve(self._options, data_dir=pinned.path)
+        write_limits(store.pinned_path, self._options.config.limits)
         if reason := why_plain():
             self._telemetry.log("plain-python-build", reason=reason, remedy=FAST_BUILD_REMEDY)
         running = self._running = Running(

@@ -71,6 +71,8 @@ def open_voter_store(options: ServerOptions) -> tuple[DiskStore, Recovered]:
     else:
         # The options may update addresses. The set of hosts comes from the stored map, which includes later changes.
         moved = _with_addresses(shard_map, _moved_peers(options, shard_map, book.peer_list))
+        if book.is_restored and book.peer_list is None:
+            book.add_fallbacks({each.host: each.endpoint for each in shard_map.hosts if each not in moved.hosts})
         recovered = recovered if moved == shard_map else _persist_map(store, moved)
     # Persist the --peer list after the map, so that a crash in between only repeats the address update.
     book.save_peer_list({host: str(endpoint) for host, endpoint in options.peers})
@@ -88,7 +90,7 @@ def _moved_peers(options: ServerOptions, shard_map: ShardMap, last: dict[HostId,
     if last is not None:
         return {host: endpoint for host, endpoint in given.items() if endpoint != last.get(host)}
     if DataDirectory(options.data_dir).restored.exists():
-        return given  # A restored map still has the addresses of the cluster that was backed up.
+        return given  # The restored addresses remain as fallbacks (``restored_addresses``).
     own = shard_map.host_by_id(options.host)
     has_moved = own is not None and own.endpoint not in (str(options.address), given.get(options.host))
     return given if has_moved else {}
@@ -231,8 +233,12 @@ def prepare_rejoin(options: ServerOptions, plan: RejoinPlan) -> None:
 def is_first_start(data_dir: Path) -> bool:
     """Returns whether the data directory has never been used, and so must be created.
 
-    Raises ``StorageError`` if it holds an unfinished restore.
+    Raises ``StorageError`` if it holds an unfinished restore, or this user may not read it.
     """
-    if DataDirectory(data_dir).restoring.exists():
+    try:
+        is_restoring, is_used = DataDirectory(data_dir).restoring.exists(), has_identity(data_dir)
+    except OSError as error:
+        raise StorageError(f"{data_dir} cannot be read ({error.strerror}): check the disk and its owner") from error
+    if is_restoring:
         raise StorageError(f"the restore into {data_dir} was not finished: run shardraft restore again")
-    return not has_identity(data_dir)
+    return not is_used

@@ -22,7 +22,7 @@ from shardraft.transport.log_events import ConnectFailed, ConnectionRefused
 from shardraft.transport.sockets import connect_tcp
 from shardraft.transport.via import Connect, dial, why_not_dialed
 from shardraft.tunnel.urls import TunnelUrl
-from shardraft.types import Endpoint, Identity, is_endpoint
+from shardraft.types import Endpoint, HostId, Identity, is_endpoint
 from shardraft.wire.client import decode_reply, encode_request
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, HelloReply, Role
 
@@ -190,6 +190,16 @@ class AddressChecks:
             self._put(RequestReceived(now_us(), connection, request))
         finally:
             self._in_flight -= 1
+
+    async def answers(self, host: HostId, endpoint: str) -> bool:
+        """Returns whether ``host`` of this cluster replies at ``endpoint``."""
+        if not is_endpoint(endpoint):
+            return False
+        try:
+            await self._find(AddressRequest(0, host, endpoint))
+        except (Conflict, Overloaded):
+            return False
+        return True
 
     async def _find(self, request: AddressRequest) -> None:
         """Check that the requested host replies at the address.

@@ -38,6 +38,8 @@ class PeerBook:
 
         Earlier versions do not store the list, and drop it when they rewrite the file.
         """
+        self.fallbacks: dict[HostId, str] = {}
+        """The restored addresses that --peer has replaced, until each host has answered (``restored_addresses``)."""
         self.incarnations = KnownIncarnations(self._read())
         self.is_restored = DataDirectory(data_dir).restored.exists()
 
@@ -50,6 +52,7 @@ class PeerBook:
             starts = {int(host): Start(int(of[0]), int(of[1])) for host, of in content["starts"].items()}
             if "given" in content:
                 self.peer_list = {int(host): str(endpoint) for host, endpoint in content["given"].items()}
+            self.fallbacks = {int(host): str(endpoint) for host, endpoint in content.get("fallbacks", {}).items()}
         except (ValueError, KeyError, TypeError, IndexError, AttributeError) as error:
             raise StorageError(
                 f"{self._path} is damaged ({error}): restore it from a backup of this directory, or delete it if you "
@@ -90,12 +93,25 @@ class PeerBook:
             self.peer_list = dict(peers)
             self._write()
 
+    def add_fallbacks(self, addresses: Mapping[HostId, str]) -> None:
+        """Persist more fallback addresses. Raises ``StorageError`` if the write fails."""
+        if addresses:
+            self.fallbacks.update(addresses)
+            self._write()
+
+    def drop_fallback(self, host: HostId) -> None:
+        """Forget the fallback address of ``host``. Raises ``StorageError`` if the write fails."""
+        del self.fallbacks[host]
+        self._write()
+
     def _write(self) -> None:
         self._check_directory()
         starts = {str(other): [of.incarnation, of.boot_nonce] for other, of in self.incarnations.sorted_starts()}
         content: dict[str, object] = {"format": _FORMAT_VERSION, "starts": starts}
         if self.peer_list is not None:
             content["given"] = {str(host): endpoint for host, endpoint in self.peer_list.items()}
+        if self.fallbacks:
+            content["fallbacks"] = {str(host): endpoint for host, endpoint in self.fallbacks.items()}
         try:
             replace_file(self._path, json.dumps(content).encode())
         except OSError as error:

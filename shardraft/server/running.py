@@ -10,12 +10,13 @@ from typing import Final
 import trio
 
 from shardraft.errors import StorageError
-from shardraft.host.events import DiskSpace, StopRequested
+from shardraft.host.events import DiskSpace, RequestReceived, StopRequested
 from shardraft.host.host import Host
 from shardraft.host.identity.rejoin import RejoinPlan
 from shardraft.host.ports import Recovered
 from shardraft.host.silence import POLL_US
 from shardraft.host.turn import DiskUsage
+from shardraft.requests import AddressRequest
 from shardraft.server.boot import open_guard
 from shardraft.server.certificates import CertificateWatch
 from shardraft.server.collector import tune_collector
@@ -30,6 +31,7 @@ from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.peer_leaders import PeerLeaders
 from shardraft.server.placement import PlacementDriver
+from shardraft.server.restored_addresses import settle_address
 from shardraft.server.systemd import notify
 from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
@@ -116,7 +118,7 @@ class Running:
 
     def _make_connections(self, recovered: Recovered) -> None:
         options, config = self._options, self._options.config
-        book = PeerBook(self._store.pinned_path, self._store.check_directory)
+        book = self._book = PeerBook(self._store.pinned_path, self._store.check_directory)
         self._guard = open_guard(options, self._store, recovered, book, secrets.SystemRandom())
         self._address_checks = AddressChecks(
             self._identity, config, self._inbox.put, options.dialing, self._guard.expected_founding_id, options.via
@@ -243,6 +245,25 @@ class Running:
                 nursery.start_soon(self._placement.run)
                 nursery.start_soon(self._enrollment.run)
                 nursery.start_soon(self._peer_leaders.run)
+                for host in self._book.fallbacks:
+                    nursery.start_soon(self._settle_address, host)
+
+    async def _settle_address(self, host: HostId) -> None:
+        def stored_address(host: HostId) -> str | None:
+            shard_map = self._host.addresses.shard_map
+            address = None if shard_map is None else shard_map.host_by_id(host)
+            return None if address is None else address.endpoint
+
+        def store_address(host: HostId, endpoint: str) -> None:
+            self._telemetry.log("restored-address-used", peer=host, endpoint=endpoint)
+            # The request has a connection number of its own, so its reply is dropped.
+            request = AddressRequest(0, host, endpoint)
+            self._inbox.put(RequestReceived(now_us(), self._connections.next_number(), request))
+
+        try:
+            await settle_address(host, self._book, stored_address, self._address_checks.answers, store_address)
+        except StorageError as error:
+            self._on_failure(error)
 
     def _link_context(self) -> LinkContext:
         return LinkContext(

@@ -17,8 +17,12 @@ the error is a ``SnapshotFailed``, which affects only one snapshot.
 - ``inspection``: checks of the files before they are opened, and their eviction from the page cache.
 - ``verify``: a child process that reads an LMDB file that may be truncated.
 - ``pacing``: pauses that keep background work from starving the log and the main loop.
-- ``backup_file``: writing and verifying backup files.
+- ``backup_file``: writing, verifying and reading backup files.
 - ``restore``: creating data directories from a backup.
+- ``shrink``: rewriting the state of a stopped host without its deleted keys.
+- ``replay``: applying the committed log entries of a stopped host.
+- ``limits_file``: the file ``limits.json``.
+- ``ownership``: keeps the owner of a data directory when root runs an offline command.
 
 Start with docs/storage.md, then ``store.open_store``. The entry points are ``identity.create_data_directory`` and
 ``store.open_store``. A data directory contains, among other files::

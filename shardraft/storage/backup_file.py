@@ -10,6 +10,9 @@
 
 In version 2, the cluster's founding id (16 bytes) follows the time. A cluster without one writes version 1.
 
+The flags of the shard map's envelope record whether the backup was taken with ``--stale``: 1 if not, and 2 if so.
+Versions up to 0.2.0 write 0 and ignore the flags, so they can still restore the file.
+
 Each checksum is the CRC-32 of its payload, and locates corruption. The final hash verifies the file as a whole.
 """
 
@@ -27,17 +30,20 @@ from typing import BinaryIO, Final
 import attrs
 
 from shardraft.errors import StorageError
+from shardraft.kv.commands import Expiring, Stored
 from shardraft.kv.machine import MachineState
-from shardraft.kv.records import check_record
+from shardraft.kv.records import check_record, decode_record
+from shardraft.kv.transactions.table import TransactionTable
 from shardraft.octets.functions import crc32
 from shardraft.platform import files
 from shardraft.requests.recovery import ReplicaInfo
 from shardraft.shards.founding import FOUNDING_ID_BYTES
+from shardraft.shards.keyspace import user_key
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.storage.directory import rename_file
 from shardraft.storage.snapshots.incoming import CheckedSnapshot
 from shardraft.types import NO_HOST, ShardId
-from shardraft.wire.stored import decode_shard_map, encode_shard_map
+from shardraft.wire.stored import decode_shard_map, encode_shard_map, shard_map_flags
 
 MAGIC: Final = b"shardraft backup"
 FORMAT_VERSION: Final = 2
@@ -48,6 +54,8 @@ _HEAD, _CHUNK, _END = 1, 2, 3
 _VERSION: Final = struct.Struct("<I")
 _PART: Final = struct.Struct("<IBI")
 _TIME: Final = struct.Struct("<Q")
+_STALE_BY_FLAGS: Final = {1: False, 2: True}
+_GZIP_MAGIC: Final = b"\x1f\x8b"
 
 Advance = Callable[[int], None]
 """A progress callback. It receives the number of bytes processed since its previous call."""
@@ -77,6 +85,38 @@ class Backup:
     size_bytes: int
     digest: bytes
     founding_id: bytes = b""
+    stale: bool | None = None
+    """Whether the backup was taken with ``--stale``, or None if the file does not record that."""
+
+    def items(self, prefix: bytes = b"") -> Iterator[tuple[bytes, bytes, float | None]]:
+        """Yield each key that begins with ``prefix``, with its value and its remaining TTL in seconds or None.
+
+        The keys are those that a restore would give, in storage order. One chunk is in memory at a time. Raises
+        ``OSError``, and ``StorageError`` if the file has changed since it was verified.
+        """
+        partitioning = self.shard_map.partitioning
+        with self.path.open("rb") as file:
+            reader = _Reader(file, lambda count: None)
+            try:
+                reader.read(len(MAGIC) + _VERSION.size)
+                reader.part(_HEAD)
+                for saved in self.shards:
+                    for key, record in _records(reader, saved):
+                        if key.startswith(prefix, partitioning.slot_bytes):
+                            stored = decode_record(key, record)
+                            yield user_key(key, partitioning), stored.value, _ttl_seconds(stored, saved.state)
+                if reader.hash.digest() != self.digest:
+                    raise StorageError("it is another backup now")
+            except StorageError as error:
+                raise StorageError(f"{self.path} changed while it was read ({error}): try again") from error
+
+    def keys_in_transactions(self) -> Iterator[bytes]:
+        """Yield the keys that an unfinished cross-shard transaction was about to write. They have their old values."""
+        for saved in self.shards:
+            for hold in TransactionTable(saved.state.transactions).holds.values():
+                for key, is_written in hold.keys.items():
+                    if is_written:
+                        yield user_key(key, self.shard_map.partitioning)
 
     def chunks_of(self, saved: SavedShard) -> Iterator[bytes]:
         """Yield the chunks of one snapshot, reading them from the file. Raises ``StorageError`` and ``OSError``."""
@@ -110,6 +150,10 @@ class BackupFile:
         self._path = Path(path)
         self._on_verified = on_verified
         self._cleanup = ExitStack()
+        self._flags = 0
+
+    def record_stale(self, stale: bool) -> None:
+        self._flags = 2 if stale else 1
 
     def begin(self, shard_map: ShardMap, taken_us: int, founding_id: bytes = b"") -> None:
         self.close()
@@ -119,7 +163,7 @@ class BackupFile:
         self._file = self._cleanup.enter_context(os.fdopen(descriptor, "wb"))
         self._hash = hashlib.sha256()
         self._append(MAGIC + _VERSION.pack(FORMAT_VERSION if founding_id else 1))
-        self._part(_HEAD, _TIME.pack(taken_us) + founding_id + encode_shard_map(shard_map))
+        self._part(_HEAD, _TIME.pack(taken_us) + founding_id + encode_shard_map(shard_map, self._flags))
         self.commit_shard()
 
     def write(self, chunk: bytes) -> None:
@@ -191,6 +235,11 @@ def read_backup(path: str | os.PathLike[str], advance: Advance = lambda count: N
     path = Path(path)
     with path.open("rb") as file:
         lead = file.read(len(MAGIC) + _VERSION.size)
+        if lead.startswith(_GZIP_MAGIC):
+            raise StorageError(
+                f"{path} is not a backup, but is compressed with gzip: unpack a compressed backup first; "
+                "for a file from shardraft export, use shardraft import"
+            )
         if lead[: -_VERSION.size] != MAGIC:
             raise StorageError(f"{path} is not a backup; for a file from shardraft export, use shardraft import")
         (version,) = _VERSION.unpack_from(lead, len(MAGIC))
@@ -201,14 +250,15 @@ def read_backup(path: str | os.PathLike[str], advance: Advance = lambda count: N
         try:
             head = reader.part(_HEAD)
             founding_id = head[_TIME.size :][:FOUNDING_ID_BYTES] if version > 1 else b""
-            shard_map = decode_shard_map(head[_TIME.size + len(founding_id) :])
+            stored_map = head[_TIME.size + len(founding_id) :]
+            shard_map, stale = decode_shard_map(stored_map), _STALE_BY_FLAGS.get(shard_map_flags(stored_map))
             shards = tuple(_read_snapshot(reader, shard) for shard in shard_map.shards)
             digest = reader.hash.digest()
             if reader.part(_END) != digest or file.read(1):
                 raise StorageError("the backup does not match its trailer")
         except StorageError as error:
             raise StorageError(f"{path} is damaged ({error}): use another backup") from error
-        return Backup(path, _TIME.unpack_from(head)[0], shard_map, shards, file.tell(), digest, founding_id)
+        return Backup(path, _TIME.unpack_from(head)[0], shard_map, shards, file.tell(), digest, founding_id, stale)
 
 
 def _read_snapshot(reader: _Reader, shard: Shard) -> SavedShard:
@@ -224,3 +274,17 @@ def _read_snapshot(reader: _Reader, shard: Shard) -> SavedShard:
     if state.key_range != shard.key_range:
         raise StorageError(f"shard {shard.shard} has another range than the map says")
     return SavedShard(attrs.evolve(state, sessions=()), keys, snapshot.chunks, offset, reader.file.tell() - offset)
+
+
+def _records(reader: _Reader, saved: SavedShard) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the routing keys and records of the next snapshot. Its records already include their renewals."""
+    snapshot = CheckedSnapshot(saved.state.shard, reader.part(_CHUNK))
+    for number in range(1, saved.chunks):
+        yield from snapshot.take(number, reader.part(_CHUNK))[0]
+
+
+def _ttl_seconds(stored: Stored, state: MachineState) -> float | None:
+    """Return the TTL that remains at the snapshot's log time. As in a live read, that is at least a millisecond."""
+    if not isinstance(stored, Expiring):
+        return None
+    return max(1, stored.expires_ms - (state.time_us + 999) // 1000) / 1000

@@ -63,7 +63,7 @@ class Environment:
         """
         self.path = path
         self._purpose = purpose
-        self._map_bytes = map_bytes
+        self.map_bytes = map_bytes
         self._failure: str | None = None
         """The message of the first failed write. Once it is set, it is never cleared and no write is attempted."""
         self.level = 0
@@ -95,6 +95,10 @@ class Environment:
                 f"{path} is not the {purpose.decode()} environment of a host ({error}): "
                 "put back the one that belongs here"
             ) from error
+
+    @property
+    def database_names(self) -> tuple[bytes, ...]:
+        return tuple(self._databases)
 
     def database(self, name: bytes) -> Database:
         return self._databases[name]
@@ -160,7 +164,7 @@ class Environment:
     def free_bytes(self) -> int:
         """Return by how much the file can grow before the map is full. Free pages inside the file are not included."""
         page_bytes: int = self.lmdb.stat()["psize"]
-        return self._map_bytes - (self.lmdb.info()["last_pgno"] + 1) * page_bytes
+        return self.map_bytes - (self.lmdb.info()["last_pgno"] + 1) * page_bytes
 
     def unused_bytes(self) -> int:
         """Return the approximate total size of the free pages inside the file."""
@@ -171,7 +175,7 @@ class Environment:
 
     def used_bytes(self) -> int:
         """Return the size of the file up to its last allocated page, including the free pages inside it."""
-        return self._map_bytes - self.free_bytes()
+        return self.map_bytes - self.free_bytes()
 
     def close(self) -> None:
         self.lmdb.close()
@@ -179,7 +183,7 @@ class Environment:
     def _explain(self, error: Exception) -> str:
         if isinstance(error, lmdb.MapFullError):
             return (
-                f"the map of {self.path} ({self._map_bytes} bytes) is full, {NO_DATA_LOST}: "
+                f"the map of {self.path} ({self.map_bytes} bytes) is full, {NO_DATA_LOST}: "
                 "start the host again with a larger map size (it only reserves addresses)"
             )
         return explain_failure(self.path, error)

@@ -5,7 +5,6 @@ Data directories are created by ``storage.identity``.
 
 from __future__ import annotations
 
-import os
 import secrets
 import shutil
 from contextlib import suppress
@@ -22,16 +21,21 @@ from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.kv.machine import MachineState
 from shardraft.kv.scan import Scan
-from shardraft.platform.files import sync
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
-from shardraft.storage.directory import DataDirectory, DirectoryLock, OpenDirectory, explain_removal, rename_file
-from shardraft.storage.identity import begin_incarnation, check_directory, mark_superseded
+from shardraft.storage.directory import LOCK_NAME, DataDirectory, OpenDirectory, explain_removal
+from shardraft.storage.identity import (
+    begin_incarnation,
+    check_directory,
+    check_holders,
+    mark_superseded,
+    read_identity_file,
+)
 from shardraft.storage.inspection import DATA_NAME, REPLACE_HOST, drop_cached, dry_run, inspect_data_file
 from shardraft.storage.log.log import SegmentedLog, StoredLog
 from shardraft.storage.log.migration import migrate_log
-from shardraft.storage.snapshots.files import in_mib
+from shardraft.storage.ownership import inherit_owner
 from shardraft.storage.snapshots.incoming import IncomingSnapshots
 from shardraft.storage.snapshots.outgoing import OutgoingSnapshots
 from shardraft.storage.state.writing import StateEnvironment
@@ -68,12 +72,16 @@ def open_store(
     map_bytes: int | None = None,
     boot_nonce: int | None = None,
     limits: Limits | None = None,
+    is_offline: bool = False,
 ) -> DiskStore:
     """Open an existing data directory and begin the host's next incarnation.
 
     ``cluster_id`` and ``host`` are the expected identity; None accepts whatever the directory has. By default
     ``boot_nonce`` is random, and ``map_bytes`` is derived from ``state_bytes_max``. Raises ``StorageError``, with
     advice for the operator, if the directory is empty, foreign, corrupt, of a newer format or in use.
+
+    ``is_offline`` is for a command that maintains the files of a stopped host. It begins no incarnation, and the files
+    that it creates belong to the directory's owner.
     """
     limits = limits or Limits()
     if map_bytes is None:
@@ -88,60 +96,20 @@ def open_store(
         _clear_snapshots(paths)
         migrate_log(paths, current)
         has_full_length = inspect_data_file(paths.state)
+        if is_offline:
+            # Create LMDB's lock file now, so that it has the right owner even if the command is killed.
+            (paths.state / "lock.mdb").touch(0o600)
+            _restore_owner(paths)
         if not has_full_length:
             dry_run(paths.state)
         nonce = boot_nonce if boot_nonce is not None else 1 + secrets.randbits(63)
-        return _open(directory, opened, current, map_bytes, nonce, limits)
+        return _open(directory, opened, current, map_bytes, None if is_offline else nonce, limits)
     except (OSError, lmdb.Error) as error:
         opened.close()
         raise StorageError(f"{directory} cannot be used ({error}): check the disk and its owner") from error
     except BaseException:
         opened.close()
         raise
-
-
-def shrink_state(directory: Path, limits: Limits) -> tuple[int, int]:
-    """Rewrite the state file of a stopped host without its free pages. Returns the file's size before and after.
-
-    The incarnation is not incremented, so this cannot make an outdated disk look newer. Raises ``StorageError``.
-    """
-    paths = DataDirectory(directory)
-    check_directory(paths, None, None)
-    lock = DirectoryLock(paths)
-    old, new = paths.state / "data.mdb", paths.snapshots / "data.mdb"
-    try:
-        drop_cached(paths.state)
-        _clear_snapshots(paths)
-        if not inspect_data_file(paths.state):
-            dry_run(paths.state)
-        before = old.stat()
-        _copy_compactly(paths, limits)
-        with new.open("rb") as file:
-            os.fchmod(file.fileno(), before.st_mode)
-            os.fchown(file.fileno(), before.st_uid, before.st_gid)
-            sync(file.fileno())
-        rename_file(new, old)
-        return before.st_size, old.stat().st_size
-    except (OSError, lmdb.Error) as error:
-        raise StorageError(f"{old} cannot be rewritten ({error}): check the disk") from error
-    finally:
-        shutil.rmtree(paths.snapshots, ignore_errors=True)
-        lock.release()
-
-
-def _copy_compactly(paths: DataDirectory, limits: Limits) -> None:
-    state = StateEnvironment(paths.state, max(MAP_SIZE_FACTOR * limits.state_bytes_max, MAP_BYTES_MIN))
-    try:
-        state.check_format()
-        needed_bytes = state.used_bytes() - state.unused_bytes()
-        if needed_bytes > paths.free_bytes():
-            raise StorageError(
-                f"the state holds {in_mib(needed_bytes)} and the disk has {in_mib(paths.free_bytes())} for its copy: "
-                "free some disk space, or replace this host by a new one"
-            )
-        state.lmdb.copy(str(paths.snapshots), compact=True)
-    finally:
-        state.close()
 
 
 def _clear_snapshots(paths: DataDirectory) -> None:
@@ -152,7 +120,14 @@ def _clear_snapshots(paths: DataDirectory) -> None:
     """
     shutil.rmtree(paths.snapshots, ignore_errors=True)
     with suppress(OSError):
+        paths.snapshots.rmdir()  # ``rmtree`` cannot open an empty directory that a command run by root left behind.
+    with suppress(OSError):
         paths.snapshots.mkdir(mode=0o700, exist_ok=True)
+
+
+def _restore_owner(paths: DataDirectory) -> None:
+    for path in (paths.snapshots, paths.path / LOCK_NAME, paths.log, paths.state):
+        inherit_owner(paths.path, path)
 
 
 def _open(
@@ -160,9 +135,10 @@ def _open(
     opened: OpenDirectory,
     current: Identity,
     map_bytes: int,
-    boot_nonce: int,
+    boot_nonce: int | None,
     limits: Limits,
 ) -> DiskStore:
+    """Open the log and the state, and begin an incarnation unless ``boot_nonce`` is None."""
     paths = opened.paths
     log = SegmentedLog(opened.pin(paths.log))
     state = StateEnvironment(opened.pin(paths.state), map_bytes)
@@ -170,6 +146,10 @@ def _open(
         log.check_format()
         state.check_format()
         log.inspect()
+        if boot_nonce is None:
+            starting = read_identity_file(paths.starting)
+            check_holders(paths, (current,) if starting is None else (current, starting), (log, state))
+            return DiskStore(directory, opened, current, log, state, limits)
         identity = begin_incarnation(paths, current, (log, state), boot_nonce)
         paths.creating.unlink(missing_ok=True)
         return DiskStore(directory, opened, identity, log, state, limits)
@@ -262,6 +242,15 @@ class DiskStore:
     def level(self) -> int:
         """The feature level to which the data directory is raised."""
         return self._state.level
+
+    @property
+    def state(self) -> StateEnvironment:
+        """The state environment, for offline maintenance."""
+        return self._state
+
+    def restore_owner(self) -> None:
+        """Give the directory's owner the store's files that root has created. Raises ``OSError``."""
+        _restore_owner(self._paths)
 
     def raise_level(self, level: int) -> None:
         self._state.raise_level(level)

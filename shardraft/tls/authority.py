@@ -7,6 +7,7 @@ import re
 import secrets
 import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
@@ -154,11 +155,17 @@ def _pem_of(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 
 def _write(path: Path, data: bytes, mode: int) -> None:
-    """Replace the file atomically, because a process may be reading it. A key is never readable by other users."""
+    """Replace the file atomically, because a process may be reading it. A key is never readable by other users.
+
+    The file keeps its owner, so that a renewal by root does not lock out the process that uses the certificate.
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
         file.write(data)
         file.flush()
         os.fchmod(file.fileno(), mode)
+        with suppress(FileNotFoundError, PermissionError):  # Only root may change the owner.
+            old = path.stat()
+            os.fchown(file.fileno(), old.st_uid, old.st_gid)
         sync(file.fileno())
     os.replace(file.name, path)

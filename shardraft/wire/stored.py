@@ -88,10 +88,11 @@ def decode_identity(stored: bytes) -> Identity:
         raise _damaged(_IDENTITY) from None
 
 
-def encode_shard_map(shard_map: ShardMap) -> bytes:
+def encode_shard_map(shard_map: ShardMap, flags: int = 0) -> bytes:
+    """Encode a map. ``flags`` go into the envelope, where every version's decoder ignores them."""
     message = load("common").ShardMap.new_message(shard_map_bytes(shard_map) // 8)
     write_shard_map(message, shard_map)
-    return _enclose(_SHARD_MAP, message.to_bytes())
+    return _enclose(_SHARD_MAP, message.to_bytes(), flags)
 
 
 def decode_shard_map(stored: bytes) -> ShardMap:
@@ -100,6 +101,13 @@ def decode_shard_map(stored: bytes) -> ShardMap:
         return read_shard_map(open_message(load("common").ShardMap, body))
     except MALFORMED:
         raise _damaged(_SHARD_MAP) from None
+
+
+def shard_map_flags(stored: bytes) -> int:
+    """Return the ``flags`` with which a map was encoded."""
+    _check_envelope(stored, _SHARD_MAP)
+    flags: int = _ENVELOPE.unpack_from(stored)[3]
+    return flags
 
 
 def encode_machine_state(state: MachineState, namespace: int = 0) -> bytes:
@@ -254,8 +262,8 @@ def _read_results(message: Any) -> list[tuple[int, tuple[int, ...], BatchResult]
     ]
 
 
-def _enclose(kind: int, body: bytes) -> bytes:
-    checked = _UNCHECKED.pack(FORMAT_VERSION, kind, 0)
+def _enclose(kind: int, body: bytes, flags: int = 0) -> bytes:
+    checked = _UNCHECKED.pack(FORMAT_VERSION, kind, flags)
     return _CHECKSUM.pack(crc32(body, crc32(checked))) + checked + body
 
 

@@ -11,12 +11,12 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.kv.commands import Stored
+from shardraft.storage.shrink import shrink_state
 from shardraft.storage.state.pages import check_pages
 from shardraft.storage.state.scrubbing import CHECKED_BYTES_MAX
-from shardraft.storage.store import DiskStore, shrink_state
+from shardraft.storage.store import DiskStore
 from tests.contracts.store_world import SHARD_MAP, flush, state_at
 from tests.storage.conftest import DiskWorld, flip_everywhere
 
@@ -198,7 +198,7 @@ def test_an_earlier_version_of_a_page_is_noticed(disk_world: DiskWorld) -> None:
     with pytest.raises(StorageError, match="both free and in use"):
         disk_world.open(directory)
     with pytest.raises(StorageError, match="both free and in use"):
-        shrink_state(directory, Limits())
+        shrink_state(directory)
 
 
 @pytest.mark.parametrize("seed", range(2))

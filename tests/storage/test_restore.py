@@ -22,8 +22,9 @@ from shardraft.shards.splits import Split
 from shardraft.storage.backup_file import Backup, BackupFile, read_backup
 from shardraft.storage.identity import create_data_directory
 from shardraft.storage.restore import TICKET_SECONDS_MAX, Restore, finish
+from shardraft.storage.shrink import shrink_state
 from shardraft.storage.state.writing import SMALL_FLUSH_RECORDS_MAX
-from shardraft.storage.store import DiskStore, open_store, shrink_state
+from shardraft.storage.store import DiskStore, open_store
 
 HOSTS = (HostAddress(1, "127.0.0.1:1"),)
 MAP = ShardMap.bootstrap(b"c" * 16, HOSTS, 1)
@@ -137,10 +138,10 @@ def test_shrinking_the_state_reclaims_the_disk_space_of_deleted_keys(tmp_path: P
         for changes in ({key: encode_record(key, Stored(3, bytes(100_000))) for key in keys}, dict.fromkeys(keys)):
             store.commit_state(StateBatch(1, (MachineImage(state, changes),)))
         with pytest.raises(StorageError, match="in use"):
-            shrink_state(tmp_path / "old", Limits())
+            shrink_state(tmp_path / "old")
         start = store.identity
-    before, after = shrink_state(tmp_path / "old", Limits())
-    assert after < before / 10
+    result = shrink_state(tmp_path / "old")
+    assert result.bytes_after < result.bytes_before / 10
     with opened(tmp_path / "old") as store:
         assert store.recover().shards[0].state == state
         assert store.identity.incarnation == start.incarnation + 1

@@ -436,6 +436,14 @@ class StateEnvironment(StateReader):
             self._merge()
         return bool(self._runs)
 
+    def purge(self) -> None:
+        """Delete every row that no read can return. No reader may be active, because the unused runs are emptied."""
+        while self.merge_when_idle() or self.sweep():
+            pass
+        with self.writing() as transaction:
+            for run in self._run_databases:
+                transaction.drop(run, delete=False)
+
     def scrub(self) -> bool:
         """Verify the next rows for corruption. Returns False if the pass is complete and the next is not yet due."""
         return self._scrubbing.step()
