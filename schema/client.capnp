@@ -585,6 +585,21 @@ struct StatusReply {
   # Learners that were this host's descendants in the read tree at some time since it started, but have left.
   fenced @14 :List(UInt32);
   # The hosts of the shard map that this host refuses permanently, because `recover` declared them lost.
+  peers @15 :List(PeerStatus);
+  # The links to other voter hosts, except those whose state is not known yet.
+  certificateWarning @16 :Text;
+  # Why the process's certificate needs attention; empty if it does not.
+}
+
+struct PeerStatus {
+  # A voter host's link to another voter host.
+
+  host @0 :UInt32;
+  # The other host's id.
+  isRunning @1 :Bool;
+  # Whether the link is up, the other host rejects it, or the other host is sending on its own link.
+  error @2 :Text;
+  # Why the latest attempt to connect failed; empty while the link is up.
 }
 
 struct Readiness {

@@ -274,7 +274,8 @@ class PartialWrite(ShardraftError):
         unknown: dict[bytes, ShardraftError],
     ) -> None:
         counts = f"{len(applied_revisions)} written, {len(not_applied)} not, {len(unknown)} unknown"
-        super().__init__(f"some keys were not written: {counts}", applied="unknown" if unknown else "no")
+        cause = next((f" (first error: {error})" for errors in (unknown, not_applied) for error in errors.values()), "")
+        super().__init__(f"some keys were not written: {counts}{cause}", applied="unknown" if unknown else "no")
         self.applied_revisions = applied_revisions
         self.not_applied = not_applied
         self.unknown = unknown

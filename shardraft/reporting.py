@@ -46,3 +46,8 @@ def shown(data: bytes) -> str:
     """Format ``data`` as one line of text, with escapes for invalid UTF-8 and unprintable characters."""
     text = data.decode("utf-8", "backslashreplace")
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+
+
+def counted(count: int, noun: str, plural: str = "") -> str:
+    """Format a count with its noun, such as "1 key" or "2,000 keys". ``plural`` is for irregular nouns."""
+    return f"{count:,} {noun if count == 1 else plural or noun + 's'}"

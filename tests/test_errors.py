@@ -57,3 +57,7 @@ def shown(error: Exception) -> dict[str, str]:
 def test_the_error_classes_are_discovered() -> None:
     assert len(CLASSES) > 20
     assert errors.ShardraftError in CLASSES
+
+
+def test_a_partial_write_names_a_cause() -> None:
+    assert str(PartialWrite({}, {b"a": InvalidArgument("bad")}, {})).endswith("0 unknown (first error: bad)")

@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from shardraft.errors import DeadlineExceeded, InvalidArgument, ShardraftError, Unavailable
+from shardraft.reporting import counted
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.core.limits import check_key, check_value, ttl_ms_of
 from shardraft_router.core.tasks import Steps
@@ -35,7 +36,7 @@ class Transaction:
         self._calls_at_first_read: int | None = None
 
     def __repr__(self) -> str:
-        counts = f"{len(self._workspace.reads)} keys read, {len(self._workspace.writes)} written"
+        counts = f"{counted(len(self._workspace.reads), 'key')} read, {len(self._workspace.writes)} written"
         return f"<Transaction, {counts}{', finished' if self._is_over else ''}>"
 
     async def get(self, key: Key) -> bytes | None:

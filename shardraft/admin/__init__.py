@@ -16,5 +16,7 @@ Start with ``procedure``, then read ``operations``.
 - ``recover_splits``: the shard map that a recovery continues with.
 - ``recover_health``: findings and remedies after an interrupted or faulty recovery.
 - ``view``: the cluster view, built from status replies.
+- ``contact``: whether unreachable hosts are lost, or only unreachable from here.
+- ``redundancy``: the number of voters that shards should have.
 - ``health``: the health verdict.
 """

@@ -6,6 +6,7 @@ from shardraft.admin.procedure import listed
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.placement.planner import admitted_drains, hosts_needed
 from shardraft.placement.state import ClusterState, HostState, ShardState
+from shardraft.reporting import counted
 from shardraft.types import HostId
 
 
@@ -33,8 +34,8 @@ def check_drain(state: ClusterState, host: HostId) -> None:
     left = [other for other in state.hosts if other not in draining and not state.is_dead(other)]
     if len(left) < hosts_needed(state):
         raise Conflict(
-            f"draining host {host} would leave {len(left)} live hosts, and shards need {hosts_needed(state)}: "
-            "add another host first"
+            f"draining host {host} would leave {counted(len(left), 'live host')}, "
+            f"and shards need {hosts_needed(state)}: add another host first"
         )
 
 

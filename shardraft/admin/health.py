@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, Literal, TypeAlias
 
 import attrs
 
+from shardraft.admin.contact import CONNECTING_MS_MAX, Contact, contact_of
 from shardraft.admin.recover_health import FencedHosts, may_be_recovered, unreachable_ranges
+from shardraft.admin.redundancy import shortages
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.placement.reshaping import dominant_shard
 from shardraft.placement.state import ClusterState
+from shardraft.reporting import counted
 from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, StatusReply, StuckTransactions, named
 from shardraft.shards.splits import SPLITS_LEVEL
 from shardraft.types import NO_HOST, HostId, ShardId
@@ -23,6 +26,11 @@ LEARNER_AGE_SECONDS_MAX: Final = 30
 
 _WORST_FIRST: Final = ("unavailable", "degraded", "warning")
 _CONFLICT: Final = "founding-conflict"
+_UNJUDGED_REMEDY: Final = (
+    "check this client's network, name lookups and certificates, or check again on one of the hosts"
+)
+_STALLED_REMEDY: Final = "start the hosts that are down; for those that are running, see their own findings"
+_QUOTA_REMEDY: Final = "delete keys, raise state_bytes_max under [limits] and restart the process, or add a host"
 _REMEDIES: Final = {
     "cluster-unreachable": "check the endpoints and certificates, and that the hosts are running",
     "addresses-unreachable": "check again from the cluster's own network; the other hosts cannot be judged from here",
@@ -30,6 +38,8 @@ _REMEDIES: Final = {
     "no-leader": "wait for the election; if none succeeds, check the network between the hosts, and their disks",
     "replicas-missing": "bring the host back, or replace it with `shardraft member replace`",
     "replicas-behind": "wait; if the lag in `shardraft status` does not shrink, check that host's network and disk",
+    "link-failed": "check the address in `shardraft hosts`, the certificates, and the network between the hosts",
+    "low-redundancy": "start hosts with `shardraft host --join` until three are in use; see `shardraft plan`",
     "host-unreachable": "start it or correct the error shown; if it is gone for good, see `shardraft member --help`",
     "learner-unreachable": "start it, or check the address that it advertises",
     "learner-stale": "find the slow or broken link with `shardraft tree`",
@@ -40,7 +50,7 @@ _REMEDIES: Final = {
     "shard-dominant": "allow splits with `shardraft reshape --on`; first read its --help if you have routers of 0.1.0",
     "outdated-backup": "upgrade the program that makes backups, and take a new one",
     "disk-space": "free disk space on that machine, delete keys, or add a host",
-    "certificate": "renew the certificate; the log of that process has the details",
+    "certificate": "renew or correct the certificate, and check it with `shardraft certificates show`",
     "domain-majority": "run hosts in at least three failure domains; `shardraft plan` shows pending moves",
     "readiness-unknown": "upgrade it; until then use `shardraft health --can-stop` instead of its /readyz",
     "would-lose-quorum": "wait until the other voters are running and have caught up",
@@ -48,7 +58,7 @@ _REMEDIES: Final = {
     "unknown-host": "look the id up with `shardraft status`",
     CATCHING_UP: "wait until it is ready before you stop another host",
     _CONFLICT: 'decide which cluster to keep; see "Emptied volumes" in docs/operating.md',
-    DISK_STALLED: "check that machine's disk; if it does not recover, replace the host or learner",
+    DISK_STALLED: "check that machine's disk; if it stays stalled, replace the host or learner",
     DIVERGED: "keep its data directory for diagnosis, and replace it with a new host or learner",
     REFUSED: "correct its id, addresses, version or certificate; if it was removed from the cluster, stop it",
 }
@@ -96,16 +106,18 @@ def health_of(view: ClusterView, can_stop: HostId | None = None, state: ClusterS
     stop = None if can_stop is None else check_stop(view, can_stop)
     if not view.hosts or not view.shards:
         return Health("unavailable", (_cluster_unreachable(view),), stop)
+    contact = contact_of(view)
     if view.address_problem:
         # The cluster may well be healthy, so do not report a lost quorum and advise a forced recovery.
         findings = [_addresses_unreachable(view)]
     else:
-        findings = [*_leaderless(view.shards), *_unreachable(view), *_replicas(view), *_stale_learners(view)]
+        findings = [*_leaderless(view.shards, contact), *_unreachable(view, contact), *_replicas(view, contact)]
+        findings += [*_stale_learners(view), *_failed_links(view), *_few_voters(view)]
     findings += [finding for reply in view.processes for finding in _of_process(reply)]
     findings += [*conflict_findings(view), *domain_warnings(view)]
-    findings += _stuck_transactions(view)
+    findings += _stuck_transactions(view, contact)
     if state is not None and not view.address_problem:
-        findings += [*_stuck_split(view, state), *_cancelled_splits(state), *_dominant_shard(state)]
+        findings += [*_stuck_split(view, state, contact), *_cancelled_splits(state), *_dominant_shard(state)]
     findings = _after_recovery(findings, view, state)
     # A conflict of founding ids causes unreachable hosts and missing replicas, so list it before those findings.
     findings.sort(key=lambda finding: (_WORST_FIRST.index(finding.severity), finding.code != _CONFLICT))
@@ -151,6 +163,14 @@ def domain_warnings(view: ClusterView) -> list[Finding]:
     return findings
 
 
+def describe_disk_status(reply: StatusReply) -> str:
+    """Describe why a process is out of space, and which writes it refuses as a result."""
+    disk = reply.room
+    problem = "has reached its storage quota" if disk.is_at_quota else "is low on disk space"
+    refused = f"; it refuses {disk.refused.name.lower()} where no other host can lead" if disk.refused else ""
+    return f"{'learner' if reply.tier else 'host'} {reply.host} {problem}: {disk.reason}{refused}"
+
+
 def _finding(
     severity: Severity, code: str, reason: str, hosts: Iterable[HostId] = (), shards: Iterable[ShardId] = ()
 ) -> Finding:
@@ -167,49 +187,106 @@ def _grouped(pairs: Iterable[tuple[Iterable[HostId], ShardView]]) -> list[tuple[
 
 
 def _cluster_unreachable(view: ClusterView) -> Finding:
-    causes = "; ".join(map(str, view.unreachable))
-    return _finding("unavailable", "cluster-unreachable", "no voter is reachable" + (f" ({causes})" if causes else ""))
+    causes = f" ({'; '.join(map(str, view.unreachable))})" if view.unreachable else ""
+    reason = f"no voter is reachable{causes}, so the cluster cannot be judged from here"
+    return _finding("unavailable", "cluster-unreachable", reason)
 
 
 def _addresses_unreachable(view: ClusterView) -> Finding:
     return _finding("unavailable", "addresses-unreachable", view.address_problem)
 
 
-def _leaderless(shards: Iterable[ShardView]) -> Iterator[Finding]:
+def _unjudged(hosts: Sequence[HostId], shards: Sequence[ShardId]) -> Finding:
+    reason = f"{named('shard', shards)} cannot be judged from here: this client cannot reach {named('host', hosts)}"
+    return _finding("unavailable", "addresses-unreachable", reason, hosts, shards)
+
+
+def _leaderless(shards: Iterable[ShardView], contact: Contact) -> Iterator[Finding]:
     leaderless = [shard for shard in shards if shard.leader == NO_HOST]
-    electing = [shard.shard for shard in leaderless if shard.is_quorum(shard.voting - set(shard.missing))]
-    for hosts, ids in _grouped((shard.missing, shard) for shard in leaderless if shard.shard not in electing):
+    for hosts, ids in _grouped((contact.failed(each), each) for each in leaderless if contact.has_lost_quorum(each)):
         reason = f"no quorum for {named('shard', ids)}: no working replica is reachable on {named('host', hosts)}"
         yield _finding("unavailable", "no-quorum", reason, hosts, ids)
+    for hosts, ids in _grouped(
+        (each.voting & contact.unjudged, each) for each in leaderless if contact.is_unjudged(each)
+    ):
+        yield _unjudged(hosts, ids)
+    electing = [
+        each.shard for each in leaderless if not contact.has_lost_quorum(each) and not contact.is_unjudged(each)
+    ]
     if electing:
         yield _finding("unavailable", "no-leader", f"no reachable leader for {named('shard', electing)}", (), electing)
 
 
-def _replicas(view: ClusterView) -> Iterator[Finding]:
+def _replicas(view: ClusterView, contact: Contact) -> Iterator[Finding]:
     led = [shard for shard in view.shards if shard.leader != NO_HOST]
     # Even a shard with a leader can lack a quorum. A leader keeps its role for an election timeout after its quorum is
     # gone, and commits nothing while the quorum depends on a replica that still needs a snapshot.
     hung = {reply.host for reply in view.hosts if reply.readiness.code == DISK_STALLED}
-    stalled = [({*shard.missing, *shard.stalled} | (hung & shard.voting), shard) for shard in led]
+    lost = {shard.shard for shard in led if contact.has_lost_quorum(shard)}
+    stalled = [({*contact.failed(shard), *shard.stalled} | (hung & shard.voting), shard) for shard in led]
     for hosts, ids in _grouped((hosts, shard) for hosts, shard in stalled if not shard.is_quorum(shard.voting - hosts)):
         reason = f"no quorum for {named('shard', ids)}: {named('host', hosts)} cannot acknowledge writes"
-        yield _finding("unavailable", "no-quorum", reason, hosts, ids)
-    for hosts, ids in _grouped(([host], shard) for shard in led for host in shard.missing):
+        finding = _finding("unavailable", "no-quorum", reason, hosts, ids)
+        yield finding if lost.issuperset(ids) else attrs.evolve(finding, remedy=_STALLED_REMEDY)
+    for hosts, ids in _grouped(([host], shard) for shard in led for host in contact.failed(shard)):
         reason = f"host {hosts[0]} provides no working replica of {named('shard', ids)}"
         yield _finding("degraded", "replicas-missing", reason, hosts, ids)
-    for hosts, ids in _grouped(([host], each) for each in led for host in each.voting - {*each.in_sync, *each.missing}):
-        reason = f"host {hosts[0]} is behind, or cut off from, the leader of {named('shard', ids)}"
+    yield from _behind(view, led)
+
+
+def _behind(view: ClusterView, led: Sequence[ShardView]) -> Iterator[Finding]:
+    """Yield the voters that do not keep up with their leader. Waiting helps only those that are connected to it."""
+    broken = {frozenset((reply.host, peer.host)) for reply in view.hosts for peer in reply.peers if peer.error}
+    behind: list[tuple[list[HostId], ShardView]] = []
+    cut_off: list[tuple[list[HostId], ShardView]] = []
+    for shard in led:
+        for host in shard.voting - {*shard.in_sync, *shard.missing}:
+            is_cut_off = host in shard.silent or frozenset((shard.leader, host)) in broken
+            (cut_off if is_cut_off else behind).append(([host], shard))
+    for hosts, ids in _grouped(cut_off):
+        reason = f"host {hosts[0]} is running, but is cut off from the leader of {named('shard', ids)}"
+        yield attrs.evolve(_finding("degraded", "replicas-behind", reason, hosts, ids), remedy=_REMEDIES["link-failed"])
+    for hosts, ids in _grouped(behind):
+        reason = f"host {hosts[0]} is behind the leader of {named('shard', ids)}"
         yield _finding("degraded", "replicas-behind", reason, hosts, ids)
 
 
-def _unreachable(view: ClusterView) -> Iterator[Finding]:
+def _failed_links(view: ClusterView) -> Iterator[Finding]:
+    """Yield one warning for each running host to which other hosts cannot connect, with the first one's error."""
+    uptimes_ms = {reply.host: reply.uptime_ms for reply in view.hosts}
+    errors: dict[HostId, dict[HostId, str]] = {}
+    for reply in view.hosts:
+        for peer in reply.peers:
+            # The error may predate the start of a host that has just started.
+            is_running = uptimes_ms[peer.host] >= CONNECTING_MS_MAX if peer.host in uptimes_ms else peer.is_running
+            if peer.error and is_running:
+                errors.setdefault(peer.host, {})[reply.host] = peer.error
+    for host, by_caller in sorted(errors.items()):
+        reason = f"{named('host', by_caller)} cannot connect to host {host} ({by_caller[min(by_caller)]})"
+        yield _finding("warning", "link-failed", reason, [host])
+
+
+def _few_voters(view: ClusterView) -> Iterator[Finding]:
+    for shards, shortage in shortages(view):
+        reason = f"{named('shard', shards)} {'has' if len(shards) == 1 else 'have'} {shortage}"
+        yield _finding("warning", "low-redundancy", reason, (), shards)
+
+
+def _unreachable(view: ClusterView, contact: Contact) -> Iterator[Finding]:
     voting = {host for shard in view.shards for host in shard.voting}
     for each in view.unreachable:
-        if each.host != NO_HOST:
-            kind = "learner" if each.is_learner else "host"
-            severity: Severity = "degraded" if each.is_learner or each.host in voting else "warning"
-            reason = f"{kind} {each.host} is unreachable ({each})"
-            yield _finding(severity, f"{kind}-unreachable", reason, [each.host])
+        if each.host == NO_HOST:
+            continue
+        kind = "learner" if each.is_learner else "host"
+        severity: Severity = "degraded" if each.is_learner or each.host in voting else "warning"
+        reason = f"{kind} {each.host} is unreachable ({each})"
+        finding = _finding(severity, f"{kind}-unreachable", reason, [each.host])
+        if each.host in contact.unjudged:
+            evidence = ": the cluster is still in contact with it" if each.host in contact.running else ""
+            finding = attrs.evolve(
+                finding, reason=f"{reason}, and cannot be judged from here{evidence}", remedy=_UNJUDGED_REMEDY
+            )
+        yield finding
 
 
 def _after_recovery(findings: list[Finding], view: ClusterView, state: ClusterState | None) -> list[Finding]:
@@ -232,16 +309,18 @@ def _stale_learners(view: ClusterView) -> Iterator[Finding]:
             reason = f"learner {learner.host} may be {learner.age_seconds:.0f} s behind"
             yield _finding("degraded", "learner-stale", reason, [learner.host])
         elif learner.lag_entries and learner.age_seconds is None:
-            reason = f"learner {learner.host} is {learner.lag_entries:,} entries behind, and its age is unknown"
+            lag = counted(learner.lag_entries, "entry", "entries")
+            reason = f"learner {learner.host} is {lag} behind, and its age is unknown"
             yield _finding("degraded", "learner-stale", reason, [learner.host])
 
 
-def _stuck_transactions(view: ClusterView) -> Iterator[Finding]:
+def _stuck_transactions(view: ClusterView, contact: Contact) -> Iterator[Finding]:
     """Yield one finding per shard that stuck transactions wait for.
 
     Leaderless shards come first, because they are the likely root cause.
     """
     leaders = {shard.shard: shard.leader for shard in view.shards}
+    leaderless = _known_leaderless(view, contact)
     waits: dict[ShardId, dict[ShardId, StuckTransactions]] = {}
     for reply in view.hosts:
         for status in reply.shards:
@@ -251,17 +330,21 @@ def _stuck_transactions(view: ClusterView) -> Iterator[Finding]:
         seconds = max(each.age_ms for each in waits[awaited].values()) // 1000
         reason = (
             f"transactions have blocked keys in {named('shard', sorted(waits[awaited]))} for up to {seconds:,} s, "
-            f"waiting for shard {awaited}{'' if leaders.get(awaited) else ', which has no leader'}"
+            f"waiting for shard {awaited}{', which has no leader' if awaited in leaderless else ''}"
         )
         yield _finding("degraded", "transactions-stuck", reason, (), [awaited])
 
 
-def _stuck_split(view: ClusterView, state: ClusterState) -> Iterator[Finding]:
+def _known_leaderless(view: ClusterView, contact: Contact) -> set[ShardId]:
+    return {shard.shard for shard in view.shards if shard.leader == NO_HOST and not contact.is_unjudged(shard)}
+
+
+def _stuck_split(view: ClusterView, state: ClusterState, contact: Contact) -> Iterator[Finding]:
     """Yield findings for splits that cannot finish because one of the two shards has no leader.
 
     The placement coordinator finishes or cancels any other split.
     """
-    leaderless = {shard.shard for shard in view.shards if shard.leader == NO_HOST}
+    leaderless = _known_leaderless(view, contact)
     if state.unfinished_split in leaderless:
         reason = f"the split of shard {state.unfinished_split} waits for that shard's leader, and blocks further splits"
         yield _finding("degraded", "split-stuck", reason, (), [state.unfinished_split])
@@ -300,13 +383,18 @@ def _of_process(reply: StatusReply) -> Iterator[Finding]:
     elif not readiness.ready:
         yield _finding("degraded", readiness.code, f"{name} is not ready: {readiness.reason}", hosts)
     if reply.room.reason:
-        reason = f"{name} is low on disk space: {reply.room.reason}"
-        yield _finding("degraded" if reply.room.refused else "warning", "disk-space", reason, hosts)
+        finding = _finding(
+            "degraded" if reply.room.refused else "warning", "disk-space", describe_disk_status(reply), hosts
+        )
+        yield attrs.evolve(finding, remedy=_QUOTA_REMEDY) if reply.room.is_at_quota else finding
     if dict(reply.counters).get("outdated_backup"):
         reason = f"an older version took a backup from {name} in the last day; it may contain partial transactions"
         yield _finding("warning", "outdated-backup", reason, hosts)
-    if dict(reply.counters).get("certificate_warning"):
-        yield _finding("warning", "certificate", f"the certificate of {name} expires soon or failed to reload", hosts)
+    if reply.certificate_warning:
+        yield _finding("warning", "certificate", f"{name}: {reply.certificate_warning}", hosts)
+    elif dict(reply.counters).get("certificate_warning"):
+        reason = f"the certificate of {name} expires soon or failed to reload; its log says why"
+        yield _finding("warning", "certificate", reason, hosts)
 
 
 def _obstacles(view: ClusterView, host: HostId) -> Iterator[Finding]:
@@ -320,7 +408,8 @@ def _obstacles(view: ClusterView, host: HostId) -> Iterator[Finding]:
     known = {each.host for each in view.processes} | {each.host for each in view.unreachable}
     if not shards and host not in known | {edge.child for edge in view.edges}:
         yield _finding("unavailable", "unknown-host", f"this cluster has no host or learner {host}", [host])
-    yield from _leaderless(shards)
+    contact = contact_of(view)
+    yield from _leaderless(shards, contact)
     small = [shard.shard for shard in shards if not shard.is_quorum(shard.voting - {host})]
     if small:
         reason = f"too few voters in {named('shard', small)} to form a quorum without host {host}"
@@ -334,4 +423,5 @@ def _obstacles(view: ClusterView, host: HostId) -> Iterator[Finding]:
     for hosts, ids in _grouped(at_risk):
         verb = "is" if len(hosts) == 1 else "are"
         reason = f"{named('shard', ids)} would have no quorum: {named('host', hosts)} {verb} down, behind or not ready"
-        yield _finding("unavailable", "would-lose-quorum", reason, hosts, ids)
+        unjudged = sorted(contact.unjudged.intersection(hosts))
+        yield _unjudged(unjudged, ids) if unjudged else _finding("unavailable", "would-lose-quorum", reason, hosts, ids)

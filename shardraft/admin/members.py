@@ -22,6 +22,7 @@ from shardraft.admin.procedure import (
     report,
     request_all,
 )
+from shardraft.admin.redundancy import removal_warnings
 from shardraft.admin.view import ClusterView, ShardView, change_of, view_of
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError
 from shardraft.placement.state import ClusterState, state_of
@@ -99,6 +100,9 @@ def change_hosts(
     if not shards:
         raise InvalidArgument(f"no host holds shard {shard} (see shardraft shards)")
     yield from _check_removed_host_exists(change, cluster)
+    if not change.add:
+        for warning in removal_warnings(cluster, change.remove, shard):
+            yield from report(on_progress, warning)
     if address is not None:
         yield from _announce(change.add, address, on_progress)
     planner = None
@@ -107,13 +111,14 @@ def change_hosts(
     if planner and change.add in planner.hosts and planner.hosts[change.add].drain:
         yield from operations.set_mark(MarkKind.DRAIN, change.add, 0)
     rollout = _Rollout(change, planner, until_us, on_progress, is_for_all_shards=shard is None)
-    yield from rollout.run(shards)
+    yield from rollout.run(shards, cluster.shard_map)
     if change.remove and shard is None:
         if planner and change.remove in planner.hosts:
             # Drain the host, or the planner would move replicas back onto it. Then repeat the removal, because the
             # planner may already have started such moves.
             yield from operations.set_mark(MarkKind.DRAIN, change.remove, 1)
-            yield from rollout.run((yield from _view()).shards)
+            cluster = yield from _view()
+            yield from rollout.run(cluster.shards, cluster.shard_map)
         yield from _forget(change.remove, on_progress)
     return tuple(rollout.results)
 
@@ -179,7 +184,12 @@ def _forget(host: HostId, on_progress: OnProgress) -> Procedure[None]:
         yield Sleep(_POLL_US)
     for endpoint, cause in missed.items():
         yield from report(on_progress, f"could not tell {endpoint} that host {host} was removed ({line_of(cause)})")
-    yield from report(on_progress, f"host {host} holds no replicas: it can be stopped")
+    yield from report(on_progress, removal_message(host))
+
+
+def removal_message(host: HostId) -> str:
+    """Return the last progress message of a removal, which is sent once ``host`` has left the cluster."""
+    return f"host {host} holds no replicas: it can be stopped"
 
 
 @attrs.define(slots=True)
@@ -218,9 +228,12 @@ class _Rollout:
         self._until_us = until_us
         self._on_progress = on_progress
         self._active: dict[ShardId, _Task] = {}
+        self._shard_map: ShardMap | None = None
+        """The hosts' latest map. The router's own may name only replicas that have been removed."""
         self.results: list[ShardChange] = []
 
-    def run(self, shards: Sequence[ShardView]) -> Procedure[None]:
+    def run(self, shards: Sequence[ShardView], shard_map: ShardMap | None) -> Procedure[None]:
+        self._shard_map = shard_map
         queue = deque(each.shard for each in shards if self._change.applies_to(each))
         seen = {each.shard for each in shards}
         while queue or self._active:
@@ -229,7 +242,8 @@ class _Rollout:
                 self._active[task.shard] = task
                 yield from report(self._on_progress, f"shard {task.shard}: {task.change.in_progress()}")
                 yield from self._guarded(task, self._request(task, may_retry=self._is_planner_on))
-            views = {each.shard: each for each in (yield from _view()).shards}
+            cluster = yield from _view()
+            views, self._shard_map = {each.shard: each for each in cluster.shards}, cluster.shard_map
             if self._is_for_all_shards:
                 # Also change shards that were split off meanwhile: they may have inherited their parent's old voters.
                 new = [each for each in views.values() if each.shard not in seen and each.voters]
@@ -258,7 +272,7 @@ class _Rollout:
     def _request(self, task: _Task, *, may_retry: bool) -> Procedure[None]:
         task.refusal = None
         try:
-            yield from operations.change_members(task.shard, task.change.add, task.change.remove)
+            yield from operations.change_members(task.shard, task.change.add, task.change.remove, self._shard_map)
         except (Conflict, InvalidArgument) as error:
             if not may_retry or (yield from now()) >= self._until_us:
                 raise

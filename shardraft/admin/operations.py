@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import reduce
+from itertools import cycle
 from typing import Final
 
 from shardraft.admin.procedure import Outcome, Procedure, Sleep, expect, known_map, new_deadline, now, request_all
@@ -54,8 +55,10 @@ def transfer(shard: ShardId, host: HostId) -> Procedure[TransferReply]:
     return expect(reply, TransferReply)
 
 
-def change_members(shard: ShardId, add: HostId, remove: HostId) -> Procedure[ChangeMembersReply]:
-    reply = yield from request_leader(shard, ChangeMembersRequest(0, shard, ATTEMPT_MS, add, remove))
+def change_members(
+    shard: ShardId, add: HostId, remove: HostId, shard_map: ShardMap | None = None
+) -> Procedure[ChangeMembersReply]:
+    reply = yield from request_leader(shard, ChangeMembersRequest(0, shard, ATTEMPT_MS, add, remove), shard_map)
     return expect(reply, ChangeMembersReply)
 
 
@@ -167,16 +170,16 @@ def _retry(
     endpoints: Sequence[str], request: ClientRequest, deadline_us: int, addresses: dict[HostId, str]
 ) -> Procedure[ClientReply]:
     """Try the endpoints in rotation. With ``addresses``, also follow redirects to the leader."""
-    attempts = 0
+    rotation = cycle(endpoints)
     hint: str | None = None
     applied: Applied = "no"
     cause: ShardraftError | None = None
+    without_replica: set[str] = set()
     while True:
-        endpoint, hint = hint or endpoints[attempts % len(endpoints)], None
+        endpoint, hint = hint or next(rotation), None
         outcome = yield from _attempt(endpoint, request, deadline_us)
         if not isinstance(outcome, ShardraftError):
             return outcome
-        attempts += 1
         applied = "unknown" if outcome.applied == "unknown" else applied
         if not isinstance(outcome, NotLeader | Overloaded | Unavailable | DeadlineExceeded | WrongShard):
             raise outcome
@@ -188,8 +191,11 @@ def _retry(
             hint = addresses.get(outcome.leader)
         elif isinstance(outcome, DeadlineExceeded):
             hint = endpoint  # The host is still executing the request, so retry at the same host.
-        if isinstance(outcome, WrongShard) and attempts >= len(endpoints):
-            raise outcome
+        if isinstance(outcome, WrongShard):
+            # One such reply is not final: followers still redirect to a leader that has just removed its own replica.
+            without_replica.add(endpoint)
+            if without_replica.issuperset(endpoints):
+                raise outcome
         cause = outcome if cause is None or not isinstance(outcome, DeadlineExceeded) else cause
         yield from _back_off(outcome, deadline_us, cause, applied)
 

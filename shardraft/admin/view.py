@@ -77,6 +77,8 @@ class ShardView:
     """The leader and the voters that keep up with it."""
     majority_domain: str = ""
     """The failure domain that holds a majority of the voters; empty if none does, or the cluster has only one."""
+    silent: tuple[HostId, ...] = ()
+    """The voters in ``stalled`` that do not respond to the leader."""
 
     @property
     def voting(self) -> set[HostId]:
@@ -308,14 +310,21 @@ def _led_view(leader: HostId, replicas: dict[HostId, ShardStatus]) -> ShardView:
     working = view.voting - set(view.missing)
     # A match index of 0 means that this leader does not know yet where the follower's log ends.
     match_index_min = max(1, status.commit_index - IN_SYNC_LAG_ENTRIES_MAX)
-    in_sync, stalled = {leader}, set()
+    in_sync, stalled, silent = {leader}, set(), set()
     for follower in status.followers:
         host = status.membership.host_of(follower.replica)
-        if follower.copying or follower.silent_ms > IN_SYNC_SILENCE_MS_MAX:
+        if follower.silent_ms > IN_SYNC_SILENCE_MS_MAX:
+            silent.add(host)
+        if follower.copying or host in silent:
             stalled.add(host)
         elif host in working and replicas[host].leader == leader and follower.match_index >= match_index_min:
             in_sync.add(host)
-    return attrs.evolve(view, in_sync=tuple(sorted(in_sync & working)), stalled=tuple(sorted(stalled & working)))
+    return attrs.evolve(
+        view,
+        in_sync=tuple(sorted(in_sync & working)),
+        stalled=tuple(sorted(stalled & working)),
+        silent=tuple(sorted(silent & working)),
+    )
 
 
 def _with_members(view: ShardView, membership: Membership, replicas: dict[HostId, ShardStatus]) -> ShardView:

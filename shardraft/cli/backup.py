@@ -27,6 +27,7 @@ from shardraft.cli.common import (
 from shardraft.cli.failures import discard_output
 from shardraft.cli.terminal import progress
 from shardraft.errors import ShardraftError, StorageError
+from shardraft.reporting import counted
 from shardraft.storage.backup_file import Backup, BackupFile, read_backup
 from shardraft_router.blocking import open_router
 
@@ -119,10 +120,11 @@ def backup_command(
     value = {"file": str(path), "cluster": cluster, "taken": taken_at(backup), "bytes": backup.size_bytes, "keys": keys}
     founding_id = backup.founding_id.hex() or None
     origin = "no founding id" if founding_id is None else f"founding id {founding_id}"
+    content = f"{counted(keys, 'key')} in {counted(len(shards), 'shard')}"
     summary = (
         json_of({**value, "founding_id": founding_id, "stale": backup.stale, "shards": shards})
         if as_json
-        else f"{'the backup' if is_stream else path} is intact: {keys:,} keys in {len(shards)} shards, "
+        else f"{'the backup' if is_stream else path} is intact: {content}, "
         f"{backup.size_bytes / 1e6:,.1f} MB, of cluster {cluster} at {taken_at(backup)}; {origin}; "
         f"{_STALENESS[backup.stale]}"
     )

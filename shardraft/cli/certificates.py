@@ -12,7 +12,7 @@ import click
 from shardraft.cli.common import json_flag, print_done, print_json
 from shardraft.reporting import EXIT_REFUSED
 from shardraft.tls.authority import CA_KEY, Authority
-from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of
+from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of, joined_warnings
 
 _DAYS = click.IntRange(1, 36_500)
 _FOLDER = click.Path(file_okay=False, path_type=Path)
@@ -104,15 +104,21 @@ def client_command(name: str, role: str, prefix: str | None, serves: tuple[str, 
 @click.argument("folder", type=_FOLDER, default="certificates", metavar="[DIR]")
 @json_flag("Print one JSON line per certificate.")
 def show_command(folder: Path, as_json: bool) -> int:
-    """Show each certificate's role and expiry date. The exit code is 1 if one expires soon."""
+    """Show each certificate's role and expiry date.
+
+    The exit code is 1 if one expires soon or cannot be used. A host needs one that works in both directions.
+    """
     exit_code = 0
     for each in sorted(path.parent for path in folder.glob(f"[!.]*/{CERTIFICATE}")) or [folder]:
-        certificate = Credentials(each).certificate
+        credentials = Credentials(each)
+        certificate = credentials.certificate
+        warning = joined_warnings(credentials.defect(), certificate.warning())
         if as_json:
-            print_json({"folder": str(each), "name": str(certificate.principal), "ends": certificate.ends})
+            name = str(certificate.principal)
+            print_json({"folder": str(each), "name": name, "ends": certificate.ends, "warning": warning or None})
         else:
             print(_line_of(each))
-        if warning := certificate.warning():
+        if warning:
             print(f"warning: {each}: {warning}", file=sys.stderr)
             exit_code = EXIT_REFUSED
     return exit_code

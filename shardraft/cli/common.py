@@ -9,7 +9,7 @@ import json
 import os
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TypeVar
 
 import attrs
 import click
@@ -165,8 +165,16 @@ def target_of(endpoints: tuple[str, ...], timeout_seconds: float) -> Target:
     return Target(named, timeout_seconds)
 
 
-def with_router(target: Target, body: Callable[[Router], Awaitable[Result]]) -> Result:
-    """Open a router to ``target``, run ``body`` with it, and return the result of ``body``."""
+def with_router(
+    target: Target,
+    body: Callable[[Router], Awaitable[Result]],
+    *,
+    awaits: Literal["quorum", "host", "nothing"] = "quorum",
+) -> Result:
+    """Open a router to ``target``, run ``body`` with it, and return the result of ``body``.
+
+    ``awaits`` is what ``body`` keeps retrying for. While that is missing, the cause is printed on standard error.
+    """
     import trio
 
     from shardraft.cli.explaining import explain_waiting
@@ -175,7 +183,8 @@ def with_router(target: Target, body: Callable[[Router], Awaitable[Result]]) -> 
     async def run() -> Result:
         async with open_router(list(target.endpoints), timeout_seconds=target.timeout_seconds) as router:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(explain_waiting, router, target.timeout_seconds)
+                if awaits != "nothing":
+                    nursery.start_soon(explain_waiting, router, target.timeout_seconds, awaits == "quorum")
                 result = await body(router)
                 nursery.cancel_scope.cancel()
             return result

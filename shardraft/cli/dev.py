@@ -38,7 +38,7 @@ from shardraft.local.layout import (
 from shardraft.local.sizes import tiers
 from shardraft.local.supervisor import LEVELS, ChildCommand, Supervisor, take_lock
 from shardraft.platform.tcp import is_listening
-from shardraft.reporting import EXIT_REFUSED
+from shardraft.reporting import EXIT_REFUSED, counted
 from shardraft.requests import StatusReply
 from shardraft.server.gateway_process import GatewayProcess, listen_for_http
 from shardraft.shards.splits import SHARDS_MAX
@@ -262,8 +262,8 @@ class Dev:
     async def run(self) -> int:
         """Run the cluster until a stop signal arrives or startup fails, and return the exit code."""
         print_line(
-            f"starting {len(self.layout.hosts)} hosts, {self.layout.shards} shards and "
-            f"{len(self.layout.learners)} learners; data in {self.options.data_dir}"
+            f"starting {counted(len(self.layout.hosts), 'host')}, {counted(self.layout.shards, 'shard')} and "
+            f"{counted(len(self.layout.learners), 'learner')}; data in {self.options.data_dir}"
         )
         with trio.open_signal_receiver(*stop_signals()) as signals:
             async with trio.open_nursery() as nursery:

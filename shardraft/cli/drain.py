@@ -21,6 +21,7 @@ from shardraft.cli.operating import operate
 from shardraft.errors import Conflict, DeadlineExceeded
 from shardraft.placement.planner import Action, describe, plan
 from shardraft.placement.state import state_of
+from shardraft.reporting import counted
 from shardraft.types import HostId, ShardId
 
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ async def _await_empty(router: Router, host: HostId, within_seconds: float | Non
         if not state.hosts[host].drain:
             raise Conflict(f"the drain of host {host} was cancelled")
         check_planner_is_on(state)
-        lines = [f"host {host} still holds {len(held)} of {len(state.shards)} shards"]
+        lines = [f"host {host} still holds {len(held)} of {counted(len(state.shards), 'shard')}"]
         waits = [step for step in plan(state) if step.action is Action.WAIT]
         lines += [describe(step) for step in waits if step.shard in held or step.remove == (host,)]
         for line in lines:

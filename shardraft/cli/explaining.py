@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import trio
 
+from shardraft.admin.contact import contact_of
 from shardraft.admin.view import ClusterView, Unreachable, view_of
 from shardraft.errors import DeadlineExceeded, ShardraftError
 from shardraft.reporting import line_of
 from shardraft.requests import StatusReply
+from shardraft.requests.admin import named
 from shardraft.types import NO_HOST
 from shardraft_router.runtime.cluster_view import address_problem
 
@@ -32,10 +34,10 @@ A slow host may only be busy or behind a distant proxy, so it gets this long bef
 Answers: TypeAlias = Sequence["StatusReply | HostUnreachable"]
 
 
-async def explain_waiting(router: Router, timeout_seconds: float) -> None:
+async def explain_waiting(router: Router, timeout_seconds: float, needs_quorum: bool = True) -> None:
     """Request the status of all hosts, and print why the cluster is unavailable, if it is.
 
-    This runs concurrently with the command, which keeps retrying.
+    This runs concurrently with the command, which keeps retrying. Without ``needs_quorum``, one host is enough for it.
     """
     if timeout_seconds <= TIMEOUT_SECONDS_MIN:
         return
@@ -46,6 +48,8 @@ async def explain_waiting(router: Router, timeout_seconds: float) -> None:
         if any(isinstance(error, DeadlineExceeded) for error in errors):
             answers = await router.status(timeout_seconds=SECOND_POLL_SECONDS_MAX)
     except ShardraftError:
+        return
+    if not needs_quorum and any(isinstance(answer, StatusReply) for answer in answers):
         return
     outage = diagnose_outage(answers)
     if outage:
@@ -75,10 +79,16 @@ def why_unavailable(view: ClusterView) -> str:
             return f"no host can be reached ({unreachable})"
         return f"no host can be reached ({unreachable}): is the cluster running? shardraft dev starts a local one"
     running = {host.host for host in view.hosts}
+    contact = contact_of(view)
     for shard in view.shards:
-        if shard.leader == NO_HOST and shard.voters and not shard.is_quorum(running):
+        if shard.leader == NO_HOST and shard.voters and not shard.is_quorum(shard.voting & running | contact.unjudged):
             voters, left = (" ".join(map(str, sorted(hosts))) for hosts in (shard.voting, shard.voting & running))
             reached, rest = (f"only {left}", "the others") if left else ("none", "them")
             cause = f"of hosts {voters} {reached} can be reached ({unreachable})"
             return f"there is no majority for shard {shard.shard}: {cause}; start {rest}"
+    for shard in view.shards:
+        # With a reachable majority, a missing leader is usually an election, unless it is known to run elsewhere.
+        if contact.is_unjudged(shard) and (not shard.is_quorum(running) or shard.voting & contact.running):
+            hosts = named("host", shard.voting & contact.unjudged)
+            return f"shard {shard.shard} cannot be judged from here: this client cannot reach {hosts} ({unreachable})"
     return ""

@@ -31,12 +31,14 @@ def health_command(can_stop: HostId | None, as_json: bool, endpoints: tuple[str,
     Exit codes:
       0  healthy, possibly with warnings
       1  degraded: every shard has a quorum, but something needs attention
-      3  unavailable: a shard has no leader or no quorum, or no host is reachable
+      3  unavailable: a shard has no leader or no quorum, or cannot be judged from here
 
     With --can-stop the exit code is 0 if every shard of that host keeps a quorum of up-to-date voters without it,
     and 1 if not or if that is unknown. The check reserves nothing, so stop one host at a time.
     """
-    health = with_router(target_of(endpoints, timeout_seconds), lambda router: router.admin.health(can_stop=can_stop))
+    health = with_router(
+        target_of(endpoints, timeout_seconds), lambda router: router.admin.health(can_stop=can_stop), awaits="nothing"
+    )
     if as_json:
         print_json(health.as_value())
     else:

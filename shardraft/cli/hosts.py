@@ -33,7 +33,7 @@ def hosts_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: fl
 
     Sizes are estimates. Load is the writes per second that its replicas apply, measured for half a second.
     """
-    state, loads = with_router(target_of(endpoints, timeout_seconds), measure_load)
+    state, loads = with_router(target_of(endpoints, timeout_seconds), measure_load, awaits="host")
     values = [_host_value(state, host, loads) for host in state.hosts.values()]
     if as_json:
         print_json({"hosts": values})

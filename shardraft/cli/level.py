@@ -1,4 +1,4 @@
-"""``shardraft level``: hold the feature level while a cluster is upgraded, and let it rise again."""
+"""``shardraft level``: show the feature level, hold it while a cluster is upgraded, and let it rise again."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING
 import click
 
 from shardraft.admin.view import level_in_words
-from shardraft.cli.common import json_option, target_of, target_options
+from shardraft.cli.common import json_option, target_of, target_options, with_router
+from shardraft.cli.explaining import why_unavailable
 from shardraft.cli.operating import Done, Report, operate
+from shardraft.errors import Unavailable
 from shardraft.reporting import line_of
 from shardraft.types import LEVEL_NOT_HELD
 
@@ -29,9 +31,10 @@ if TYPE_CHECKING:
 def level_command(
     hold: int | None, release: bool, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float
 ) -> int:
-    """Hold the feature level during a rolling upgrade, or release it.
+    """Show the feature level, hold it during a rolling upgrade, or release it.
 
     \b
+    shardraft level
     shardraft level --hold 0
     shardraft level --release
 
@@ -39,9 +42,19 @@ def level_command(
     longer be downgraded. A hold postpones this, so that you can still roll back. It persists across restarts. A level
     that has risen cannot be lowered.
     """
-    if (hold is None) == (not release):
+    if hold is not None and release:
         raise click.UsageError("give either --hold N or --release")
     report = Report(as_json=as_json)
+
+    async def show(router: Router) -> int:
+        view = await router.admin.view(learners=False)
+        if not view.hosts:
+            raise Unavailable(why_unavailable(view) or "no voter host can be reached")
+        lowest = min(reply.level.hold for reply in view.hosts)
+        held = None if lowest == LEVEL_NOT_HELD else lowest
+        what = "not held" if held is None else f"held at {held}"
+        report.done(Done(f"{what}; {level_in_words(view.level)}", {"hold": held, "in_use": view.level.in_use}))
+        return report.end()
 
     async def change(router: Router) -> int:
         for each in await router.admin.hold_level(hold):
@@ -51,4 +64,6 @@ def level_command(
         report.done(Done(f"{what}; {level_in_words(level)}", {"hold": hold, "in_use": level.in_use}))
         return report.end()
 
+    if hold is None and not release:
+        return with_router(target_of(endpoints, timeout_seconds), show, awaits="nothing")
     return operate(target_of(endpoints, timeout_seconds), change)

@@ -7,13 +7,13 @@ from typing import Any, TypeVar
 
 import click
 
-from shardraft.admin.members import WITHIN_SECONDS, ShardChange
+from shardraft.admin.members import WITHIN_SECONDS, ShardChange, removal_message
 from shardraft.admin.procedure import Progress, listed
 from shardraft.cli.common import endpoint as endpoint_type
-from shardraft.cli.common import json_option, positive_id, target_of, target_options
+from shardraft.cli.common import json_option, positive_id, print_done, target_of, target_options
 from shardraft.cli.operating import Done, Report, operate
 from shardraft.errors import ShardraftError
-from shardraft.types import Endpoint, HostId
+from shardraft.types import Endpoint, HostId, ShardId
 from shardraft_router import Admin, Router
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
@@ -89,6 +89,7 @@ def remove_command(host: HostId, **options: Any) -> int:
     shardraft member remove --host 3
 
     Without --shard, the host also leaves the cluster. You can then stop it and delete its data directory.
+    A warning comes first if a shard will have too few voters to survive the failure of a host.
     """
     return _change(Admin.remove_host, host=host, **options)
 
@@ -120,14 +121,19 @@ def _change(
 ) -> int:
     """Run the ``Admin`` method ``call`` with ``options``, print its progress, and return the exit code."""
     report = Report(as_json=as_json)
+    changed: list[ShardId] = []
 
     def show(event: Progress) -> None:
         result = event.result
         if not isinstance(result, ShardChange):
+            # A drained host has no shards, whose lines would say that it is removed.
+            if event.message == removal_message(options["host"]) and not (as_json or changed):
+                print_done(f"host {options['host']} is removed from the cluster")
             report.print_progress(event.message)
         elif result.error is not None:
             report.failed(f"shard {result.shard}", {"shard": result.shard}, result.error)
         else:
+            changed.append(result.shard)
             line = f"shard {result.shard}: {result.change}, voters {listed(result.voters)} ({result.seconds:.2f} s)"
             report.done(Done(line, {"shard": result.shard, "voters": list(result.voters), "seconds": result.seconds}))
 

@@ -42,7 +42,7 @@ def plan_command(on: bool | None, as_json: bool, endpoints: tuple[str, ...], tim
             await router.admin.switch_planner(on=on)
         return state_of(await router.admin.survey())
 
-    state = with_router(target_of(endpoints, timeout_seconds), fetch)
+    state = with_router(target_of(endpoints, timeout_seconds), fetch, awaits="host")
     steps, switch = plan(state), "off" if state.is_off else "on"
     usable = {host for host, each in state.hosts.items() if each.answers and not each.drain}
     can_heal = all(len(shard.voters) > 2 and usable - {*shard.voters} for shard in state.shards)

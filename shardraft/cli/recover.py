@@ -9,6 +9,7 @@ from pathlib import Path
 import attrs
 import click
 
+from shardraft.admin.contact import contact_of
 from shardraft.admin.procedure import Progress, listed
 from shardraft.admin.recover import RecoveryPlan, ShardRecovery
 from shardraft.cli.backup import checked_backup, taken_at
@@ -78,6 +79,8 @@ def recover_command(
         with open_router(target.endpoints, timeout_seconds=timeout_seconds) as router, ExitStack() as bar:
             show = _Printer(report, backup, bar).show
             plan = router.admin.recover(named, backup=backup, allow_empty=allow_empty, repair=repair, on_progress=show)
+            is_proposal = not named and plan.shards and plan.unreachable_hosts
+            running = contact_of(router.admin.view()).running if is_proposal else frozenset()
     except ShardraftError:
         if not report.exit_code:  # Errors of single shards have been printed already.
             raise
@@ -89,7 +92,7 @@ def recover_command(
         report.done(_describe_unmapped(shard, is_done=bool(named) or repair))
     if plan.shards and plan.healthy_shards:
         report.print_progress(f"left alone, since they have a quorum: shards {listed(plan.healthy_shards, ',')}")
-    report.print_progress(_next_step(plan, is_done=bool(named) or repair))
+    report.print_progress(_next_step(plan, running, is_done=bool(named) or repair))
     return report.end()
 
 
@@ -119,7 +122,8 @@ class _Printer:
             self.report.done(_describe(step, self.backup))
 
 
-def _next_step(plan: RecoveryPlan, *, is_done: bool) -> str:
+def _next_step(plan: RecoveryPlan, running: frozenset[HostId], *, is_done: bool) -> str:
+    """Return the advice that ends the output. ``running`` has the hosts that only this client cannot reach."""
     unreachable = listed(plan.unreachable_hosts, ",")
     if plan.unmapped_shards and not plan.shards:
         return "the shard map is complete again" if is_done else "nothing was changed; to repair the map, add: --repair"
@@ -128,6 +132,11 @@ def _next_step(plan: RecoveryPlan, *, is_done: bool) -> str:
         return f"every shard has a quorum, so there is nothing to recover{advice}"
     if plan.shards[0].is_done:
         return "the recovered shards have fewer replicas than before: start new hosts with new ids and --join"
+    if running:
+        return (
+            "nothing was changed; do not carry out this plan: the cluster is still in contact with hosts "
+            f"{listed(sorted(running), ',')}, which cannot be judged from here; run shardraft health on a host"
+        )
     if unreachable:
         return f"nothing was changed; if the unreachable hosts are permanently lost, add: --lost {unreachable}"
     return "nothing was changed; every host is reachable: stop those with damaged replicas and name them with --lost"

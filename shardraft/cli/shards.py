@@ -36,7 +36,7 @@ def shards_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
     """Show each shard: its leader and voters, its size and load, and where it is moving.
 
     Sizes are estimates, of one replica. Load is writes per second, measured for half a second. A shard's keys begin at
-    the slot or key under "from", and end where the next higher shard's begin.
+    the slot or key under "from", and end where those of the next row begin.
     """
 
     async def fetch(router: Router) -> list[dict[str, Any]]:
@@ -44,11 +44,12 @@ def shards_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
         # Fetch the map last, so that it includes every shard in ``state``.
         shard_map = map_of(await router.admin.survey())
         starts = {shard.shard: _start_value(shard_map, shard) for shard in shard_map.shards}
-        return [_shard_value(state, shard, loads[shard.shard]) | starts.get(shard.shard, {}) for shard in state.shards]
+        by_id = {each.shard: _shard_value(state, each, loads[each.shard]) for each in state.shards}
+        return [by_id[shard] | start for shard, start in starts.items() if shard in by_id]
 
-    values = with_router(target_of(endpoints, timeout_seconds), fetch)
+    values = with_router(target_of(endpoints, timeout_seconds), fetch, awaits="host")
     if as_json:
-        print_json({"shards": values})
+        print_json({"shards": sorted(values, key=lambda each: each["shard"])})
         return
     conditions = ("staging", "leaving", "stopped", "silent")
     rows = [
@@ -59,7 +60,7 @@ def shards_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
             format_size(each["size_bytes"]),
             f"{each['writes_per_second']:,}",
             ", ".join(f"{listed(each[name])} {name}" for name in conditions if each[name]) or "ok",
-            f"slot {each['first_slot']}" if "first_slot" in each else each.get("start", "?") or "(lowest key)",
+            f"slot {each['first_slot']}" if "first_slot" in each else each["start"] or "(lowest key)",
         ]
         for each in values
     ]

@@ -9,13 +9,14 @@ from typing import Any
 
 import click
 
-from shardraft.admin.health import conflict_findings, domain_warnings
+from shardraft.admin.health import conflict_findings, describe_disk_status, domain_warnings
 from shardraft.admin.view import ClusterView, ShardView, change_of, level_in_words
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
 from shardraft.cli.explaining import why_unavailable
 from shardraft.cli.tree import tree_as_value
 from shardraft.reporting import EXIT_UNAVAILABLE
 from shardraft.requests import StatusReply
+from shardraft.shards.lineage import NUMBERS_GAP
 from shardraft.types import NO_HOST
 
 
@@ -34,14 +35,16 @@ def status_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: f
     majorities both count (joint). The exit code is 3 when a shard has no reachable leader. For a verdict with
     remedies, see shardraft health.
     """
-    view = with_router(target_of(endpoints, timeout_seconds), lambda router: router.admin.view(prove_ages=as_json))
+    view = with_router(
+        target_of(endpoints, timeout_seconds), lambda router: router.admin.view(prove_ages=as_json), awaits="nothing"
+    )
     tls = _tls_of(view.processes)
     if as_json:
         print_json({**as_value(view), "tree": tree_as_value(view), **({"tls": tls} if tls else {})})
     else:
         _print_tables(view)
         if tls:
-            _print_tls(tls)
+            _print_tls(tls, view.processes)
         for warning in domain_warnings(view):
             print(f"warning: {warning.reason}", file=sys.stderr)
     outage = why_unavailable(view)
@@ -118,9 +121,14 @@ def _shard_cells(shard: ShardView) -> tuple[str, ...]:
         for host, lag in shard.follower_lags.items()
         if lag != 0 or host in shard.missing
     ]
-    numbers = [f"{number:,}" for number in (shard.term, shard.commit_index, shard.applied_index, shard.revision)]
+    numbers = [_shortened(number) for number in (shard.term, shard.commit_index, shard.applied_index, shard.revision)]
     log = f"{shard.log_bytes / 1e6:.1f} MB"
     return str(shard.shard), str(shard.leader), voters, *numbers, log, ", ".join(behind) or "none"
+
+
+def _shortened(number: int) -> str:
+    """Format an index or revision. After a restore or a recovery these have 16 digits, of which only the last move."""
+    return f"{number:,}" if number < NUMBERS_GAP else "..." + f"{number:,}"[-7:]
 
 
 def _print_tables(view: ClusterView) -> None:
@@ -146,6 +154,8 @@ def _print_tables(view: ClusterView) -> None:
     columns = ["shard", "leader", "voters", "term", "commit", "applied", "revision", "log", "behind"]
     shards = [(*_shard_cells(shard), *([change_of(shard)] if any(changes) else [])) for shard in view.shards]
     print_table(console, [*columns, *(["change"] if any(changes) else [])], shards)
+    if any(max(shard.commit_index, shard.revision) >= NUMBERS_GAP for shard in view.shards):
+        console.print("... marks the last digits of a long number; --json has all of them\n", highlight=False)
     if view.learners:
         learners = []
         for learner in view.learners:
@@ -172,22 +182,17 @@ def _tls_of(replies: Sequence[StatusReply]) -> list[dict[str, int]]:
     ]
 
 
-def _print_tls(hosts: Sequence[dict[str, int]]) -> None:
+def _print_tls(hosts: Sequence[dict[str, int]], replies: Sequence[StatusReply]) -> None:
 
     from shardraft.cli.terminal import SafeConsole, print_table
     from shardraft.tls.credentials import date_of
 
     rows = [(str(host["id"]), date_of(host["certificate_ends"]), str(host["plain_connections"])) for host in hosts]
     print_table(SafeConsole(), ("host", "certificate ends", "plain connections"), rows)
+    reasons = {reply.host: reply.certificate_warning or "its log says why" for reply in replies}
     for host in hosts:
         if host["warning"]:
-            print(f"warning: renew the certificate of host {host['id']}; its log says why", file=sys.stderr)
-
-
-def describe_disk_status(host: StatusReply) -> str:
-    """Describe why a host is low on disk space, and which writes it refuses as a result."""
-    refused = f"; it refuses {host.room.refused.name.lower()} where no other host can lead" if host.room.refused else ""
-    return f"host {host.host} is low on disk space: {host.room.reason}{refused}"
+            print(f"warning: renew the certificate of host {host['id']}; {reasons[host['id']]}", file=sys.stderr)
 
 
 def _free(host: StatusReply) -> str:

@@ -114,9 +114,9 @@ def tree_command(
     target = target_of(endpoints, timeout_seconds)
     if watch:
         with _screen(as_json=as_json) as show:
-            with_router(target, lambda router: _watch(router, interval, show))
+            with_router(target, lambda router: _watch(router, interval, show), awaits="nothing")
         return 0
-    view = with_router(target, _fetch_view)
+    view = with_router(target, _fetch_view, awaits="nothing")
     if as_json:
         print_json(_as_value(view))
     else:

@@ -50,7 +50,7 @@ COUNTERS: Final = {
 """The help text of each named counter in a status reply (``host.counters``)."""
 TLS_GAUGES: Final = {
     "certificate_end_timestamp_seconds": "When the certificate of this process expires.",
-    "certificate_warning": "1 if the certificate expires soon or failed to reload.",
+    "certificate_warning": "1 if the certificate expires soon, cannot be used or failed to reload.",
     "plain_connections": "Connections to this process without TLS.",
     "tls_required": "1 if this process refuses connections without TLS.",
 }

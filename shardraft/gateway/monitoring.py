@@ -7,6 +7,8 @@ from typing import Any, Final
 
 import attrs
 
+from shardraft.admin.contact import contact_of
+from shardraft.admin.procedure import listed
 from shardraft.admin.view import ClusterView, Unreachable, view_of
 from shardraft.gateway.exchange import TEXT, Backend, HttpRequest, HttpResponse, Problem, json_response
 from shardraft.gateway.metrics import PROMETHEUS, render
@@ -44,9 +46,13 @@ async def readiness(request: HttpRequest) -> HttpResponse:
     lines = ["ready"]
     # A gateway that represents one host must not wait for other hosts, so it reports the leaders that its host knows.
     shards = view.shards if request.backend.near is None else [each for host in view.hosts for each in host.shards]
-    leaderless = [str(shard.shard) for shard in shards if shard.leader == NO_HOST]
+    contact = contact_of(view)
+    unjudged = [shard.shard for shard in view.shards if request.backend.near is None and contact.is_unjudged(shard)]
+    leaderless = [shard.shard for shard in shards if shard.leader == NO_HOST and shard.shard not in unjudged]
     if leaderless:
-        lines.append(f"shards without a majority: {', '.join(leaderless)}")
+        lines.append(f"shards without a majority: {listed(leaderless, ', ')}")
+    if unjudged:
+        lines.append(f"shards that cannot be judged from here: {listed(unjudged, ', ')}")
     lines += [f"learner {reply.host} has no parent" for reply in replies if reply.tier and reply.parent == NO_HOST]
     lines += [f"{_name(reply)} is too old to report readiness" for reply in replies if reply.readiness.ready is None]
     return HttpResponse(200, TEXT, "".join(f"{line}\n" for line in lines + reasons).encode())

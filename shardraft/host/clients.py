@@ -294,6 +294,8 @@ class Clients:
             self._reporter.domain,
             tree.feed.former_descendants,
             tuple([host for host in self._addresses.others if self._addresses.is_fenced(host)]),
+            self._reporter.peer_statuses(now_us),
+            self._reporter.certificate_warning,
         )
         self._outbox.reply(connection, reply)
 

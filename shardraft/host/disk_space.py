@@ -15,6 +15,7 @@ from shardraft.host.context import HostContext
 from shardraft.host.turn import DiskSpaceLogEvent, DiskUsage
 from shardraft.host.voter import Voter
 from shardraft.requests import DiskStatus, Refused, WriteRequest
+from shardraft.requests.admin import AT_QUOTA
 
 RETRY_MS: Final = 1000
 """The retry delay that a client is given when its write is refused for lack of disk space."""
@@ -103,7 +104,7 @@ class DiskSpaceMonitor:
         if usage is None or not self.is_low:
             return ""
         if not self._disk_is_low:
-            return f"its state holds {_mib(usage.state_bytes)} of {_mib(limits.state_bytes_max)} (state_bytes_max)"
+            return f"its state holds {_mib(usage.state_bytes)} of {_mib(limits.state_bytes_max)} {AT_QUOTA}"
         unused = f" and {_mib(usage.unused_bytes)} in the state's file" if usage.unused_bytes >> 20 else ""
         return f"its disk has {_mib(usage.disk_bytes)} left{unused}, and {_mib(limits.disk_free_bytes_min)} are needed"
 

@@ -15,6 +15,7 @@ import attrs
 
 from shardraft.placement.reshaping import host_loads, reasons_to_split, split_boundary
 from shardraft.placement.state import ClusterState, ShardState
+from shardraft.reporting import counted
 from shardraft.shards.splits import SHARDS_MAX, SPLITS_LEVEL
 from shardraft.types import NO_HOST, HostId, ShardId
 
@@ -197,7 +198,8 @@ class _Replicas:
         most = max(draft.replica_counts.values())
         for host, each in state.hosts.items():
             if each.drain and not each.is_lost and host not in draft.draining:
-                draft.wait(0, host, f"draining host {host} would leave fewer than {hosts_needed(state)} live hosts")
+                needed = counted(hosts_needed(state), "live host")
+                draft.wait(0, host, f"draining host {host} would leave fewer than {needed}")
             elif host not in draft.staying:
                 continue
             elif each.away_ms:
@@ -224,7 +226,9 @@ class _Replicas:
         draft = self._draft
         hung = shard.stalled or [host for host in shard.staging if self._why_lost(shard, host)]
         if not shard.leader:
-            draft.wait(shard.shard, NO_HOST, f"it has no leader, and needs a majority of {_named(shard.voters)}")
+            draft.wait(
+                shard.shard, NO_HOST, f"it has no reachable leader, and needs a majority of {_named(shard.voters)}"
+            )
         elif hung and shard.is_committed:
             self._ready = [host for host in self._ready if host not in hung]
             reason = f"no progress on {_named(hung)}"
@@ -260,7 +264,7 @@ class _Replicas:
         if self._state.is_dead(host):
             return f"host {host} is dead"
         if host in self._draft.draining and not self._draft.is_active(shard, host):
-            return f"host {host} is drained and unreachable"
+            return f"host {host} is draining and unreachable"
         if each.away_ms:
             return ""
         if host in shard.stopped:
@@ -293,7 +297,7 @@ class _Replicas:
 
     def _drain(self, shard: ShardState) -> None:
         if host := next((host for host in shard.voters if host in self._draft.draining), NO_HOST):
-            self._move(shard, host, f"host {host} is drained")
+            self._move(shard, host, f"host {host} is draining")
 
     def _free_space(self, shard: ShardState) -> None:
         if host := next(filter(self._draft.is_low_on_space, shard.voters), NO_HOST):
@@ -461,7 +465,7 @@ class _Leaders:
             if host in draft.draining or each.away_ms or draft.is_low_on_space(host):
                 self._relieve(
                     host,
-                    "drained" if host in draft.draining else "in maintenance" if each.away_ms else "low on disk space",
+                    "draining" if host in draft.draining else "in maintenance" if each.away_ms else "low on disk space",
                 )
         # Do not rebalance leaders while a host restarts or a replica moves, so that they are rebalanced only once,
         # afterwards.

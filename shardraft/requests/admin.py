@@ -201,6 +201,23 @@ class ChildStatus:
     connected: bool
 
 
+@attrs.frozen(slots=True)
+class PeerStatus:
+    """A voter host's link to another voter host.
+
+    ``error`` says why the latest attempt to connect to ``host`` failed, and is empty while the link is up.
+    ``is_running`` can be true despite an error: the peer may reject the connection, or send on its own link.
+    """
+
+    host: HostId
+    is_running: bool
+    error: str = ""
+
+
+AT_QUOTA: Final = "(state_bytes_max)"
+"""The end of ``DiskStatus.reason`` if the state has reached its limit. Clients match it, so it must not change."""
+
+
 class Refused(IntEnum):
     """The writes that a host with low disk space refuses in shards that no other host can lead.
 
@@ -222,6 +239,11 @@ class DiskStatus:
     free_bytes: int | None = None
     refused: Refused = Refused.NOTHING
     reason: str = ""
+
+    @property
+    def is_at_quota(self) -> bool:
+        """Whether the limit is ``state_bytes_max`` and not the disk. Every version marks that in ``reason``."""
+        return self.reason.endswith(AT_QUOTA)
 
 
 @attrs.frozen(slots=True)
@@ -300,6 +322,10 @@ class StatusReply(AdminReply):
     """Learners that were this process's descendants in the read tree at some time since it started, but have left."""
     fenced: tuple[HostId, ...] = ()
     """The hosts of the shard map that this host refuses permanently, because ``recover`` declared them lost."""
+    peers: tuple[PeerStatus, ...] = ()
+    """The links to other voter hosts, except those whose state is not known yet. Empty up to version 0.2.0."""
+    certificate_warning: str = ""
+    """Why the process's certificate needs attention. Up to version 0.2.0, only a counter of this name is reported."""
 
 
 @attrs.frozen(slots=True)

@@ -8,7 +8,7 @@ from typing import Final
 from shardraft.errors import InvalidArgument
 from shardraft.server.options import ServerOptions
 from shardraft.server.telemetry import Telemetry
-from shardraft.tls.credentials import Credentials, date_of
+from shardraft.tls.credentials import Credentials, date_of, joined_warnings
 
 WARNING_REPEATS_SECONDS: Final = 3600
 
@@ -36,13 +36,15 @@ class CertificateWatch:
         self._credentials = credentials
         self._telemetry = telemetry
         self._context: object = None
-        self._warning = ""
+        self._defect = ""
+        self.warning = ""
+        """The problems that the last poll found, or ""."""
         self._warned = 0.0
 
     def reload(self, plain_connections: int) -> None:
         """Check the files now, and log the outcome even if it is unchanged: an operator is waiting for it."""
         self._credentials.refresh()
-        self._warning = ""
+        self.warning = ""
         if not self._credentials.fault:
             self._context = None
         self.poll(plain_connections)
@@ -52,15 +54,17 @@ class CertificateWatch:
         credentials = self._credentials
         credentials.refresh()
         certificate = credentials.certificate
+        if credentials.accepting is not self._context or self._defect:  # A defect in the dates can end by itself.
+            self._defect = credentials.defect()
         if credentials.accepting is not self._context:
             self._context = credentials.accepting
             name, ends = str(certificate.principal), date_of(certificate.ends)
             self._telemetry.log("certificates-loaded", name=name, ends=ends, trusted_cas=len(credentials.trusted))
-        warning = "; ".join(filter(None, (credentials.fault, certificate.warning())))
-        if warning and (warning != self._warning or time.monotonic() > self._warned + WARNING_REPEATS_SECONDS):
+        warning = joined_warnings(credentials.fault, self._defect, certificate.warning())
+        if warning and (warning != self.warning or time.monotonic() > self._warned + WARNING_REPEATS_SECONDS):
             self._warned = time.monotonic()
             self._telemetry.warn("certificate-warning", reason=warning)
-        self._warning = warning
+        self.warning = warning
         return {
             "certificate_end_timestamp_seconds": certificate.ends,
             "certificate_warning": int(bool(warning)),

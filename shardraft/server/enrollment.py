@@ -20,6 +20,7 @@ from shardraft.host.identity.guard import IdentityGuard
 from shardraft.host.identity.incarnations import Start
 from shardraft.host.identity.rejoin import RejoinPlan, plan_rejoin, replacement_steps
 from shardraft.host.identity.upgrade import acquire_founding_id
+from shardraft.reporting import counted
 from shardraft.requests import ClientRequest
 from shardraft.requests.placement import REJOIN_REPORT_REQUEST, HostReport, map_of
 from shardraft.server.joining import request_once
@@ -152,7 +153,8 @@ class Enrollment:
         host.readiness.conflict = conflict or guard.current_conflict()
         rejoining = ""
         if guard.record.lost:
-            rejoining = f"host {host.host} was emptied and has {len(guard.record.lost)} replicas left to replace"
+            replicas = counted(len(guard.record.lost), "replica")
+            rejoining = f"host {host.host} was emptied and has {replicas} left to replace"
         elif guard.is_pending and not guard.may_found and host.tree.learner is None:
             rejoining = self._rejoin_waits if guard.rejoin_through and self._rejoin_waits else guard.why_pending()
         for code, reason in (("founding-conflict", conflict), ("joining", rejoining)):

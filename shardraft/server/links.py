@@ -15,6 +15,8 @@ from shardraft.config import HostConfig
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.host.events import ConnectionClosed, ParentConnected, ParentUnreachable
 from shardraft.host.silence import Silence
+from shardraft.requests.admin import PeerStatus
+from shardraft.requests.error_texts import THIS_IS_CLUSTER
 from shardraft.server.connections import KEEPALIVE_LEVEL, Connections
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import LinkIntake
@@ -55,6 +57,8 @@ class LinkContext:
     See ``host.readiness``.
     """
     via: TunnelUrl | None = None
+    peer_statuses: dict[HostId, PeerStatus] = attrs.Factory(dict)
+    """The outcome of the latest attempt to connect to each other voter host, for this host's status."""
 
     def _record(self, record: Record, log_event: TransportLogEvent) -> None:
         if isinstance(log_event, ConnectionRefused) and log_event.code in _LASTING_REFUSALS:
@@ -164,6 +168,7 @@ class PeerLink:
             return
         self._connection = connection
         self._link_context.refusals.clear()
+        self._link_context.peer_statuses[self._host] = PeerStatus(self._host, is_running=True)
         self._feature_level = reply.feature_level
         self.send_level()
         self._watch = LinkMonitor(connection, reply)
@@ -194,6 +199,7 @@ class PeerLink:
             peers = self._link_context.network.peers
             if peers.get(self._host) is self._connection:  # A newer link may have replaced this connection.
                 del peers[self._host]
+                self._link_context.peer_statuses.pop(self._host, None)
             self._connection = self._watch = None
             self._link_context.telemetry.log("peer-disconnected", peer=self._host)
 
@@ -203,12 +209,22 @@ class PeerLink:
 
     def _record(self, log_event: TransportLogEvent) -> None:
         self._link_context.telemetry.record_transport(log_event)
+        if isinstance(log_event, ConnectFailed | ConnectionRefused):
+            error = f"{log_event.remote}: {log_event.text}"
+            self._link_context.peer_statuses[self._host] = PeerStatus(self._host, _is_from_peer(log_event), error)
         # After the peer has accepted the hello, STALE_DISK comes from ``check_peer``. It then refers to the peer's
         # disk, and is no reason for this host to stop.
         if isinstance(log_event, ConnectionRefused) and log_event.code is ErrorCode.STALE_DISK and not self._answered:
             self._on_stale(log_event.text)
         if isinstance(log_event, ConnectionRefused) and log_event.code is ErrorCode.CONFLICT:
             self._link_context.connections.record_conflict(self._host, log_event.text)
+
+
+def _is_from_peer(failure: ConnectFailed | ConnectionRefused) -> bool:
+    """Returns whether a failed connection shows that the peer may be running, as a rejected certificate does."""
+    if isinstance(failure, ConnectFailed) or THIS_IS_CLUSTER in failure.text:
+        return False
+    return failure.code in _LASTING_REFUSALS or failure.code is ErrorCode.OVERLOADED
 
 
 class PeerLinks:
@@ -258,6 +274,7 @@ class PeerLinks:
         for address in [address for address in self._scopes if address not in self._addresses]:
             self._scopes.pop(address).cancel()
             self._links.pop(address, None)
+            self._link_context.peer_statuses.pop(address.host, None)
         for address in self._addresses:
             if address not in self._scopes:
                 self._start(address, self._nursery)

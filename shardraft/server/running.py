@@ -277,6 +277,7 @@ class Running:
             credentials=self._options.dialing,
             via=self._options.via,
             refusals=self._host.readiness.refusals,
+            peer_statuses=self._host.reporter.outbound,
         )
 
     def _make_hello(self) -> Hello:
@@ -311,6 +312,7 @@ class Running:
             if self._certificates is not None:
                 gauges = self._certificates.poll(self._listener.plain_connections)
                 self._host.outbox.counters.tls_gauges = gauges | {"tls_required": int(not self._options.takes_plain)}
+                self._host.reporter.certificate_warning = self._certificates.warning
             self._record_clocks()
             self._peer_links.poll()
             self._parent_links.poll()

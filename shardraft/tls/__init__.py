@@ -7,5 +7,6 @@ Start reading at ``roles`` for authorization, or at ``session`` for encryption.
 - ``roles``: the identity in a certificate, and the rights of each role.
 - ``session``: one side of a TLS connection.
 - ``credentials``: loads and reloads a directory of certificates.
+- ``self_check``: tests a process's own certificate in both directions.
 - ``authority``: creates a CA and issues certificates.
 """

@@ -14,6 +14,7 @@ import attrs
 
 from shardraft.errors import InvalidArgument
 from shardraft.tls.roles import Principal
+from shardraft.tls.self_check import handshake_defect
 
 TRUSTED: Final = "ca.crt"
 CERTIFICATE: Final = "tls.crt"
@@ -23,12 +24,19 @@ HOST_PROTOCOL: Final = "shardraft-host"
 """The ALPN protocol that hosts and learners offer to get priority for their handshakes. It grants no rights."""
 WARNING_SECONDS: Final = 30 * 86_400
 """How long before a certificate expires to warn about it, but at most a fifth of its lifetime."""
+RECHECK_SECONDS: Final = 1.0
+"""How often unchanged files with a rejected certificate are tested again, since the test costs a handshake."""
 _IGNORE_DATES: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME."""
 
 
 def date_of(seconds: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))
+
+
+def joined_warnings(*warnings: str) -> str:
+    """Join the distinct non-empty warnings into one line."""
+    return "; ".join(dict.fromkeys(filter(None, warnings)))
 
 
 @attrs.frozen(slots=True)
@@ -74,18 +82,32 @@ class Credentials:
         self.fault = ""
         """Why the last reload failed, as it may during a renewal, or "". The previously loaded files stay in use."""
         self._for_http = for_http
+        self._recheck_at = 0.0
         self._stamp = self._stamp_now()
         self._load(None)
 
     def refresh(self) -> None:
         stamp = self._stamp_now()
-        if stamp != self._stamp or self.fault:
-            self._stamp = stamp
+        if stamp != self._stamp or (self.fault and time.monotonic() >= self._recheck_at):
+            self._stamp, self._recheck_at = stamp, 0.0
             try:
                 self._load(self.certificate.principal)
                 self.fault = ""
             except InvalidArgument as error:
                 self.fault = str(error)
+
+    def defect(self) -> str:
+        """Return why the loaded certificate cannot be used, or "". A host's must both open and accept connections."""
+        if self.certificate.principal.host:
+            return _defect(self.certificate, self.dialing, self.accepting)
+        # A client only opens connections, and its issuer need not be among the CAs that it trusts for hosts.
+        try:
+            dialing = self._context(ssl.PROTOCOL_TLS_CLIENT)
+        except (OSError, InvalidArgument) as error:
+            return _why(error)
+        dialing.verify_mode = ssl.CERT_NONE
+        defect = handshake_defect(dialing, self.accepting, purpose_only=True)
+        return defect and f"the certificate {self.certificate.principal} {defect}"
 
     def _stamp_now(self) -> list[tuple[int, int, int]]:
         try:
@@ -113,7 +135,13 @@ class Credentials:
         accepting.num_tickets = 0  # A resumed session would not be verified again.
         issuers = [each for each in dialing.get_ca_certs() if each["subject"] == decoded["issuer"]]
         ends = max((ssl.cert_time_to_seconds(str(each["notAfter"])) for each in issuers), default=certificate.ends)
-        self.certificate: Certificate = attrs.evolve(certificate, ends=min(ends, certificate.ends))
+        certificate = attrs.evolve(certificate, ends=min(ends, certificate.ends))
+        if former is not None and principal.host:
+            defect = _defect(certificate, dialing, accepting)
+            if defect and not self.defect():
+                self._recheck_at = time.monotonic() + RECHECK_SECONDS
+                raise InvalidArgument(f"the new files in {self.folder} were not loaded: {defect}")
+        self.certificate: Certificate = certificate
         self.trusted = frozenset(dialing.get_ca_certs(binary_form=True))
         self.dialing, self.accepting = dialing, accepting
 
@@ -147,6 +175,13 @@ class Credentials:
         context.load_verify_locations(self.folder / TRUSTED)
         context.load_cert_chain(self.folder / CERTIFICATE, self.folder / KEY, _no_password)
         return context
+
+
+def _defect(certificate: Certificate, dialing: ssl.SSLContext, accepting: ssl.SSLContext) -> str:
+    defect = handshake_defect(dialing, accepting)
+    if defect and not certificate.begins <= time.time() <= certificate.ends:
+        return certificate.warning()  # Unlike OpenSSL's error, this has the date.
+    return defect and f"the certificate {certificate.principal} {defect}"
 
 
 def _no_password() -> NoReturn:

@@ -11,10 +11,9 @@ from shardraft.errors import ErrorCode, InvalidArgument, ProtocolError
 from shardraft.requests.error_texts import ANOTHER_CLUSTER
 from shardraft.tls.credentials import TRUSTED, Certificate, Credentials
 from shardraft.tls.roles import Principal
+from shardraft.tls.self_check import HANDSHAKE_BYTES_MAX, UNTRUSTED_CODES
 from shardraft.wire.hello import decode_hello_reply
 
-HANDSHAKE_BYTES_MAX: Final = 64 << 10
-"""The connection is closed if its handshake is still incomplete after this many bytes."""
 _RECORD_BYTES: Final = 16 << 10
 _PIECE_BYTES: Final = 64 << 10
 """Maximum number of bytes encrypted in one call, because OpenSSL's output buffer never shrinks."""
@@ -23,7 +22,7 @@ _UNTRUSTED: Final = f"is signed by a CA that is not in {TRUSTED} here"
 _VERDICTS: Final = {
     9: "is not yet valid: compare the clocks",
     10: "has expired",
-    **dict.fromkeys((2, 7, 18, 19, 20, 21), _UNTRUSTED),
+    **dict.fromkeys(UNTRUSTED_CODES, _UNTRUSTED),
 }
 """Descriptions of certificate verification errors, by OpenSSL's ``X509_V_ERR`` code."""
 _REASONS: Final = {

@@ -129,16 +129,21 @@ async def shake_hands_as_client(connection: Connection, hello: Hello) -> HelloRe
     # Probes are exempt from this check: an emptied host derives its cluster id from its options, and must still accept
     # the reply of its cluster if that was restored under a new id.
     if hello.cluster_id and not hello.is_probe:
-        check_cluster(reply.cluster_id, hello.cluster_id)
+        check_cluster(reply.cluster_id, hello.cluster_id, is_dialing=True)
     if len(frames) > 1:
         connection.unread(frames[1:])
     return reply
 
 
-def check_cluster(theirs: bytes, ours: bytes) -> None:
+def check_cluster(theirs: bytes, ours: bytes, *, is_dialing: bool = False) -> None:
     """Raise ``ProtocolError`` if the cluster ids differ. An empty ``theirs`` (cluster not yet known) is accepted."""
     if theirs and theirs != ours:
-        text = f"of cluster {theirs.hex()}, and {THIS_IS_CLUSTER} {ours.hex()}: a wrong address?"
+        # Both sides show this text, so it names each by its part in the connection.
+        dialing, answering = (ours, theirs) if is_dialing else (theirs, ours)
+        text = (
+            f"the connecting side is part of cluster {dialing.hex()}, but the answering side says that "
+            f"{THIS_IS_CLUSTER} {answering.hex()}: a wrong address?"
+        )
         raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)
 
 

@@ -39,6 +39,7 @@ from shardraft.requests import (
     LearnerAddress,
     LevelStatus,
     MapReply,
+    PeerStatus,
     Readiness,
     ReadReply,
     Refused,
@@ -203,6 +204,7 @@ def _encode_status(reply: StatusReply) -> bytes:
     members += 4 * (len(reply.level.awaited) + len(reply.former_learners) + len(reply.fenced))
     texts = [reply.version, reply.room.reason, *[name for name, _ in reply.counters]]
     texts += [reply.build, reply.domain, reply.readiness.code, reply.readiness.reason, reply.readiness.conflict]
+    texts += [reply.certificate_warning, *[peer.error for peer in reply.peers]]
     texts += [shard.role + shard.following for shard in reply.shards]
     size = address_bytes + members + sum([32 + 4 * len(text) for text in texts])
     message = _begin(reply.request_id, 16 + 40 * len(reply.shards) + size // 8)
@@ -239,6 +241,11 @@ def _encode_status(reply: StatusReply) -> bytes:
         status.formerLearners = reply.former_learners
     if reply.fenced:
         status.fenced = reply.fenced
+    if reply.peers:
+        for item, peer in zip(status.init("peers", len(reply.peers)), reply.peers, strict=True):
+            item.host, item.isRunning, item.error = peer.host, peer.is_running, peer.error
+    if reply.certificate_warning:
+        status.certificateWarning = reply.certificate_warning
     if reply.counters:
         for item, (name, value) in zip(status.init("counters", len(reply.counters)), reply.counters, strict=True):
             item.name, item.value = name, value
@@ -298,6 +305,8 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
         reader.domain,
         tuple(reader.formerLearners),
         tuple(reader.fenced),
+        tuple(PeerStatus(item.host, item.isRunning, item.error) for item in reader.peers),
+        reader.certificateWarning,
     )
 
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import attrs
 import pytest
 
+from shardraft.admin.contact import CONNECTING_MS_MAX
 from shardraft.admin.health import LEARNER_AGE_SECONDS_MAX, check_stop, health_of
 from shardraft.admin.view import IN_SYNC_LAG_ENTRIES_MAX, IN_SYNC_SILENCE_MS_MAX, Unreachable, view_of
 from shardraft.cli.status import as_value
-from shardraft.requests import DiskStatus, FollowerStatus, Readiness, Refused
+from shardraft.requests import DiskStatus, FollowerStatus, PeerStatus, Readiness, Refused
 from shardraft.requests.admin import NAMED_MAX, named
 from shardraft.shards.marks import DRAIN_LOST, Mark, MarkKind
 from shardraft.shards.shard_map import HostAddress, ShardMap
@@ -26,6 +27,12 @@ def cluster(membership=THREE, **third):
     follower = attrs.evolve(shard(1, "follower", commit=COMMIT, applied=COMMIT, membership=membership), leader=1)
     leader = attrs.evolve(follower, role="leader", followers=followers)
     return [ready(process(each.host, leader if each.host == 1 else follower)) for each in membership.members]
+
+
+def losing(replies, *hosts, is_running=False):
+    """Return the replies of all hosts but ``hosts``, each reporting that it cannot connect to those."""
+    peers = tuple(PeerStatus(host, is_running, f"h:{host}: failed") for host in hosts)
+    return [attrs.evolve(reply, peers=peers) for reply in replies if reply.host not in hosts]
 
 
 def ready(reply):
@@ -47,7 +54,7 @@ def test_any_host_of_a_healthy_cluster_can_stop_but_an_unknown_host_cannot():
 
 
 def test_a_dead_voter_has_an_unknown_lag_and_the_other_voters_cannot_stop():
-    view = view_of(cluster()[:2], None, [Unreachable(3, "h:3", "refused")])
+    view = view_of(losing(cluster(), 3), None, [Unreachable(3, "h:3", "refused")])
     assert (verdict_and_codes(view), stoppable(view)) == (["degraded", "host-unreachable", "replicas-missing"], [3])
     assert view.shards[0].follower_lags == {2: 0, 3: None}
 
@@ -55,7 +62,7 @@ def test_a_dead_voter_has_an_unknown_lag_and_the_other_voters_cannot_stop():
 def test_the_remedy_does_not_suggest_starting_a_fenced_host():
     shard_map = attrs.evolve(ReportedCluster(shards=1)._map(), marks=(Mark(MarkKind.DRAIN, 3, 1, DRAIN_LOST),))
     down = [Unreachable(host, f"h:{host}", "refused") for host in (2, 3)]
-    findings = health_of(view_of(cluster()[:1], shard_map, down)).findings
+    findings = health_of(view_of(losing(cluster(), 2, 3), shard_map, down)).findings
     remedies = {each.hosts: each.remedy for each in findings if each.code == "host-unreachable"}
     assert remedies[2,].startswith("start it")
     assert "cannot return" in remedies[3,]
@@ -75,11 +82,13 @@ def test_a_lagging_voter_does_not_count_toward_the_remaining_quorum(third):
 
 
 def test_a_leader_whose_only_follower_needs_a_snapshot_has_no_quorum():
-    assert verdict_and_codes(view_of(cluster(copying=True)[::2]))[:2] == ["unavailable", "no-quorum"]
+    finding = health_of(view_of(losing(cluster(copying=True), 2))).findings[0]
+    assert (finding.severity, finding.code) == ("unavailable", "no-quorum")
+    assert "recover" not in finding.remedy
 
 
 def test_a_leader_whose_only_follower_has_a_stalled_disk_has_no_quorum():
-    first, second, _ = cluster()
+    first, second = losing(cluster(), 3)
     view = view_of([first, attrs.evolve(second, readiness=Readiness(False, "disk-stalled", "why"))])
     assert verdict_and_codes(view)[:2] == ["unavailable", "no-quorum"]
 
@@ -112,7 +121,7 @@ def test_a_sole_voter_is_healthy_but_cannot_stop():
 
 def test_a_shard_with_no_reachable_replica_comes_from_the_map():
     addresses = tuple(HostAddress(host, f"h:{host}") for host in range(1, 8))
-    view = view_of(cluster(), ShardMap.bootstrap(b"id", addresses, 2, voters_max=3))
+    view = view_of(losing(cluster(), 4, 5, 6), ShardMap.bootstrap(b"id", addresses, 2, voters_max=3))
     (finding,) = health_of(view).findings
     assert (finding.code, finding.shards, finding.hosts) == ("no-quorum", (2,), (4, 5, 6))
     lost = as_value(view)["shards"][1]
@@ -122,7 +131,8 @@ def test_a_shard_with_no_reachable_replica_comes_from_the_map():
 def test_a_deposed_leader_is_not_reported_when_its_successor_is_unreachable():
     second = ready(process(2, attrs.evolve(shard(1, "follower", term=4), leader=3)))
     view = view_of([cluster()[0], second])
-    assert (verdict_and_codes(view), stoppable(view), view.lag_of(second)) == (["unavailable", "no-leader"], [], None)
+    assert verdict_and_codes(view) == ["unavailable", "addresses-unreachable"]
+    assert (stoppable(view), view.lag_of(second)) == ([], None)
 
 
 def test_without_a_reachable_voter_the_cluster_is_reported_unreachable():
@@ -164,3 +174,46 @@ def test_a_lagging_learner_is_stale_if_its_age_is_too_high_or_unknown(age, verdi
 
 def test_a_long_list_of_ids_is_shortened():
     assert named("shard", range(1, NAMED_MAX + 6)).endswith(f", {NAMED_MAX} and 5 more")
+
+
+def founded_with(hosts, *marks):
+    addresses = tuple(HostAddress(host, f"h:{host}") for host in range(1, hosts + 1))
+    return attrs.evolve(ShardMap.bootstrap(b"id", addresses, 1), marks=marks)
+
+
+@pytest.mark.parametrize(
+    ("voters", "shard_map", "words"),
+    [
+        (1, founded_with(1), ""),
+        (1, founded_with(2), ""),
+        (1, founded_with(1, Mark(MarkKind.DRAIN, 2, 1, 1)), ""),
+        (1, founded_with(1, *(Mark(MarkKind.DRAIN, host, 1, DRAIN_LOST) for host in (2, 3))), "1 voter instead of 3"),
+        (1, founded_with(3), "shard 1 has 1 voter instead of 3"),
+        (2, founded_with(2), "shard 1 has 2 voters"),
+        (3, founded_with(5), ""),
+    ],
+)
+def test_too_few_voters_are_a_warning_unless_the_cluster_never_had_three_hosts(voters, shard_map, words):
+    view = view_of(cluster(Membership.of({host: host for host in range(1, voters + 1)})), shard_map)
+    assert verdict_and_codes(view) == ["healthy"] + ["low-redundancy"] * bool(words)
+    assert all(words in finding.reason for finding in health_of(view).findings)
+
+
+def test_a_host_that_others_cannot_dial_is_not_told_to_wait():
+    replies = cluster(silent_ms=IN_SYNC_SILENCE_MS_MAX + 1)
+    third = attrs.evolve(replies[2], uptime_ms=CONNECTING_MS_MAX)
+    behind, link = health_of(view_of([*losing(replies, 3), third])).findings
+    assert (behind.code, link.reason) == ("replicas-behind", "hosts 1, 2 cannot connect to host 3 (h:3: failed)")
+    assert behind.remedy == link.remedy
+    assert "wait" not in behind.remedy
+    just_started = attrs.evolve(third, uptime_ms=CONNECTING_MS_MAX - 1)
+    assert "link-failed" not in verdict_and_codes(view_of([*losing(replies, 3), just_started]))
+
+
+def test_a_full_quota_is_not_blamed_on_the_disk():
+    room = DiskStatus(0, Refused.PUTS, "its state holds 64 MiB of 64 MiB (state_bytes_max)")
+    *others, third = cluster()
+    (finding,) = health_of(view_of([*others, attrs.evolve(third, room=room)])).findings
+    assert "disk" not in finding.reason + finding.remedy
+    assert "refuses puts" in finding.reason
+    assert "raise state_bytes_max" in finding.remedy

@@ -5,11 +5,15 @@ import pytest
 from shardraft.admin.backup import back_up
 from shardraft.admin.inventory import CHUNKS_IN_FLIGHT_MAX, fetch_snapshot
 from shardraft.admin.members import CONCURRENT_SHARDS_MAX, MemberChange, change_hosts
-from shardraft.admin.procedure import Send, request_one
-from shardraft.errors import DeadlineExceeded, ShardraftError, Unavailable
+from shardraft.admin.operations import change_members, transfer
+from shardraft.admin.procedure import GetDeadline, Receive, Send, request_one
+from shardraft.errors import DeadlineExceeded, NotLeader, ShardraftError, Unavailable, WrongShard
 from shardraft.host.control.backups import APPLY_US_MAX
+from shardraft.requests import ChangeMembersReply
 from shardraft.requests.recovery import FetchRequest, RecoveryReply
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.sim.operators.procedures import SimAdmin
+from shardraft.types import Membership
 from tests.sim.cluster import Cluster
 
 ENDPOINTS = [f"node{host}:7000" for host in (1, 2, 3)]
@@ -42,6 +46,33 @@ def test_a_change_continues_after_the_wait_times_out():
         admin.run(change_hosts(MemberChange(add=4), within_seconds=1))
     cluster.world.uncut(links)
     cluster.run_until(lambda: cluster.members() == [1, 2, 3, 4])
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_removing_a_leader_succeeds_and_warns_first_about_two_voters(seed):
+    cluster, admin = started(shards=4, seed=seed)
+    for shard in range(1, 5):
+        admin.run(transfer(shard, 3))
+    events = []
+    results = admin.run(change_hosts(MemberChange(remove=3), on_progress=events.append))
+    assert [each.voters for each in results] == [(1, 2)] * 4
+    assert events[0].message.startswith("warning: without host 3, shards 1, 2, 3, 4 will have 2 voters")
+    events.clear()
+    admin.run(change_hosts(MemberChange(remove=2), shard=4, on_progress=events.append))
+    assert events[0].message.startswith("warning: without host 2, shard 4 will have 1 voter instead of 3")
+    assert cluster.members() == [1, 2]
+
+
+def test_a_request_outlasts_redirects_to_a_leader_that_has_removed_itself():
+    hosts = tuple(HostAddress(host, ENDPOINTS[host - 1]) for host in (1, 2, 3))
+    done = ChangeMembersReply(0, 9, Membership.of({1: 1, 2: 2}))
+    outcomes = iter([NotLeader(leader=3), WrongShard("not here")] * 3 + [done])
+    procedure, result = change_members(1, 0, 3, ShardMap.bootstrap(b"id", hosts, 1)), None
+    with pytest.raises(StopIteration) as end:  # noqa: PT012
+        while True:
+            effect = procedure.send(result)
+            result = [next(outcomes)] if isinstance(effect, Receive) else 10**7 * isinstance(effect, GetDeadline)
+    assert end.value.value == done
 
 
 def test_a_removal_fails_if_no_replica_of_a_shard_is_reachable():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 
 from shardraft.admin.view import Unreachable, change_of, level_in_words, view_of
-from shardraft.cli.status import as_value, describe_disk_status
+from shardraft.cli.status import _print_tables, as_value, describe_disk_status
 from shardraft.local.layout import Layout, LocalNode, is_cluster_ready
 from shardraft.requests import DiskStatus, FollowerStatus, LevelStatus, Refused, ShardStatus, StatusReply
 from shardraft.types import Endpoint, Member, Membership
@@ -216,3 +216,11 @@ def test_the_status_shows_free_disk_space_and_refused_writes() -> None:
         describe_disk_status(low)
         == f"host 3 is low on disk space: {reason}; it refuses puts where no other host can lead"
     )
+
+
+def test_the_long_numbers_of_a_restored_cluster_are_shortened(capsys) -> None:
+    index = 1_885_601_449_397_068
+    _print_tables(view_of([process(1, shard(1, "leader", commit=index, applied=index - 1))]))
+    printed = capsys.readouterr().out
+    assert printed.partition("1 2 3")[2].split()[1:4] == ["...397,068", "...397,067", "7"]
+    assert "--json has all" in printed

@@ -5,10 +5,12 @@ from __future__ import annotations
 import signal
 import subprocess
 
+import attrs
 import pytest
 
 from shardraft.cli.explaining import diagnose_outage, explain_waiting
 from shardraft.errors import DeadlineExceeded, Unavailable
+from shardraft.requests import PeerStatus
 from shardraft_router import HostUnreachable, open_router
 from tests.admin.test_view import HEALTHY, process, shard
 from tests.dev_cluster import SHARDRAFT
@@ -25,6 +27,7 @@ def test_an_unreachable_cluster_is_reported_with_a_hint_to_start_one() -> None:
 
 def test_a_missing_majority_is_reported() -> None:
     alone = process(3, shard(1, "candidate"), shard(2, "follower"))
+    alone = attrs.evolve(alone, peers=(PeerStatus(1, False, "refused"), PeerStatus(2, False, "refused")))
     said = diagnose_outage([alone, *REFUSED])
     assert said.startswith("there is no majority for shard 1: of hosts 1 2 3 only 3 can be reached (a:1: Connection ")
     assert said.endswith("; start the others")
@@ -70,3 +73,15 @@ async def test_an_unresponsive_host_leaves_time_to_query_the_other_hosts(monkeyp
         monkeypatch.setattr("shardraft_router.runtime.cluster_view.call_hosts", ask)
         await router.status(timeout_seconds=60)
     assert deadlines[-1] - deadlines[0] > 10_000_000
+
+
+@pytest.mark.trio
+async def test_a_command_that_needs_one_host_does_not_announce_a_wait_for_a_quorum(autojump_clock, capsys) -> None:
+    class OneHostLeft:
+        async def status(self, timeout_seconds):
+            return [process(3, shard(1, "candidate")), *REFUSED]
+
+    await explain_waiting(OneHostLeft(), 10, needs_quorum=False)
+    assert capsys.readouterr().err == ""
+    await explain_waiting(OneHostLeft(), 10)
+    assert "trying for 10 s" in capsys.readouterr().err

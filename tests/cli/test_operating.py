@@ -85,7 +85,7 @@ def test_the_feature_level_cannot_be_held_below_the_level_in_use(cluster: DevClu
     )
     assert out(cluster.shardraft("level", "--hold", "2")) == "held at 2; feature level 2 is in use\n"
     assert json.loads(out(cluster.shardraft("level", "--release", "--json")))["done"] == [{"hold": None, "in_use": 2}]
-    refused(cluster.shardraft("level"), 2)
+    assert out(cluster.shardraft("level")).startswith("not held; feature level ")
     refused(cluster.shardraft("level", "--release", "--hold", "1"), 2)
 
 

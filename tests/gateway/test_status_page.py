@@ -7,11 +7,13 @@ import attrs
 import pytest
 
 from shardraft import testing
+from shardraft.admin.health import health_of
 from shardraft.errors import Unavailable
 from shardraft.gateway import Gateway
 from shardraft.gateway.ui import lock_list
 from shardraft.gateway.ui.survey import GAP_SECONDS_MAX, HISTORY_SECONDS_MAX, SharedSurvey
-from shardraft.requests.admin import LevelStatus
+from shardraft.placement.state import state_of
+from shardraft.requests.admin import LevelStatus, PeerStatus
 from shardraft.shards.splits import SPLITS_LEVEL
 from shardraft_router import blocking
 from tests.eventually import eventually
@@ -135,6 +137,22 @@ async def test_the_page_suggests_reshaping_and_does_not_invent_loads():
     placement = (await cluster.after(0))["placement"]
     assert "shardraft reshape --on" in placement["advice"]
     assert (placement["is_reshaping"], placement["loads"]) == (False, {1: None})
+
+
+@pytest.mark.trio
+async def test_the_verdict_reports_a_stuck_split_as_health_does(monkeypatch):
+    cluster = Surveyed(shards=1)
+    cluster.down, reply = {1, 2}, cluster._reply
+    extra = {
+        "level": LevelStatus(*[SPLITS_LEVEL] * 3),
+        "peers": (PeerStatus(1, False, "no"), PeerStatus(2, False, "no")),
+    }
+    cluster._reply = lambda *arguments: attrs.evolve(reply(*arguments), **extra)
+    state = attrs.evolve(state_of(await cluster.survey()), unfinished_split=1)
+    monkeypatch.setattr("shardraft.gateway.ui.survey.state_of", lambda reports: state)
+    health = (await cluster.after(0))["health"]
+    assert health == health_of(await cluster.view(), None, state).as_value()
+    assert "split-stuck" in [each["code"] for each in health["findings"]]
 
 
 @pytest.mark.trio

@@ -154,3 +154,5 @@ async def test_another_cluster_is_refused_and_an_unknown_one_is_not() -> None:
     check_cluster(b"", CLUSTER)
     with pytest.raises(ProtocolError, match=r"of cluster 6464.*this is cluster 6363"):
         check_cluster(b"d" * 16, CLUSTER)
+    with pytest.raises(ProtocolError, match=r"connecting side is part of cluster 6363.*this is cluster 6464"):
+        check_cluster(b"d" * 16, CLUSTER, is_dialing=True)

@@ -8,6 +8,7 @@ from typing import Final
 
 import attrs
 
+from shardraft.admin.contact import needs_confirmation
 from shardraft.admin.view import ClusterView, Unreachable, is_mid_split, view_of
 from shardraft.errors import Unavailable
 from shardraft.placement.state import ClusterState, state_of
@@ -22,7 +23,7 @@ from shardraft_router.runtime.driver import Driver
 
 PROVE_AGES_MS: Final = 2_000
 NEW_SHARD_WAIT_US_MAX: Final = 2_000_000
-"""The longest that ``collect_view`` waits for the child shard of a split, before it returns the view as it is."""
+"""The longest that ``collect_view`` waits for the child shard of a split, or for the end of an election."""
 _NEW_SHARD_POLL_SECONDS: Final = 0.1
 
 
@@ -66,12 +67,12 @@ async def request_statuses(
 
 
 async def collect_view(driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool) -> ClusterView:
-    """Build the cluster view. Waits briefly for the new shard of a split, which would otherwise look like an outage."""
+    """Build the cluster view. Waits briefly if a split or an election could otherwise look like a lost quorum."""
     began_us = now_us()
     until_us = min(began_us + NEW_SHARD_WAIT_US_MAX, (began_us + deadline_us) // 2)
     while True:
         view = await _collect_once(driver, deadline_us, prove_ages=prove_ages, learners=learners)
-        if not is_mid_split(view) or now_us() >= until_us:
+        if not (is_mid_split(view) or needs_confirmation(view)) or now_us() >= until_us:
             return view
         await driver.sleep(_NEW_SHARD_POLL_SECONDS)
 

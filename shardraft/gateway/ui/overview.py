@@ -6,6 +6,7 @@ from typing import Any
 
 import attrs
 
+from shardraft.admin.contact import contact_of
 from shardraft.admin.health import health_of, needs_planner_state
 from shardraft.admin.view import ClusterView, ShardView, change_of
 from shardraft.gateway.ui.rates import Rates
@@ -21,10 +22,11 @@ def overview_of(view: ClusterView, rates: Rates, state: ClusterState | None = No
 
     None in the result means unknown. With ``state``, the health verdict includes the findings about splits.
     """
+    unjudged = contact_of(view).unjudged
     return {
         "health": health_of(view, None, state if needs_planner_state(view) else None).as_value(),
         "hosts": _hosts(view),
-        "shards": [_shard(shard, rates) for shard in view.shards],
+        "shards": [_shard(shard, rates, unjudged) for shard in view.shards],
         "learners": _learners(view),
         "edges": [attrs.asdict(edge, recurse=False) | {"shards": len(edge.shards)} for edge in view.edges],
     }
@@ -77,22 +79,24 @@ def _hosts(view: ClusterView) -> list[dict[str, Any]]:
     return [fields | details.get(host, {}) for host, fields in hosts.items()]
 
 
-def _shard(shard: ShardView, rates: Rates) -> dict[str, Any]:
+def _shard(shard: ShardView, rates: Rates, unjudged: frozenset[HostId]) -> dict[str, Any]:
     return {
         "id": shard.shard,
         "leader": shard.leader or None,
-        "replicas": {host: _replica_state(shard, host) for host in sorted(shard.hosts)},
+        "replicas": {host: _replica_state(shard, host, unjudged) for host in sorted(shard.hosts)},
         "lags": shard.follower_lags,
         "writes": rates.writes.get(shard.shard),
         "change": change_of(shard),
     }
 
 
-def _replica_state(shard: ShardView, host: HostId) -> str:
+def _replica_state(shard: ShardView, host: HostId, unjudged: frozenset[HostId]) -> str:
     if host == shard.leader:
         return "leader"
     if host not in shard.voting:
         return "joining"
+    if host in unjudged:
+        return "unknown"
     if host in shard.missing:
         return "missing"
     if shard.leader == NO_HOST:

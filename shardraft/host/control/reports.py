@@ -17,6 +17,7 @@ from shardraft.host.splits.timers import SplitTimers
 from shardraft.host.voter import Voter, followers_of, live_followers
 from shardraft.placement.coordinator import Coordinator
 from shardraft.requests import ErrorReply
+from shardraft.requests.admin import PeerStatus
 from shardraft.requests.placement import (
     REJOIN_REPORT_REQUEST,
     HostReport,
@@ -30,6 +31,8 @@ from shardraft.shards.splits import REGISTER_SHARD, decode_splits
 from shardraft.types import NO_HOST, HostId, ShardId
 
 PLANNER_LEVEL: Final = 1
+PEER_SILENCE_US_MAX: Final = 3_000_000
+"""A peer to which this host cannot connect counts as running for this long after its last message."""
 
 
 class HostReporter:
@@ -40,6 +43,10 @@ class HostReporter:
         """This host's failure domain. Set by the driver."""
         self.disk_bytes = context.config.limits.state_bytes_max
         """The size of this host's disk. Set by the driver."""
+        self.certificate_warning = ""
+        """Why this process's certificate needs attention, or "". Set by the driver."""
+        self.outbound: dict[HostId, PeerStatus] = {}
+        """The outcome of the latest attempt to connect to each other voter host. Set by the driver."""
         self.coordinator = Coordinator(context.host, context.config.planner)
         self.heard_us: dict[HostId, int] = {}
         """When this host last had a message or a connection event from each other host."""
@@ -79,6 +86,14 @@ class HostReporter:
             self._addresses.linked.add(host)
         else:
             self._addresses.linked.discard(host)
+
+    def peer_statuses(self, now_us: int) -> tuple[PeerStatus, ...]:
+        """Return the state of each outbound link. A peer with a wrong address is known to run from its messages."""
+        statuses = []
+        for host, status in sorted(self.outbound.items()):
+            is_sending = host in self._addresses.linked and now_us - self.heard_us[host] <= PEER_SILENCE_US_MAX
+            statuses.append(PeerStatus(host, status.is_running or is_sending, status.error))
+        return tuple(statuses)
 
     # As the placement coordinator.
 

@@ -119,7 +119,8 @@ def _confirmed_leader(shard: ShardId, reports: dict[HostId, ReplicaReport]) -> R
         if 2 * len([each for each in current if each.replica in voters]) > len(voters):
             return led
     raise Unavailable(
-        f"shard {shard} has no leader with a majority: start its other hosts, or run shardraft recover if they are lost"
+        f"shard {shard} has no leader with a majority that this host can reach: start its other hosts, and see "
+        "shardraft health"
     )
 
 

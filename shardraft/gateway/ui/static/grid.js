@@ -13,7 +13,7 @@ const REPLICAS = {
   joining: ["+", "Joining"],
   behind: ["!", "Behind"],
   missing: ["×", "Missing"],
-  unknown: ["?", "No leader"],
+  unknown: ["?", "Unknown"],
 };
 const SEVERITIES = ["unavailable", "degraded", "moving", "healthy"];
 const ORDERS = {

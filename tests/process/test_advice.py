@@ -1,0 +1,70 @@
+"""What operators' commands say about real hosts that are unreachable from the client, dead, or being removed."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from shardraft.cli.main import run
+from shardraft_router.runtime.dialing import Destinations
+from tests.eventually import eventually
+from tests.process.cluster import process_cluster
+from tests.process.test_growing import QUICK, SECONDS_MAX, Operator
+from tests.upgrade import released
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("commit", [None, *[commit for commit, level in released.LEVELS.items() if level == 2]])
+def test_a_quorum_is_reported_lost_only_once_the_reachable_host_has_lost_it(commit, tmp_path, capsys, monkeypatch):
+    if commit is not None:  # Hosts of version 0.2.0 do not report their links.
+        if reason := released.unpack(tmp_path / "old", commit):
+            pytest.skip(reason)
+        monkeypatch.setenv("PYTHONPATH", f"{tmp_path}/old:{tmp_path}/old/router")
+        monkeypatch.setenv("PYTHONSAFEPATH", "1")
+    with process_cluster(tmp_path, shards=3) as cluster:
+        eventually(lambda: bool(cluster.status(3).peers) == (commit is None))
+        reachable, destination_of = str(cluster.endpoints[3]), Destinations.of
+
+        def only_host_3(self, endpoint):
+            if endpoint != reachable:
+                raise OSError("no route to host")
+            return destination_of(self, endpoint)
+
+        def output(*command):
+            code = run([*command, "--endpoint", reachable])
+            return code, "".join(capsys.readouterr())
+
+        monkeypatch.setattr(Destinations, "of", only_host_3)
+        code, said = output("health")
+        assert code != 0
+        assert "cannot be judged from here" in said
+        assert "recover" not in said
+        assert "no quorum" not in said
+        assert "no majority" not in output("status")[1]
+        eventually(lambda: "do not carry out this plan" in output("recover")[1])
+
+        for host in (1, 2):
+            cluster.processes[host].kill()
+        eventually(lambda: "shardraft recover" in output("health")[1], within_seconds=SECONDS_MAX)
+        assert "trying for" not in output("health")[1]
+        assert "--lost 1,2" in output("recover")[1]
+
+
+def test_shards_are_listed_in_key_order_and_a_drained_host_is_reported_removed(tmp_path, capsys):
+    with process_cluster(tmp_path, shards=2, limits=QUICK) as cluster:
+        operator = Operator(cluster, capsys)
+        eventually(lambda: "level 0 is in use" not in operator.run_command("level"), within_seconds=SECONDS_MAX)
+        eventually(
+            lambda: ";" not in operator.run_command("level").removeprefix("not held;"), within_seconds=SECONDS_MAX
+        )
+        operator.run_command("reshape --on")
+        operator.run_command("split 1")
+        rows = [line.split()[0] for line in operator.run_command("shards").splitlines() if "slot" in line]
+        assert rows == ["1", "3", "2"]
+        assert [each["shard"] for each in json.loads(operator.run_command("shards --json"))["shards"]] == [1, 2, 3]
+        operator.add_host(4)
+        eventually(lambda: str(cluster.endpoints[4]) in operator.run_command("hosts"), within_seconds=SECONDS_MAX)
+        operator.run_command(f"drain 4 --within {SECONDS_MAX}")
+        assert operator.run_command("member remove --host 4") == "host 4 is removed from the cluster\n"
