@@ -64,6 +64,12 @@ class Network:
             wrong = f"lladdr {_UNUSED_HARDWARE_ADDRESS} dev eth0 nud permanent"
             self._ip(source, f"neigh replace {address_of(target)} {wrong}")
 
+    def is_connected(self, node, other):
+        """Returns whether ``node`` has an established connection with ``other``, whichever of them opened it."""
+        with self.inside(node):
+            command = ["ss", "--no-header", "--tcp", "--numeric", "state", "established", "dst", address_of(other)]
+            return bool(subprocess.run(command, capture_output=True, check=True).stdout)
+
     def restore(self, directions):
         for source, target in directions:
             self._ip(source, f"neigh del {address_of(target)} dev eth0")

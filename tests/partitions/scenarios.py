@@ -83,10 +83,11 @@ def test_clients_get_correct_results_and_short_outages(name, tmp_path, capsys):
             workloads = Workloads(router, hosts)
         clients = start_clients(stack, network, cluster, workloads)
         start = run_for(clients, 3)
+        assert all(network.is_connected(*pair) for pair in directions)
         network.drop(directions)
         run_for(clients, PARTITION_SECONDS)
-        for source, target in directions:  # This also shows that the partition was real.
-            cluster.processes[source].wait_for_event("peer-disconnected", peer=target)
+        # Hosts take an open connection as a sign of life, so both ends must have closed by now.
+        assert not [pair for pair in directions if network.is_connected(*pair) or network.is_connected(*pair[::-1])]
         network.restore(directions)
         end = run_for(clients, HEALED_SECONDS)
         workloads.stop.set()
