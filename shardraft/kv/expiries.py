@@ -27,7 +27,9 @@ Applying the entry stops as soon as either limit is reached.
 """
 SKIPPED_ROWS_MAX: Final = 1024
 """A search of the expiry index pauses after skipping about this many rows of other shards, which takes 1 to 2 ms."""
-_READ_AHEAD_ROWS: Final = 256
+_PAGE_ROWS_MIN: Final = 8
+"""The rows in the first page after a flush. Most shards need only their earliest row, and all read it in one turn."""
+_PAGE_ROWS_MAX: Final = 256
 
 
 class ExpiryReader(Protocol):
@@ -64,6 +66,7 @@ class Expiries:
         self._read_ahead: deque[Expiry] = deque()
         self._read_after: Expiry | None = FIRST_EXPIRY
         """The row after which reading from the store continues. None once all stored rows have been read."""
+        self._page_rows = _PAGE_ROWS_MIN
         self._taken: Expiry = FIRST_EXPIRY
         """The last row that ``take_due`` returned. New rows expire in the future, so none can sort before it."""
 
@@ -136,12 +139,13 @@ class Expiries:
     def _read_page(self, after: Expiry, key_range: KeyRange) -> int:
         """Read the next page of stored rows, and return how many of them belong to other shards.
 
-        The halves of a split shard share one index, so each has to skip the rows of the other.
+        The halves of a split share one index until the store has separated their rows.
         """
-        page = self._reader.due(self._shard, NEVER_MS, _READ_AHEAD_ROWS, after)
+        page = self._reader.due(self._shard, NEVER_MS, self._page_rows, after)
         own = [row for row in page if key_range.holds(row[1])]
         self._read_ahead.extend(own)
-        self._read_after = page[-1] if len(page) == _READ_AHEAD_ROWS else None
+        self._read_after = page[-1] if len(page) == self._page_rows else None
+        self._page_rows = min(2 * self._page_rows, _PAGE_ROWS_MAX)
         return len(page) - len(own)
 
     def begin_flush(self) -> Mapping[Expiry, bool]:
@@ -159,4 +163,5 @@ class Expiries:
         self._unflushed = sorted([row for row, is_new in self._active.items() if is_new])
         # The flushed rows may sort before the read position, so restart at the earliest point where a row can be.
         self._read_ahead.clear()
+        self._page_rows = _PAGE_ROWS_MIN
         self._read_after = max(self._taken, (self.earliest_ms, b""))

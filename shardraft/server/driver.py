@@ -114,6 +114,9 @@ class Driver:
             "shardraft-state", on_failure, inbox.call_soon, when_idle=store.merge_when_idle, niceness=STATE_NICENESS
         )
         self._pace = LoopPace()
+        self._is_sweeping = False
+        """Whether a ``_sweep`` job is queued or running."""
+        self._must_sweep_again = False
         self._snapshots = DiskThread("shardraft-copies", on_failure, inbox.call_soon)
         self._turns = Turns(
             host, network, inbox.arrivals, limits.turn_events_max, self._log, self._execute, self._execute_levels
@@ -126,6 +129,7 @@ class Driver:
         turns and called again.
         """
         self._log.advance()  # Delete any unneeded log segments that were found at startup.
+        self._start_sweep()
         while not until():
             await self._take_turn()
             self._turns.run_while_busy(until)
@@ -167,6 +171,7 @@ class Driver:
             self._on_levels()
         for command in levels.commands:
             self._state.submit(self._level_job(command))
+            self._start_sweep()
 
     def _level_job(self, command: LevelCommand) -> Callable[[], Callable[[], None]]:
         def job() -> Callable[[], None]:
@@ -219,17 +224,31 @@ class Driver:
             return lambda: self._log.submit(remove)
 
         self._state.submit(job)
-        self._state.submit(self._sweep)
+        self._start_sweep()
+
+    def _start_sweep(self) -> None:
+        """Sweep the state after the jobs that are queued, one piece at a time, each behind the other jobs.
+
+        This does not wait until the thread is idle. A replica may have been removed to free disk space, and the halves
+        of a split read each other's expiry rows until the sweep has moved them.
+        """
+        # A sweep job that is already queued runs before the caller's job, so it may find nothing to do.
+        self._must_sweep_again = self._is_sweeping
+        if not self._is_sweeping:
+            self._is_sweeping = True
+            self._state.submit(self._sweep)
 
     def _sweep(self) -> Callable[[], None]:
-        """Delete one piece of a removed replica's data, and schedule the next piece behind the other jobs.
+        has_more = self._store.sweep()
+        if has_more:
+            self._pace.yield_to_loop()
 
-        This does not wait until the thread is idle, because the replica may have been removed to free disk space.
-        """
-        if not self._store.sweep():
-            return nothing
-        self._pace.yield_to_loop()
-        return lambda: self._state.submit(self._sweep)
+        def go_on() -> None:
+            self._is_sweeping = False
+            if has_more or self._must_sweep_again:
+                self._start_sweep()
+
+        return go_on
 
     def _run_snapshot_command(self, command: SnapshotCommand) -> None:
         if isinstance(command, SpoolSnapshot):
@@ -295,6 +314,8 @@ class Driver:
             return lambda: self._log.submit(reset)
 
         self._state.submit(job)
+        if command.split is not None:
+            self._start_sweep()
 
     async def close(self) -> bool:
         """Finish the submitted disk jobs and stop the disk threads. Returns False if a thread hangs.

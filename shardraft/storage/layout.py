@@ -8,6 +8,7 @@ The databases of the state environment, where *ns* is the number of a key namesp
     keys         ns u32 BE | routing key                  -> the key's record (``kv.records``); the *main tree*
     expiries     ns u32 BE | expires u64 BE | routing key -> checksum u32 of this row's key; the expiry index
                  ns u32 BE | 8 bytes 0xff | routing key   -> a renewal of a large value (``state.renewals``)
+                 0 u32 BE                                 -> the list of separate expiry indexes (``state.expiries``)
     run0 ..      the last database key in the leaf        -> a leaf of flushed rows that are not yet merged into
                                                              ``keys`` (``state.runs``, ``octets.pack_leaves``)
 
@@ -57,6 +58,11 @@ RENEWAL_MARK: Final = b"\xff" * 8
 
 Renewals therefore sort after all expiry rows of their namespace.
 """
+EXPIRY_INDEXES_KEY: Final = SHARD_KEY.pack(0)
+"""The database key of the list of separate expiry indexes. No shard has the namespace 0.
+
+The list is a row of the expiries database, and not of ``meta``, so that the digests cover it.
+"""
 
 _CHECKSUM: Final = struct.Struct("<I")
 _VERSION_MAX: Final = 255
@@ -73,6 +79,7 @@ _REPLICA_KIND: Final = 19
 _LEVEL_HOLD_KIND: Final = 20
 _NEXT_NAMESPACE_KIND: Final = 21
 _DIGESTS_KIND: Final = 22
+_EXPIRY_INDEXES_KIND: Final = 23
 _BASE_BODY: Final = struct.Struct("<BBHQQ")
 _BASE: Final = struct.Struct("<IBBHQQ")
 _FORMAT_BODY: Final = struct.Struct("<BBH8s")
@@ -105,7 +112,15 @@ namespaces that have keys, and the number of namespaces that have expiry rows.
 _DIGESTED_RUN: Final = struct.Struct("<BII")
 _DIGESTED_SHARD: Final = struct.Struct("<IQ")
 _DIGESTED_NAMESPACE: Final = struct.Struct("<4s16s")
+_EXPIRY_INDEXES_HEAD: Final = struct.Struct("<BBH")
+_EXPIRY_INDEX: Final = struct.Struct("<IHH")
+"""One separate expiry index: its number, and the lengths of the two database keys that follow."""
 
+ExpiryIndex: TypeAlias = tuple[int, bytes, bytes]
+"""A separate expiry index: the number that prefixes its rows, and the range [start, end) of the keys that it covers.
+
+The range consists of database keys of the main tree, so it also names their namespace.
+"""
 NamespaceDigests: TypeAlias = dict[bytes, int]
 """Maps the prefix of each namespace that has rows in a tree to ``octets.digest_rows`` of those rows."""
 RunSum: TypeAlias = tuple[int, int]
@@ -283,6 +298,25 @@ def decode_next_namespace(record: bytes) -> int:
     _check(record, _NEXT_NAMESPACE.size, _NEXT_NAMESPACE_KIND, "count of key namespaces")
     number: int = _NEXT_NAMESPACE.unpack(record)[4]
     return number
+
+
+def encode_expiry_indexes(indexes: list[ExpiryIndex]) -> bytes:
+    items = [_EXPIRY_INDEX.pack(number, len(start), len(end)) + start + end for number, start, end in indexes]
+    body = _EXPIRY_INDEXES_HEAD.pack(FORMAT_VERSION, _EXPIRY_INDEXES_KIND, 0) + b"".join(items)
+    return _CHECKSUM.pack(crc32(body)) + body
+
+
+def decode_expiry_indexes(record: bytes) -> list[ExpiryIndex]:
+    """Return the indexes in a record of ``encode_expiry_indexes``. Raises ``StorageError``."""
+    _check(record, len(record), _EXPIRY_INDEXES_KIND, "list of expiry indexes")
+    indexes: list[ExpiryIndex] = []
+    offset = _CHECKSUM.size + _EXPIRY_INDEXES_HEAD.size
+    while offset < len(record):
+        number, start_bytes, end_bytes = _EXPIRY_INDEX.unpack_from(record, offset)
+        middle = offset + _EXPIRY_INDEX.size + start_bytes
+        offset = middle + end_bytes
+        indexes.append((number, record[middle - start_bytes : middle], record[middle:offset]))
+    return indexes
 
 
 def _check(record: bytes, size: int, kind: int, name: str, version_max: int = FORMAT_VERSION) -> None:

@@ -9,9 +9,11 @@ from shardraft.kv.commands import Expiring
 from shardraft.kv.expiries import EXPIRY_BUDGET, SKIPPED_ROWS_MAX
 from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.renewals import Renewal
+from shardraft.shards.keyspace import KeyRange
 from shardraft.storage.layout import EXPIRY_KEY, SHARD_KEY
 from shardraft.storage.state import reading
-from tests.contracts.store_splits import CHILD, HIGH, LOW, PARENT, assert_holds, prepare_split, split
+from shardraft.storage.state.expiries import SEPARATE_INDEXES_LEVEL
+from tests.contracts.store_splits import CHILD, HIGH, LOW, PARENT, assert_holds, prepare_split, rows_of, split
 from tests.contracts.store_world import SHARD_MAP, flush, image_of, send_snapshot, started
 
 LARGE = Expiring(5, bytes(5000), 50)
@@ -78,6 +80,71 @@ def test_the_halves_share_one_check_of_their_digests(unsplit, monkeypatch):
         store.spool_snapshot(shard, snapshot_id, 2)
         counts.append(checked.count(reading.KEYS))
     assert counts == [1, 1, 2]
+
+
+def sweep_all(store):
+    while store.sweep():
+        pass
+
+
+def own_rows(store, state):
+    return [row for row in store.due(state.shard, 99, 2 * MANY) if state.key_range.holds(row[1])]
+
+
+@pytest.mark.parametrize("is_raised_first", [False, True])
+def test_the_halves_get_separate_expiry_indexes_at_their_feature_level(unsplit, is_raised_first):
+    if not is_raised_first:
+        sweep_all(split(unsplit))
+        assert unsplit.due(1, 99, 9) == rows_of(LOW | HIGH)
+    unsplit.raise_level(SEPARATE_INDEXES_LEVEL)
+    sweep_all(split(unsplit) if is_raised_first else unsplit)
+    assert (unsplit.due(1, 99, 9), unsplit.due(3, 99, 9)) == (rows_of(LOW), rows_of(HIGH))
+    unsplit.install_snapshot(3, *send_snapshot(unsplit, 3, unsplit, level=SEPARATE_INDEXES_LEVEL))
+    sweep_all(unsplit)
+    assert (unsplit.due(1, 99, 9), unsplit.due(3, 99, 9)) == (rows_of(LOW), rows_of(HIGH))
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_flushes_splits_and_crashes_while_expiry_rows_move_lose_and_repeat_no_row(unsplit, disk_world, crashes):
+    store, many = split(unsplit), {b"%c%d" % (b"bgk"[number % 3], number): HIGH[b"f"] for number in range(MANY)}
+    for state in (PARENT, CHILD):
+        add_expiring(store, state, {key: each for key, each in many.items() if state.key_range.holds(key)})
+    store.raise_level(SEPARATE_INDEXES_LEVEL)
+    states, rows = [PARENT, CHILD], set(rows_of(LOW | HIGH | many))
+    for step in range(6):
+        if step == 2:
+            states[1:] = [
+                attrs.evolve(CHILD, key_range=KeyRange(b"f", b"j")),
+                attrs.evolve(CHILD, shard=4, key_range=KeyRange(b"j", b"m")),
+            ]
+            store.split_shard(*states[1:])
+        # Each flush deletes a shard's first and last row, adds one that exists, and does one step of the sweep.
+        state = states[step % len(states)]
+        own = own_rows(store, state)
+        changes = {own[0]: False, own[-2]: True, own[-1]: False, (21 + step, state.key_range.start + b"a"): True}
+        store.commit_state(StateBatch(2, (attrs.evolve(image_of(state, {}), expiries=changes),)))
+        rows = {row for row in rows | changes.keys() if changes.get(row, True)}
+        if crashes:
+            store = started(disk_world.crash(store))
+        assert sorted(row for each in states for row in own_rows(store, each)) == sorted(rows)
+    sweep_all(store)
+    assert sorted(row for each in states for row in store.due(each.shard, 99, 2 * MANY)) == sorted(rows)
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_separate_expiry_indexes_are_swept_with_their_shards(unsplit, disk_world, crashes):
+    unsplit.raise_level(SEPARATE_INDEXES_LEVEL)
+    store = split(unsplit)
+    add_expiring(store, PARENT, {b"b": LARGE}, {b"b": Renewal(5, 60)})
+    sweep_all(store)
+    # The first row of the expiries database is the list of indexes, and the second row for b"b" is its renewal.
+    for shard, left in ((3, [b"", b"a", b"b", b"b", b"e"]), (1, [])):
+        assert store.get(1, b"b").expires_ms == 60
+        store.remove_replica(shard, 1)
+        store.remove_log(shard)
+        if crashes:
+            store = started(disk_world.crash(store))
+        assert keys_left(store)[1] == left
 
 
 class CountingReader:

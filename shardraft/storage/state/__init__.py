@@ -20,7 +20,7 @@ its state except its keys and expiry rows. ``storage.layout`` has the formats.
 - ``writing``: ``StateEnvironment``, for flushes, merges, snapshot installs, splits and sweeps.
 - ``runs``: flushed rows that are not yet merged into the main tree.
 - ``namespaces``: the key prefix and range of each shard, and this host's replica ids.
-- ``expiries``: the index of keys by expiry time.
+- ``expiries``: the indexes of keys by expiry time, and which of them each shard uses.
 - ``renewals``: new expiry times for large values, stored without rewriting the value.
 - ``digests``: row counts and checksum sums that detect lost or stale rows.
 - ``pages``: the structural check of all LMDB pages at startup.

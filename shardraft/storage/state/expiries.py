@@ -1,68 +1,127 @@
 """The expiry index: rows of (expiry time, key) in time order, to find the keys that are due without reading others.
 
-The rows use the same namespace as their keys, and are written and deleted by the same flush. They cannot be derived
-from the records: a row stays when its key is overwritten, and is deleted only when log time has passed it. That way,
-replicas have the same rows even if they flushed at different moments.
+The rows are written and deleted by the same flush as their keys. They cannot be derived from the records: a row stays
+when its key is overwritten, and is deleted only when log time has passed it. That way, replicas have the same rows even
+if they flushed at different moments.
+
+Each key namespace has a *base index* under its own prefix. Shards that share a namespace would have to skip each
+other's rows there, so from ``SEPARATE_INDEXES_LEVEL`` on, each of them gets a *separate index* for exactly its range.
+A split moves no row. Instead, a shard reads every index that covers any of its keys, while the sweep moves the rows to
+the index of their shard.
 """
 
 from __future__ import annotations
 
+import heapq
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
+from itertools import groupby
+from typing import Final
 
 from shardraft.errors import StorageError
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.octets.functions import crc32
-from shardraft.storage.environment import Cursor
-from shardraft.storage.layout import EXPIRY_KEY, RENEWAL_MARK
+from shardraft.storage.environment import Cursor, Database, Transaction
+from shardraft.storage.layout import EXPIRY_KEY, RENEWAL_MARK, SHARD_KEY, ExpiryIndex, decode_expiry_indexes
 from shardraft.storage.state.namespaces import KeyNamespace
 from shardraft.storage.state.runs import DELETED, Row
 
+SEPARATE_INDEXES_LEVEL: Final = 3
+"""The feature level from which separate indexes are stored. Earlier versions would delete their rows as unowned."""
 
-def expiry_rows(namespace: int, expiries: Mapping[Expiry, bool]) -> list[Row]:
-    """Return the rows of the expiry index to write for ``expiries``, in ascending order.
+
+class ExpiryIndexes:
+    """The stored list of a host's separate indexes, decoded from ``record``, which is empty if there is no list."""
+
+    def __init__(self, record: bytes = b"") -> None:
+        self.record = record
+        self.separate: list[ExpiryIndex] = decode_expiry_indexes(record) if record else []
+        self._by_range = {(start, end): number for number, start, end in self.separate}
+        self._covering: dict[tuple[bytes, bytes], list[int]] = {}
+
+    def of_shard(self, namespace: KeyNamespace) -> int:
+        """Return the number of the index in which a shard's rows belong: its separate index, or else the base index."""
+        return self._by_range.get((namespace.start, namespace.end), namespace.number)
+
+    def covering(self, namespace: KeyNamespace) -> list[int]:
+        """Return the ascending numbers of all indexes that may have rows of keys in the range of ``namespace``."""
+        low, high = namespace.start, namespace.end
+        numbers = self._covering.get((low, high))
+        if numbers is None:
+            overlapping = [number for number, start, end in self.separate if start < high and low < end]
+            numbers = self._covering[low, high] = sorted([namespace.number, *overlapping])
+        return numbers
+
+    def changes(self, namespace: KeyNamespace, expiries: Mapping[Expiry, bool], used: Container[bytes]) -> list[Row]:
+        """Return the rows that a shard's flush must write. ``used`` has the prefixes of the indexes that have rows."""
+        own = self.of_shard(namespace)
+        rows = expiry_rows(own, expiries)
+        for number in self.covering(namespace):
+            if number != own and SHARD_KEY.pack(number) in used:
+                # A deleted row may be one that the sweep has not moved yet.
+                rows += expiry_rows(number, {row: False for row, is_new in expiries.items() if not is_new})
+        return rows
+
+    def read(
+        self, transaction: Transaction, database: Database, namespace: KeyNamespace, after: Expiry = FIRST_EXPIRY
+    ) -> Iterator[Expiry]:
+        """Return the rows after ``after`` in all indexes that cover a shard, earliest first and each row once.
+
+        The result includes rows of other shards that have not been moved. Raises ``StorageError`` if a row is corrupt.
+        """
+        sources = [_rows_after(transaction.cursor(database), number, after) for number in self.covering(namespace)]
+        return sources[0] if len(sources) == 1 else (row for row, _ in groupby(heapq.merge(*sources)))
+
+    def corrections(self, rows: Sequence[Row], owners: Sequence[KeyNamespace]) -> list[Row]:
+        """Return the ascending writes that move ``rows`` to their shards' indexes, and delete those without a shard.
+
+        ``rows`` are from one index, and ``owners`` are all shards of its namespace. Renewals stay in the base index.
+        """
+        ordered = sorted(owners, key=lambda namespace: namespace.start)
+        starts = [namespace.start for namespace in ordered]
+        writes: list[Row] = []
+        for db_key, checksum in rows:
+            key = db_key[EXPIRY_KEY.size :]
+            owner = ordered[bisect_right(starts, ordered[0].prefix + key) - 1]
+            if not owner.holds(key):
+                writes.append((db_key, DELETED))
+            elif not db_key.startswith(RENEWAL_MARK, SHARD_KEY.size):
+                moved = SHARD_KEY.pack(self.of_shard(owner)) + db_key[SHARD_KEY.size :]
+                if moved != db_key:
+                    _check_row(db_key, checksum)  # The new checksum must not hide corruption.
+                    writes += [(db_key, DELETED), (moved, _checksum_of(moved))]
+        return sorted(writes)
+
+
+def expiry_rows(index: int, expiries: Mapping[Expiry, bool]) -> list[Row]:
+    """Return the rows to write to the index with the number ``index`` for ``expiries``, in ascending order.
 
     An expiry that maps to True is added, with the checksum of its database key as the record. One that maps to False is
     deleted.
     """
-    db_keys = [(EXPIRY_KEY.pack(namespace, expires_ms) + key, is_new) for (expires_ms, key), is_new in expiries.items()]
+    db_keys = [(EXPIRY_KEY.pack(index, expires_ms) + key, is_new) for (expires_ms, key), is_new in expiries.items()]
     return sorted((db_key, _checksum_of(db_key) if is_new else DELETED) for db_key, is_new in db_keys)
 
 
-def expiries_of(cursor: Cursor, namespace: KeyNamespace, after: Expiry = FIRST_EXPIRY) -> Iterator[Expiry]:
-    """Yield the expiry rows after ``after``, earliest first, of all shards that share the namespace.
-
-    Raises ``StorageError`` if a row is corrupt.
-    """
-    start = EXPIRY_KEY.pack(namespace.number, after[0]) + after[1]
+def _rows_after(cursor: Cursor, index: int, after: Expiry) -> Iterator[Expiry]:
+    start = EXPIRY_KEY.pack(index, after[0]) + after[1]
     if not cursor.set_range(start):
         return
-    renewals = namespace.prefix + RENEWAL_MARK
+    renewals = SHARD_KEY.pack(index) + RENEWAL_MARK
     for db_key, checksum in cursor:
-        if not db_key.startswith(namespace.prefix) or db_key.startswith(renewals):
+        if db_key >= renewals:
             return
-        if checksum != _checksum_of(db_key):
-            raise StorageError(
-                f"a row of a key that expires, {db_key[EXPIRY_KEY.size :][:64]!r}, is damaged: the disk changed it; "
-                "replace this host under a new id and check the disk"
-            )
+        _check_row(db_key, checksum)
         if db_key != start:
             yield EXPIRY_KEY.unpack_from(db_key)[1], db_key[EXPIRY_KEY.size :]
 
 
-def unowned_rows(rows: Sequence[Row], owners: Sequence[KeyNamespace]) -> list[Row]:
-    """Return deletions for the expiry and renewal ``rows`` whose keys are outside the ranges of all ``owners``.
-
-    All ``rows`` and ``owners`` must be in the same namespace.
-    """
-    ordered = sorted(owners, key=lambda namespace: namespace.start)
-    starts = [namespace.start for namespace in ordered]
-
-    def is_owned(key: bytes) -> bool:
-        after = bisect_right(starts, ordered[0].prefix + key)
-        return after > 0 and ordered[after - 1].holds(key)
-
-    return [(db_key, DELETED) for db_key, _ in rows if not is_owned(db_key[EXPIRY_KEY.size :])]
+def _check_row(db_key: bytes, checksum: bytes) -> None:
+    if checksum != _checksum_of(db_key):
+        raise StorageError(
+            f"a row of a key that expires, {db_key[EXPIRY_KEY.size :][:64]!r}, is damaged: the disk changed it; "
+            "replace this host under a new id and check the disk"
+        )
 
 
 def _checksum_of(db_key: bytes) -> bytes:

@@ -25,6 +25,7 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.storage.environment import META, Cursor, Database, Environment, Transaction
 from shardraft.storage.layout import (
     DIGESTS_KEY,
+    EXPIRY_INDEXES_KEY,
     RUNS_KEY,
     SHARD_KEY,
     SHARD_MAP_KEY,
@@ -33,7 +34,7 @@ from shardraft.storage.layout import (
     shard_key,
 )
 from shardraft.storage.state.digests import check_namespace
-from shardraft.storage.state.expiries import expiries_of
+from shardraft.storage.state.expiries import ExpiryIndexes
 from shardraft.storage.state.namespaces import (
     KeyNamespace,
     KeyNamespaces,
@@ -94,6 +95,16 @@ class StateReader(Environment):
         Reads in other namespaces skip the lookup of renewals.
         """
         self.namespaces = KeyNamespaces(self._read_namespace)
+        self._decoded_indexes = ExpiryIndexes()
+
+    def _expiry_indexes(self, transaction: Transaction) -> ExpiryIndexes:
+        """Return the list of expiry indexes as of ``transaction``. It is decoded again only if it has changed."""
+        record = bytes(transaction.get(EXPIRY_INDEXES_KEY, b"", db=self._expiries))
+        indexes = self._decoded_indexes  # Another thread may replace the attribute, so it is read only once.
+        if record != indexes.record:
+            with self.error_context("expiry indexes"):
+                indexes = self._decoded_indexes = ExpiryIndexes(record)
+        return indexes
 
     def _read_namespace(self, shard: ShardId) -> KeyNamespace | None:
         with self.reading(MACHINES) as transaction, self.error_context(f"shard {shard}"):
@@ -214,17 +225,18 @@ class StateReader(Environment):
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         """Return up to ``rows_max`` expiry rows after ``after`` that are due by ``until_ms``, earliest first.
 
-        The result includes the rows of other shards that share the namespace.
+        After a split, the result includes rows of other shards until the sweep has moved them (``expiries``).
         """
         namespace = self.namespaces[shard]
         with self.reading(EXPIRIES) as transaction:
-            rows = expiries_of(transaction.cursor(self._expiries), namespace, after)
+            rows = self._expiry_indexes(transaction).read(transaction, self._expiries, namespace, after)
             due = takewhile(lambda expiry: expiry[0] <= until_ms, rows)
             return list(islice(due, rows_max))
 
     def expiries(self, transaction: Transaction, namespace: KeyNamespace) -> Iterator[Expiry]:
         """Return the expiry rows of the keys in one shard's range, as of a read transaction."""
-        return (row for row in expiries_of(transaction.cursor(self._expiries), namespace) if namespace.holds(row[1]))
+        rows = self._expiry_indexes(transaction).read(transaction, self._expiries, namespace)
+        return (row for row in rows if namespace.holds(row[1]))
 
     def check_namespace(self, transaction: Transaction, namespace: KeyNamespace, pause: Callable[[], None]) -> None:
         """Before a snapshot, verify a namespace and all runs against their digests. Raises ``StorageError``.
@@ -244,6 +256,10 @@ class StateReader(Environment):
                     check_namespace(transaction.cursor(self.database(name)), name, namespace.prefix, digests, pause)
                 checked = time.monotonic(), set()
             checked[1].add(namespace.start)
+            separate = map(SHARD_KEY.pack, self._expiry_indexes(transaction).covering(namespace))
+            for prefix in (EXPIRY_INDEXES_KEY, *separate):
+                if prefix != namespace.prefix:
+                    check_namespace(transaction.cursor(self._expiries), EXPIRIES, prefix, stored.expiries, pause)
             self._namespaces_checked_for_snapshots[namespace.prefix] = checked
             for run, expected in stored.runs.items():
                 if (

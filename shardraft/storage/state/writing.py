@@ -29,6 +29,7 @@ from shardraft.storage.environment import META, Transaction
 from shardraft.storage.layout import (
     DIGESTS_KEY,
     EMPTY_SUM,
+    EXPIRY_INDEXES_KEY,
     FORMAT_KEY,
     IDENTITY_KEY,
     LEVEL_HOLD_KEY,
@@ -37,6 +38,7 @@ from shardraft.storage.layout import (
     SHARD_KEY,
     SHARD_MAP_KEY,
     Digests,
+    ExpiryIndex,
     NamespaceDigests,
     RunSum,
     are_legacy_runs,
@@ -46,6 +48,7 @@ from shardraft.storage.layout import (
     decode_run_sums,
     decode_runs,
     encode_digests,
+    encode_expiry_indexes,
     encode_format,
     encode_level_hold,
     encode_next_namespace,
@@ -54,7 +57,7 @@ from shardraft.storage.layout import (
 )
 from shardraft.storage.pacing import Pace
 from shardraft.storage.state.digests import DigestedTree, compare_digests, read_rows
-from shardraft.storage.state.expiries import expiry_rows, unowned_rows
+from shardraft.storage.state.expiries import SEPARATE_INDEXES_LEVEL, ExpiryIndexes, expiry_rows
 from shardraft.storage.state.namespaces import (
     AFTER_ALL_KEYS,
     FIRST_NAMESPACE,
@@ -139,11 +142,10 @@ class StateEnvironment(StateReader):
             with self.reading(EXPIRIES) as transaction:
                 prefixes = self._digests.expiries
                 self._renewed_prefixes.update(each for each in prefixes if self._renewals(transaction, each).exist())
-                split = [state.shard for state in self._machine_states(transaction) if state.epoch > FIRST_EPOCH]
-            self._narrowed_namespaces = {self.namespaces[shard].number: b"" for shard in split}
-            """The namespaces that may have expiry rows for keys outside the range of every shard, as after a split.
+            self._narrowed_namespaces = self._split_namespaces()
+            """The namespaces that may have expiry rows without a shard or in the wrong index, as after a split.
 
-            Maps each namespace number to the database key at which ``sweep`` resumes deleting those rows.
+            Maps each namespace number to the database key at which ``sweep`` resumes deleting and moving those rows.
             """
         except BaseException:
             self.close()
@@ -168,6 +170,12 @@ class StateEnvironment(StateReader):
         """The runs in the current merge, newest first. They are always the oldest runs, a suffix of ``_runs``."""
         self._merged_to = b""
         """The last database key that the current merge has written. Not persisted: a merge restarts after a crash."""
+
+    def _split_namespaces(self) -> dict[int, bytes]:
+        """Return the value of ``_narrowed_namespaces`` that sweeps the namespaces of all shards that were split."""
+        with self.reading(MACHINES) as transaction:
+            split = [state.shard for state in self._machine_states(transaction) if state.epoch > FIRST_EPOCH]
+        return {self.namespaces[shard].number: b"" for shard in split}
 
     # Digests
 
@@ -234,6 +242,9 @@ class StateEnvironment(StateReader):
             with self.writing() as transaction:
                 transaction.put(FORMAT_KEY, encode_format(b"state", level), db=self.database(META))
             self.level = level
+            if level >= SEPARATE_INDEXES_LEVEL:
+                self._narrowed_namespaces |= self._split_namespaces()
+                self._may_be_unowned = True
 
     def hold_level(self, level: int) -> None:
         """Persist this host's level hold: the operator's upper limit on the feature level."""
@@ -291,7 +302,7 @@ class StateEnvironment(StateReader):
     def _schedule_sweep(self, namespace: KeyNamespace) -> None:
         """Schedule ``sweep`` to search ``namespace`` for rows that no longer belong to a shard, and delete them."""
         self._may_be_unowned = True
-        if namespace.prefix in self._digests.expiries:
+        if namespace.prefix in self._digests.expiries or self.level >= SEPARATE_INDEXES_LEVEL:
             self._narrowed_namespaces[namespace.number] = b""
 
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
@@ -302,6 +313,8 @@ class StateEnvironment(StateReader):
             self._put_machine(transaction, child, namespace)
         for state in (parent, child):
             self.namespaces[state.shard] = KeyNamespace.of(namespace, state.key_range)
+        if self.level >= SEPARATE_INDEXES_LEVEL:
+            self._schedule_sweep(self.namespaces[parent.shard])
 
     def _add_run(self, images: Sequence[MachineImage], *, is_small: bool) -> None:
         """Write the changes as a new run, which becomes visible together with the machine states.
@@ -357,20 +370,25 @@ class StateEnvironment(StateReader):
         if image.expiries:
             assert self.level, "the feature level must be raised before expiring keys are stored"
             namespace = self.namespaces[image.state.shard]
-            rows = expiry_rows(namespace.number, image.expiries)
+            rows = self._expiry_indexes(transaction).changes(namespace, image.expiries, self._digests.expiries)
             if self.level >= RENEWALS_LEVEL:
                 rows += self._renewals(transaction, namespace.prefix).changes(image)
                 if image.renewals:
                     self._renewed_prefixes.add(namespace.prefix)
-            self._expiry_tree.put(transaction, rows)
+            self._expiry_tree.put(transaction, sorted(rows))
 
     def _changes_of(self, images: Sequence[MachineImage]) -> Changes:
         changes: dict[bytes, Mapping[bytes, Record | None]] = {}
+        combined: dict[bytes, dict[bytes, Record | None]] = {}
         for image in images:
             prefix = self.namespaces[image.state.shard].prefix
+            if prefix not in changes:
+                changes[prefix] = image.changes
+                continue
             # Shards that share a namespace have disjoint key ranges, so their changes can be combined without conflict.
-            sharing = changes.get(prefix)
-            changes[prefix] = image.changes if sharing is None else {**sharing, **image.changes}
+            if prefix not in combined:
+                changes[prefix] = combined[prefix] = dict(changes[prefix])
+            combined[prefix].update(image.changes)
         return changes
 
     def _joined(self, run: int, changes: Changes) -> Changes:
@@ -656,38 +674,77 @@ class StateEnvironment(StateReader):
         return number
 
     def sweep(self) -> bool:
-        """Delete a batch of rows that no shard owns. Returns whether there may be more."""
+        """Delete a batch of rows that no shard owns, or move a batch of expiry rows. Returns whether more remain."""
         if not (self.level and self._may_be_unowned):
             return False
         namespaces = self._owned()
-        # Expiry rows are sorted by time, not by key, so a range deletion can only clear a namespace that no shard uses.
-        # ``_sweep_narrowed`` checks the expiry rows of the other namespaces one by one.
-        full_ranges = [KeyNamespace.of(namespace.number, KeyRange()) for namespace in namespaces]
+        with self.reading(EXPIRIES) as transaction:
+            indexes = self._expiry_indexes(transaction)
+        # Expiry rows are sorted by time, not by key, so a range deletion can only clear an index that no shard uses.
+        # ``_sweep_narrowed`` checks the rows of the other indexes one by one.
+        used = {0, *(namespace.number for namespace in namespaces), *(index[0] for index in indexes.separate)}
         self._may_be_unowned = (
             self._sweep(self._key_tree, namespaces)
-            or self._sweep(self._expiry_tree, full_ranges)
-            or self._sweep_narrowed(namespaces)
+            or self._sweep(self._expiry_tree, [KeyNamespace.of(number, KeyRange()) for number in used])
+            or self._sweep_narrowed(namespaces, indexes)
         )
         return self._may_be_unowned
 
-    def _sweep_narrowed(self, namespaces: Sequence[KeyNamespace]) -> bool:
-        """Do one step of deleting unowned expiry and renewal rows from namespaces that still have a shard.
+    def _sweep_narrowed(self, namespaces: Sequence[KeyNamespace], indexes: ExpiryIndexes) -> bool:
+        """Do one step of putting the expiry rows of ``_narrowed_namespaces`` in order. Returns False if none remains.
 
-        Returns False if no namespace remains to be searched.
+        For each namespace, the steps are: give its shards separate indexes, correct the rows of all other indexes, and
+        drop the separate indexes that belong to no shard.
         """
         while self._narrowed_namespaces:
-            number, start = next(iter(self._narrowed_namespaces.items()))
+            number = next(iter(self._narrowed_namespaces))
             owners = [namespace for namespace in namespaces if namespace.number == number]
-            with self.reading(EXPIRIES) as transaction:
-                rows = read_rows(transaction.cursor(), start or SHARD_KEY.pack(number), namespace_end(number))
-            if rows and owners:
-                self._narrowed_namespaces[number] = rows[-1][0] + b"\0"
-                if unowned := unowned_rows(rows, owners):
-                    with self._changing() as transaction:
-                        self._expiry_tree.put(transaction, unowned)
+            lacking = [owner for owner in owners if indexes.of_shard(owner) == number]
+            if self.level >= SEPARATE_INDEXES_LEVEL and lacking and len(owners) > 1:
+                with self._changing() as transaction:
+                    added = [(self._new_namespace(transaction), owner.start, owner.end) for owner in lacking]
+                    self._put_expiry_indexes(transaction, indexes.separate + added)
+                self._narrowed_namespaces[number] = b""
+                return True
+            covering = indexes.covering(KeyNamespace.of(number, KeyRange()))
+            former = set(covering) - {number, *map(indexes.of_shard, owners)}
+            if owners and self._correct_expiry_rows(sorted([number, *former]), owners, indexes):
                 return True
             del self._narrowed_namespaces[number]
+            if former:
+                with self._changing() as transaction:
+                    self._put_expiry_indexes(transaction, [each for each in indexes.separate if each[0] not in former])
+                return True
+        return self._drop_orphaned_indexes(namespaces, indexes)
+
+    def _correct_expiry_rows(self, numbers: list[int], owners: list[KeyNamespace], indexes: ExpiryIndexes) -> bool:
+        """Move or delete the next misplaced rows of the indexes ``numbers``. Returns False if all rows were read."""
+        namespace = owners[0].number
+        for number in numbers:
+            start = max(self._narrowed_namespaces[namespace], SHARD_KEY.pack(number))
+            with self.reading(EXPIRIES) as transaction:
+                rows = read_rows(transaction.cursor(), start, namespace_end(number))
+            if rows:
+                self._narrowed_namespaces[namespace] = rows[-1][0] + b"\0"
+                if writes := indexes.corrections(rows, owners):
+                    with self._changing() as transaction:
+                        self._expiry_tree.put(transaction, writes)
+                return True
         return False
+
+    def _drop_orphaned_indexes(self, namespaces: Sequence[KeyNamespace], indexes: ExpiryIndexes) -> bool:
+        """Drop the separate indexes of namespaces that lost their last shard before a restart. Returns whether any."""
+        prefixes = {namespace.prefix for namespace in namespaces}
+        kept = [index for index in indexes.separate if index[1][: SHARD_KEY.size] in prefixes]
+        if len(kept) == len(indexes.separate):
+            return False
+        with self._changing() as transaction:
+            self._put_expiry_indexes(transaction, kept)
+        return True
+
+    def _put_expiry_indexes(self, transaction: Transaction, separate: list[ExpiryIndex]) -> None:
+        record = encode_expiry_indexes(separate) if separate else DELETED
+        self._expiry_tree.put(transaction, [(EXPIRY_INDEXES_KEY, record)])
 
     def _owned(self) -> list[KeyNamespace]:
         """Return the ranges that must not be swept: those of all shards, and the namespaces of incoming snapshots."""
