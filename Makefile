@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-partitions test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
+.PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-partitions test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-shards bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
 
 help:
 	@echo "Everyday"
@@ -57,6 +57,7 @@ help:
 	@echo "  make bench-tree      replication delay at learners compared with etcd and Redis, and failover time"
 	@echo "  make bench-replica   reads of router.open_replica compared with redis-py; needs redis-server"
 	@echo "  make bench-machines  commands of router.machine compared with puts and PySyncObj"
+	@echo "  make bench-shards    CPU, memory and the longest turn with 8 to 1,024 shards; QUICK=1, BENCH=--help"
 	@echo "  make bench-splits    how long a split pauses writes, at 100,000 keys and at a million"
 	@echo "  make large-tree      the cost of 1,200 simulated learners to a leader"
 
@@ -206,6 +207,9 @@ bench-replica: $(VENV)/benching $(COMPILE)
 bench-machines: $(VENV)/benching $(COMPILE)
 	$(BIN)/python -m pip install --quiet pysyncobj
 	$(AS_COMPILED) $(BIN)/python -m bench.machines $(BENCH)
+
+bench-shards: $(VENV)/benching $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m bench.shards $(if $(QUICK),--quick) $(BENCH)
 
 bench-splits: $(VENV)/running $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.split_pause $(BENCH)

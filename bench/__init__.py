@@ -19,6 +19,7 @@ The other modules are separate programs (``python -m bench.NAME``):
 - ``profile_puts``: a CPU profile of puts.
 - ``read_tree``: replication delay at each tier of learners.
 - ``replica_reads``: read throughput of a learner under each read policy.
+- ``shards``: CPU, memory and turn length by the number of shards. Its hosts run in ``timed_host``.
 - ``split_pause``: the write pause during a split.
 - ``tls``: the cost of TLS.
 - ``tunnel``: the cost of connecting through nginx.

@@ -26,12 +26,13 @@ from shardraft_router import Put, Router, Stale, blocking, open_router
 POLL_SECONDS = 0.1
 CALL_SECONDS_MAX = 30.0
 _STALE = Stale()
-_CONFIG = "[planner]\nsplit_bytes = 1_000_000_000_000\nbusy_operations_per_second = 1_000_000_000\n"
-"""Prevents automatic splits, because each row specifies its number of shards."""
 
 
 class ShardraftServers(Processes):
     """Voter hosts ``host-N`` and learners ``learner-N``."""
+
+    config = "[planner]\nsplit_bytes = 1_000_000_000_000\nbusy_operations_per_second = 1_000_000_000\n"
+    """Prevents automatic splits, because each row specifies its number of shards."""
 
     def __init__(self, directory: Path, cluster: Cluster) -> None:
         delay_ms = cluster.sync_delay_ms
@@ -41,15 +42,19 @@ class ShardraftServers(Processes):
         self.endpoints = [f"{LOOPBACK}:{port}" for port in ports[: cluster.members]]
         peers = [f"--peer={number}={endpoint}" for number, endpoint in enumerate(self.endpoints, 1)]
         config = directory.absolute() / "config.toml"
-        config.write_text(_CONFIG)
+        config.write_text(self.config)
         for number, endpoint in enumerate(self.endpoints, 1):
             self._start("host", number, endpoint, *peers, "--shards", str(cluster.shards), "--config", str(config))
         for number, port in enumerate(ports[cluster.members :], 101):
             self._start("learner", number, f"{LOOPBACK}:{port}", "--parent", ",".join(self.endpoints))
 
+    def program(self, name: str) -> list[str]:
+        """Return the start of the command line for the process ``name``."""
+        return [sys.executable, "-m", "shardraft"]
+
     def _start(self, kind: str, number: int, endpoint: str, *options: str) -> None:
         name = f"{kind}-{number}"
-        command = [sys.executable, "-m", "shardraft", kind, "--id", str(number), "--listen", endpoint]
+        command = [*self.program(name), kind, "--id", str(number), "--listen", endpoint]
         data = str(self.directory / f"{name}.data")
         self.start(name, [*command, "--data-dir", data, "--log-level", "warning", *options])
 

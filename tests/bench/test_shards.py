@@ -1,0 +1,29 @@
+"""The rows and goals of ``make bench-shards``."""
+
+import argparse
+
+import pytest
+
+from bench.shards import ROWS, Result, goals_of, rows_of
+
+
+def test_rows_are_parsed_and_invalid_ones_refused():
+    assert ",".join(map(str, rows_of(ROWS))) == ROWS
+    for text in ("", "0", "1025", "8-split"):
+        with pytest.raises(argparse.ArgumentTypeError, match="1 to 1024 shards"):
+            rows_of(text)
+
+
+@pytest.mark.parametrize(
+    ("row", "changes", "missed"),
+    [
+        ("8", {}, 0),
+        ("8-grown", {"cpu_us_per_call": 121}, 1),
+        ("256", {"memory_mib": 201}, 1),
+        ("1024", {"turn_cpu_ms": 100, "elections": 1}, 2),
+    ],
+)
+def test_each_goal_can_be_missed(row, changes, missed):
+    results = [Result(name, 1, 100, 1, 100, 99, 99, 0) for name in ROWS.split(",")]
+    goals = goals_of([each._replace(**changes) if each.row == row else each for each in results])
+    assert (len(goals), list(goals.values()).count(False)) == (6, missed)
