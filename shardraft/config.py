@@ -92,7 +92,9 @@ class RaftConfig:
     """Timing and flow control of each Raft group."""
 
     heartbeat_ms: int = 50
-    """The interval between a leader's heartbeats. At most a third of ``election_timeout_ms``."""
+    """The interval between a leader's heartbeats. At most a third of ``election_timeout_ms``. On a host with more than
+    128 replicas and no leases, the interval grows with their number, up to that third.
+    """
     election_timeout_ms: int = 500
     """A follower that receives nothing from a leader starts an election after a random time between this and twice
     this. "One election timeout" in a stated bound means the upper end.
@@ -114,7 +116,9 @@ class RaftConfig:
     uncommitted_bytes_max: int = 64 << 20
     """The maximum size of a leader's uncommitted entries; further proposals are refused as Overloaded."""
     log_cache_bytes_max: int = 8 << 20
-    """Memory per group for caching recent entries; older entries are read from disk."""
+    """Memory per group for caching recent entries, within ``host_log_cache_bytes_max``; older entries are read from
+    disk.
+    """
     read_indexes_max: int = 65_536
     """The maximum number of ReadIndex requests that wait for a heartbeat round; further reads are refused as
     Overloaded.
@@ -173,6 +177,14 @@ class Limits:
     """Memory per shard for the outcomes of deletes, conditional writes and expiries, which watches need in addition to
     the log. The oldest outcomes are dropped first.
     """
+    host_history_bytes_max: int = 32 << 20
+    """Memory per host for the outcomes that ``history_bytes_max`` limits per shard. The largest histories shrink
+    first.
+    """
+    host_log_cache_bytes_max: int = 64 << 20
+    """Memory per host for caching recent log entries. The largest caches shrink first, and older entries are read from
+    disk.
+    """
     deadline_ms_max: int = 60_000
     """The longest timeout of a request; a longer one is reduced to this."""
     turn_events_max: int = 1024
@@ -193,6 +205,10 @@ class Limits:
     """
     apply_entries_max: int = 256
     """The maximum number of committed entries applied per shard in one turn; the rest follow in the next turn."""
+    turn_apply_bytes_max: int = 32 << 20
+    """The work of applying entries in one turn, for all shards together, as an equivalent number of bytes copied;
+    further shards apply their entries in the next turn.
+    """
     inbox_events_max: int = 65_536
     """The maximum number of events waiting for the main loop; above it, the host stops reading client connections."""
     requests_in_flight_max: int = 65_536
@@ -239,6 +255,10 @@ class Limits:
     """No log is retained for a follower that has been silent for this long."""
     host_log_bytes_max: int = 4 << 30
     """The maximum total size of the logs of all shards of a host; above it, the largest logs are compacted early."""
+    host_log_entries_max: int = 4_000_000
+    """The maximum total number of entries in the logs of a host, each of which takes about 50 bytes of memory; above
+    it, the longest logs are compacted early. Entries are still retained for lagging followers.
+    """
     host_log_bytes_min: int = 8 << 20
     """When disk space is low, the limit on the total size of a host's logs is reduced, but never below this."""
     state_bytes_max: int = 64 << 30

@@ -45,6 +45,7 @@ Persistence:
 - ``commits``: log batches in flight, and the messages that wait for their sync.
 - ``flushing``: when applied state is written to disk.
 - ``compaction``: when logs are compacted, and for which replicas entries are retained.
+- ``memory``: the budgets that the caches and histories of all replicas share.
 - ``disk_space``: leadership transfers and refused writes on low disk space.
 
 Requests:

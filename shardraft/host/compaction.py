@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from shardraft.host.context import HostContext
+from shardraft.host.memory import even_share
 from shardraft.host.replica import Replica
 from shardraft.host.turn import DiskUsage, SnapshotLogEvent
 from shardraft.host.voter import Voter
@@ -34,6 +35,9 @@ _DISK_BYTES_OF_LOG: Final = 3
 The overhead arises because old entries are moved out of the log's files gradually, and the next file is preallocated.
 """
 
+REVIEWED_LOGS_MAX: Final = 32
+"""The most oversized logs that a review compacts in one step. Evenly loaded shards all reach a limit at once."""
+
 Compact = Callable[[tuple[ShardId, Index, Term]], None]
 
 
@@ -42,6 +46,7 @@ class Compaction:
 
     def __init__(self, context: HostContext) -> None:
         self._limits = context.config.limits
+        self._replicas = context.replicas
         self._flusher = context.flusher
         self._snapshots = context.snapshots
         self._compact = context.commits.compact
@@ -55,6 +60,33 @@ class Compaction:
         """The current size above which a shard's log is compacted."""
         self.retained_bytes_max = context.config.limits.host_log_bytes_max
         """The current upper limit for one log, including the entries that are retained for other replicas."""
+        self._log_entries_max: int | None = None
+        """The number of entries above which a log is compacted, while all logs exceed ``host_log_entries_max``."""
+        self.unreviewed: list[ShardId] = []
+        """The shards whose oversized logs the current review has yet to consider, the next one last."""
+
+    def review(self, now_us: int) -> None:
+        """Recompute the limits per log, and begin to compact the logs that exceed them.
+
+        While ``unreviewed`` is not empty, each turn must call ``continue_review``.
+        """
+        logs = [replica.log for replica in self._replicas.values()]
+        self.share_space([log.log_bytes for log in logs])
+        self._log_entries_max = even_share([_length_of(log) for log in logs], self._limits.host_log_entries_max)
+        self.unreviewed = [log.shard for log in reversed(logs) if log.log_bytes > self._bytes_max_of(log)]
+        self.continue_review(now_us)
+
+    def continue_review(self, now_us: int) -> None:
+        for _ in range(min(REVIEWED_LOGS_MAX, len(self.unreviewed))):
+            replica = self._replicas.get(self.unreviewed.pop())
+            if replica is not None:
+                self.consider(replica, now_us)
+
+    def _bytes_max_of(self, log: RaftLog) -> int:
+        """Return the size above which ``log`` is compacted. A limit on entries counts at their average size."""
+        if self._log_entries_max is None or _length_of(log) <= self._log_entries_max:
+            return self.log_bytes_max
+        return min(self.log_bytes_max, log.log_bytes * self._log_entries_max // _length_of(log))
 
     def space_measured(self, usage: DiskUsage) -> bool:
         """Derive the limit for all logs from the disk usage. Returns whether it is below ``host_log_bytes_max``."""
@@ -65,19 +97,12 @@ class Compaction:
         return bytes_max < limits.host_log_bytes_max
 
     def share_space(self, logs_bytes: Iterable[int]) -> None:
-        """Recompute the limits per log from the current log sizes, so that all logs together fit the host's limit.
-
-        The largest logs shrink first: small logs keep their size, and the remaining space is shared evenly.
-        """
-        limits = self._limits
-        self.log_bytes_max, self.retained_bytes_max = limits.log_bytes_max, self._logs_bytes_max
-        bytes_left, ascending = self._logs_bytes_max, sorted(logs_bytes)
-        for position, log_bytes in enumerate(ascending):
-            share = bytes_left // (len(ascending) - position)
-            if log_bytes > share:
-                self.log_bytes_max, self.retained_bytes_max = min(share, limits.log_bytes_max), share
-                return
-            bytes_left -= log_bytes
+        """Recompute the limits per log from the current log sizes, so that all logs together fit the host's limit."""
+        share = even_share(logs_bytes, self._logs_bytes_max)
+        if share is None:
+            self.log_bytes_max, self.retained_bytes_max = self._limits.log_bytes_max, self._logs_bytes_max
+        else:
+            self.log_bytes_max, self.retained_bytes_max = min(share, self._limits.log_bytes_max), share
 
     def poll(self, replica: Replica, now_us: int) -> None:
         """Call ``consider`` for the oversized log of ``replica``, unless a recent attempt compacted nothing."""
@@ -87,7 +112,7 @@ class Compaction:
     def consider(self, replica: Replica, now_us: int) -> None:
         """Compact the log of ``replica`` if it is oversized, retaining what other replicas need within the limits."""
         log = replica.log
-        if replica.installing or log.log_bytes <= self.log_bytes_max:
+        if replica.installing or log.log_bytes <= self._bytes_max_of(log):
             return
         needs = self._needs(replica, now_us)
         retained_above = min(needs.values(), default=None)
@@ -106,7 +131,7 @@ class Compaction:
 
         The result never exceeds the flushed index. If that prevents a compaction, a flush is requested.
         """
-        log, bytes_max = replica.log, self.log_bytes_max
+        log, bytes_max = replica.log, self._bytes_max_of(replica.log)
         # Compact to three quarters of the limit. That keeps compactions rare, and leaves enough entries for a replica
         # that was briefly disconnected.
         wanted = log.cut_for_bytes(bytes_max - bytes_max // 4)
@@ -191,5 +216,9 @@ def compaction_at(replica: Replica, cut: Index) -> tuple[ShardId, Index, Term] |
     return replica.shard, cut, term
 
 
+def _length_of(log: RaftLog) -> int:
+    return log.last_index - log.first_index + 1
+
+
 def _is_worth_compacting(log: RaftLog, retained_above: Index) -> bool:
-    return (retained_above - log.first_index + 1) * _COMPACTED_SHARE_MIN >= log.last_index - log.first_index + 1
+    return (retained_above - log.first_index + 1) * _COMPACTED_SHARE_MIN >= _length_of(log)

@@ -11,6 +11,7 @@ from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Codec, Store
 from shardraft.host.replica import AnswerableReads, Replica
+from shardraft.raft.log import MemoryMeter
 from shardraft.types import HostId, ShardId
 
 if TYPE_CHECKING:
@@ -74,6 +75,7 @@ class HostContext:
         self.pending = PendingRequests(config.limits, self.outbox)
         self.reads = AnswerableReads(config.limits.turn_read_bytes_max, self.pending)
         self.flusher = Flusher(config.limits)
+        self.meter = MemoryMeter()
         self.commits = Commits(config.limits.turns_in_flight_max)
         self.replicas: dict[ShardId, Replica] = {}
         """The local replicas: voters on a voter host, learner replicas on a learner."""

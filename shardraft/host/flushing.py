@@ -7,22 +7,35 @@ that index. The log, not the flush, makes a write durable.
 
 from __future__ import annotations
 
-import attrs
+from typing import Final
 
 from shardraft.config import Limits
 from shardraft.host.replica import Replica
 from shardraft.host.turn import StateBatch
-from shardraft.kv.machine import MachineImage
+from shardraft.host.watches.history import FLUSH_SAVED_BYTES_MAX, SAVED_BYTES_MAX
+from shardraft.kv.machine import LOOKUP_BYTES, MachineImage
 from shardraft.types import ShardId
 
+CAPTURED_ITEMS_MAX: Final = 2048
+"""A turn captures no further image after this many sessions and transaction items, which take about 10 ms."""
+IMAGE_ITEMS: Final = 16
+"""The fixed cost of capturing one image, as a number of such items."""
+_APPLIED_ENTRY_BYTES: Final = 32 << 10
+"""The fixed cost of applying one entry, as an equivalent number of bytes copied."""
+_APPLIED_OPERATION_BYTES: Final = 1024
+"""The cost of applying one operation, as an equivalent number of bytes copied."""
 
-@attrs.frozen(slots=True)
+
 class _Flush:
     """A flush in progress. ``images[i]`` belongs to ``replicas[i]``."""
 
-    number: int
-    replicas: tuple[Replica, ...]
-    images: tuple[MachineImage, ...]
+    def __init__(self, number: int, shards: list[ShardId]) -> None:
+        self.number = number
+        self.uncaptured = sorted(shards, reverse=True)
+        """The shards whose images are still to be captured, the next one last. They stay dirty until then."""
+        self.history_bytes_max = min(SAVED_BYTES_MAX, FLUSH_SAVED_BYTES_MAX // len(shards))
+        self.replicas: list[Replica] = []
+        self.images: list[MachineImage] = []
 
 
 class Flusher:
@@ -30,6 +43,9 @@ class Flusher:
 
     A flush begins when the write buffers reach ``write_buffer_bytes_max`` or ``flush_age_ms_max``, or when a compaction
     or a snapshot needs it. At twice ``write_buffer_bytes_max``, no further entries are applied (``stalled``).
+
+    The images of many replicas are captured over several turns. Each is consistent by itself, and no rule relates the
+    applied indexes of different shards.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -39,15 +55,20 @@ class Flusher:
         self._dirty: dict[ShardId, Replica] = {}
         """The replicas with applied entries that are in no flush yet."""
         self._oldest_us = 0
-        """When ``_dirty`` last became non-empty."""
+        """When ``_dirty`` last became non-empty, or the last flush began if that is later."""
         self._number = 0
         self._waiting: _Flush | None = None
-        """The flush that has captured its replicas' states, and waits until their logs are persisted up to those
+        """The flush that is capturing its replicas' states, or waits until their logs are persisted up to those
         states.
         """
         self._submitted: _Flush | None = None
         """The flush that the store is writing. At most one of ``_waiting`` and ``_submitted`` is set."""
         self._wanted = False
+        self._turn_apply_bytes_max = limits.turn_apply_bytes_max
+        self._turn_apply_bytes = 0
+        """The work of applying entries since the last ``take``, which each turn calls once."""
+        self.applied_shards: list[ShardId] = []
+        """The shards that have applied entries since the last ``take``."""
         self.buffer_bytes = 0
         """The total size of all replicas' write buffers, including what is being flushed."""
 
@@ -57,12 +78,19 @@ class Flusher:
         return self.buffer_bytes >= self._stalled_bytes_min
 
     @property
+    def is_turn_full(self) -> bool:
+        """Whether this turn has done ``turn_apply_bytes_max`` of work, so other replicas must wait for the next."""
+        return self._turn_apply_bytes >= self._turn_apply_bytes_max
+
+    @property
     def idle(self) -> bool:
         """Whether all applied entries are flushed."""
         return not self._dirty and self._waiting is None and self._submitted is None
 
     @property
     def deadline_us(self) -> int | None:
+        if self._waiting is not None and self._waiting.uncaptured:
+            return 0
         if not self._dirty or self._waiting is not None or self._submitted is not None:
             return None
         return self._oldest_us + self._age_us_max
@@ -71,10 +99,13 @@ class Flusher:
         """Apply the committed entries of ``replica``, up to one turn's limit, and account for the buffered bytes."""
         machine = replica.machine
         applied, buffered = machine.last_applied, machine.buffer_bytes
+        work = _work_bytes(replica)
         replica.apply_committed()
+        self._turn_apply_bytes += _work_bytes(replica) - work
         if machine.last_applied == applied:
             return
         self.buffer_bytes += machine.buffer_bytes - buffered
+        self.applied_shards.append(replica.shard)
         self.mark_dirty(replica, now_us)
 
     def space_changed(self, is_low: bool) -> None:
@@ -87,18 +118,20 @@ class Flusher:
 
     def take(self, now_us: int) -> StateBatch | None:
         """Return the flush to submit, or None unless one is due and all its entries are persisted in the log."""
+        self._turn_apply_bytes = 0
+        self.applied_shards.clear()
         if self._submitted is not None:
             return None
         if self._waiting is None and self._due(now_us):
-            self._begin()
+            self._begin(now_us)
         flush = self._waiting
-        if flush is None:
+        if flush is None or not self._capture(flush):
             return None
         for replica, image in zip(flush.replicas, flush.images, strict=True):
             if replica.log.persisted_index < image.state.last_applied:
                 return None
         self._waiting, self._submitted = None, flush
-        return StateBatch(flush.number, flush.images)
+        return StateBatch(flush.number, tuple(flush.images))
 
     def _due(self, now_us: int) -> bool:
         if not self._dirty:
@@ -108,12 +141,22 @@ class Flusher:
             return True
         return now_us - self._oldest_us >= self._age_us_max
 
-    def _begin(self) -> None:
+    def _begin(self, now_us: int) -> None:
         self._number += 1
-        replicas = tuple(self._dirty[shard] for shard in sorted(self._dirty))
-        self._waiting = _Flush(self._number, replicas, tuple(r.begin_flush() for r in replicas))
-        self._dirty = {}
+        self._waiting = _Flush(self._number, list(self._dirty))
+        self._oldest_us = now_us
         self._wanted = False
+
+    def _capture(self, flush: _Flush) -> bool:
+        """Capture this turn's share of the images of ``flush``. Returns whether it has all of them."""
+        items = 0
+        while flush.uncaptured and items < CAPTURED_ITEMS_MAX:
+            replica = self._dirty.pop(flush.uncaptured.pop(), None)
+            if replica is not None:  # Otherwise it was suspended or removed meanwhile.
+                items += IMAGE_ITEMS + replica.machine.session_count + replica.machine.transactions.unencoded_items
+                flush.replicas.append(replica)
+                flush.images.append(replica.begin_flush(flush.history_bytes_max))
+        return not flush.uncaptured
 
     def flushed(self, number: int) -> tuple[Replica, ...]:
         """Complete the submitted flush, which is durable. Returns the replicas whose ``flushed_index`` advanced."""
@@ -126,7 +169,7 @@ class Flusher:
             buffered = machine.buffer_bytes
             machine.end_flush()
             self.buffer_bytes += machine.buffer_bytes - buffered
-        return flush.replicas
+        return tuple(flush.replicas)
 
     def suspend(self, replica: Replica) -> None:
         """Exclude ``replica`` from the next flush, which would overwrite the snapshot that is about to be installed."""
@@ -155,3 +198,10 @@ class Flusher:
     def is_flushing(self, replica: Replica) -> bool:
         """Returns whether a flush that contains an image of ``replica`` is in progress."""
         return any(flush is not None and replica in flush.replicas for flush in (self._waiting, self._submitted))
+
+
+def _work_bytes(replica: Replica) -> int:
+    """Return a counter that grows with the work of applying entries, as an equivalent number of bytes copied."""
+    machine = replica.machine
+    fixed = _APPLIED_ENTRY_BYTES * machine.last_applied + _APPLIED_OPERATION_BYTES * machine.revision
+    return fixed + replica.written_bytes + LOOKUP_BYTES * machine.lookups

@@ -21,6 +21,7 @@ from shardraft.host.disk_space import DiskSpaceMonitor
 from shardraft.host.lifecycle import ReplicaLifecycle, ReplicaMaker
 from shardraft.host.local_time import LocalTime
 from shardraft.host.lock_queues import LockQueues
+from shardraft.host.memory import MemoryBudgets
 from shardraft.host.messages import (
     Ask,
     HashCheck,
@@ -109,6 +110,9 @@ class Host:
         self._deadlines = Deadlines(self.voters)
         self._piggybacking = Piggybacking(self.outbox)
         self._turn = 0
+        self._memory = MemoryBudgets(context)
+        self._postponed: dict[ShardId, Voter] = {}
+        """The voters that could not apply entries in this turn because it was full. They go first in the next turn."""
         known_map, learner = recovered.shard_map, None
         if is_learner:
             learner = Learner(self.host, endpoint, config.limits, known_map, parents, config.transport, feature_level)
@@ -354,7 +358,7 @@ class Host:
     def _state_flushed(self, event: events.StateFlushed) -> None:
         self.flusher.flushed(event.number)
         self.outbox.counters.flushes += 1
-        self._compact_logs(event.now_us)
+        self.compaction.review(event.now_us)
         for voter in self.voters.values():
             if voter.applied_behind:
                 self._context.touched[voter.shard] = voter
@@ -369,11 +373,6 @@ class Host:
     def _level_raised(self, event: events.LevelRaised) -> None:
         for waiting in self.levels.raised_to(event):
             self._link_frame(waiting)
-
-    def _compact_logs(self, now_us: int) -> None:
-        self.compaction.share_space(replica.log.log_bytes for replica in self.replicas.values())
-        for replica in self.replicas.values():
-            self.compaction.consider(replica, now_us)
 
     def _replica_created(self, event: events.ReplicaCreated) -> None:
         self.lifecycle.created(event)
@@ -395,14 +394,14 @@ class Host:
         self.disk_space.measured(event.usage, event.now_us)
         self.flusher.space_changed(self.disk_space.is_low)
         if self.compaction.space_measured(event.usage):
-            self._compact_logs(event.now_us)
+            self.compaction.review(event.now_us)
 
     # Turns.
 
     @property
     def next_deadline_us(self) -> int:
         """When ``begin_turn`` must be called even if no event arrives. In the past if work is left over."""
-        if self.recovery.is_busy:
+        if self.recovery.is_busy or self.compaction.unreviewed:
             return 0
         if self._context.touched or self.tree.busy or self.reads.waiting or self.addresses.has_changed:
             return 0
@@ -436,6 +435,8 @@ class Host:
             # Run these voters again, so that their transaction steps share this turn's frames and log write.
             for voter in self.transactions.turn(now_us):
                 self._run_voter(voter, now_us)
+        if self._postponed:
+            self._context.touched, self._postponed = self._postponed | self._context.touched, {}
         self.rounds.send(now_us)
         self.tree.turn(now_us)
         self.snapshots.turn(now_us)
@@ -450,6 +451,9 @@ class Host:
             self.measuring.turn(now_us)
         if self.backups.fetches:
             self.backups.turn(now_us)
+        if self.compaction.unreviewed:
+            self.compaction.continue_review(now_us)
+        self._memory.turn()
         state_batch = self._flush_and_split(now_us)
         log_batch = self.commits.submit(self._turn, now_us)
         self.snapshots.begin_installs(self.commits.has_unsubmitted)
@@ -537,6 +541,9 @@ class Host:
     def _apply(self, voter: Voter, now_us: int) -> None:
         if self.flusher.stalled or voter.installing:
             return  # The voter is touched again when the flush or the snapshot install completes.
+        if self.flusher.is_turn_full:
+            self._postponed[voter.shard] = voter
+            return
         self.flusher.apply(voter, now_us)
         if voter.applied_behind:
             self._context.touched[voter.shard] = voter

@@ -92,14 +92,16 @@ class ReplicaMaker:
         """Build a learner's replica, which is outside the Raft group and follows a parent."""
         limits = self._config.limits
         machine = ShardStateMachine(stored.state, self._store, limits)
-        replica = LearnerReplica(stored.shard, self._log_of(stored), machine, self._codec, limits, self._pending)
+        replica = LearnerReplica(self._log_of(stored), machine, self._codec, limits, self._pending)
         replica.history.load(stored.state.history)
         replica.noticed_splits = self.noticed_splits
         return replica
 
     def _log_of(self, stored: RecoveredShard) -> RaftLog:
         cache_bytes_max = self._config.raft.log_cache_bytes_max
-        return RaftLog(stored.shard, self._store, stored.log, cache_bytes_max=cache_bytes_max)
+        return RaftLog(
+            stored.shard, self._store, stored.log, cache_bytes_max=cache_bytes_max, meter=self._context.meter
+        )
 
 
 def _hard_state_of(stored: RecoveredShard) -> HardState:

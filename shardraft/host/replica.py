@@ -113,10 +113,10 @@ class Replica:
         """Whether the shard came from a split and this replica has no state yet. Its log never starts at index 1."""
         return self.machine.last_applied == 0 and self.machine.splits.parent != 0
 
-    def begin_flush(self) -> MachineImage:
+    def begin_flush(self, history_bytes_max: int) -> MachineImage:
         """Return the state machine's image to flush, with the history that lets watches resume after a restart."""
         image = self.machine.begin_flush()
-        return attrs.evolve(image, state=attrs.evolve(image.state, history=self.history.save()))
+        return attrs.evolve(image, state=attrs.evolve(image.state, history=self.history.save(history_bytes_max)))
 
     def compact(self, index: Index) -> None:
         """Drop the entries up to and including ``index``, which must be flushed."""
@@ -472,6 +472,13 @@ class LearnerReplica(Replica):
     Since they are committed, entries may be applied and forwarded to children before they are durable here.
     """
 
+    def __init__(
+        self, log: RaftLog, machine: ShardStateMachine, codec: BatchCodec, limits: Limits, pending: PendingRequests
+    ) -> None:
+        super().__init__(log.shard, log, machine, codec, limits, pending)
+        self.unwritten: set[ShardId] = set()
+        """The host's shards that have accepted entries since the last turn. ``Tree`` shares one set among them."""
+
     @property
     def commit_index(self) -> Index:
         return self.log.last_index
@@ -496,6 +503,7 @@ class LearnerReplica(Replica):
         """Append committed entries that continue the log. The next turn writes them."""
         assert not self.installing, "a replica must not append entries while it installs a snapshot"
         self.log.append(entries)
+        self.unwritten.add(self.shard)
 
     def take_write(self) -> LogWrite | None:
         """Return the log write for this turn, or None if there are no new entries.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 from typing import Final
 
+from shardraft.config import RaftConfig
 from shardraft.host.context import HostContext
 from shardraft.host.outbox import Outbox
 from shardraft.host.voter import Voter
@@ -12,6 +13,20 @@ from shardraft.types import NEVER_US, HostId, ShardId
 
 POLL_US: Final = 2_000
 """The interval at which a busy host checks its timers. A host that has slept until a deadline checks them at once."""
+HEARTBEAT_GROUPS_MAX: Final = 128
+"""The most groups on a host that use ``heartbeat_ms``. With more groups, the interval grows in proportion."""
+
+
+def heartbeat_us_for(groups: int, config: RaftConfig) -> int:
+    """Return the heartbeat interval for each of a host's ``groups``: at most a third of the election timeout.
+
+    A thousand groups that are not quiescent would keep a core busy with heartbeats, and a host that answers them late
+    keeps its groups from becoming quiescent. A lease depends on the configured interval, so it disables this.
+    """
+    configured_us = 1000 * config.heartbeat_ms
+    if config.lease_ms or groups <= HEARTBEAT_GROUPS_MAX:
+        return configured_us
+    return min(configured_us * groups // HEARTBEAT_GROUPS_MAX, 1000 * config.election_timeout_ms // 3)
 
 
 class Deadlines:
@@ -200,6 +215,10 @@ class Timing:
         self._snapshots = context.snapshots
         self._tree = context.tree
         self._touch = context.touch
+        self._voters = context.voters
+        self._config = context.config.raft
+        self._groups = 0
+        """The number of voters when their heartbeat interval was last set."""
         self._due_us = NEVER_US
         """The last result of ``next_deadline_us``."""
         self._polled_us = -POLL_US
@@ -227,6 +246,11 @@ class Timing:
         if now_us < self._due_us and now_us - self._polled_us < POLL_US:
             return
         self._polled_us = now_us
+        if len(self._voters) != self._groups:
+            self._groups = len(self._voters)
+            heartbeat_us = heartbeat_us_for(self._groups, self._config)
+            for voter in self._voters.values():
+                voter.raft.heartbeat_us = heartbeat_us
         self._rounds.tick(now_us)
         self._disk_watch.tick(now_us)
         for voter in self._deadlines.take_due(now_us) + self._piggybacking.take_due(now_us):

@@ -53,6 +53,7 @@ class Tree:
         self._outbox = context.outbox
         self._flusher = context.flusher
         self._write = context.commits.write
+        self._unwritten: set[ShardId] = set()
         self._behind: dict[ShardId, LearnerReplica] = {}
         """A learner's replicas that may have entries to apply."""
         if self.learner is None:
@@ -75,6 +76,7 @@ class Tree:
         """Follow the shard of ``replica`` from a parent, starting at time ``from_us``, and feed it to children."""
         assert self.learner is not None
         replica.tier = lambda: self.tier
+        replica.unwritten = self._unwritten
         self.replicas[replica.shard] = replica
         self._behind[replica.shard] = replica
         self.add_fed(replica)
@@ -209,13 +211,15 @@ class Tree:
         self._led = leads
 
     def _turn_of_learner(self, learner: Learner, now_us: int) -> None:
-        for replica in self.replicas.values():
+        for shard in sorted(self._unwritten):
+            replica = self.replicas[shard]
             write = replica.take_write()
             if write is not None:
                 if replica.serving:
                     self.feed.committed(replica.shard, replica.commit_index)
                 self._write(write)
                 self._behind[replica.shard] = replica
+        self._unwritten.clear()
         if self._behind and not self._flusher.stalled:
             self._apply(now_us)
         learner.set_descendants(self.feed.descendants)
@@ -227,11 +231,17 @@ class Tree:
 
     def _apply(self, now_us: int) -> None:
         behind, self._behind = self._behind, {}
+        served: dict[ShardId, LearnerReplica] = {}
         for replica in behind.values():
-            if not replica.installing:
-                self._flusher.apply(replica, now_us)
-                if replica.applied_behind:
-                    self._behind[replica.shard] = replica
+            if replica.installing:
+                continue
+            if self._flusher.is_turn_full:
+                self._behind[replica.shard] = replica
+                continue
+            self._flusher.apply(replica, now_us)
+            if replica.applied_behind:
+                served[replica.shard] = replica
+        self._behind.update(served)  # The replicas that had to wait go first in the next turn.
 
     def _send_learner(self, learner: Learner, ready: LearnerReady) -> None:
         for connection, messages in ready.messages:

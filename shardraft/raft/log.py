@@ -32,6 +32,18 @@ _CUT_BLOCK: Final = 4_096
 
 _SCAN_BYTES_MAX: Final = 1 << 20
 
+CACHED_ENTRY_BYTES: Final = 256
+"""The approximate memory overhead of one cached entry: the ``Entry`` object, its fields and its list slot."""
+
+
+class MemoryMeter:
+    """Counts the bytes that the caches of one host have allocated, so that it knows when to check their budgets."""
+
+    __slots__ = ("allocated_bytes",)
+
+    def __init__(self) -> None:
+        self.allocated_bytes = 0
+
 
 class Terms:
     """The terms of a log's entries, stored as the first index of each term.
@@ -106,6 +118,7 @@ class RaftLog:
         "last_index",
         "last_term",
         "log_bytes",
+        "meter",
         "persisted_index",
         "shard",
     )
@@ -118,6 +131,7 @@ class RaftLog:
         *,
         persisted_index: Index | None = None,
         cache_bytes_max: int,
+        meter: MemoryMeter | None = None,
     ) -> None:
         """Open the log that ``summary`` describes, whose entries ``reader`` reads.
 
@@ -162,6 +176,7 @@ class RaftLog:
         self._cache_first = self.last_index + 1
         self._cache_bytes = 0
         self._cache_bytes_max = cache_bytes_max
+        self.meter = meter or MemoryMeter()
 
     # Lookups
 
@@ -261,6 +276,7 @@ class RaftLog:
         self._sizes.append(size)
         self._cache.append(entry)
         self._cache_bytes += size
+        self.meter.allocated_bytes += size + CACHED_ENTRY_BYTES
         self.log_bytes += size
         self.last_index = entry.index
         self.last_term = entry.term
@@ -367,6 +383,21 @@ class RaftLog:
         self._overwritten.append((self.generation, index))
 
     # The cache of recent entries
+
+    @property
+    def cache_memory_bytes(self) -> int:
+        """The approximate memory of the cached entries, including their overhead."""
+        return self._cache_bytes + CACHED_ENTRY_BYTES * len(self._cache)
+
+    def shrink_cache(self, memory_bytes_max: int) -> None:
+        """Evict the oldest persisted entries until ``cache_memory_bytes`` is at most ``memory_bytes_max``."""
+        dropped, excess = 0, self.cache_memory_bytes - memory_bytes_max
+        for entry in self._cache:
+            if excess <= 0 or entry.index > self.persisted_index:
+                break
+            excess -= len(entry.encoded) + CACHED_ENTRY_BYTES
+            dropped += 1
+        self._drop_from_cache(dropped)
 
     def _trim_cache(self) -> None:
         """Evict persisted entries down to three quarters of the limit, so that not every append has to evict."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol
 
 import trio
@@ -41,6 +42,7 @@ from shardraft.host.turn import (
     StateBatch,
     Turn,
 )
+from shardraft.requests import ClientReply
 from shardraft.server.arrivals import LogCommitted
 from shardraft.server.disk import STOP_SECONDS_MAX, DiskThread
 from shardraft.server.inbox import Inbox
@@ -50,12 +52,15 @@ from shardraft.storage.log.clock import now_us
 from shardraft.storage.log.commits import LEARNER_LINGER_US, LogCommits, LogStore, nothing
 from shardraft.storage.log.writers import make_writer
 from shardraft.storage.pacing import LoopPace
+from shardraft.wire.client import encode_reply
 
 STATE_NICENESS: Final = 5
 """Niceness of the state thread, which then gets about a third of the CPU time of a busy main loop.
 
 No request waits for a flush while the write buffer has capacity.
 """
+ENCODING_REPLIES_MAX: Final = 16
+"""The most long replies that wait to be encoded. The main loop encodes further ones itself, so they cannot pile up."""
 
 
 class LoopStore(Store, LogStore, Protocol):
@@ -118,6 +123,9 @@ class Driver:
         """Whether a ``_sweep`` job is queued or running."""
         self._must_sweep_again = False
         self._snapshots = DiskThread("shardraft-copies", on_failure, inbox.call_soon)
+        self._encoder = DiskThread("shardraft-replies", on_failure, inbox.call_soon)
+        self._encoding_replies = 0
+        network.encode_later = self._encode_later
         self._turns = Turns(
             host, network, inbox.arrivals, limits.turn_events_max, self._log, self._execute, self._execute_levels
         )
@@ -182,6 +190,18 @@ class Driver:
             return lambda: self._inbox.put(LevelRaised(now_us(), command.level))
 
         return job
+
+    def _encode_later(self, connection: int, reply: ClientReply) -> bool:
+        if self._encoding_replies >= ENCODING_REPLIES_MAX:
+            return False
+
+        def send(frame: bytes) -> None:
+            self._encoding_replies -= 1
+            self._network.send_encoded(connection, frame)
+
+        self._encoding_replies += 1
+        self._encoder.submit(lambda: partial(send, encode_reply(reply)))
+        return True
 
     def _log_committed(self, numbers: list[int]) -> None:
         self._inbox.put(LogCommitted(numbers))
@@ -323,7 +343,7 @@ class Driver:
         Close the store only if this returns True, because a hanging thread is still using it.
         """
         with trio.CancelScope(shield=True):
-            ended = [await thread.stop() for thread in (self._log_thread, self._state, self._snapshots)]
+            ended = [await thread.stop() for thread in (self._log_thread, self._state, self._snapshots, self._encoder)]
             ended.append(await trio.to_thread.run_sync(self._writer.stop, STOP_SECONDS_MAX))
         if not all(ended):
             return False

@@ -7,18 +7,29 @@ executes the less frequent kinds of output.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
+from typing import Final, Protocol
 
 from shardraft.host.host import Host
 from shardraft.host.messages import LinkMessage, PeerMessage
 from shardraft.host.turn import LevelTurn, Turn
-from shardraft.requests import ClientReply
+from shardraft.requests import ClientReply, MapReply, StatusReply
+from shardraft.requests.admin import AdminReply
+from shardraft.requests.placement import HostReport
 from shardraft.server.arrivals import Arrivals, LogCommitted
 from shardraft.storage.log.clock import now_us
 from shardraft.storage.log.commits import LogCommits
 from shardraft.types import HostId
 from shardraft.wire.client import encode_reply
 from shardraft.wire.peer import KEEPALIVE_FRAME, encode_link_frame, encode_peer_frame
+
+LISTED_SHARDS_MAX: Final = 128
+"""A reply that lists more shards is encoded on a thread. Each shard takes up to 80 us, even in the compiled build."""
+
+
+def _listed_shards(reply: ClientReply) -> int:
+    if isinstance(reply, (MapReply, HostReport)):
+        return len(reply.shard_map.shards)
+    return len(reply.shards) if isinstance(reply, StatusReply) else 0
 
 
 class FrameSink(Protocol):
@@ -44,6 +55,8 @@ class Network:
         """The outbound connection to each peer that is currently connected."""
         self.connections: dict[int, Closable] = {}
         """The connections of clients, children and parents, by connection number."""
+        self.encode_later: Callable[[int, ClientReply], bool] = lambda number, reply: False
+        """Takes over the encoding of a long reply for a connection, and returns whether it did. Set by the driver."""
 
     def send(self, messages: tuple[tuple[HostId, tuple[PeerMessage, ...]], ...]) -> None:
         """Send each peer its messages in one frame. A frame that does not fit is dropped, and Raft retries."""
@@ -73,8 +86,19 @@ class Network:
             connection = self.connections.get(number)
             if connection is None:
                 continue  # The client has disconnected. Its writes remain applied, and its replies are dropped.
-            if not connection.send(b"".join([encode_reply(reply) for reply in of_client])):
+            frames = [encode_reply(reply) for reply in of_client if not self._is_encoded_later(number, reply)]
+            if frames and not connection.send(b"".join(frames)):
                 connection.close()
+
+    def _is_encoded_later(self, number: int, reply: ClientReply) -> bool:
+        is_long = isinstance(reply, AdminReply) and _listed_shards(reply) > LISTED_SHARDS_MAX
+        return is_long and self.encode_later(number, reply)
+
+    def send_encoded(self, number: int, frame: bytes) -> None:
+        """Send a reply that ``encode_later`` took over, unless its client has disconnected meanwhile."""
+        connection = self.connections.get(number)
+        if connection is not None and not connection.send(frame):
+            connection.close()
 
     def close(self, number: int) -> None:
         connection = self.connections.get(number)

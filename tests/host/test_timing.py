@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from shardraft.config import HostConfig
 from shardraft.host.timing import POLL_US, Timing
 from shardraft.types import NEVER_US
 
@@ -31,6 +32,7 @@ class Parts:
         context = SimpleNamespace(
             rounds=rounds, pending=pending, flusher=flusher, snapshots=snapshots, tree=tree, touch=self.touched.append
         )
+        context.voters, context.config = {}, HostConfig()
         self.timing = Timing(context, deadlines, piggybacking, disk_watch)
 
 

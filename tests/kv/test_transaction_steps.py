@@ -138,7 +138,7 @@ def test_the_format_sample_is_read_replayed_and_written_unchanged():
     assert [record.is_committed for record in table.records.values()] == [True, False, False]
     assert [hold.keys for hold in table.holds.values()] == [{b"b": True}, {b"c": False}, {b"d": True}]
     assert (table.open_writes, table.last_step_index, list(table.receipts)) == (2, 1, [(1, FIRST)])
-    assert table.open_lists == {2: OpenList(2, 9, (FIRST + 1,))}
+    assert (table.open_list(1), table.open_list(2)) == (None, OpenList(2, 9, (FIRST + 1,)))
 
     entry = decode_entry(sample["entry"], 1)
     steps = decode_steps(entry.payload)

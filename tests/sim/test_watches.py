@@ -15,6 +15,7 @@ from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.watches.cohorts import Watcher
+from shardraft_router.core.watches.start import LISTING_PAGES_MAX
 from tests.router.scanning import start_scan
 from tests.sim.cluster import Cluster
 
@@ -208,8 +209,18 @@ def test_follow_reports_the_differences_when_history_is_compacted() -> None:
     assert take(cluster, follower, 1) == [(b"w/next", b"")]
 
 
+def test_a_watch_of_more_shards_than_one_listing_reads_at_once_resumes_from_any_change() -> None:
+    cluster = Cluster(hosts=1, shards=LISTING_PAGES_MAX + 6)
+    cluster.settle()
+    watcher, keys = watch(cluster), [b"w/%d" % number for number in range(100)]
+    cluster.wait(*[cluster.put(key, b"") for key in keys])
+    first = take(cluster, watcher, 40)
+    rest = take(cluster, watch(cluster, token=watcher.token), 60)
+    assert sorted(key for key, _ in first + rest) == sorted(keys)
+
+
 def test_history_is_truncated_at_history_bytes_max() -> None:
-    cluster = Cluster(hosts=1, config=HostConfig(limits=Limits(history_bytes_max=1_000)))
+    cluster = Cluster(hosts=1, config=HostConfig(limits=Limits(history_bytes_max=100)))
     for _ in range(20):
         cluster.wait(cluster.delete(b"absent"))
     assert 13 <= cluster.host(1).replicas[1].history.first_revision() < 20

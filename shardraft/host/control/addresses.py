@@ -313,7 +313,8 @@ class AddressBook:
         """
         present = self.present
         assert present is not None, "a voter host must have a shard map"
-        return attrs.evolve(present, marks=self._marks(present, now_us)) if present.marks else present
+        marks = self._marks(present, now_us)
+        return present if marks == present.marks else attrs.evolve(present, marks=marks)
 
     def _marks(self, stored: ShardMap, now_us: int) -> tuple[Mark, ...]:
         passed_ms = max(0, now_us - self.marked_us) // 1000

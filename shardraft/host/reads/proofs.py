@@ -30,6 +30,11 @@ of each child that wait at this host: beyond it, the child's oldest request is d
 """
 REPEAT_US: Final = 100_000
 """The interval at which an unanswered proof request is retransmitted."""
+_REPEATING_SHARDS: Final = 128
+"""While more shards than this wait for proofs, the interval grows in proportion, up to four times ``REPEAT_US``.
+
+Each retransmission costs the leader a heartbeat round, which would further delay the replies of a busy host.
+"""
 REFRESH_US: Final = 1_000_000
 """Reads without an age bound refresh the proof at most once in this interval."""
 _CHILD_WAIT_US: Final = 5 * REPEAT_US
@@ -421,7 +426,7 @@ class Proofs:
     def _send(self, shard: _ShardProofs, now_us: int) -> None:
         replica, ask = shard.replica, shard.asks[-1][0]
         shard.sent_to = self._leader_host(replica)
-        shard.repeat_us = now_us + REPEAT_US
+        shard.repeat_us = now_us + REPEAT_US * min(4, 1 + len(self._active) // _REPEATING_SHARDS)
         if not self._can_prove(replica):
             return
         if not isinstance(replica, Voter):

@@ -37,15 +37,16 @@ _REPEATED: Final = 0
 
 Such an operation takes no new revision.
 """
-_ANNOTATION_BYTES: Final = 128
-"""The approximate memory overhead of one annotation."""
 SAVED_BYTES_MAX: Final = 128 << 10
 """The most bytes of recent change history that each flush persists, which is enough for 8,192 entries of plain puts.
 
 After a restart, a watch cannot resume from an older revision.
 """
+FLUSH_SAVED_BYTES_MAX: Final = 8 << 20
+"""The most bytes of change history in one flush. A flush of more than 64 shards saves less of each."""
 _SAVED: Final = struct.Struct("<QI")
 _SAVED_ENTRY_BYTES: Final = 16
+_IS_BIG_ENDIAN: Final = array("H", [1]).tobytes() == b"\0\1"
 _TOTAL: Final = struct.Struct("<q")
 _KEY_LENGTH: Final = struct.Struct("<H")
 PIN_US: Final = 30_000_000
@@ -109,11 +110,16 @@ class ChangeHistory:
         """The ascending indexes of the applied entries that took revisions."""
         self._revisions = array("Q")
         """The shard's revision before each entry in ``_indexes``."""
-        self._annotations: dict[Index, bytes] = {}
-        """By index: for a batch, each operation's outcome and then each add's total; for an expiry, the deleted keys;
-        for transaction steps, see ``record_steps``.
+        self._annotations = bytearray()
+        """The annotations, already in the format of ``save``: index, length and contents.
+
+        The contents are, for a batch, each operation's outcome and then each add's total; for an expiry, the deleted
+        keys; for transaction steps, see ``record_steps``.
         """
-        self._annotations_bytes = 0
+        self._offsets = array("Q")
+        """For each entry in ``_indexes``, the total size of all earlier annotations, including those dropped since."""
+        self._end_offset = 0
+        """The total size of all annotations, including those that were dropped."""
         self._pins: dict[int, Revision] = {}
         """The lowest pinned revision in each of the last two periods of ``PIN_US``."""
 
@@ -146,8 +152,7 @@ class ChangeHistory:
         taken = self._machine.revision - before
         if not taken or not isinstance(result, BatchResult):
             return  # The batch was refused, or was a retry that its session answered.
-        self._indexes.append(index)
-        self._revisions.append(before)
+        self._add(index, before)
         outcomes = result.outcomes
         if taken < len(outcomes):
             fresh = [each if result.revision_of(n) > before else _REPEATED for n, each in enumerate(outcomes)]
@@ -166,22 +171,37 @@ class ChangeHistory:
             if each.status is Status.APPLIED and each.result is not None
         ]
         if written:
-            self._indexes.append(index)
-            self._revisions.append(before)
+            self._add(index, before)
             self._annotate(index, b"".join(written))
 
     def record_expiry(self, index: Index, keys: Sequence[bytes]) -> None:
         """Record that the entry at ``index`` has just expired ``keys``, with one revision each."""
         if keys:
-            self._indexes.append(index)
-            self._revisions.append(self._machine.revision - len(keys))
+            self._add(index, self._machine.revision - len(keys))
             self._annotate(index, b"".join([_KEY_LENGTH.pack(len(key)) + key for key in keys]))
 
+    def _add(self, index: Index, before: Revision) -> None:
+        self._indexes.append(index)
+        self._revisions.append(before)
+        self._offsets.append(self._end_offset)
+
     def _annotate(self, index: Index, annotation: bytes) -> None:
-        self._annotations[index] = annotation
-        self._annotations_bytes += _ANNOTATION_BYTES + len(annotation)
-        while self._annotations_bytes > self._bytes_max:
-            self._forget(len(self._indexes) // 4 + 1)
+        """Add the annotation of the newest entry, which is at ``index``."""
+        encoded = _SAVED.pack(index, len(annotation)) + annotation
+        self._annotations.extend(encoded)
+        self._end_offset += len(encoded)
+        self._log.meter.allocated_bytes += len(encoded)
+        if len(self._annotations) > self._bytes_max:
+            self.shrink(self._bytes_max - self._bytes_max // 4)
+
+    @property
+    def annotations_bytes(self) -> int:
+        return len(self._annotations)
+
+    def shrink(self, bytes_max: int) -> None:
+        """Drop the oldest entries until the annotations take at most ``bytes_max``."""
+        if len(self._annotations) > bytes_max:
+            self._forget(bisect_left(self._offsets, self._end_offset - bytes_max))
 
     def trim(self) -> None:
         """Drop the history of entries that have left the log, through a compaction or a snapshot install."""
@@ -189,35 +209,37 @@ class ChangeHistory:
             self._forget(bisect_left(self._indexes, self._log.first_index))
 
     def _forget(self, count: int) -> None:
-        if self._annotations:
-            for index in self._indexes[:count]:
-                annotation = self._annotations.pop(index, None)
-                if annotation is not None:
-                    self._annotations_bytes -= _ANNOTATION_BYTES + len(annotation)
+        del self._annotations[: self._position_of(count)]
         del self._indexes[:count]
         del self._revisions[:count]
+        del self._offsets[:count]
+
+    def _position_of(self, number: int) -> int:
+        """Return where the annotations of the entries from ``_indexes[number]`` on begin in ``_annotations``."""
+        offset: int = self._offsets[number] if number < len(self._offsets) else self._end_offset
+        return len(self._annotations) - (self._end_offset - offset)
 
     # Persistence. After a restart, the entries above the flushed index are applied and recorded again.
 
-    def save(self) -> bytes:
-        """Encode the newest ``SAVED_BYTES_MAX`` of the history, as ``MachineState.history`` in
-        ``schema/stored.capnp``.
+    def save(self, bytes_max: int = SAVED_BYTES_MAX) -> bytes:
+        """Return the newest ``bytes_max`` of the history, as ``MachineState.history`` in ``schema/stored.capnp``.
+
+        This only copies memory, because each annotation was encoded when it was recorded.
         """
         self.trim()
-        indexes, bytes_left = self._indexes, SAVED_BYTES_MAX
-        first = 0
-        encoded: list[bytes] = []
-        for index in reversed(self._annotations):
-            annotation, number = self._annotations[index], bisect_left(indexes, index)
-            if _SAVED.size + len(annotation) + _SAVED_ENTRY_BYTES * (len(indexes) - number) > bytes_left:
-                first = number + 1
-                break
-            encoded.append(_SAVED.pack(index, len(annotation)) + annotation)
-            bytes_left -= len(encoded[-1])
-        first = max(first, len(indexes) - bytes_left // _SAVED_ENTRY_BYTES)
-        count = len(indexes) - first
-        columns = struct.pack(f"<{2 * count}Q", *indexes[first:], *self._revisions[first:])
-        return _SAVED.pack(self._machine.revision, count) + columns + b"".join(encoded[::-1])
+        entries = len(self._indexes)
+        first, high = 0, entries
+        while first < high:
+            middle = (first + high) // 2
+            if _SAVED_ENTRY_BYTES * (entries - middle) + self._end_offset - self._offsets[middle] > bytes_max:
+                first = middle + 1
+            else:
+                high = middle
+        columns = self._indexes[first:] + self._revisions[first:]
+        if _IS_BIG_ENDIAN:
+            columns.byteswap()
+        annotations = bytes(self._annotations[self._position_of(first) :])
+        return _SAVED.pack(self._machine.revision, entries - first) + columns.tobytes() + annotations
 
     def load(self, saved: bytes) -> None:
         """Restore the result of ``save``, unless the shard's revision has changed since, as in a forced recovery."""
@@ -227,13 +249,16 @@ class ChangeHistory:
         if revision != self._machine.revision:
             return
         columns = struct.unpack_from(f"<{2 * count}Q", saved, _SAVED.size)
-        self._indexes, self._revisions = array("Q", columns[:count]), array("Q", columns[count:])
+        annotations: dict[Index, bytes] = {}
         end = _SAVED.size + _SAVED_ENTRY_BYTES * count
         while end < len(saved):
             index, length = _SAVED.unpack_from(saved, end)
             end += _SAVED.size + length
-            if self._indexes and index >= self._indexes[0]:  # A lowered ``bytes_max`` may have evicted the entry.
-                self._annotate(index, saved[end - length : end])
+            annotations[index] = saved[end - length : end]
+        for index, before in zip(columns[:count], columns[count:], strict=True):
+            self._add(index, before)
+            if index in annotations:
+                self._annotate(index, annotations[index])
 
     # Reading.
 
@@ -253,7 +278,7 @@ class ChangeHistory:
         index: Index = self._indexes[number]
         reached: Revision = self._revisions[number]
         entry = self._log.entries(index, index + 1, 1)[0]
-        annotation = self._annotations.get(index, b"")
+        annotation = bytes(self._annotations[self._position_of(number) + _SAVED.size : self._position_of(number + 1)])
         if entry.kind == EntryKind.TRANSACTION:
             return _transaction_changes(entry, annotation, reached)
         if entry.kind == EntryKind.KEY_EXPIRY:

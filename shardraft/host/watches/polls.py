@@ -32,6 +32,16 @@ costs four times as much.
 """
 _KEY_BYTES: Final = 256
 """The cost of comparing one key with the watched ranges, as an equivalent number of bytes copied."""
+FEW_SHARDS_MAX: Final = 32
+"""Up to this many shards, the work that is done for each watched shard is too small to be worth limiting."""
+SHARD_PACE_US: Final = 200
+"""The least time per shard between two replies to a subscription with more than ``FEW_SHARDS_MAX`` shards.
+
+A poll and its reply list every shard, so one reply per change would keep a host with many shards busy. The first change
+after a pause, and a full page, are not delayed.
+"""
+_CHECK_US: Final = 100_000
+"""With many watched shards, the interval at which a busy host checks them for snapshot installs, splits and stops."""
 
 
 class Subscription:
@@ -43,6 +53,8 @@ class Subscription:
         self.bounds = bounds
         self.size_bytes = _SUBSCRIPTION_BYTES + _BOUND_BYTES * len(bounds) + sum(map(len, bounds))
         self.poll: HeldPoll | None = None
+        self.paced_until_us = 0
+        """Before this time, a poll is not answered merely because it has found changes (``SHARD_PACE_US``)."""
 
 
 class ShardSearch:
@@ -73,12 +85,17 @@ class HeldPoll:
         self.subscription = subscription
         self.request = request
         self.searches = [ShardSearch(cursor) for cursor in request.cursors]
+        self.by_shard = {search.shard: search for search in self.searches}
+        self.unchecked = dict(self.by_shard)
+        """The searches that are behind, or whose shards have changed since they were last checked."""
         self.changes_left = min(request.limit, limits.scan_entries_max)
         self.bytes_left = limits.page_bytes_max
         self.has_result = False
         """Whether the poll has found a change, or a shard with an error status, and so must be answered."""
         self.is_over = False
-        """Whether the poll's ``hold_ms`` has passed."""
+        """Whether the poll's ``hold_ms`` has passed, or the delay of its result has ended."""
+        self.is_paced = False
+        """Whether the poll has a result, and waits for ``Subscription.paced_until_us``."""
 
     @property
     def is_full(self) -> bool:
@@ -88,8 +105,8 @@ class HeldPoll:
 class WatchedShard:
     """The polls that wait for one shard, and the shard's applied index when they were last woken."""
 
-    def __init__(self) -> None:
-        self.applied_index = -1
+    def __init__(self, applied_index: int) -> None:
+        self.applied_index = applied_index
         self.polls: dict[int, HeldPoll] = {}
 
 
@@ -99,6 +116,7 @@ class Polls:
     def __init__(self, context: HostContext) -> None:
         self._replicas = context.replicas
         self._proofs = context.proofs
+        self._flusher = context.flusher
         self._outbox = context.outbox
         self._limits = context.config.limits
         self._subscriptions: dict[int, dict[int, Subscription]] = {}
@@ -113,6 +131,8 @@ class Polls:
         self._deadlines: list[tuple[int, int]] = []
         self._decoded: dict[tuple[ShardId, Revision], EntryChanges] = {}
         """The entries decoded in this turn, cached because most polls are at the same revision."""
+        self._check_us = 0
+        """When all watched shards must be checked again, and not only those that have applied entries."""
         self._serial = 0
         self._turn_bytes = 0
         self.size_bytes = 0
@@ -151,12 +171,13 @@ class Polls:
         subscription.poll = self._held[poll.serial] = self._woken[poll.serial] = poll
         heappush(self._deadlines, (now_us + 1000 * min(request.hold_ms, self._limits.deadline_ms_max), poll.serial))
         for search in poll.searches:
+            local = self._replicas.get(search.shard)
             if search.shard not in self._shards:
-                self._shards[search.shard] = WatchedShard()
+                self._shards[search.shard] = WatchedShard(-1 if local is None else local.machine.last_applied)
             self._shards[search.shard].polls[poll.serial] = poll
             self._is_proved(search.shard, request, now_us)  # Request a proof now, so that it arrives before the reply.
-            if search.shard in self._replicas:
-                for replica in self._history_chain(self._replicas[search.shard], search.revision):
+            if local is not None:
+                for replica in self._history_chain(local, search.revision):
                     replica.history.pin(max(search.revision, replica.machine.splits.first_revision), now_us)
 
     def _subscribe(self, connection: int, request: ChangesRequest, now_us: int) -> Subscription:
@@ -220,27 +241,45 @@ class Polls:
         self._turn_bytes = self._limits.turn_read_bytes_max
         while self._woken and self._turn_bytes > 0:
             _, poll = self._woken.popitem(last=False)
-            is_behind = False
-            for search in poll.searches:
-                search.status = self._search(poll, search, now_us)
-                is_behind |= search.status is ChangesStatus.BEHIND
-                poll.has_result |= search.status > ChangesStatus.BEHIND
+            self._check(poll, now_us)
             self._turn_bytes -= _STEP_BYTES
-            if poll.has_result or poll.is_over:
+            if poll.is_over or (poll.has_result and (poll.is_full or now_us >= poll.subscription.paced_until_us)):
                 self._answer(poll, now_us)
-            elif is_behind:
+                continue
+            if poll.has_result and not poll.is_paced:
+                poll.is_paced = True
+                heappush(self._deadlines, (poll.subscription.paced_until_us, poll.serial))
+            if poll.unchecked:
                 self._woken[poll.serial] = poll
         self._decoded.clear()
 
+    def _check(self, poll: HeldPoll, now_us: int) -> None:
+        """Search the shards of ``poll`` that may have changed. A short poll keeps the order in which it lists them."""
+        is_whole = poll.is_over or len(poll.searches) <= FEW_SHARDS_MAX
+        searches = poll.searches if is_whole else list(poll.unchecked.values())
+        poll.unchecked = {}
+        for search in searches:
+            search.status = self._search(poll, search, now_us)
+            poll.has_result |= search.status > ChangesStatus.BEHIND
+            if search.status is ChangesStatus.BEHIND:
+                poll.unchecked[search.shard] = search
+
     def _wake(self, now_us: int) -> None:
-        for shard, watched in self._shards.items():
-            replica = self._replicas.get(shard)
+        shards = self._flusher.applied_shards
+        if len(self._shards) <= FEW_SHARDS_MAX or now_us >= self._check_us:
+            shards, self._check_us = list(self._shards), now_us + _CHECK_US
+        for shard in shards:
+            watched, replica = self._shards.get(shard), self._replicas.get(shard)
+            if watched is None:
+                continue
             # Compare the applied index, which also changes on a snapshot install: waiting polls must notice that too.
-            if replica is None or not replica.serving:
-                self._woken.update(watched.polls)
-            elif replica.machine.last_applied != watched.applied_index:
+            if replica is not None and replica.serving:
+                if replica.machine.last_applied == watched.applied_index:
+                    continue
                 watched.applied_index = replica.machine.last_applied
-                self._woken.update(watched.polls)
+            for each in watched.polls.values():
+                each.unchecked[shard] = each.by_shard[shard]
+            self._woken.update(watched.polls)
         deadlines = self._deadlines
         while deadlines and deadlines[0][0] <= now_us:
             poll = self._held.get(heappop(deadlines)[1])
@@ -334,6 +373,8 @@ class Polls:
     def _answer(self, poll: HeldPoll, now_us: int) -> None:
         self._release(poll)
         self._idle[poll.subscription] = now_us
+        if poll.has_result and len(poll.searches) > FEW_SHARDS_MAX:
+            poll.subscription.paced_until_us = now_us + SHARD_PACE_US * len(poll.searches)
         shards: list[ShardChanges] = []
         for each in poll.searches:
             is_proved = self._is_proved(each.shard, poll.request, now_us)

@@ -107,11 +107,14 @@ class TransactionTable:
         """
         self.receipts: dict[TransactionId, BatchResult] = {}
         """The results of the parts that were applied here, so that a repeated ``Apply`` does not write again."""
-        self.open_lists: dict[ShardId, OpenList] = {}
-        """The latest list of open transactions from each coordinator.
+        self._open_lists: dict[ShardId, bytes] = {}
+        """The latest list of open transactions from each coordinator, encoded, unless ``_new_lists`` has a later one.
 
-        It is used to reject a ``Prepare`` that arrives after its transaction has finished.
+        It is used to reject a ``Prepare`` that arrives after its transaction has finished. Any shard may be a
+        coordinator, so a host may have a million lists: encoded, they take less memory and a flush only copies them.
         """
+        self._new_lists: dict[ShardId, OpenList] = {}
+        """The lists that have arrived since the last ``encode``. Their coordinators are also in ``_open_lists``."""
         self.last_step_index: Index = 0
         """The index of the last entry that began a writing transaction or applied a transaction's part; 0 if none has.
 
@@ -215,8 +218,18 @@ class TransactionTable:
 
     # The coordinators' lists of open transactions.
 
+    def open_list(self, coordinator: ShardId) -> OpenList | None:
+        """Return the latest list from ``coordinator``, or None if it has sent none."""
+        known = self._new_lists.get(coordinator)
+        if known is not None or coordinator not in self._open_lists:
+            return known
+        reader = Reader(self._open_lists[coordinator])
+        step = read_step(reader, reader.header())
+        assert isinstance(step, OpenList)
+        return step
+
     def is_finished(self, transaction: TransactionId) -> bool:
-        known = self.open_lists.get(transaction[0])
+        known = self.open_list(transaction[0])
         return known is not None and known.is_finished(transaction[1])
 
     def merge(self, received: OpenList) -> None:
@@ -225,19 +238,25 @@ class TransactionTable:
         This drops the holds and receipts of the transactions that the list shows to be finished.
         """
         coordinator, numbers = received.coordinator, received.numbers
-        known = self.open_lists.get(coordinator)
+        known = self.open_list(coordinator)
         if known is not None:
             if received.index <= known.index:
                 return
             # After a forced recovery, the coordinator may list a finished transaction as open again. Treat it as still
             # finished, so that its part is not applied twice.
             numbers = tuple([number for number in numbers if not known.is_finished(number)])
-        self.open_lists[coordinator] = OpenList(coordinator, received.index, numbers)
+        self._new_lists[coordinator] = OpenList(coordinator, received.index, numbers)
+        self._open_lists[coordinator] = b""
         for transaction in [*self.holds, *self.receipts]:
             if transaction[0] == coordinator and self.is_finished(transaction):
                 self.forget(transaction)
 
     # Encoding for flushes and snapshots.
+
+    @property
+    def unencoded_items(self) -> int:
+        """The number of items that ``encode`` must encode one by one."""
+        return len(self.records) + len(self.holds) + len(self.receipts) + len(self._new_lists)
 
     def encode(self) -> bytes:
         """Encode the table. The result is empty for a shard that has never taken part in a transaction."""
@@ -255,7 +274,10 @@ class TransactionTable:
         for (coordinator, number), receipt in self.receipts.items():
             writer.header(_RECEIPT, 0, coordinator, number)
             writer.result(receipt)
-        return writer.finish() + b"".join([encode_step(each) for each in self.open_lists.values()])
+        for coordinator, open_list in self._new_lists.items():
+            self._open_lists[coordinator] = encode_step(open_list)
+        self._new_lists = {}
+        return writer.finish() + b"".join(self._open_lists.values())
 
     def _load(self, reader: Reader) -> None:
         while reader.has_more:
@@ -277,4 +299,4 @@ class TransactionTable:
                 step = read_step(reader, header)
                 if not isinstance(step, OpenList):
                     raise ValueError(f"unknown kind of transaction state: {kind}")
-                self.open_lists[coordinator] = step
+                self._open_lists[coordinator] = encode_step(step)

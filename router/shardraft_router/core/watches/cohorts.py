@@ -216,6 +216,10 @@ class Cohort:
             if after < UNWATCHED:
                 self.cursors.append(CohortCursor(shard, after))
         self._position: WatchPosition | None = None
+        self._step_starts = tuple([shard.key_range.start for shard in shard_map.shards])
+        afters = {cursor.shard: cursor.after for cursor in self.cursors}
+        self._step_revisions = [afters.get(shard.shard, 0) for shard in shard_map.shards]
+        """Each shard's revision in ``position``. Each page of a reply needs a position, which only copies this."""
         self._starts = sorted({b"", *[keys.start for keys in self._members], *[keys.end for keys in self._members]})
         self._segments: list[list[dict[Watcher, None]]] = [[] for _ in self._starts]
         """For each range of user keys from one of ``_starts`` to the next, the members that watch it."""
@@ -239,7 +243,7 @@ class Cohort:
 
     def position(self) -> WatchPosition:
         if self._position is None:
-            self._position = position_of([(cursor.key_range, cursor.after) for cursor in self.cursors], 0)
+            self._position = WatchPosition(self._step_starts, tuple(self._step_revisions))
         return self._position
 
     def release(self, watchers: Sequence[Watcher]) -> None:
@@ -269,4 +273,5 @@ class Cohort:
                     watcher.push(Change(key, value, revision, origins[watcher]))
         if page.revision > cursor.after:
             cursor.after, self._position = page.revision, None
+            self._step_revisions[bisect_left(self._step_starts, cursor.key_range.start)] = page.revision
         return list(origins)

@@ -28,6 +28,8 @@ _CURRENT: Final = Demand(age_us_max=0)
 A listing is therefore never older than the changes that a watcher has seen, and need not be read from a leader.
 """
 _TIMEOUT_US: Final = 10_000_000
+LISTING_PAGES_MAX: Final = 64
+"""The most pages of one listing in flight. Each needs a freshness proof, for which a replica waits only briefly."""
 _RELIST_PERIODS: Final = 2
 """The longest random delay, in poll periods, before a watcher whose next changes are lost lists its keys again."""
 
@@ -198,8 +200,12 @@ class Watches:
         Stops early if a page fails or all watchers have ended.
         """
         parts = [listing.span.overlap(shard.key_range) for shard in self._shard_map.shards]
-        pages = deque([self._page(listing, part.start, part.end) for part in parts if not part.is_empty()])
-        while pages:
+        unread = deque([part for part in parts if not part.is_empty()])
+        pages: deque[PageCall] = deque()
+        while pages or unread:
+            while unread and len(pages) < LISTING_PAGES_MAX:
+                part = unread.popleft()
+                pages.append(self._page(listing, part.start, part.end))
             page = pages.popleft()
             yield page
             listing.absorb(page, self._shard_map.partitioning.slot_bytes)
