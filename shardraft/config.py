@@ -188,7 +188,9 @@ class Limits:
     deadline_ms_max: int = 60_000
     """The longest timeout of a request; a longer one is reduced to this."""
     turn_events_max: int = 1024
-    """The maximum number of events processed in one turn of the main loop; the rest wait for the next turn."""
+    """The maximum number of events processed in one turn of the main loop; the rest wait for the next turn. Each
+    message from a peer counts as an event.
+    """
     turn_read_bytes_max: int = 8 << 20
     """The maximum size of the keys and values returned to readers in one turn; further reads wait for the next turn."""
     replica_wait_ms_max: int = 250

@@ -74,7 +74,7 @@ class ShardraftServers(Processes):
                     view = None
             if view is not None and _is_healthy(view, self.cluster):
                 return
-            await anyio.sleep(POLL_SECONDS)
+            await anyio.sleep(POLL_SECONDS * max(1, self.cluster.shards // 64))  # A status lists every shard.
 
     async def leader_of_first_shard(self) -> str:
         """Return the process name of the first shard's leader. The cluster must be healthy."""

@@ -13,6 +13,8 @@ from shardraft.types import NEVER_US, HostId, ShardId
 
 POLL_US: Final = 2_000
 """The interval at which a busy host checks its timers. A host that has slept until a deadline checks them at once."""
+DUE_VOTERS_MAX: Final = 128
+"""The most voters whose timers fire in one turn. The timers of groups that woke up together are due together."""
 HEARTBEAT_GROUPS_MAX: Final = 128
 """The most groups on a host that use ``heartbeat_ms``. With more groups, the interval grows in proportion."""
 
@@ -69,13 +71,14 @@ class Deadlines:
         return None
 
     def take_due(self, now_us: int) -> list[Voter]:
-        """Remove and return the voters whose deadline has passed, earliest first. Each voter's turn calls ``arm``
-        again.
+        """Remove and return up to ``DUE_VOTERS_MAX`` voters whose deadline has passed, earliest first.
+
+        Each voter's turn calls ``arm`` again.
         """
         if not self._heap or self._heap[0][0] > now_us:
             return []  # A heap item is never later than its voter's actual deadline.
         due: list[Voter] = []
-        while (deadline_us := self.deadline_us) is not None and deadline_us <= now_us:
+        while len(due) < DUE_VOTERS_MAX and (deadline_us := self.deadline_us) is not None and deadline_us <= now_us:
             shard = heapq.heappop(self._heap)[1]
             del self._armed_us[shard]
             due.append(self._voters[shard])

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from shardraft.host.events import Event
+from shardraft.host.events import Event, PeerFrameReceived
 from shardraft.server.poller import Poller
 
 
@@ -91,13 +91,16 @@ class Arrivals:
         return False
 
     def take(self, events_max: int) -> list[Event | LogCommitted]:
-        """Remove and return the oldest events, at most ``events_max``."""
+        """Remove and return the oldest events, until they number ``events_max``.
+
+        A frame from a peer counts once for each of its messages, because it may have one for every shard.
+        """
         events = self._events
-        if len(events) <= events_max:
-            taken = list(events)
-            events.clear()
-        else:
-            taken = [events.popleft() for _ in range(events_max)]
+        taken: list[Event | LogCommitted] = []
+        while events and events_max > 0:
+            event = events.popleft()
+            taken.append(event)
+            events_max -= (len(event.messages) or 1) if isinstance(event, PeerFrameReceived) else 1
         if self.is_capacity_wanted:
             self.is_capacity_wanted = False
             self._on_capacity()

@@ -11,7 +11,8 @@ from shardraft.config import HostConfig, Limits, RaftConfig
 from shardraft.host.compaction import REVIEWED_LOGS_MAX
 from shardraft.host.events import StateFlushed
 from shardraft.host.flushing import CAPTURED_ITEMS_MAX, IMAGE_ITEMS
-from shardraft.host.timing import heartbeat_us_for
+from shardraft.host.reads.proofs import TURN_ASKS_MAX
+from shardraft.host.timing import DUE_VOTERS_MAX, heartbeat_us_for
 from shardraft.host.watches.history import FLUSH_SAVED_BYTES_MAX, SAVED_BYTES_MAX
 from shardraft.host.watches.polls import FEW_SHARDS_MAX, SHARD_PACE_US
 from shardraft.kv.commands import DELETE, PUT
@@ -144,3 +145,24 @@ def test_the_heartbeat_interval_grows_with_the_groups_up_to_a_third_of_the_elect
     assert [heartbeat_us_for(groups, RaftConfig()) for groups in (128, 256, 1024)] == [50_000, 100_000, 166_666]
     assert heartbeat_us_for(1024, RaftConfig(lease_ms=100)) == 50_000
     assert {voter.raft.heartbeat_us for voter in OneHost(192).replicas} == {75_000}
+
+
+def test_timers_that_are_due_together_fire_in_several_turns() -> None:
+    cluster = Cluster(hosts=1, shards=DUE_VOTERS_MAX + 2)
+    process = cluster.processes[1]
+    cluster.turn(process)
+    cluster.now_us += 3_600_000_000
+    deadlines = process.host._deadlines
+    assert [len(deadlines.take_due(cluster.now_us)) for _ in range(3)] == [DUE_VOTERS_MAX, 2, 0]
+
+
+def test_proofs_for_many_shards_are_requested_in_several_turns() -> None:
+    host = OneHost(TURN_ASKS_MAX + 2)
+    now_us, proofs, proved = host.cluster.now_us, host.host.proofs, []
+    for replica in host.replicas:
+        proofs.keep_fresh(replica, 1_000_000, now_us)
+    for _ in range(2):
+        assert host.host.next_deadline_us <= now_us
+        host.cluster.turn(host.process)
+        proved.append(sum(proofs.age_us(replica, now_us) is not None for replica in host.replicas))
+    assert proved == [TURN_ASKS_MAX, TURN_ASKS_MAX + 2]

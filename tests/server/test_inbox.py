@@ -10,8 +10,9 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from shardraft.host.events import Event, Tick
-from shardraft.server.arrivals import LogCommitted
+from shardraft.host.events import Event, PeerFrameReceived, Tick
+from shardraft.host.messages import Round
+from shardraft.server.arrivals import Arrivals, LogCommitted
 from shardraft.server.inbox import OTHERS_WAIT_US_MAX, SHORT_WAITS_OF_A_BUSY_LOOP, Inbox
 from shardraft.storage.log.clock import now_us
 
@@ -222,3 +223,11 @@ async def test_a_coalesced_sleep_ends_at_its_latest_time_if_the_loop_stays_aslee
 ) -> None:
     await still.sleep_coalesced(1_000_001, 2_000_001)
     assert trio.current_time() == 2
+
+
+def test_each_message_of_a_frame_counts_towards_the_events_of_a_turn() -> None:
+    arrivals = Arrivals(100, lambda: 0, lambda: None)
+    for messages in (3, 0, 3, 9, 1):
+        arrivals.put(PeerFrameReceived(0, 2, (Round(1, 0, 0),) * messages))
+    assert [len(arrivals.take(5)) for _ in range(3)] == [3, 1, 1]
+    arrivals.poller.close()

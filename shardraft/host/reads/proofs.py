@@ -30,6 +30,8 @@ of each child that wait at this host: beyond it, the child's oldest request is d
 """
 REPEAT_US: Final = 100_000
 """The interval at which an unanswered proof request is retransmitted."""
+TURN_ASKS_MAX: Final = 128
+"""The most proof requests that a host sends in one turn. A watch of all shards needs their proofs at the same time."""
 _REPEATING_SHARDS: Final = 128
 """While more shards than this wait for proofs, the interval grows in proportion, up to four times ``REPEAT_US``.
 
@@ -408,16 +410,23 @@ class Proofs:
         """Send at most one proof request per shard: a new one, or a retransmission of the newest."""
         if not self._active:
             return
+        sent: list[ShardId] = []
         for shard in self._active.values():
+            if len(sent) == TURN_ASKS_MAX:
+                break
             age_us_max = shard.age_to_ask_for() if shard.may_ask else None
             shard.may_ask = False
             if age_us_max is not None:
                 self._number += 1
                 shard.asks.append((Ask(shard.replica.shard, self._number, age_us_max), now_us))
                 shard.unanswered_since_us = min(shard.unanswered_since_us, now_us)
-                self._send(shard, now_us)
-            elif shard.asks and (now_us >= shard.repeat_us or shard.sent_to != self._leader_host(shard.replica)):
-                self._send(shard, now_us)
+            elif not shard.asks or (now_us < shard.repeat_us and shard.sent_to == self._leader_host(shard.replica)):
+                continue
+            self._send(shard, now_us)
+            sent.append(shard.replica.shard)
+        if len(sent) == TURN_ASKS_MAX:
+            for served in sent:
+                self._active[served] = self._active.pop(served)  # The other shards go first in the next turn.
 
     def _leader_host(self, replica: Replica) -> int:
         """Return the host of a voter's leader, or ``NO_HOST`` for a learner. ``Tree`` handles a change of parent."""
