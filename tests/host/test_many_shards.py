@@ -16,7 +16,7 @@ from shardraft.host.timing import DUE_VOTERS_MAX, heartbeat_us_for
 from shardraft.host.watches.history import FLUSH_SAVED_BYTES_MAX, SAVED_BYTES_MAX
 from shardraft.host.watches.polls import FEW_SHARDS_MAX, SHARD_PACE_US
 from shardraft.kv.commands import DELETE, PUT
-from shardraft.requests import ChangesRequest, ShardCursor
+from shardraft.requests import ChangesRequest, ChangesStatus, ShardCursor
 from tests.host.cluster import Cluster, put_batch, write_request
 
 
@@ -139,6 +139,10 @@ def test_replies_to_a_watch_of_many_shards_are_paced_and_miss_nothing(shards: in
     host.write(host.replicas[:2])
     host.cluster.run(shards * SHARD_PACE_US / 1e6)
     assert changes(101) == (3 if is_paced else 1)
+    poll(102)
+    host.replicas[0].history._bytes_max = 1
+    host.write(host.replicas[:1], kind=DELETE)
+    assert host.cluster.reply_to(host.process, 102).shards[0].status is ChangesStatus.TOO_OLD
 
 
 def test_the_heartbeat_interval_grows_with_the_groups_up_to_a_third_of_the_election_timeout() -> None:

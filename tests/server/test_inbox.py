@@ -225,7 +225,7 @@ async def test_a_coalesced_sleep_ends_at_its_latest_time_if_the_loop_stays_aslee
     assert trio.current_time() == 2
 
 
-def test_each_message_of_a_frame_counts_towards_the_events_of_a_turn() -> None:
+async def test_each_message_of_a_frame_counts_towards_the_events_of_a_turn() -> None:
     arrivals = Arrivals(100, lambda: 0, lambda: None)
     for messages in (3, 0, 3, 9, 1):
         arrivals.put(PeerFrameReceived(0, 2, (Round(1, 0, 0),) * messages))

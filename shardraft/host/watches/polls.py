@@ -91,9 +91,13 @@ class HeldPoll:
         self.changes_left = min(request.limit, limits.scan_entries_max)
         self.bytes_left = limits.page_bytes_max
         self.has_result = False
-        """Whether the poll has found a change, or a shard with an error status, and so must be answered."""
+        """Whether the poll has found a change, and so must be answered."""
         self.is_over = False
-        """Whether the poll's ``hold_ms`` has passed, or the delay of its result has ended."""
+        """Whether the poll's ``hold_ms`` has passed."""
+        self.over_us = 0
+        """When the poll's ``hold_ms`` passes."""
+        self.has_error = False
+        """Whether a shard has an error status. The reply must not wait: another search would continue after a gap."""
         self.is_paced = False
         """Whether the poll has a result, and waits for ``Subscription.paced_until_us``."""
 
@@ -169,7 +173,8 @@ class Polls:
         self._serial += 1
         poll = HeldPoll(self._serial, subscription, request, self._limits)
         subscription.poll = self._held[poll.serial] = self._woken[poll.serial] = poll
-        heappush(self._deadlines, (now_us + 1000 * min(request.hold_ms, self._limits.deadline_ms_max), poll.serial))
+        poll.over_us = now_us + 1000 * min(request.hold_ms, self._limits.deadline_ms_max)
+        heappush(self._deadlines, (poll.over_us, poll.serial))
         for search in poll.searches:
             local = self._replicas.get(search.shard)
             if search.shard not in self._shards:
@@ -243,7 +248,8 @@ class Polls:
             _, poll = self._woken.popitem(last=False)
             self._check(poll, now_us)
             self._turn_bytes -= _STEP_BYTES
-            if poll.is_over or (poll.has_result and (poll.is_full or now_us >= poll.subscription.paced_until_us)):
+            is_due = poll.is_full or now_us >= poll.subscription.paced_until_us
+            if poll.is_over or poll.has_error or (poll.has_result and is_due):
                 self._answer(poll, now_us)
                 continue
             if poll.has_result and not poll.is_paced:
@@ -254,13 +260,13 @@ class Polls:
         self._decoded.clear()
 
     def _check(self, poll: HeldPoll, now_us: int) -> None:
-        """Search the shards of ``poll`` that may have changed. A short poll keeps the order in which it lists them."""
+        """Search the shards of ``poll`` that may have changed, or all of them if they are few or the poll is over."""
         is_whole = poll.is_over or len(poll.searches) <= FEW_SHARDS_MAX
         searches = poll.searches if is_whole else list(poll.unchecked.values())
         poll.unchecked = {}
         for search in searches:
             search.status = self._search(poll, search, now_us)
-            poll.has_result |= search.status > ChangesStatus.BEHIND
+            poll.has_error |= search.status > ChangesStatus.BEHIND
             if search.status is ChangesStatus.BEHIND:
                 poll.unchecked[search.shard] = search
 
@@ -284,7 +290,7 @@ class Polls:
         while deadlines and deadlines[0][0] <= now_us:
             poll = self._held.get(heappop(deadlines)[1])
             if poll is not None:
-                poll.is_over = True
+                poll.is_over = now_us >= poll.over_us
                 self._woken[poll.serial] = poll
 
     def _search(self, poll: HeldPoll, search: ShardSearch, now_us: int) -> ChangesStatus:
