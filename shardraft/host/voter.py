@@ -409,9 +409,9 @@ class Voter(Replica):
         taken, self._snapshots_wanted = self._snapshots_wanted, []
         return taken
 
-    def begin_flush(self) -> MachineImage:
+    def begin_flush(self, history_bytes_max: int) -> MachineImage:
         self.machine.update_size()
-        return super().begin_flush()
+        return super().begin_flush(history_bytes_max)
 
     def compact(self, index: Index) -> None:
         self.raft.compact(index)

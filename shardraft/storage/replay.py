@@ -10,6 +10,7 @@ from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import RecoveredShard, Store
 from shardraft.host.replica import LearnerReplica
 from shardraft.host.turn import StateBatch
+from shardraft.host.watches.history import SAVED_BYTES_MAX
 from shardraft.kv.machine import ShardStateMachine
 from shardraft.raft.log import Configurations, RaftLog
 from shardraft.raft.membership import decode_membership
@@ -42,11 +43,11 @@ def replay(store: Store, stored: RecoveredShard, commit_index: Index, limits: Li
     machine = ShardStateMachine(stored.state, store, limits)
     log = RaftLog(stored.shard, store, committed, cache_bytes_max=0)
     # A learner's replica applies its whole log, and needs no Raft group.
-    replica = LearnerReplica(stored.shard, log, machine, CapnpBatchCodec(), limits, PendingRequests(limits, Outbox()))
+    replica = LearnerReplica(log, machine, CapnpBatchCodec(), limits, PendingRequests(limits, Outbox()))
     replica.history.load(stored.state.history)
     while replica.applied_behind:
         replica.apply_committed()
         if machine.buffer_bytes >= limits.write_buffer_bytes_max or not replica.applied_behind:
-            store.commit_state(StateBatch(0, (replica.begin_flush(),)))
+            store.commit_state(StateBatch(0, (replica.begin_flush(SAVED_BYTES_MAX),)))
             machine.end_flush()
     return machine.last_applied
