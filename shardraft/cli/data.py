@@ -1,8 +1,9 @@
-"""``shardraft get``, ``put``, ``delete`` and ``scan``: read and write keys from the command line."""
+"""``shardraft get``, ``put``, ``add``, ``delete`` and ``scan``: read and write keys from the command line."""
 
 from __future__ import annotations
 
 import base64
+import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +14,7 @@ import click
 from shardraft.bulk.directories import FILE_BYTES_MAX
 from shardraft.bulk.records import fields_of, record_line
 from shardraft.cli.common import (
+    Target,
     bytes_of,
     json_of,
     json_option,
@@ -49,7 +51,7 @@ token_option = click.option(
     "--token", "as_token", is_flag=True, help="Print a causal token, for --at-least of get and scan."
 )
 if_revision_option = click.option(
-    "--if-revision", type=click.IntRange(min=1), metavar="N", help="Only if the key has this revision."
+    "--if-revision", type=click.IntRange(min=0), metavar="N", help="Only if the key has this revision; 0 means absent."
 )
 
 
@@ -187,15 +189,48 @@ def put_command(
     return 0
 
 
-@click.command("delete")
+@click.command("add", context_settings={"ignore_unknown_options": True})  # A negative AMOUNT is not an option.
 @click.argument("key")
+@click.argument("amount", type=int, default=1)
+@click.option("--ttl", "ttl_seconds", type=float, metavar="SECONDS", help="The TTL, if this creates the key.")
+@base64_option
+@json_option
+@target_options
+def add_command(
+    key: str,
+    amount: int,
+    ttl_seconds: float | None,
+    is_base64: bool,
+    as_json: bool,
+    endpoints: tuple[str, ...],
+    timeout_seconds: float,
+) -> int:
+    """Add AMOUNT, by default 1, to the counter at KEY and print the total. An absent key counts as 0."""
+    if key.startswith("--"):
+        raise click.NoSuchOption(key)
+    wanted = bytes_of(key, is_base64=is_base64)
+
+    async def write(router: Router) -> int:
+        return await router.add(wanted, amount, ttl_seconds=ttl_seconds)
+
+    total = with_router(target_of(endpoints, timeout_seconds), write)
+    _print_written({**fields_of(wanted), "total": total}, str(total), None, as_json=as_json)
+    return 0
+
+
+@click.command("delete")
+@click.argument("key", required=False)
+@click.option("--prefix", metavar="TEXT", help="Delete every key that begins with this, not atomically.")
+@click.option("--yes", is_flag=True, help="With --prefix, do not ask on a terminal.")
 @if_revision_option
 @base64_option
 @token_option
 @json_option
 @target_options
 def delete_command(
-    key: str,
+    key: str | None,
+    prefix: str | None,
+    yes: bool,
     if_revision: int | None,
     is_base64: bool,
     as_token: bool,
@@ -203,7 +238,14 @@ def delete_command(
     endpoints: tuple[str, ...],
     timeout_seconds: float,
 ) -> int:
-    """Delete KEY. Deleting a key that does not exist is not an error."""
+    """Delete KEY, or all keys with a --prefix. Deleting a key that does not exist is not an error."""
+    if key is None and prefix is not None:
+        if if_revision is not None or as_token:
+            raise click.UsageError("--if-revision and --token need a KEY, not --prefix")
+        target = target_of(endpoints, timeout_seconds)
+        return _delete_prefix(bytes_of(prefix, is_base64=is_base64), target, asks=not yes, as_json=as_json)
+    if key is None or prefix is not None:
+        raise click.UsageError("give either a KEY or --prefix")
     wanted = bytes_of(key, is_base64=is_base64)
 
     async def write(router: Router) -> tuple[int | None, str | None]:
@@ -217,8 +259,20 @@ def delete_command(
     return 0
 
 
+def _delete_prefix(prefix: bytes, target: Target, *, asks: bool, as_json: bool) -> int:
+    if not prefix:
+        raise click.UsageError("an empty --prefix would delete every key")
+    question = f"Delete every key that begins with {shown(prefix)} at {','.join(target.endpoints)}?"
+    if asks and os.isatty(0) and not click.confirm(question, err=True):
+        return _refuse("nothing was deleted")
+    count = with_router(target, lambda router: router.delete_prefix(prefix))
+    _print_written({"deleted": count}, f"deleted {count} key{'' if count == 1 else 's'}", None, as_json=as_json)
+    return 0
+
+
 @click.command("scan")
 @click.argument("prefix", default="")
+@click.option("--prefix", "named_prefix", default="", metavar="TEXT", help="The same as PREFIX.")
 @click.option("--start", metavar="KEY", help="The first key of the range.")
 @click.option("--end", metavar="KEY", help="The end of the range (exclusive).")
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="The maximum number of keys.")
@@ -232,6 +286,7 @@ def delete_command(
 @target_options
 def scan_command(
     prefix: str,
+    named_prefix: str,
     start: str | None,
     end: str | None,
     limit: int | None,
@@ -249,13 +304,15 @@ def scan_command(
 
     Unprintable characters are escaped. For exact data use --json, which prints one record per line.
     """
+    if prefix and named_prefix:
+        raise click.UsageError("give either a PREFIX or --prefix")
     bounds = [None if each is None else bytes_of(each, is_base64=is_base64) for each in (start, end)]
     policy = _policy_of(stale, max_age, at_least)
 
     async def scan(router: Router) -> None:
         output = standard_output()
         pages = router.scan(
-            prefix=bytes_of(prefix, is_base64=is_base64),
+            prefix=bytes_of(prefix or named_prefix, is_base64=is_base64),
             start=bounds[0],
             end=bounds[1],
             limit=limit,

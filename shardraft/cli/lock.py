@@ -24,9 +24,29 @@ if TYPE_CHECKING:
 _POLL_SECONDS: Final = 0.05
 
 
-@click.command("lock")
+class _LockCommand(click.Command):
+    """Takes options only before the first word of COMMAND, as ``flock`` and ``env`` do."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        options = [each for each in self.params if isinstance(each, click.Option) and not each.is_flag]
+        take_values = {flag for option in options for flag in option.opts}
+        at, has_name = 0, False
+        while at < len(args) and args[at] != "--":
+            if args[at].startswith("-"):
+                at += args[at] in take_values
+            elif has_name:
+                # 0.2.0 accepted "COMMAND -- OPTIONS", and removed the dashes.
+                rest = args[at + 2 :] if args[at + 1 : at + 2] == ["--"] else args[at + 1 :]
+                return super().parse_args(ctx, [*args[:at], "--", args[at], *rest])
+            else:
+                has_name = True
+            at += 1
+        return super().parse_args(ctx, args)
+
+
+@click.command("lock", cls=_LockCommand)
 @click.argument("name")
-@click.argument("command", nargs=-1, required=True, metavar="-- COMMAND [ARGUMENT]...")
+@click.argument("command", nargs=-1, required=True, metavar="[--] COMMAND [ARGUMENT]...")
 @click.option(
     "--ttl",
     type=click.FloatRange(min=1),
@@ -62,7 +82,8 @@ def lock_command(
     """Wait for the lock NAME, run COMMAND, release the lock, and exit with the command's exit code.
 
     If the lease is lost or about to expire, the command and its children get SIGTERM and then SIGKILL, and the exit
-    code is 1. The command finds the lock's fencing number in SHARDRAFT_FENCING.
+    code is 1. The command finds the lock's fencing number in SHARDRAFT_FENCING. Options after the first word of
+    COMMAND are passed to it.
     """
     from shardraft_router.blocking import open_router
 

@@ -29,11 +29,12 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Use a cluster": {
         "get": ("data", "Print the value of a key."),
         "put": ("data", "Store a value under a key."),
-        "delete": ("data", "Delete a key."),
+        "add": ("data", "Add to a counter."),
+        "delete": ("data", "Delete a key, or all keys with a prefix."),
         "scan": ("data", "List keys and values."),
         "watch": ("watch", "Print changes as they happen."),
         "lock": ("lock", "Run a command while holding a lock."),
-        "import": ("import_export", "Import a directory, JSON, CSV, .env, etcd or Consul data."),
+        "import": ("import_export", "Import a directory, JSON, CSV, .env, or a store's dump."),
         "export": ("import_export", "Write all keys and values as JSON lines or a directory."),
         "status": ("status", "Show shards, leaders and learners."),
         "health": ("health", "Check the cluster, or whether a host can be stopped."),
@@ -61,6 +62,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "hosts": ("hosts", "Show each host's replicas, size and load."),
         "shards": ("shards", "Show each shard's placement, size and load."),
         "sim": ("sim", "Simulate a cluster with faults and check its guarantees."),
+        "help": ("main", "Show the help of a command."),
     },
 }
 """The commands by section of ``--help``: name -> (module in this package, summary)."""
@@ -68,6 +70,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
 SYNONYMS: Final = {
     "set": "put",
     "write": "put",
+    "incr": "add",
     "del": "delete",
     "rm": "delete",
     "remove": "delete",
@@ -129,6 +132,13 @@ def group() -> None:
 
     Exit codes: 1 refused, 2 usage, 3 unavailable, 4 outcome unknown.
     """
+
+
+@click.command("help")
+@click.argument("names", nargs=-1, metavar="[COMMAND]...")
+def help_command(names: tuple[str, ...]) -> int:
+    """Show the help of COMMAND, or list all commands."""
+    return run([*names, "--help"])
 
 
 def run(arguments: Sequence[str] | None = None) -> int:

@@ -253,3 +253,24 @@ def test_an_interrupted_import_prints_its_record_counts_in_one_line(cluster: Dev
         said = process.stderr.read().decode()
         assert process.wait(30) == 130
     assert re.fullmatch(r"error: interrupted: \d+ written, 0 not written, \d+ unknown; importing again is safe\n", said)
+
+
+def test_add_scan_and_delete_with_a_prefix(cluster):
+    assert out(cluster.shardraft("add", "hits/a")) == "1\n"
+    assert json.loads(out(cluster.shardraft("add", "hits/a", "-3", "--json"))) == {"key": "hits/a", "total": -2}
+    assert out(cluster.shardraft("scan", "--prefix", "hits/")) == "hits/a\t-2\n"
+    assert "every key" in refused(cluster.shardraft("delete", "--prefix", ""), 2)
+    terminal, other_end = os.openpty()
+    for answer, code in ((b"n\n", 1), (b"y\n", 0)):
+        os.write(terminal, answer)
+        command = [*SHARDRAFT, "delete", "--prefix", "hits/"]
+        ran = subprocess.run(command, stdin=other_end, env=cluster.environment, capture_output=True)
+        assert ran.returncode == code
+    os.close(terminal)
+    os.close(other_end)
+    assert ran.stdout.strip() == b"deleted 1 key"
+
+
+def test_lock_passes_on_the_options_after_the_first_word_of_its_command(cluster):
+    assert out(cluster.shardraft("lock", "--ttl", "9", "job", "--wait=9", "echo", "--ttl", "0")) == "--ttl 0\n"
+    assert out(cluster.shardraft("lock", "job", "echo", "--", "--ttl", "--")) == "--ttl --\n"

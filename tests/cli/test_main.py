@@ -185,3 +185,8 @@ def test_an_unexpected_error_propagates_with_its_traceback(monkeypatch: pytest.M
     monkeypatch.setattr(main.group, "main", fail)
     with pytest.raises(KeyError):
         main.run([])
+
+
+def test_help_is_a_command(capsys):
+    assert main.run(["help", "member", "add"]) == 0
+    assert "Usage: shardraft member add" in capsys.readouterr().out
