@@ -10,6 +10,7 @@ skipped is counted and reported. Start with ``formats.records_of_file``.
 - ``json_values``: a streaming JSON scanner with limits on size and depth.
 - ``tables``: records in CSV and TSV.
 - ``env_files``: records in ``.env`` files.
+- ``properties_files``: records in Java ``.properties`` files.
 - ``encoded``: base64 values, including etcd dumps and Consul exports.
 - ``directories``: reads and writes directory trees.
 - ``importing``: writes records to a cluster, and tracks the outcome of each.

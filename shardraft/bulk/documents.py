@@ -7,11 +7,15 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final, TextIO
 
 from shardraft.bulk import records
-from shardraft.bulk.encoded import ETCD, MARKER_FIELDS, decoded_record, foreign_record
+from shardraft.bulk.encoded import CONSUL, ETCD, MARKER_FIELDS, decoded_record, foreign_record, warn_if_base64
 from shardraft.bulk.json_values import JsonScanner, json_text, parse_json
 from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSource, plain_name
 
 ETCD_HEADER: Final = re.compile(r'\s*\{\s*(?:"count":[ "\d]+,\s*)?"header"\s*:\s*\{(?=[^{}]*"raft_term")[^{}]*\}')
+ETCD_V2_START: Final = re.compile(r'\s*\{\s*"action"\s*:\s*"get"\s*,\s*"node"\s*:')
+_REDIS_FIELDS: Final = frozenset({"db", "ttl", "type"})
+_ARRAY: Final = "a JSON array"
+_REDIS: Final = "a Redis dump"
 _ETCD_KEYS: Final = re.compile(r'\s*,\s*"kvs"\s*:\s*(?=\[)')
 _ETCD_END: Final = re.compile(r'(?:\s*,\s*"(?:more|count)"\s*:\s*["\w]+)*\s*\}')
 
@@ -45,7 +49,7 @@ def records_of_document(start: str, rest: TextIO, reading: FileReading) -> Itera
     is_first = True
     while char := scanner.peek():
         if char == "[":
-            reading.detected_format = "a JSON array"
+            reading.detected_format = _ARRAY
             yield from (_record(value, line, reading) for line, value in scanner.elements())
         elif char == ",":
             scanner.advance(1)
@@ -75,6 +79,39 @@ def _records_of_etcd(scanner: JsonScanner, reading: FileReading) -> Iterator[Rec
         reading.warnings.add("warning: the etcd dump is incomplete; repeat it without --limit", '"more": true')
 
 
+def _records_of_node(node: Any, ttl: str | None, line: int, reading: FileReading) -> Iterator[Record | BadRecord]:
+    """Yield the keys at and below a node of etcd's v2 API. ``ttl`` is the shortest TTL of the directories above it."""
+    fields = dict(node) if type(node) is tuple else {}
+    if isinstance(own := fields.get("ttl"), str) and own.isdecimal():
+        ttl = min(own, ttl or own, key=float)
+    if fields.get("dir") is not True:
+        members = (("key", fields.get("key")), ("value", fields.get("value", "")), ("ttl_seconds", _last_moment(ttl)))
+        yield _record(members, line, FileReading(warnings=reading.warnings, values=reading.values or "plain"))
+    elif type(nodes := fields.get("nodes")) is list:
+        for child in nodes:
+            yield from _records_of_node(child, ttl, line, reading)
+    else:
+        warning = "warning: directories without keys; if they have some, repeat the dump with ?recursive=true"
+        reading.warnings.add(warning, str(fields.get("key", "/")))
+
+
+def _last_moment(ttl: Any) -> Any:
+    """Replace a TTL of 0 seconds, which a dump reports for a key that is about to expire, with a valid one."""
+    return "0.001" if ttl == "0" else ttl
+
+
+def _take_redis_fields(fields: dict[str, str], extras: dict[str, object], reading: FileReading) -> None:
+    """Move the TTL of a record of redis-dump from ``extras`` to ``fields``, and remove its other metadata."""
+    reading.origin = _REDIS
+    ttl = fields.get("ttl_seconds") or extras.pop("ttl", None)
+    if ttl is not None:
+        fields["ttl_seconds"] = _last_moment(str(ttl))
+    if extras.pop("db") != "0":
+        reading.warnings.add("left out: the numbers of Redis databases other than 0", fields.get("key", ""))
+    del extras["type"]
+    extras.pop("size", None)
+
+
 def _is_record(value: object, reading: FileReading) -> bool:
     if type(value) is not tuple:
         return False
@@ -86,7 +123,14 @@ def _is_record(value: object, reading: FileReading) -> bool:
 def _records_of_object(members: Any, line: int, reading: FileReading) -> Iterator[Record | BadRecord]:
     """Yield the records of a top-level object: a single record, a wrapper of record lists, or a key-value map."""
     if reading.format != "object":
+        named = dict(members)
+        if named.keys() == {"action", "node"} and type(named["node"]) is tuple:
+            reading.origin = "an etcd v2 dump"
+            yield from _records_of_node(named["node"], None, line, reading)
+            return
         others = [name for name, _ in members if plain_name(name) not in reading.roles]
+        if named.keys() >= _REDIS_FIELDS:
+            others = [name for name in others if name not in {*_REDIS_FIELDS, "size"}]
         others = [name for name in others if plain_name(name) not in _RECORD_METADATA]
         is_record = _is_record(members, reading)
         lists = {name for name, each in members if type(each) is list and any(_is_record(x, reading) for x in each)}
@@ -160,11 +204,16 @@ def _record_of_members(members: tuple[tuple[str, Any], ...], reading: FileReadin
             "a record needs either key or key_base64: name other fields with --key-field and --value-field, "
             "or pass --format object to store every member as a key"
         )
-    record = foreign_record(fields, extras, reading) if extras and not is_converted else None
+    if "db" in extras and "type" in extras and any(name == "ttl" for name, _ in members):
+        _take_redis_fields(fields, extras, reading)
+    may_be_foreign = (bool(extras) or reading.origin == CONSUL) and not is_converted
+    record = foreign_record(fields, extras, reading) if may_be_foreign else None
     if record is None:
         if is_null and "value_base64" not in fields:
             raise ValueError(f'the value of {fields.get("key", "")[:60]!r} is null; write "" for an empty one')
         record = decoded_record(fields, extras, reading)
+        if "value" in fields and not reading.values and reading.detected_format == _ARRAY:
+            warn_if_base64(record, reading)
     for name, _ in members if extras else ():
         if plain_name(name) in extras:
             reading.warnings.add("left out: unknown fields", name)

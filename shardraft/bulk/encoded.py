@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import base64
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final
 
 from shardraft.bulk.records import FileReading, Record, record_of
@@ -16,6 +18,11 @@ LEASED_NAMED_MAX: Final = 10_000
 It far exceeds ``NAMED_MAX``, the limit for other warnings, because the operator must decide about each key.
 """
 
+_BASE64_CHARACTERS_MIN: Final = 8
+"""Shorter values without padding are too often both a word and the base64 of some text."""
+_LOOKS_ENCODED: Final = (
+    "warning: values that look like base64, as in Consul's files, are stored as written; --values base64 decodes them"
+)
 _ETCD_FIELDS: Final = frozenset({"create_revision", "mod_revision", "version", "lease"})
 _CONSUL_FIELDS: Final = frozenset({"flags", "lockindex", "createindex", "modifyindex", "session"})
 _BASE64_FLAGS: Final = ("base64", "b64", "is_base64", "isbase64", "base64_encoded", "base64encoded", "isbase64encoded")
@@ -61,7 +68,7 @@ def foreign_record(fields: Mapping[str, str], extras: dict[str, object], reading
     if extras.keys() >= {"create_revision", "mod_revision"}:
         origin, metadata, lease = ETCD, _ETCD_FIELDS, "lease"
         encoded["key_base64"] = encoded.pop("key")
-    elif str(extras.get("flags")).isdecimal() and (value or "value" in fields or "lockindex" in extras):
+    elif _is_from_consul(fields, extras, reading):
         origin, metadata, lease = CONSUL, _CONSUL_FIELDS, "session"
     else:
         return None
@@ -82,11 +89,25 @@ def foreign_record(fields: Mapping[str, str], extras: dict[str, object], reading
     if extras.get(lease) not in (None, "", "0"):
         warning = f"warning: keys that had a {lease} are imported without it; --exclude skips them"
         reading.warnings.add(warning, record.key, LEASED_NAMED_MAX)
-    if origin == CONSUL and extras["flags"] != "0":
+    if origin == CONSUL and extras.get("flags", "0") != "0":
         reading.warnings.add("left out: Consul flags", record.key)
     for name in metadata:
         extras.pop(name, None)
     return record
+
+
+def _is_from_consul(fields: Mapping[str, str], extras: dict[str, object], reading: FileReading) -> bool:
+    has_flags = str(extras["flags"]).isdecimal() if "flags" in extras else reading.origin == CONSUL
+    return has_flags and ("value" in fields or "lockindex" in extras)
+
+
+def warn_if_base64(record: Record, reading: FileReading) -> None:
+    """Warn of a value that may be from a file for ``consul kv import``, where only an optional field tells."""
+    value = record.value
+    if isinstance(value, bytes) and (len(value) >= _BASE64_CHARACTERS_MIN or value.endswith(b"=")):
+        with suppress(ValueError):
+            if "".join(base64.b64decode(value, validate=True).decode().split()).isprintable():
+                reading.warnings.add(_LOOKS_ENCODED, record.key)
 
 
 def _mixed(origin: str) -> ValueError:

@@ -10,9 +10,22 @@ from typing import Final
 from shardraft.bulk import records
 from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSource, record_of
 
-ASSIGNMENT: Final = re.compile(r"[ \t\ufeff]*+(?:export[ \t]+)?([\w./-]++)[ \t]*=")
+ASSIGNMENT: Final = re.compile(r"[ \t\ufeff]*+(?:(?:export|declare -x)[ \t]+)?([\w./-]++)[ \t]*=")
 _UP_TO_QUOTE: Final = {'"': re.compile(r'((?:[^"\\]++|\\.)*+)"', re.DOTALL), "'": re.compile(r"([^']*+)'")}
+_END_OF_VALUE: Final = re.compile(r"\s*+(?:#|$)")
 _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "$"}
+_SHELL_APOSTROPHE: Final = re.compile(r"""\\''|"'"\'""")
+"""Follows a closing single quote where a shell's quoting writes an apostrophe, and opens the next quoted part."""
+_DISPUTED: Final = {
+    "": re.compile(r"^`|^\$'|\\(?:[\W]|u[0-9a-fA-F]{4}|$)"),
+    "'": re.compile(r"\\\\|\\$"),
+    '"': re.compile(r'^(?:[^\\]++|\\[nrt"\\$])*+\\'),
+}
+"""For each kind of quoting, the text that programs which write or read ``.env`` files interpret differently."""
+_DISPUTED_WARNING: Final = (
+    "warning: backslashes or backticks are stored as written, although some programs take them for escapes or quotes "
+    "(for Java's escapes, pass --format properties)"
+)
 
 
 def records_of_env(lines: Iterable[str | None], reading: FileReading) -> Iterator[Record | BadRecord]:
@@ -28,6 +41,10 @@ def records_of_env(lines: Iterable[str | None], reading: FileReading) -> Iterato
                 yield record_of({"key": found[1], "value_base64" if reading.values == "base64" else "value": value})
             except ValueError as error:
                 yield BadRecord(number, str(error))
+        elif re.match(r"\s*\[\[?[\w. -]+\]\]?\s*$", line):
+            raise UnreadableSource(
+                f"line {number}: this is TOML or INI, whose sections are not read: convert it to JSON"
+            )
         elif line.strip(" \t\r\n\ufeff\x1a")[:1] not in ("", "#"):
             yield BadRecord(number, "expected NAME=value")
 
@@ -41,6 +58,8 @@ def _value(name: str, text: str, number: int, rest: Iterator[tuple[int, str | No
         value = value.strip(" \t\r\n")
         if comment:
             reading.warnings.add("left out: comments after unquoted values", name)
+    if _DISPUTED.get(quote, _DISPUTED[""]).search(value):
+        reading.warnings.add(_DISPUTED_WARNING, name)
     if quote != "'" and re.search(r"(?<!\\)\$[{A-Za-z_]", value):
         reading.warnings.add("warning: references such as ${NAME} are stored as written, not expanded", name)
     if quote == '"':
@@ -52,18 +71,31 @@ def _value(name: str, text: str, number: int, rest: Iterator[tuple[int, str | No
 
 def _read_quoted(quote: str, line: str, number: int, rest: Iterator[tuple[int, str | None]]) -> str:
     value = io.StringIO()
-    while (found := _UP_TO_QUOTE[quote].match(line)) is None:
-        value.write(line.rstrip("\r\n") + "\n")
+    at, spans_lines, escapes_apostrophes = 0, False, False
+    while True:
+        if (found := _UP_TO_QUOTE[quote].match(line, at)) is not None:
+            at = found.end()
+            is_last = _END_OF_VALUE.match(line, at) is not None
+            if quote == "'" and found[1].endswith("\\") and (escapes_apostrophes or not is_last):
+                escapes_apostrophes = True
+                value.write(found[1][:-1] + "'")
+            elif quote == "'" and (apostrophe := _SHELL_APOSTROPHE.match(line, at)):
+                at = apostrophe.end()
+                value.write(found[1] + "'")
+            else:
+                break
+            continue
+        value.write(line[at:].rstrip("\r\n") + "\n")
         _, following = next(rest, (0, ""))
         if following is None or value.tell() > records.RECORD_CHARACTERS_MAX:
             raise records.too_long(number)
         if not following:
             raise UnreadableSource(f"line {number}: a quote is not closed")
-        line = following
-    if line[found.end() :].strip()[:1] not in ("", "#"):
+        line, at, spans_lines = following, 0, True
+    if not is_last:
         # The value spans lines, and text follows its closing quote. Probably the real closing quote is missing, this
         # quote opens a later value, and the lines in between are assignments.
-        if value.tell():
+        if spans_lines:
             raise UnreadableSource(f"line {number}: a quote is not closed")
         raise ValueError('text follows the closing quote: use double quotes, and write \\" inside them')
     return value.getvalue() + found[1]

@@ -9,9 +9,10 @@ from typing import Final, TextIO
 
 from shardraft.bulk import records
 from shardraft.bulk.decoding import GZIP_ERRORS, open_text
-from shardraft.bulk.documents import ETCD_HEADER, records_of_document, records_of_lines
+from shardraft.bulk.documents import ETCD_HEADER, ETCD_V2_START, records_of_document, records_of_lines
 from shardraft.bulk.env_files import ASSIGNMENT, records_of_env
 from shardraft.bulk.json_values import PIECE_CHARACTERS
+from shardraft.bulk.properties_files import records_of_properties
 from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSource
 from shardraft.bulk.tables import header_of, records_of_table
 
@@ -23,6 +24,14 @@ _ENV_NAME: Final = re.compile(r"\.env(\.(?!(csv|tsv|json|jsonl|ndjson)$)\w+)*$")
 _LINE_ENDS: Final = ("\n", "\r")
 _ARRAY: Final = re.compile(r'\s*\[\s*([\[\]{"]|$)')
 _OBJECT: Final = re.compile(r"""[\s\ufeff]*\{\s*(["'}]|$)""")
+_OTHER_FORMATS: Final = {
+    "YAML, which is not read: convert it to JSON": ((".yaml", ".yml"), r"---|%YAML|(- )?[\w.-]+:( |$)"),
+    "TOML or INI, which is not read: convert it to JSON": ((".toml", ".ini", ".cfg"), r"\[\[?[\w. -]+\]\]?$"),
+    "XML, which is not read: convert it to JSON or CSV": ((".xml",), r"<[?!\w]"),
+    "a Redis RDB file, which is not read: dump the keys with redis-dump": ((".rdb",), r"REDIS\d{4}"),
+    "an SQLite database, which is not read: export a table as CSV": ((".sqlite", ".sqlite3"), r"SQLite format 3"),
+}
+"""The formats that are refused by name: their file name suffixes, and a pattern for their first line."""
 
 
 def records_of_file(file: io.BufferedIOBase, reading: FileReading, name: str = "") -> Iterator[Record | BadRecord]:
@@ -38,6 +47,8 @@ def records_of_file(file: io.BufferedIOBase, reading: FileReading, name: str = "
 def _recognize(text: TextIO, reading: FileReading, name: str) -> Iterator[Record | BadRecord]:
     if reading.format == "env":
         return records_of_env(_lines([], text), reading)
+    if reading.format == "properties" or (reading.format is None and name.endswith(".properties")):
+        return records_of_properties(_lines([], text), reading)
     seen: list[str] = []
     titles: dict[int, str] = {}
     # Whether the first line that is not blank or a comment is a ``NAME=value`` assignment; None until that line is
@@ -52,8 +63,11 @@ def _recognize(text: TextIO, reading: FileReading, name: str) -> Iterator[Record
             break
         is_object = _OBJECT.match(line) is not None
         if not is_env and (is_object or _ARRAY.match(line)):
+            if titles and name.endswith((".yaml", ".yml")):
+                break
             above = len(seen) - 1
-            is_document = not is_object or reading.format == "object" or ETCD_HEADER.match(line)
+            is_etcd = ETCD_HEADER.match(line) or ETCD_V2_START.match(line)
+            is_document = not is_object or reading.format == "object" or is_etcd
             if not is_document and _is_json_lines(seen, text, name.endswith(".json") or bool(reading.format)):
                 return records_of_lines(_lines(seen, text), reading)
             _leave_out(titles, reading)
@@ -66,6 +80,7 @@ def _recognize(text: TextIO, reading: FileReading, name: str) -> Iterator[Record
     if reading.format is None and (is_env or is_named_env):
         whole_lines = io.StringIO("".join(seen), newline="").readlines()  # A long line was read in pieces.
         return records_of_env(_lines(whole_lines, text), reading)
+    _refuse_other_formats(titles, name)
     for number, title in titles.items():
         raise UnreadableSource(
             f"line {number}: not JSON, and no header with the columns key and value: {title[:60]!r}; add a header, or "
@@ -73,6 +88,15 @@ def _recognize(text: TextIO, reading: FileReading, name: str) -> Iterator[Record
         )
     reading.detected_format = "an empty file"
     return iter(())
+
+
+def _refuse_other_formats(titles: dict[int, str], name: str) -> None:
+    """Raise ``UnreadableSource`` if the leading lines ``titles`` or the file's name show a format that is not read."""
+    first = next((line for line in titles.values() if not line.startswith(("#", ";"))), "")
+    named = [what for what, (suffixes, _) in _OTHER_FORMATS.items() if name.endswith(suffixes)]
+    matched = [what for what, (_, start) in _OTHER_FORMATS.items() if re.match(start, first)]
+    if first and (found := named or matched):
+        raise UnreadableSource(f"this is {found[0]}")
 
 
 def _read_ahead(seen: list[str], text: TextIO) -> str:

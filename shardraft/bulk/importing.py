@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
+import select
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import trio
 
@@ -40,12 +43,34 @@ KEYS_REMEMBERED_MAX: Final = 500_000
 """The number of distinct keys that are remembered to detect duplicates. Duplicates of later keys get no warning."""
 FAILURES_MAX: Final = 100_000
 """The import stops after this many failed records, because the whole source is probably wrong."""
+_PIPE_POLL_SECONDS: Final = 0.1
+
+
+class Pipe(io.RawIOBase):
+    """A source that may pause for any time. A read that waits in a thread of trio ends when its task is cancelled."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        # Windows can poll only sockets, so there a cancellation waits for the next input.
+        while sys.platform != "win32" and not select.select([self._descriptor], [], [], _PIPE_POLL_SECONDS)[0]:
+            trio.from_thread.check_cancelled()
+        data = os.read(self._descriptor, len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
 
 
 class Import:
-    """One run of an import, and its results."""
+    """One run of an import, and its results.
 
-    def __init__(self, records: Iterator[Record | BadRecord]) -> None:
+    If ``records`` come from a ``Pipe``, set ``may_pause``: they are then read in a thread, so that writes go on.
+    """
+
+    def __init__(self, records: Iterator[Record | BadRecord], *, may_pause: bool = False) -> None:
         self.written = 0
         """The number of records that were written."""
         self.bytes_written = 0
@@ -57,6 +82,7 @@ class Import:
         self.stopped: Exception | None = None
         """The error that ended the import early, or None. No more records are read once it is set."""
         self._records = records
+        self._may_pause = may_pause
         self.advance: Callable[[int], None] = lambda _bytes: None
         self._source_lock = trio.Lock()
         self._in_flight: set[bytes] = set()
@@ -86,7 +112,7 @@ class Import:
             # The lock ensures that chunks are sent in source order, so that the last value of a duplicate key is
             # written last.
             async with self._source_lock:
-                chunk = self._take_chunk()
+                chunk = await trio.to_thread.run_sync(self._take_chunk) if self._may_pause else self._take_chunk()
                 size = sum(len(key) + len(value) for key, (value, _) in chunk.items())
                 while not self._has_capacity(size) or not self._in_flight.isdisjoint(chunk):
                     await self._chunk_done.park()

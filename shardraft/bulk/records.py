@@ -124,11 +124,11 @@ class FileReading:
     """A description of the detected format, for the summary."""
     warnings: ImportWarnings = attrs.field(factory=ImportWarnings)
     format: str | None = None
-    """``--format``: "records", "object" or "env"."""
+    """``--format``: "records", "object", "env" or "properties"."""
     values: str | None = None
     """``--values``: "plain" or "base64"."""
     origin: str = ""
-    """"an etcd dump" or "a Consul export" once the file is recognized as one, otherwise ""."""
+    """The program that wrote the file, such as "an etcd dump", once it is recognized; otherwise ""."""
     has_plain_values: bool = False
     """Whether a record had the field names of etcd or Consul, but was not base64."""
 
@@ -143,6 +143,8 @@ def record_of(fields: Mapping[str, str]) -> Record:
     if len(key) > _KEY_BYTES_REPORTED_MAX:
         raise ValueError(f"a key of {len(key)} bytes exceeds the limit of {KEY_BYTES_STORED_MAX}")
     ttl = fields.get("ttl_seconds", "").strip()
+    if ttl == "-1":  # Redis reports this for a key that does not expire.
+        ttl = ""
     if ttl and not (re.fullmatch(r"\d+(\.\d+)?([eE][-+]?\d+)?", ttl) and float(ttl) > 0):
         raise ValueError(f"ttl_seconds must be a number above 0, such as 3600 or 1.5, not {ttl[:40]!r}")
     return Record(key, value, float(ttl) if ttl else None)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import gzip
+import io
 import os
 import re
 import shutil
+import stat
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -18,7 +20,7 @@ import click
 
 from shardraft.bulk.directories import EXCLUDED, files_below, is_excluded, records_of_directory, write_file
 from shardraft.bulk.formats import records_of_file
-from shardraft.bulk.importing import NOT_WRITTEN, UNKNOWN, Import, prepared
+from shardraft.bulk.importing import NOT_WRITTEN, UNKNOWN, Import, Pipe, prepared
 from shardraft.bulk.records import (
     NAMED_MAX,
     BadRecord,
@@ -97,8 +99,9 @@ def text_encoding(name: str) -> str:
 @click.option("--quoting", type=click.Choice(list(QUOTINGS)), help="How a table quotes its cells.")
 @click.option(
     "--format",
-    type=click.Choice(["records", "object", "env"]),
-    help="How to read an ambiguous file: as records, as a JSON object whose members are the keys, or as .env.",
+    type=click.Choice(["records", "object", "env", "properties"]),
+    help="How to read an ambiguous file: as records, as a JSON object whose members are the keys, as .env, or as "
+    "Java .properties.",
 )
 @click.option(
     "--values",
@@ -116,7 +119,7 @@ def text_encoding(name: str) -> str:
 def import_command(
     source: str, prefix: str, excluded: tuple[str, ...], dry_run: bool, failed_path: Path | None, **options: Any
 ) -> int:
-    """Import a directory, JSON, CSV, TSV, a .env file, an etcd dump or a Consul export.
+    """Import a directory, JSON, CSV, TSV, .env, .properties, or a dump of etcd, Consul or Redis.
 
     Each regular file of a directory is stored under its relative path. A file, or standard input,
     holds records with a key and a value; its format is detected, and it may be gzipped. Use the fields
@@ -135,9 +138,10 @@ def import_command(
             raise click.UsageError("--failed would overwrite the file to import: name another file")
         failed_path.write_bytes(b"")  # Fail before importing anything if this file is not writable.
     started, interrupted = time.monotonic(), False
-    with _records(source, excluded, reading) as (found, bytes_total):
+    may_pause = not dry_run and _is_pipe(source)
+    with _records(source, excluded, reading, may_pause) as (found, bytes_total):
         records = prepared(found, bytes_of(prefix, is_base64=False), excluded, options["ttl"], reading.warnings)
-        task = Import(records)
+        task = Import(records, may_pause=may_pause)
         if target is None:
             task.dry_run(_preview)
         else:
@@ -160,9 +164,14 @@ def import_command(
     return _report_failures(task, "would be written" if dry_run else "written")
 
 
+def _is_pipe(source: str) -> bool:
+    mode = os.stat(0 if source == "-" else source).st_mode
+    return not (stat.S_ISREG(mode) or stat.S_ISDIR(mode))
+
+
 @contextmanager
 def _records(
-    source: str, excluded: Sequence[str], reading: FileReading
+    source: str, excluded: Sequence[str], reading: FileReading, may_pause: bool
 ) -> Iterator[tuple[Iterator[Record | BadRecord], int | None]]:
     """Yield an iterator over the records of ``source``, and their approximate total size in bytes (None if unknown)."""
     if source != "-" and Path(source).is_dir():
@@ -172,7 +181,10 @@ def _records(
         return
     with open(0 if source == "-" else source, "rb", closefd=source != "-") as file:
         size = 0 if source.endswith(".gz") else os.fstat(file.fileno()).st_size
-        yield records_of_file(file, reading, source), size or None
+        yield (
+            records_of_file(io.BufferedReader(Pipe(file.fileno())) if may_pause else file, reading, source),
+            size or None,
+        )
 
 
 def _named(source: str) -> str:

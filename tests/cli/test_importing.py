@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 from collections.abc import Callable, Iterator, Mapping
@@ -14,8 +15,17 @@ import trio.testing
 
 from shardraft.bulk import directories, importing
 from shardraft.bulk.directories import files_below, records_of_directory
-from shardraft.bulk.importing import BYTES_IN_FLIGHT_MAX, CHUNKS_IN_FLIGHT_MAX, NOT_WRITTEN, UNKNOWN, Import
-from shardraft.bulk.records import BadRecord, ImportWarnings, Record
+from shardraft.bulk.formats import records_of_file
+from shardraft.bulk.importing import (
+    BYTES_IN_FLIGHT_MAX,
+    CHUNK_RECORDS_MAX,
+    CHUNKS_IN_FLIGHT_MAX,
+    NOT_WRITTEN,
+    UNKNOWN,
+    Import,
+    Pipe,
+)
+from shardraft.bulk.records import BadRecord, FileReading, ImportWarnings, Record
 from shardraft.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -206,3 +216,21 @@ async def test_a_directory_that_cannot_be_listed_is_an_error_and_not_left_out(
     monkeypatch.setattr(os, "scandir", refusing)
     with pytest.raises(PermissionError):
         list(files_below(tmp_path, (), ImportWarnings()))
+
+
+@pytest.mark.trio
+async def test_writes_go_on_while_a_pipe_pauses_and_a_cancellation_ends_the_wait():
+    reader, writer = os.pipe()
+    os.write(writer, b"".join(b'{"key": "%d", "value": ""}\n' % number for number in range(CHUNK_RECORDS_MAX + 1)))
+    task = Import(records_of_file(io.BufferedReader(Pipe(reader)), FileReading()), may_pause=True)
+
+    class Router:
+        async def put_many(self, items, ttl_seconds):
+            await trio.lowlevel.checkpoint()
+            scope.cancel()
+
+    with trio.CancelScope() as scope:
+        await task.run(Router())
+    os.close(reader)
+    os.close(writer)
+    assert task.written == CHUNK_RECORDS_MAX

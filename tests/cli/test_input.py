@@ -146,3 +146,95 @@ def test_the_failure_list_does_not_overwrite_the_source(tmp_path):
     (source := tmp_path / ".env").write_text("A=1")
     assert run(["import", str(source), "--dry-run", "--failed", str(source)]) == 2
     assert source.read_text() == "A=1"
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_java_properties(newline):
+    text = r"""! comment \
+url=jdbc\:mysql\://db/shop#x
+city : Z\u00fcrich \ud83d\ude00
+a\ b\=c   one, \
+    two
+path=C:\\tmp\\
+empty
+""".replace("\n", newline)
+    pairs = {
+        "url": "jdbc:mysql://db/shop#x",
+        "city": "Zürich 😀",
+        "a b=c": "one, two",
+        "path": "C:\\tmp\\",
+        "empty": "",
+    }
+    assert load(text, "app.properties") == load(text, format="properties") == (pairs, "")
+    assert "four hexadecimal digits" in load(r"a=C:\users", "app.properties")[1]
+
+
+@pytest.mark.parametrize(
+    ("text", "value", "is_disputed"),
+    [
+        (r"'it\'s \n'", r"it's \n", False),
+        (r"'dogs\''", "dogs'", False),
+        ("'a\\'b\\'\nc'", "a'b'\nc", False),
+        (r"'it'\''s'", "it's", False),
+        ("""'it'"'"'s'""", "it's", False),
+        (r"C:\temp\new", r"C:\temp\new", False),
+        (r'"a\\b\$"', r"a\b$", False),
+        (r"'C:\dir\'", "C:\\dir\\", True),
+        (r"'a\\b'", r"a\\b", True),
+        (r'"hi\!"', r"hi\!", True),
+        ("`hi`", "`hi`", True),
+        (r"$'a\nb'", r"$'a\nb'", True),
+        (r"jdbc\:mysql", r"jdbc\:mysql", True),
+    ],
+)
+def test_env_quoting_is_decoded_or_named_in_a_warning(text, value, is_disputed):
+    pairs, said = load(f"declare -x NAME={text}\nNEXT=1\n")
+    assert pairs == {"NAME": value, "NEXT": "1"}
+    assert (said.startswith("warning: backslashes") and said.endswith("NAME")) if is_disputed else not said
+
+
+def test_consul_records_without_flags():
+    unmarked = {"key": "b", "value": "V2VsY29tZQ=="}
+    assert load(json.dumps([{"key": "a", "flags": 0, "value": "MQ=="}, unmarked])) == ({"a": "1", "b": "Welcome"}, "")
+    pairs, said = load(json.dumps([unmarked, {"key": "c", "value": "password"}]))
+    assert pairs == {"b": "V2VsY29tZQ==", "c": "password"}
+    assert said.endswith("--values base64 decodes them (1): b")
+
+
+def ttls_of(text):
+    return {each.key: each.ttl_seconds for each in records_of_file(io.BytesIO(text.encode()), FileReading())}
+
+
+@pytest.mark.parametrize("indent", [None, 2])
+def test_an_etcd_v2_dump_is_read_with_its_ttls(indent):
+    inner = {"key": "/d", "dir": True, "ttl": 9, "nodes": [{"key": "/d/b", "value": "2", "ttl": 30}]}
+    nodes = [{"key": "/a", "value": "1", "modifiedIndex": 4}, inner, {"key": "/e", "dir": True}]
+    text = json.dumps({"action": "get", "node": {"dir": True, "nodes": nodes}}, indent=indent)
+    pairs, said = load(text)
+    assert pairs == {"/a": "1", "/d/b": "2"}
+    assert said.endswith("?recursive=true (1): /e")
+    assert ttls_of(text) == {b"/a": None, b"/d/b": 9}
+
+
+def test_a_redis_dump_keeps_its_ttls():
+    line = '{"db":0,"key":"%d","ttl":%d,"type":"string","value":"v","size":1}\n'
+    text = "".join(line % (ttl, ttl) for ttl in (-1, 0, 79))
+    assert ttls_of(text) == {b"-1": None, b"0": 0.001, b"79": 79}
+    assert load(text)[1] == ""
+
+
+@pytest.mark.parametrize(
+    ("text", "name", "named"),
+    [
+        ("# settings\nshop:\n  name: x\n", "", "YAML"),
+        ("names:\n  [\n  1]\n", "a.yml", "YAML"),
+        ("[shop]\nname = 1\n", "", "TOML"),
+        ("title = 1\n[shop]\nname = 1\n", "", "TOML"),
+        ('<?xml version="1.0"?>\n<a/>', "", "XML"),
+        (b"REDIS0011\xfa\x09redis-ver", "", "RDB"),
+    ],
+)
+def test_a_format_that_is_not_read_is_named(text, name, named):
+    pairs, said = load(text, name)
+    assert named in said
+    assert "name" not in pairs
