@@ -310,7 +310,7 @@ def export_command(
     ):
         read(take)
     if file != "-":
-        print(f"exported {_keys(written)} to {file}", file=sys.stderr)
+        print(f"exported {_keys(written)} to {file}{'' if is_directory else ', as JSON lines'}", file=sys.stderr)
     _report_warnings(warnings)
     if failed:
         print(f"error: incomplete export: {_keys(failed)} cannot be files; JSON lines hold any key", file=sys.stderr)
