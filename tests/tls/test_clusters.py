@@ -137,6 +137,8 @@ def test_status_shows_a_new_certificate_and_warns(host: TappedHost, capsys: pyte
     assert "renew the certificate of host 1" in said.err
     assert run([*status, "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["tls"][0]["warning"]
+    assert run(["health", *status[1:]]) == 0
+    assert re.search(r"host 1: the certificate \S+ expires on", capsys.readouterr().out)
     assert run(["certificates", "show", str(host.ca.folder)]) == 1
     assert run(["certificates", "init", "--dir", str(host.ca.folder)]) == 1
     assert {path.stat().st_mode & 0o777 for path in host.ca.folder.rglob("*.key")} == {0o600}
