@@ -10,7 +10,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
-from shardraft.kv.buffer import Layer
+from shardraft.kv.buffer import ENTRY_BYTES, Layer
 
 SAMPLE_SHARE: Final = 16
 SAMPLE_KEYS_MIN: Final = 4
@@ -109,8 +109,7 @@ class SizeEstimate:
         if all(changes[key] is not None for key in sample):
             # Scale by bytes and not by keys, so that overwrites of values of different sizes cause no error.
             weights = [len(key) + len(changes[key] or b"") for key in sample]
-            records = filter(None, islice(reversed(changes.values()), fresh))
-            total_weight = sum(map(len, keys)) + sum(map(len, records))
+            total_weight = _latest_bytes(layer, keys)
         else:
             weights, total_weight = [1] * count, fresh
             # Even if all sampled keys agree, others may not have existed. So assume an error of one sampled key.
@@ -120,3 +119,11 @@ class SizeEstimate:
         errors = [size - before_bytes * weight // sample_weight for size, weight in zip(before, weights, strict=True)]
         self.variance += sum([error * error for error in errors]) * fresh * fresh // (count * count)
         return before_bytes * total_weight // sample_weight
+
+
+def _latest_bytes(layer: Layer, keys: list[bytes]) -> int:
+    """Return the size of ``keys``, which were added to ``layer`` last, and of their records."""
+    if len(keys) == len(layer.changes):
+        return layer.size_bytes - ENTRY_BYTES * len(keys)  # The common case under heavy load needs no pass.
+    records = filter(None, islice(reversed(layer.changes.values()), len(keys)))
+    return sum(map(len, keys)) + sum(map(len, records))
