@@ -108,7 +108,10 @@ class Learner:
         self._sources.due_us = 0
 
     def end_wait(self, shard: ShardId) -> None:
-        """Let ``shard`` search for a source at once, without waiting for the ``from_us`` of ``add_shard``."""
+        """Record that a local split has filled ``shard``. It then searches for a source at once, without waiting for
+        the ``from_us`` of ``add_shard``.
+        """
+        self._shards[shard].is_new = True
         self._shards[shard].waits_until_us = self._sources.due_us = 0
 
     def adopt_map(self, shard_map: ShardMap) -> None:

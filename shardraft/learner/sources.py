@@ -1,6 +1,7 @@
 """Chooses the source of each shard of a learner: the host that feeds it (docs/protocol.md, "The read tree").
 
-Each shard has at most one source, and chooses it independently of other shards. It is in one of these phases::
+Each shard has at most one source. A shard that came from a split prefers the source of the shard that it was split
+from, so that the tree keeps its shape. A shard is in one of these phases::
 
     searching      it has no source, and attaches to the first candidate that answers and has the shard
     following      it receives entries from its source
@@ -53,6 +54,7 @@ class SwitchReason(Enum):
     UNANSWERED = "proves nothing, and may be cut off from the voters"
     STALLED = "does not send what is committed"
     FALLBACK = "stood in for a given parent"
+    SPLIT = "stood in for the parent from before the split"
     LEADS = "leads, and has enough children"
 
 
@@ -119,6 +121,8 @@ class FollowedShard:
     searching_since_us: int | None = None
     lacking: set[HostId] = attrs.field(factory=set)
     """The hosts that have replied ``UNKNOWN_SHARD``. The search for a source skips them until no other host is left."""
+    is_new: bool = False
+    """Whether a split on this learner has filled the shard, and no source has fed it since."""
     rounds: int = 0
     """The number of times that the search for a source has backed off since the shard last had a working source.
 
@@ -142,9 +146,9 @@ class FollowedShard:
     If none arrive in time, the shard tries to replace its source.
     """
     return_us: int | None = None
-    """When the shard next tries to switch back to a configured parent. None unless another host feeds it."""
+    """When the shard next tries to switch back to a preferred parent. None unless another host feeds it."""
     returns: int = 0
-    """The number of attempts to return to the configured parents since one of them last fed the shard."""
+    """The number of attempts to return to the preferred parents since one of them last fed the shard."""
 
     @property
     def parent(self) -> Uplink | None:
@@ -175,6 +179,8 @@ class Sources:
         self._hedge_us = limits.parent_hedge_ms * 1000
         self._lacks_us = limits.parent_lacks_ms_max * 1000
         self._next_leave_us = 0
+        self._split_from: tuple[ShardMap | None, dict[ShardId, ShardId]] = (None, {})
+        """A cache of the shard that each shard was split from, with the map from which it was built."""
 
     def arrange(self, now_us: int) -> None:
         """Advance each shard's search for a source or switch to a better one, and close the links that no shard
@@ -205,6 +211,17 @@ class Sources:
         created it.
         """
         return self.shard_map is not None and self.shard_map.shard_by_id(followed.replica.shard) is None
+
+    def _inherited_link(self, followed: FollowedShard) -> Uplink | None:
+        """Return the link to the parent of the shard that ``followed`` was split from, or None if there is none."""
+        shard_map = self.shard_map
+        if shard_map is None or not shard_map.splits:
+            return None
+        if self._split_from[0] is not shard_map:
+            self._split_from = (shard_map, {split.child: split.parent for split in shard_map.splits})
+        origin = self.shards.get(self._split_from[1].get(followed.replica.shard, 0))
+        link = None if origin is None else origin.parent
+        return link if link is not None and link.connection in self._parents.links else None
 
     def _is_due(self, time_us: int, now_us: int) -> bool:
         """Returns whether ``time_us`` has been reached. If not, schedules ``arrange`` for that time."""
@@ -243,8 +260,8 @@ class Sources:
     def _search(self, followed: FollowedShard, now_us: int) -> None:
         if followed.searching_since_us is None:
             followed.searching_since_us = now_us
-        for link in self._parents.links.values():
-            if link.hello is not None and not link.is_guest and link.host not in followed.lacking:
+        for link in (self._inherited_link(followed), *self._parents.links.values()):
+            if link is not None and link.hello is not None and not link.is_guest and link.host not in followed.lacking:
                 self._follow(followed, link)
                 return
         # Operators put learners below other learners to take load off the voter hosts, so voter hosts are tried last. A
@@ -316,18 +333,21 @@ class Sources:
         elif following is Following.UNKNOWN:
             self._source_lacks_shard(followed, link, now_us)
         elif followed.is_replicating:
-            followed.searching_since_us, followed.rounds = None, 0
+            followed.searching_since_us, followed.rounds, followed.is_new = None, 0, False
             followed.lacking.clear()
 
     def _source_lacks_shard(self, followed: FollowedShard, link: Uplink, now_us: int) -> None:
         """Handle ``UNKNOWN_SHARD`` from the source.
 
-        A source that is a learner will soon have every shard, so it is retried for ``parent_lacks_ms_max``. A voter
-        host has only some shards, so the search moves on at once.
+        A source that is a learner will soon have every shard, so it is retried for ``parent_lacks_ms_max``. So is a
+        host that has just sent this learner the split that created the shard. Otherwise the search moves on at once,
+        because a voter host has only some shards.
         """
         if followed.searching_since_us is None:
             followed.searching_since_us = now_us
-        if link.hello is not None and link.hello.tier and now_us < followed.searching_since_us + self._lacks_us:
+        is_learner = link.hello is not None and link.hello.tier > 0
+        is_splitting = followed.is_new and link is self._inherited_link(followed)
+        if (is_learner or is_splitting) and now_us < followed.searching_since_us + self._lacks_us:
             self._pause(followed, now_us)
         else:
             followed.lacking.add(link.host)
@@ -484,7 +504,7 @@ class Sources:
             # If local writes are pending, the local disk explains the missing entries, and the source is not at fault.
             if followed.persisted_index >= followed.replica.last_index:
                 return SwitchReason.STALLED
-        if self._parents.is_configured(source):
+        if not self._preferred_endpoints(followed, source):
             followed.return_us, followed.returns = None, 0
             return None
         if followed.return_us is None:
@@ -494,7 +514,20 @@ class Sources:
             return None
         followed.return_us = None
         followed.returns += 1
-        return SwitchReason.FALLBACK
+        return SwitchReason.SPLIT if self._parents.is_configured(source) else SwitchReason.FALLBACK
+
+    def _preferred_endpoints(self, followed: FollowedShard, source: Uplink) -> list[str]:
+        """Return the parents that the shard should leave ``source`` for, best first. Empty if ``source`` is the best.
+
+        A shard never leaves a configured parent for one that is not configured.
+        """
+        parents, inherited = self._parents, self._inherited_link(followed)
+        configured = [] if parents.is_configured(source) else list(parents.configured)
+        if inherited is None or inherited is source:
+            return configured
+        if parents.is_configured(inherited):
+            return [inherited.endpoint, *configured]
+        return [*configured, inherited.endpoint] if configured else []
 
     def _advance_trial(self, followed: FollowedShard, trial: Trial, source: Uplink, now_us: int) -> None:
         link = trial.link
@@ -518,6 +551,8 @@ class Sources:
         has_lasted = now_us - trial.began_us >= self._lacks_us * (self.tier - 1)
         is_wide = trial.reason is SwitchReason.STALLED or (is_unanswered and has_lasted)
         endpoints = self._candidates(followed, True) if is_wide else list(self._parents.configured)
+        if trial.reason in (SwitchReason.FALLBACK, SwitchReason.SPLIT):
+            endpoints = self._preferred_endpoints(followed, source)
         reach = self._reach(endpoints, trial.tried, now_us, True)
         if is_unanswered and reach.link is None and not reach.is_pending:
             trial.tried = {source.host}
