@@ -39,12 +39,22 @@ def test_adding_an_epoch_to_a_token_preserves_its_indexes(indexes):
         (True, Demand(indexes={1: 5}, epoch=1), 5),
         (False, Demand(indexes={1: 5}, epoch=2), UNKNOWN_INDEX),
         (True, Demand(age_us_max=7), 0),
+        (True, Demand(is_causal=True), 0),
+        (True, decode_token(encode_token(b"", {})), UNKNOWN_INDEX),
+        (False, decode_token(encode_token(b"", {})), 0),
     ],
 )
 def test_the_index_in_a_token_is_valid_only_for_the_same_shard_ranges(is_reshaping, token, expected):
     frontier = Frontier()
     frontier.follow_map(None, FakeCluster(shards=1).shard_map, is_reshaping, 0)
     assert frontier.index_for(token, 1) == expected
+
+
+def test_a_router_that_has_seen_nothing_makes_a_token_that_any_replica_satisfies():
+    frontier, shard_map = Frontier(), FakeCluster(shards=1).shard_map
+    frontier.follow_map(None, shard_map, True, 0)
+    token = decode_token(frontier.token(Demand(is_causal=True), shard_map, None))
+    assert frontier.index_for(token, 1) == 0
 
 
 @pytest.mark.parametrize(("has_crossed_shards", "expected"), [(False, 0), (True, UNKNOWN_INDEX)])

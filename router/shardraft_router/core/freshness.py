@@ -30,7 +30,7 @@ _TOKEN_FORMAT: Final = b"\x70"
 class Demand:
     """The freshness that a replica must prove before it answers a read: a maximum age, minimum indexes, or both."""
 
-    __slots__ = ("age_us_max", "cluster", "covered", "epoch", "indexes", "is_causal")
+    __slots__ = ("age_us_max", "cluster", "covered", "epoch", "has_token", "indexes", "is_causal")
 
     def __init__(
         self,
@@ -39,6 +39,7 @@ class Demand:
         cluster: bytes = b"",
         is_causal: bool = False,
         epoch: int = 0,
+        has_token: bool = False,
     ) -> None:
         self.age_us_max = age_us_max
         self.indexes: dict[ShardId, Index] = indexes or {}
@@ -51,6 +52,8 @@ class Demand:
         """The shard map epoch of the router that made the token; 0 without a token, or if that router predates
         splits.
         """
+        self.has_token = has_token or bool(indexes)
+        """Whether the demand comes from a causal token, which may have no indexes."""
         self.covered: dict[ShardId, Index] | None = None
         """For each shard without a usable index in the token, a substitute index; None until there is one.
 
@@ -158,11 +161,13 @@ class Frontier:
     def _is_of_other_map(self, demand: Demand) -> bool:
         """Returns whether the token of ``demand`` may have been made under a shard map with different key ranges.
 
-        Its per-shard indexes are then unusable, because the shards may have held other keys.
+        Its per-shard indexes are then unusable, because the shards may have held other keys. That includes a
+        token without indexes: a router of 0.1.0 makes one for a child shard that it has not used, even if it wrote the
+        child's keys in the parent.
         """
         if demand.epoch:
             return demand.epoch != self._epoch
-        return bool(demand.indexes) and (self.may_split or max(demand.indexes) > self._shard_max)
+        return demand.has_token and (self.may_split or max(demand.indexes, default=0) > self._shard_max)
 
     def index_for(self, demand: Demand, shard: ShardId) -> Index:
         """Return the index that a replica of ``shard`` must have applied to satisfy ``demand`` now."""
@@ -181,9 +186,9 @@ class Frontier:
             raise InvalidArgument(FOREIGN_TOKEN)
         shards = list(shard_map.shards) if keys is None else [shard_map.locate(key)[0] for key in keys]
         indexes = {each.shard: self.index_for(demand, each.shard) for each in shards}
-        # After a split, even a token without indexes must carry the epoch, so that a reader with an older map does not
-        # read a child shard's keys from the parent shard.
-        if not any(indexes.values()) and shard_map.epoch == FIRST_EPOCH:
+        # Where shards can split, even a token without indexes carries the epoch. A reader then does not take a child
+        # shard's keys from the parent, and can distinguish the token from an empty one of 0.1.0.
+        if not any(indexes.values()) and shard_map.epoch == FIRST_EPOCH and not self.may_split:
             return encode_token(b"", {})
         indexes[META_SHARD] = self.founding.digest or demand.founding_digest
         return encode_token(fingerprint(shard_map), indexes, shard_map.epoch)
@@ -234,7 +239,7 @@ def decode_token(token: str, is_causal: bool = False) -> Demand:
         raise InvalidArgument(f"invalid or truncated causal token: {token[:40]!r}") from None
     indexes = {numbers[position]: numbers[position + 1] for position in range(0, len(numbers), 2)}
     has_epoch = len(numbers) >= 4 and numbers[0] == numbers[2] == META_SHARD
-    return Demand(None, indexes, body[1:5], is_causal, numbers[1] if has_epoch else 0)
+    return Demand(None, indexes, body[1:5], is_causal, numbers[1] if has_epoch else 0, has_token=True)
 
 
 def _body_of(token: str) -> bytes:

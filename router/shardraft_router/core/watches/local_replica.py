@@ -178,7 +178,7 @@ class LocalReplica:
             return freshness is Consistency.STALE
         if freshness.age_us_max is not None and now_us >= self._expiry_us(shard.as_of_us, freshness.age_us_max):
             return False
-        if shard.is_inherited and (freshness.indexes or freshness.is_causal):
+        if shard.is_inherited and (freshness.has_token or freshness.is_causal):
             return False
         frontier = self._exchange.frontier
         if freshness.indexes and (
