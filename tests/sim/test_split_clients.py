@@ -13,7 +13,7 @@ from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
-from shardraft_router.core.freshness import Demand, decode_token
+from shardraft_router.core.freshness import Demand, decode_token, encode_token
 from shardraft_router.core.watches.local_replica import ReplicaOptions
 from tests.sim.cluster import Cluster
 
@@ -173,6 +173,18 @@ def test_a_token_for_a_child_covers_what_was_written_to_its_parent(scene):
     scene.finish(writer, writer.core.call_host(scene.process(scene.leader()).endpoint, MapRequest, NEVER_US))
     assert writer.core.shard_map.epoch == 2
     assert scene.read_with(reader, scene.high, decode_token(writer.core.token(CAUSAL, [scene.high]))).values == [b"new"]
+
+
+def test_the_empty_token_of_an_old_router_covers_what_was_written_to_the_parent(scene):
+    scene.write(scene.high, b"old")
+    reader = scene.router()
+    reader.core.prefer(scene.process(scene.far).endpoint)
+    scene.settle()
+    scene.isolate(scene.far)
+    scene.write(scene.high, b"new")
+    scene.split(1, MIDDLE)
+    # A router of 0.1.0 has no index for a child that it has not used, and its tokens have no epoch.
+    assert scene.read_with(reader, scene.high, decode_token(encode_token(b"", {}))).values == [b"new"]
 
 
 def test_a_token_of_an_earlier_epoch_costs_one_linearizable_read(scene):
