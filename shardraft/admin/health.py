@@ -294,11 +294,10 @@ def _after_recovery(findings: list[Finding], view: ClusterView, state: ClusterSt
     fenced = FencedHosts(view)
     findings = [attrs.evolve(each, remedy=fenced.remedy(each.hosts, each.shards) or each.remedy) for each in findings]
     ranges = unreachable_ranges(view, state)
-    return (
-        findings
-        if ranges is None
-        else [_finding("unavailable", "range-unreachable", ranges[0], (), ranges[1]), *findings]
-    )
+    if ranges is not None:
+        reason, shards = ranges
+        findings.insert(0, _finding("unavailable", "range-unreachable", reason, (), shards))
+    return findings
 
 
 def _stale_learners(view: ClusterView) -> Iterator[Finding]:

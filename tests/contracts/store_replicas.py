@@ -62,6 +62,14 @@ class StoreReplicasContract(StoreFixtures):
         assert [shard.shard for shard in found.shards] == [2]
         assert found.tombstones == (Tombstone(1, 1),)
 
+    def test_a_map_brings_back_a_shard_that_a_learner_discarded(self, world: StoreWorld, used: Store) -> None:
+        """A learner's tombstone has no replica id. If it stayed, the next start would delete the shard's new log."""
+        self.remove(used, replica=0)
+        used.save_shard_map(SHARD_MAP)
+        found = started(world.crash(used)).recover()
+        assert (found.shards[0].shard, found.shards[0].state.last_applied) == (1, 0)
+        assert found.tombstones == ()
+
     def test_removing_a_replica_leaves_other_shards_unchanged(self, world: StoreWorld, used: Store) -> None:
         before = recovered(used, 2)
         self.remove(used)
