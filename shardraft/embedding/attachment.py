@@ -54,6 +54,9 @@ _HIDDEN_VARIABLES: Final = (
 The host needs assertions, must not notify systemd on the application's behalf, and must use only the given options.
 """
 
+_TOO_OLD: Final = "is raised to feature level"
+"""Part of the error of a host that is older than its data. A user of an earlier version may have started it."""
+
 _NO_FORK: Final = threading.RLock()
 """Blocks ``fork`` while lock files are open. A child forked by another thread would inherit the locks forever."""
 os.register_at_fork(before=_NO_FORK.acquire, after_in_parent=_NO_FORK.release, after_in_child=_NO_FORK.release)
@@ -242,7 +245,7 @@ class Attachment:
 
     def _is_final(self, status: Status) -> bool:
         """Returns whether the host has failed in a way that a start from this process would not fix."""
-        if status.state == "failed" and status.reason.startswith(CANNOT_START):
+        if status.state == "failed" and (status.reason.startswith(CANNOT_START) or _TOO_OLD in status.reason):
             return self._has_launched
         return status.state in ("failed", "invalid")
 

@@ -58,9 +58,13 @@ class LocalStoreService:
             before = applied()
             with trio.move_on_after(STALL_SECONDS_MAX):
                 await driver.run(until=is_done)
-            if applied() == before and not is_done():
+            if is_done():
+                return
+            if applied() == before:
                 self._telemetry.warn("expiry-stalled", reason="expired keys stay visible until the log can be written")
                 return
+            # An application whose start times out is shown the last log line.
+            self._telemetry.log("expiring-keys", reason="many keys fell due while the store was closed")
 
     def listeners(self, record: Record) -> list[trio.abc.Listener[trio.abc.Stream]]:
         unix, port = self._sockets.unix, self._sockets.port

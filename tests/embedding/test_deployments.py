@@ -9,14 +9,15 @@ import socket
 import subprocess
 import sys
 import venv
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
 from shardraft import HostFailed, open_local
-from shardraft.embedding import ports
+from shardraft.embedding import attachment, ports
+from shardraft.embedding.directory import Status
 from shardraft.errors import ShardraftError
 from shardraft.platform.processes import process_exists
 from shardraft.tls.authority import Authority
@@ -163,6 +164,28 @@ def test_programs_of_0_2_0_and_of_this_version_share_a_host_of_either(tmp_path):
         kill_host_and_supervisor(path)
         eventually(lambda: store.host.check() or status(path).has_socket)
         assert (store.add("count"), add()) == (3, 4)
+
+
+@pytest.mark.parametrize(
+    ("reason", "is_retried"),
+    [
+        ("cannot start the host process: [Errno 2] No such file or directory", True),
+        ("state, format: this data directory is raised to feature level 3, this program knows 2", True),
+        ("the disk fails", False),
+    ],
+)
+def test_a_user_tries_once_where_the_release_of_another_has_failed(tmp_path, monkeypatch, reason, is_retried):
+    launches = []
+    monkeypatch.setattr(attachment, "_start_supervisor", lambda *arguments: launches.append(arguments) or 2**30)
+    monkeypatch.setattr(attachment.Attachment, "why_unusable", lambda self: "")
+    user = attachment.Attachment(tmp_path, {"kind": "local"})
+    user.endpoint, user._users = "127.0.0.1:0", -1
+    monkeypatch.setattr(attachment, "reserve_port", lambda endpoint: None)
+    for _ in range(2):
+        user.directory.write_status(Status("failed", reason=reason))
+        with suppress(HostFailed):
+            user.check()
+    assert len(launches) == is_retried
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has subreapers")

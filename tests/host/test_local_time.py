@@ -5,7 +5,8 @@ import pytest
 from shardraft.config import HostConfig
 from shardraft.host.local_time import LocalTime
 from shardraft.kv.commands import ANY_REVISION, PUT_EXPIRING, with_ttl
-from shardraft.shards.splits import Split
+from shardraft.requests.splits import SplitRequest
+from shardraft.shards.splits import Split, encode_splits
 from tests.host.test_splitting import UPPER, SplittingCluster
 
 
@@ -82,6 +83,20 @@ def test_the_child_of_a_split_keeps_the_time_of_its_parent():
     cluster.reopen(60, recorded)
     assert cluster.machine(4).get(UPPER + b"short") is None
     assert cluster.machine(4).get(UPPER + b"long").value == b"v"
+
+
+@pytest.mark.parametrize("turns", range(12))
+def test_a_split_that_a_crash_interrupted_finishes_before_the_host_serves(turns):
+    cluster = LocalCluster()
+    cluster.reopen()
+    cluster.put_expiring(50, UPPER + b"short")
+    cluster.put_expiring(70, UPPER + b"long")
+    cluster.submit(SplitRequest(next(cluster.ids), 2, 20_000, encode_splits([Split(2, 2, 4, UPPER)])), settle=False)
+    for _ in range(turns):
+        cluster.turn(cluster.process)
+    cluster.reopen(60)
+    machine = cluster.machine(4 if 4 in cluster.process.host.voters else 2)
+    assert (machine.get(UPPER + b"short"), machine.get(UPPER + b"long").value) == (None, b"v")
 
 
 def test_the_time_while_a_cluster_is_stopped_does_not_count():
