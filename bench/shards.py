@@ -43,6 +43,7 @@ TTL_SECONDS = 20
 FLUSH_AGE_MS = 5_000
 """Flushes are six times as frequent as by default, so that a run of a minute has many, and expiry reads stored rows."""
 START_SECONDS_MAX = 120
+SETTLE_SECONDS = RaftConfig().preferred_after_ms / 1000 + 2
 GROWN_RATIO_MAX = 1.2
 MEMORY_RATIO_MAX = 2.0
 TURN_MS_MAX = 100
@@ -170,6 +171,17 @@ async def terms_of(router: Router) -> int:
     return sum(terms.values())
 
 
+async def settled_terms(router: Router) -> int:
+    """Return ``terms_of`` once the leaders have stopped moving, as they do to their preferred hosts after a start."""
+    with trio.fail_after(START_SECONDS_MAX):
+        terms = await terms_of(router)
+        while True:
+            await trio.sleep(SETTLE_SECONDS)
+            former, terms = terms, await terms_of(router)
+            if terms == former:
+                return terms
+
+
 async def measure(row: Row, calls: int, slowness: int) -> Result:
     async with started(row, calls, slowness) as (servers, router), router.watch(prefix=b"watched/") as watch:
         peak_mib = 0.0
@@ -180,7 +192,7 @@ async def measure(row: Row, calls: int, slowness: int) -> Result:
                 peak_mib = max(peak_mib, servers.memory_mib())
                 await trio.sleep(0.25)
 
-        terms = await terms_of(router)
+        terms = await settled_terms(router)
         await servers.longest_turn_ms()
         began, hosts_began, client_began = time.perf_counter(), servers.cpu_seconds(), time.process_time()
         numbers = iter(range(calls))

@@ -14,12 +14,15 @@ from shardraft.host.replica import Replica
 from shardraft.host.turn import StateBatch
 from shardraft.host.watches.history import FLUSH_SAVED_BYTES_MAX, SAVED_BYTES_MAX
 from shardraft.kv.machine import LOOKUP_BYTES, MachineImage
+from shardraft.kv.size import SAMPLE_KEYS_MAX
 from shardraft.types import ShardId
 
 CAPTURED_ITEMS_MAX: Final = 2048
 """A turn captures no further image after this many sessions and transaction items, which take about 10 ms."""
 IMAGE_ITEMS: Final = 16
 """The fixed cost of capturing one image, as a number of such items."""
+_SAMPLED_BYTES: Final = 4096
+"""Capturing an image also looks up about one key per this many buffered bytes, to estimate the shard's size."""
 _APPLIED_ENTRY_BYTES: Final = 32 << 10
 """The fixed cost of applying one entry, as an equivalent number of bytes copied."""
 _APPLIED_OPERATION_BYTES: Final = 1024
@@ -153,7 +156,9 @@ class Flusher:
         while flush.uncaptured and items < CAPTURED_ITEMS_MAX:
             replica = self._dirty.pop(flush.uncaptured.pop(), None)
             if replica is not None:  # Otherwise it was suspended or removed meanwhile.
-                items += IMAGE_ITEMS + replica.machine.session_count + replica.machine.transactions.unencoded_items
+                machine = replica.machine
+                items += IMAGE_ITEMS + machine.session_count + machine.transactions.unencoded_items
+                items += min(machine.buffer_bytes // _SAMPLED_BYTES, SAMPLE_KEYS_MAX)
                 flush.replicas.append(replica)
                 flush.images.append(replica.begin_flush(flush.history_bytes_max))
         return not flush.uncaptured

@@ -22,6 +22,11 @@ _SAMPLE_BYTES_MAX: Final = 4 << 20
 
 The size of a shard that does not fit in its sample is estimated.
 """
+REFRESHED_SHARDS_MAX: Final = 64
+"""The most shards of known size for which one report reads the store. The shards take turns.
+
+The others are reported with their size as of their last flush or refresh.
+"""
 _SWEPT_BYTES_PER_US: Final = 1
 """A lower bound on the rate at which the store deletes a removed replica's data, in bytes per microsecond.
 
@@ -68,6 +73,8 @@ class ShardSizes:
         self._voters = context.voters
         self._measuring = context.measuring
         self._samples: dict[ShardId, _Sample] = {}
+        self._rotation = 0
+        """The position among the voters of the next shard to refresh."""
         self._swept_us = 0
         self._state_bytes = 0
         self._started_us: int | None = None
@@ -77,15 +84,21 @@ class ShardSizes:
         """Update and return the estimated size of each local shard in bytes, including unflushed writes."""
         self._started_us = now_us if self._started_us is None else self._started_us
         self._count_unswept(state_bytes, now_us)
-        self._samples = {shard: self._sample(voter) for shard, voter in self._voters.items()}
+        samples: dict[ShardId, _Sample] = {}
         sizes: dict[ShardId, int] = {}
-        for shard, voter in self._voters.items():
-            machine, sample = voter.machine, self._samples[shard]
-            machine.update_size()
-            if voter.serving and not sample.row_bytes and not machine.is_flushing:
-                machine.size.correct(sample.read_bytes + machine.size.buffered_bytes)
+        for position, (shard, voter) in enumerate(self._voters.items()):
+            machine, sample = voter.machine, self._samples.get(shard)
+            is_next = (position - self._rotation) % len(self._voters) < REFRESHED_SHARDS_MAX
+            if is_next or sample is None or sample.end != machine.key_range.end or machine.size.size_bytes is None:
+                sample = self._sample(voter)
+                machine.update_size()
+                if voter.serving and not sample.row_bytes and not machine.is_flushing:
+                    machine.size.correct(sample.read_bytes + machine.size.buffered_bytes)
+            samples[shard] = sample
             if (size_bytes := machine.size.size_bytes) is not None:
                 sizes[shard] = size_bytes
+        self._samples = samples
+        self._rotation += REFRESHED_SHARDS_MAX
         if len(sizes) < len(self._voters):
             self._guess_others(sizes, state_bytes - self.unswept_bytes, shard_map)
         self.sizes = sizes
