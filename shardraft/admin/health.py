@@ -126,13 +126,14 @@ def health_of(view: ClusterView, can_stop: HostId | None = None, state: ClusterS
 
 
 def needs_planner_state(view: ClusterView) -> bool:
-    """Returns whether ``health_of`` could find a stuck split, a shard that should be split, or an unreachable range.
+    """Returns whether ``health_of`` could find a stuck or cancelled split, a dominant shard, or an unreachable range.
 
     Only those findings need the planner's ``ClusterState``. Otherwise a health check need not collect host reports.
     """
     if view.shard_map is None or view.level.in_use < SPLITS_LEVEL:
         return False
-    return not view.all_led or not view.shard_map.is_reshaping or may_be_recovered(view)
+    has_cancelled = any(dict(reply.counters).get("shard_splits_cancelled_total") for reply in view.hosts)
+    return has_cancelled or not view.all_led or not view.shard_map.is_reshaping or may_be_recovered(view)
 
 
 def check_stop(view: ClusterView, host: HostId) -> StopCheck:
