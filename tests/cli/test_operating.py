@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from shardraft.types import FEATURE_LEVEL
 from tests.cli.test_commands import out, refused
 from tests.dev_cluster import SHARDRAFT, DevCluster
 from tests.eventually import eventually
@@ -79,12 +80,17 @@ def test_the_status_lists_the_voters(cluster: DevCluster) -> None:
 
 
 def test_the_feature_level_cannot_be_held_below_the_level_in_use(cluster: DevCluster) -> None:
-    eventually(lambda: "feature level 2 is in use" in out(cluster.shardraft("status")))
-    assert "is already at feature level 2, which cannot be lowered" in refused(
+    eventually(lambda: f"feature level {FEATURE_LEVEL} is in use" in out(cluster.shardraft("status")))
+    assert f"is already at feature level {FEATURE_LEVEL}, which cannot be lowered" in refused(
         cluster.shardraft("level", "--hold", "0"), 1
     )
-    assert out(cluster.shardraft("level", "--hold", "2")) == "held at 2; feature level 2 is in use\n"
-    assert json.loads(out(cluster.shardraft("level", "--release", "--json")))["done"] == [{"hold": None, "in_use": 2}]
+    assert (
+        out(cluster.shardraft("level", "--hold", str(FEATURE_LEVEL)))
+        == f"held at {FEATURE_LEVEL}; feature level {FEATURE_LEVEL} is in use\n"
+    )
+    assert json.loads(out(cluster.shardraft("level", "--release", "--json")))["done"] == [
+        {"hold": None, "in_use": FEATURE_LEVEL}
+    ]
     assert out(cluster.shardraft("level")).startswith("not held; feature level ")
     refused(cluster.shardraft("level", "--release", "--hold", "1"), 2)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from shardraft.errors import ErrorCode
-from shardraft.types import HostId
+from shardraft.types import FEATURE_LEVEL, HostId
 from shardraft.wire.hello import Hello, Role, encode_hello
 from tests.eventually import eventually
 from tests.process.attack import hello_refusal, others_unharmed
@@ -111,13 +111,13 @@ def test_a_hello_with_a_wrong_version_cluster_identity_or_address_is_rejected(
 def test_a_peer_or_learner_below_the_feature_level_in_use_is_rejected(
     attacked: ProcessCluster, role: Role, host: HostId
 ) -> None:
-    eventually(lambda: (status := attacked.status(HOST)) is not None and status.level.in_use == 2)
+    eventually(lambda: (status := attacked.status(HOST)) is not None and status.level.in_use == FEATURE_LEVEL)
     with others_unharmed(attacked, HOST), WireClient(attacked.endpoints[HOST]) as client:
         client.send(encode_hello(Hello(role=role, host=host, feature_level=0)))
         code, text = hello_refusal(client)
         assert code is ErrorCode.UNIMPLEMENTED
         assert text.startswith(
-            f"this cluster uses feature level 2, but the version of host {host} supports only level 0"
+            f"this cluster uses feature level {FEATURE_LEVEL}, but the version of host {host} supports only level 0"
         )
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from shardraft.cli.main import run
-from shardraft.types import HostId
+from shardraft.types import FEATURE_LEVEL, HostId
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint, process_cluster
 from tests.process.server_process import ServerProcess
@@ -53,7 +53,10 @@ class Operator:
         cluster.start(host)
 
     def wait_for_level(self) -> None:
-        eventually(lambda: {one.level.in_use for one in self._cluster.view().hosts} == {2}, within_seconds=SECONDS_MAX)
+        eventually(
+            lambda: {one.level.in_use for one in self._cluster.view().hosts} == {FEATURE_LEVEL},
+            within_seconds=SECONDS_MAX,
+        )
 
     def wait_for_balance(self, hosts: Sequence[HostId], voters: int = 3) -> None:
         def is_even() -> bool:

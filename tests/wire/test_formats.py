@@ -172,3 +172,8 @@ def test_entries_are_sent_without_reencoding() -> None:
 
 def test_the_payload_of_a_write_is_the_batch_itself() -> None:
     assert samples.CODEC.encode_batch(samples.BATCH) in GOLDEN_BYTES["request_write"]
+
+
+@pytest.mark.parametrize("name", ["machine_state", "reply_survey"])
+def test_messages_from_before_feature_level_3_are_understood(name: str) -> None:
+    assert FORMATS[name].decode((GOLDEN / "older" / f"{name}_0_2_0.bin").read_bytes()) == FORMATS[name].sample
