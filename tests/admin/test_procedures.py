@@ -89,7 +89,7 @@ def test_a_backup_switches_to_another_replica_when_its_source_crashes():
 
     class Sink:
         def __getattr__(self, name):
-            return lambda *arguments: calls.append(name)
+            return lambda *arguments: name == "record_stale" or calls.append(name)
 
     def crash_the_source(event):
         if calls == ["begin", "write"]:

@@ -72,7 +72,7 @@ async def test_an_address_is_accepted_only_if_the_named_host_replies_there(check
         for host, address, said in (
             (3, fourth, f"host 4 answers at {fourth}, not host 3: correct the address"),
             (101, learner, f"learner 101 answers at {learner}, and a learner does not vote"),
-            (4, foreign, f"no host of this cluster answers at {foreign}: of cluster"),
+            (4, foreign, f"no host of this cluster answers at {foreign}: the connecting side is part of cluster"),
         ):
             refused = await checks.outcome(host, address)
             assert isinstance(refused, Conflict)

@@ -240,9 +240,8 @@ class StubHost:
 async def test_keepalives_need_level_1_and_a_new_peer_connection_closes_the_previous_one() -> None:
     inbox = Inbox(100)
     identity = Identity(b"c" * 16, 1, 1, 1)
-    connections = Connections(
-        cast(Host, StubHost()), identity, cast(PeerBook, None), inbox, Network(), NO_CHECKS, member(1)
-    )
+    book = cast(PeerBook, SimpleNamespace(incarnations=SimpleNamespace(is_fenced=lambda host: False)))
+    connections = Connections(cast(Host, StubHost()), identity, book, inbox, Network(), NO_CHECKS, member(1))
     async with trio.open_nursery() as nursery:
 
         async def speak_as(feature_level: int) -> trio.abc.HalfCloseableStream:

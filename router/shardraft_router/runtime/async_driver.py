@@ -381,8 +381,9 @@ class AsyncConnection:
                 try:
                     await self._read(channel)
                 except anyio.get_cancelled_exc_class():
-                    # ``close``, ``drop`` and the writer cancel one of these scopes. The event loop cancels neither.
-                    if not (self._lifetime.cancel_called or tasks.cancel_scope.cancel_called):
+                    # ``close``, ``drop`` and the writer clear ``_outbox`` before they cancel this task. The scopes do
+                    # not tell the cause, because the writer's own cancellation cancels the task group too.
+                    if self._outbox is outbox:
                         self._owner.loop_is_ending()
                     raise
                 # Notify the driver before the next await, so that it sends nothing more on the closed connection.

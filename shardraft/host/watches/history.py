@@ -209,7 +209,8 @@ class ChangeHistory:
             self._forget(bisect_left(self._indexes, self._log.first_index))
 
     def _forget(self, count: int) -> None:
-        del self._annotations[: self._position_of(count)]
+        end = self._position_of(count)
+        del self._annotations[:end]
         del self._indexes[:count]
         del self._revisions[:count]
         del self._offsets[:count]
@@ -238,7 +239,8 @@ class ChangeHistory:
         columns = self._indexes[first:] + self._revisions[first:]
         if _IS_BIG_ENDIAN:
             columns.byteswap()
-        annotations = bytes(self._annotations[self._position_of(first) :])
+        start = self._position_of(first)
+        annotations = bytes(self._annotations[start:])
         return _SAVED.pack(self._machine.revision, entries - first) + columns.tobytes() + annotations
 
     def load(self, saved: bytes) -> None:
@@ -278,7 +280,8 @@ class ChangeHistory:
         index: Index = self._indexes[number]
         reached: Revision = self._revisions[number]
         entry = self._log.entries(index, index + 1, 1)[0]
-        annotation = bytes(self._annotations[self._position_of(number) + _SAVED.size : self._position_of(number + 1)])
+        start, end = self._position_of(number) + _SAVED.size, self._position_of(number + 1)
+        annotation = bytes(self._annotations[start:end])
         if entry.kind == EntryKind.TRANSACTION:
             return _transaction_changes(entry, annotation, reached)
         if entry.kind == EntryKind.KEY_EXPIRY:

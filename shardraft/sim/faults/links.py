@@ -40,7 +40,8 @@ class LinkFaults:
         if len(hosts) < 2:
             return False
         one, other = random.sample(hosts, 2)
-        directions = both_ways([one], [other])[: random.randint(1, 2)]
+        count = random.randint(1, 2)
+        directions = both_ways([one], [other])[:count]
         self._world.record(f"half open: {show_directions(directions)}")
         peers.leave_half_open(directions)
         self._schedule.later((1_000_000, 10_000_000), lambda: peers.reopen(directions))
