@@ -2,12 +2,14 @@
 
 import attrs
 import pytest
+import trio
 
 from shardraft.admin.view import view_of
 from shardraft.cli.explaining import diagnose_outage, why_unavailable
 from shardraft.requests import LearnerAddress, MapRequest, StatusRequest
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft_router import HostUnreachable
+from shardraft_router.runtime import cluster_view
 from shardraft_router.runtime.cluster_view import address_problem
 from tests.router.cluster import CLUSTER_ID, FakeCluster, World, at, learner_at
 
@@ -136,3 +138,37 @@ def test_the_error_says_that_only_the_given_address_answers():
 def test_a_lost_majority_is_not_blamed_on_an_alias():
     world = behind_one_address(2, 3)
     assert "no majority" in str(finished(world, world.put(b"key")).error)
+
+
+class SlowAddressDriver:
+    """A driver for ``collect_view``. A connection to host 1's advertised address opens or fails only when awaited."""
+
+    def __init__(self, world, is_reachable):
+        self.core, self._world, self._is_reachable = world.core, world, is_reachable
+
+    async def wait_for_hosts(self, calls):
+        world = self._world
+        world.settle()
+        for endpoint in (at(2), at(3)):
+            self.core.host_disconnected(endpoint, world.now_us, "connection refused")
+        world.settle()
+        for call in calls:
+            if call.endpoint == at(1) and self._is_reachable:
+                world.unreachable.discard(at(1))
+            finished(world, call)
+
+    async def sleep(self, seconds):
+        self._world.pass_time(seconds)
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_a_view_blames_the_advertised_addresses_only_after_trying_all_of_them(monkeypatch, is_reachable):
+    world = behind_one_address(1, 2, 3)
+    monkeypatch.setattr(cluster_view, "now_us", lambda: world.now_us)
+    driver = SlowAddressDriver(world, is_reachable)
+    view = trio.run(lambda: cluster_view.collect_view(driver, world.deadline(), prove_ages=False, learners=False))
+    assert [each.host for each in view.unreachable] == [2, 3]
+    if is_reachable:
+        assert view.address_problem == ""
+    else:
+        assert f"{at(1)}: connection refused" in view.address_problem

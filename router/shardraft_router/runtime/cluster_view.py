@@ -103,6 +103,13 @@ async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, l
         if host not in answered
     ]
     problem = address_problem([call.error for call in calls if call.error is not None])
+    untried = [each.endpoint for each in shard_map.hosts if each.host in answered]
+    if problem and untried:
+        # The other hosts may have failed before the router had connected to the advertised address of a host that it
+        # reaches through an alias. Wait for that connection, or a lost quorum would look like a forwarded port.
+        probes = await call_hosts(driver, untried, MapRequest, deadline_us)
+        errors = [probe.error for probe in probes if probe.error is not None]
+        problem = address_problem(errors) if len(errors) == len(probes) else ""
     return attrs.evolve(view_of(replies, shard_map, unreachable), address_problem=problem)
 
 
