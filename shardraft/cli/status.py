@@ -74,8 +74,8 @@ def as_value(view: ClusterView) -> dict[str, Any]:
             for host in view.hosts
         ],
         "feature_level": {
-            "in_use": view.level.in_use,
-            "known": view.level.known,
+            "in_use": view.level.in_use if view.hosts else None,
+            "known": view.level.known if view.hosts else None,
             "awaited": [{"id": host, "reason": reason} for host, reason in view.level.awaited],
         },
         "shards": [
@@ -140,7 +140,8 @@ def _print_tables(view: ClusterView) -> None:
     leads = Counter(shard.leader for shard in view.shards)
     hosts = [(str(host.host), str(leads[host.host]), *_host_cells(host)) for host in view.hosts]
     print_table(console, ("host", "leads", "version", "build", "ready", "up", "free"), hosts)
-    console.print(f"{level_in_words(view.level)}\n", highlight=False, soft_wrap=True)
+    level = level_in_words(view.level) if view.hosts else "the feature level is unknown"
+    console.print(f"{level}\n", highlight=False, soft_wrap=True)
     for host in view.hosts:
         if host.room.reason:
             console.print(f"{describe_disk_status(host)}\n", highlight=False, markup=False, soft_wrap=True)

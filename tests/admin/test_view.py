@@ -206,6 +206,13 @@ def test_the_status_names_the_hosts_that_block_the_feature_level() -> None:
     assert level_in_words(view_of(risen).level) == "feature level 1 is in use"
 
 
+def test_the_feature_level_is_unknown_if_no_host_answers(capsys) -> None:
+    view = view_of([], None, [Unreachable(1, "h:1", "refused")])
+    _print_tables(view)
+    assert "the feature level is unknown" in capsys.readouterr().out
+    assert as_value(view)["feature_level"] == {"in_use": None, "known": None, "awaited": []}
+
+
 def test_the_status_shows_free_disk_space_and_refused_writes() -> None:
     reason = "its disk has 100 MiB left, and 256 MiB are needed"
     low = attrs.evolve(process(3), room=DiskStatus(100 << 20, Refused.PUTS, reason))
