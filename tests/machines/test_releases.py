@@ -202,6 +202,26 @@ def test_a_call_is_not_acknowledged_if_an_unchecked_copy_saves_a_state_without_i
     assert raised.value.applied == "unknown"
 
 
+def test_a_write_of_an_unchecked_copy_that_missed_a_call_stops_only_that_copy(cluster):
+    old, new = Copy(cluster, mark=""), Copy(cluster, Urgent)
+    old.local.state._check_signature = lambda *_: None  # Version 0.2.0 lacks this check.
+    apply = old.local._apply
+
+    def receive_the_confirmation_after_writing(state, key, *arguments):
+        while key.endswith(b"confirmation") and not old.writer._in_flight:
+            yield old.local.core.tasks.timer(old.client.clock.now_us() + 1000)
+        yield from apply(state, key, *arguments)
+
+    old.local._apply = receive_the_confirmation_after_writing
+    new.do(Urgent.set, 1, "tea", True)
+    cluster.run(seconds=0.2)
+    with pytest.raises(Diverged, match="confirmation") as raised:
+        old.do(Table.set, 2, "milk")
+    assert raised.value.applied == "unknown"
+    cluster.run(seconds=1)
+    assert new.state().rows == Copy(cluster, Urgent).state().rows == {1: "TEA", 2: "milk"}
+
+
 # --- snapshots that lose state
 
 

@@ -11,7 +11,7 @@ import attrs
 
 from shardraft_router.core.machines.definition import Definition
 from shardraft_router.core.machines.errors import Diverged, Outdated
-from shardraft_router.core.machines.format import CHECKED, KEYWORDS, LogEntry, Manifest, decode_entry
+from shardraft_router.core.machines.format import CHECKED, CONFIRMATION, KEYWORDS, LogEntry, Manifest, decode_entry
 from shardraft_router.core.machines.snapshots import CARRIED, WHOLE, Restored, with_carried
 from shardraft_router.core.machines.values import pack, pack_exception, to_json
 
@@ -73,15 +73,15 @@ class MachineState:
         self._writer = writer
         self._calls: OrderedDict[str, Outcome] = OrderedDict()
         self._hashes: dict[str, int] = {}
+        self._confirmed = -1
+        """The position whose checksum the last confirmation has."""
         self.restored = self._restore(snapshot) if manifest.position else Restored(definition.cls())
         self.instance = self.restored.instance
         self._checksums = OrderedDict({self.position: self.checksum})
 
     def apply(self, key: bytes, value: bytes, revision: int) -> None:
         entry = decode_entry(key, value)
-        is_comparable = entry.repairs == self.manifest.repairs and not self.is_repairing
-        if is_comparable and self._checksums.get(entry.position, entry.checksum) != entry.checksum:
-            raise Diverged(f"the writer of {key!r} got different results than this copy. {_NOT_DETERMINISTIC}")
+        self._compare(key, entry)
         self.position = revision
         self.bytes_since_checkpoint += len(key) + len(value)
         self.entries_since_checkpoint += 1
@@ -92,6 +92,19 @@ class MachineState:
             if not entry.commands and entry.position >= self.checkpoint:
                 self._take_checkpoint(entry.writer)
         _remember(self._checksums, revision, self.checksum, _CHECKSUMS_KEPT)
+
+    def _compare(self, key: bytes, entry: LogEntry) -> None:
+        """Raise ``Diverged`` if the entry's writer got other results than this copy."""
+        if entry.repairs != self.manifest.repairs or self.is_repairing:
+            return
+        # A copy of 0.2.0 that could not run a call may write before it receives the confirmation. It then stops at the
+        # confirmation and returns no result of that entry, so its wrong checksum need not stop the other copies.
+        if entry.position <= self._confirmed and not entry.writer.endswith(CHECKED):
+            return
+        if self._checksums.get(entry.position, entry.checksum) != entry.checksum:
+            raise Diverged(f"the writer of {key!r} got different results than this copy. {_NOT_DETERMINISTIC}")
+        if entry.number == CONFIRMATION:
+            self._confirmed = max(self._confirmed, entry.position)
 
     def _run_all(self, key: bytes, entry: LogEntry) -> list[Outcome]:
         outcomes: list[Outcome] = []
