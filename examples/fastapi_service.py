@@ -22,6 +22,7 @@ from shardraft_router import ShardraftError, Stale, open_router
 REQUESTS_PER_MINUTE = 10
 REPORT_SECONDS = 1
 OUTAGE_SECONDS = 3
+COUNT_TIMEOUT_SECONDS = 0.2  # Short, because requests wait for their counters until an outage is noticed.
 
 router = open_router()
 flags = router.bucket("flags/").open_replica(Stale())  # In memory, so it answers during an outage.
@@ -54,7 +55,7 @@ async def count(key: str, ttl_seconds: float | None = None) -> int:
     """Add to a counter. In an outage, which makes the replica's age grow, requests are served without counting."""
     if flags.age_seconds is not None and flags.age_seconds < OUTAGE_SECONDS:
         with contextlib.suppress(ShardraftError):
-            return await router.add(key, ttl_seconds=ttl_seconds, timeout_seconds=OUTAGE_SECONDS)
+            return await router.add(key, ttl_seconds=ttl_seconds, timeout_seconds=COUNT_TIMEOUT_SECONDS)
     return 0
 
 

@@ -3,7 +3,9 @@
 import asyncio
 import contextlib
 import gc
+import os
 import runpy
+import signal
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
@@ -289,6 +291,8 @@ async def test_two_workers_of_the_fastapi_example_share_flags_limit_and_job(clus
     assert len(example.read_text().splitlines()) < 80
     monkeypatch.setenv("SHARDRAFT_ENDPOINT", cluster.endpoint)
     workers = [runpy.run_path(str(example)) for _ in range(2)]
+    for worker in workers:  # The counts must be exact on a slow machine too.
+        worker["count"].__globals__["COUNT_TIMEOUT_SECONDS"] = 30
     first, second, flags = workers[0]["app"], workers[1]["app"], workers[1]["flags"]
     async with asyncio.timeout(60), first.router.lifespan_context(first):
         async with second.router.lifespan_context(second):
@@ -303,3 +307,18 @@ async def test_two_workers_of_the_fastapi_example_share_flags_limit_and_job(clus
             while (await anext(reports)).value != b"10 greetings so far":
                 pass
     assert await router.contenders("report") == []
+
+
+@pytest.mark.anyio
+async def test_the_fastapi_example_waits_only_briefly_when_an_outage_begins(cluster, monkeypatch):
+    monkeypatch.setenv("SHARDRAFT_ENDPOINT", cluster.endpoint)
+    worker = runpy.run_path(str(ROOT / "examples" / "fastapi_service.py"))
+    router = worker["router"]
+    spy = worker["count"].__globals__["router"] = mock.Mock(wraps=router)
+    async with router, worker["flags"]:
+        os.kill(cluster.pids[1], signal.SIGSTOP)
+        try:
+            assert (await http_get(worker["app"], "/greet/Ada"))[0] == 200
+        finally:
+            os.kill(cluster.pids[1], signal.SIGCONT)
+    assert sum(call.kwargs["timeout_seconds"] for call in spy.add.call_args_list) <= 0.5
