@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import shlex
 import subprocess
 import sys
 import threading
@@ -267,6 +268,7 @@ class Attachment:
             if self._options["kind"] == "local" and self._port is None:
                 self._port = reserve_port(self.endpoint)  # The port stays the same while there are users.
             self._has_launched = True
+            _warn_of_other_owner(directory)
             arguments = command_line(Directory(directory.name), self._options, self.endpoint)
             self._children.ids.add(_start_supervisor(directory.name, alive, self._port, arguments))
             return Status("starting")
@@ -299,6 +301,18 @@ def _prepare(directory: Directory) -> None:
             raise InvalidArgument(f"{directory.path} contains other files, such as {name!r}: use an empty directory")
     with suppress(PermissionError):  # The parent of a prepared directory need not be readable.
         sync_directory(directory.name.parent)
+
+
+def _warn_of_other_owner(directory: Directory) -> None:
+    """Warn before a host, usually root's, replaces files of another account with files that it cannot read."""
+    with suppress(FileNotFoundError):
+        owner = DataDirectory(directory.data).identity.stat().st_uid
+        if owner != os.geteuid():
+            logging.getLogger("shardraft").warning(
+                "the data in %s belongs to uid %d, but its host starts as uid %d: before the owner opens it again, "
+                "close it and run: chown -R %d %s",
+                *(directory.name, owner, os.geteuid(), owner, shlex.quote(str(directory.name))),
+            )
 
 
 def _start_supervisor(path: Path, alive: int, port: int | None, arguments: list[str]) -> int:

@@ -74,6 +74,15 @@ def test_conflicting_options_are_refused(store, address):
     assert store.put(b"still", b"open")
 
 
+def test_starting_a_host_on_the_files_of_another_account_is_logged(tmp_path, monkeypatch, caplog):
+    owner = os.geteuid()
+    with open_local(tmp_path / "store"):
+        assert "chown" not in caplog.text
+    monkeypatch.setattr(os, "geteuid", lambda: owner + 1)
+    with open_local(tmp_path / "store"):
+        assert f"chown -R {owner} {tmp_path.resolve() / 'store'}" in caplog.text
+
+
 def test_a_version_mismatch_is_logged(store, monkeypatch, caplog):
     open_local(store.host.path).start().close()
     assert "upgrade" not in caplog.text
