@@ -34,8 +34,15 @@ class PinnedDirectory:
         status = self._status = os.fstat(self._descriptor)
         fields = {"descriptor": self._descriptor, "device": status.st_dev, "inode": status.st_ino}
         candidates = (template.format(**fields) for template in _PATHS_BY_IDENTITY)
-        root = next((each for each in candidates if self.is_at(Path(each))), None) or os.path.realpath(path)
+        root = next((each for each in candidates if self._opens_at(each)), None) or os.path.realpath(path)
         self.path = _shown_as(root, f"{path}")
+
+    def _opens_at(self, path: str) -> bool:
+        # A sandbox may allow ``stat`` below /proc, but not ``open``.
+        with suppress(OSError):
+            os.close(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+            return self.is_at(Path(path))
+        return False
 
     def is_at(self, path: Path) -> bool:
         """Returns whether ``path`` leads to this directory now."""

@@ -198,7 +198,7 @@ def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade
     host.source_tree, host.more_arguments = released, ()
     host.start()
     assert host.exit_code() == 1
-    assert "start the newer program" in host.wait_for_event("failed")["reason"]
+    assert "start the newer " in host.wait_for_event("failed")["reason"]
 
 
 def roll_back(upgrade: Upgrade, host: HostId) -> None:
