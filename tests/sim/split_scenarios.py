@@ -210,6 +210,8 @@ def a_new_member_replays_the_log(scene):
     scene.split()
     scene.cluster.write(scene.high, b"high")
     scene.cluster.settle()
+    scene.cluster.run(seconds=3)  # The new member must create its replica from the map that has the split.
+    scene.expect(len(scene.cluster.host(4).addresses.shard_map.shards) == 2, "a spare has not heard of the split")
     scene.cluster.change_members(add=4)
     scene.expect(scene.replica(4, CHILD) is None, "a host that was no member at the split has the child")
 
