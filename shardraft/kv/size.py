@@ -49,10 +49,13 @@ class SizeEstimate:
 
     def correct(self, size_bytes: int) -> None:
         """Set the size as of the last ``update``, from a measurement."""
-        other, former_bytes = self._other_half, self._base_bytes
+        if self._other_half is not None and self._base_bytes is not None:
+            self._other_half._shift(self._base_bytes + self.growth_bytes - size_bytes)
         self._set(size_bytes, is_guess=False)
-        if other is not None and other._base_bytes is not None and former_bytes is not None:
-            other._base_bytes += former_bytes + self.growth_bytes - size_bytes
+
+    def _shift(self, size_bytes: int) -> None:
+        if self._base_bytes is not None:
+            self._base_bytes += size_bytes
 
     def guess(self, size_bytes: int) -> None:
         """Like ``correct``, but for a size that may be far off."""

@@ -20,6 +20,7 @@ import pytest
 
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
+from tests.compiling.borrowed import functions_that_use_released_objects
 from tests.rules import ROOT
 
 TREE = ROOT / "build" / "compiled"
@@ -206,3 +207,10 @@ def test_the_library_exports_no_internal_function():
     exported = subprocess.run(["nm", "--dynamic", library], capture_output=True, text=True, check=True).stdout
     assert "PyInit_" in exported
     assert "CPyDef_" not in exported, "calls to exported functions are indirect, and slower"
+
+
+def test_the_generated_code_uses_no_object_after_releasing_it() -> None:
+    newest = max((ROOT / "build" / "compiling").glob("*/c"), key=lambda path: path.stat().st_mtime)
+    lines = [line for path in newest.glob("*.c") for line in path.read_text().splitlines()]
+    assert lines
+    assert functions_that_use_released_objects(lines) == set()
