@@ -19,6 +19,8 @@ from shardraft.host.watches.polls import FEW_SHARDS_MAX, SHARD_PACE_US
 from shardraft.kv.commands import DELETE, PUT
 from shardraft.requests import ChangesRequest, ChangesStatus, ShardCursor
 from shardraft.requests.placement import HostReportRequest
+from shardraft.requests.splits import SplitRequest
+from shardraft.shards.splits import Split, encode_splits
 from tests.host.cluster import Cluster, put_batch, write_request
 
 
@@ -145,6 +147,20 @@ def test_replies_to_a_watch_of_many_shards_are_paced_and_miss_nothing(shards: in
     host.replicas[0].history._bytes_max = 1
     host.write(host.replicas[:1], kind=DELETE)
     assert host.cluster.reply_to(host.process, 102).shards[0].status is ChangesStatus.TOO_OLD
+
+
+def test_a_watch_of_many_shards_does_not_report_a_shard_as_current_after_its_split() -> None:
+    shards = FEW_SHARDS_MAX + 1
+    host = OneHost(shards)
+    cursors = [ShardCursor(each.shard, each.machine.key_range.end, each.machine.revision) for each in host.replicas]
+    boundary = (int.from_bytes(cursors[1].end, "big") - 1).to_bytes(2, "big")
+    host.cluster.send_request(host.process, ChangesRequest(100, 1, [b""], 2, tuple(cursors), 9, 900, 3_000, ()))
+    intent = encode_splits([Split(2, 2, shards + 1, boundary)])
+    host.cluster.send_request(host.process, SplitRequest(101, 2, 20_000, intent))
+    host.cluster.run(0.05)
+    assert host.replicas[1].machine.key_range.end == boundary
+    host.write(host.replicas[:1])
+    assert host.cluster.reply_to(host.process, 100).shards[1].status is ChangesStatus.WRONG_SHARD
 
 
 def test_the_heartbeat_interval_grows_with_the_groups_up_to_a_third_of_the_election_timeout() -> None:

@@ -250,6 +250,7 @@ class Polls:
             self._turn_bytes -= _STEP_BYTES
             is_due = poll.is_full or now_us >= poll.subscription.paced_until_us
             if poll.is_over or poll.has_error or (poll.has_result and is_due):
+                self._check_outdated(poll, now_us)
                 self._answer(poll, now_us)
                 continue
             if poll.has_result and not poll.is_paced:
@@ -269,6 +270,18 @@ class Polls:
             poll.has_error |= search.status > ChangesStatus.BEHIND
             if search.status is ChangesStatus.BEHIND:
                 poll.unchecked[search.shard] = search
+
+    def _check_outdated(self, poll: HeldPoll, now_us: int) -> None:
+        """Search the shards again that a snapshot install or a split has advanced since their last search.
+
+        ``_wake`` may notice those only after ``_CHECK_US``. The reply must not combine an outdated ``CURRENT`` with the
+        freshness proof of the newer state.
+        """
+        for search in poll.searches:
+            replica = self._replicas.get(search.shard)
+            is_outdated = replica is not None and replica.machine.last_applied != search.applied_index
+            if is_outdated and search.status is ChangesStatus.CURRENT:
+                search.status = self._search(poll, search, now_us)
 
     def _wake(self, now_us: int) -> None:
         shards = self._flusher.applied_shards
