@@ -54,6 +54,7 @@ def shrink_state(directory: Path) -> ShrinkResult:
         try:
             before = old.stat()
             unapplied = _apply_log(store, read_limits(paths.path) if store.level >= STORED_LIMITS_LEVEL else None)
+            _check_merge_space(store)
             store.state.purge()
             _check_space(store.state, paths.free_bytes())
             _copy_rows(store.state, paths.snapshots)
@@ -81,9 +82,26 @@ def _apply_log(store: DiskStore, limits: Limits | None) -> int:
     for stored in store.recover().shards:
         applied, committed = stored.state.last_applied, known_commit_index(store, stored)
         if limits is not None and applied < committed:
+            first = stored.log.first_index
+            _check_merge_space(store, sum(stored.log.sizes[applied + 1 - first : committed + 1 - first]))
             applied = replay(store, stored, committed, limits)
         unapplied += committed - applied
     return unapplied
+
+
+def _check_merge_space(store: DiskStore, log_bytes: int = 0) -> None:
+    """Raise ``StorageError`` unless the disk has room to apply ``log_bytes`` of entries and to merge the runs.
+
+    Both steps grow the old file, and a failure does not return that space. A host cannot start on a full disk.
+    """
+    # Until a merge ends its rows are stored twice, at worst in half-full pages.
+    needed_bytes = log_bytes + 2 * store.state.runs_bytes() - store.state.unused_bytes()
+    free_bytes = DataDirectory(store.pinned_path).free_bytes()
+    if needed_bytes > free_bytes:
+        raise StorageError(
+            f"merging the recent writes needs up to {in_mib(needed_bytes)} and the disk has {in_mib(free_bytes)}: "
+            "free some disk space, or replace this host by a new one"
+        )
 
 
 def _check_space(state: Environment, free_bytes: int) -> None:

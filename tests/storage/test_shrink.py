@@ -13,7 +13,7 @@ import pytest
 from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.host.turn import LogBatch
-from shardraft.kv.commands import DELETE, Batch, Stored
+from shardraft.kv.commands import DELETE, PUT, Batch, Stored
 from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.ready import HardState, LogWrite
 from shardraft.shards.shard_map import HostAddress, ShardMap
@@ -118,6 +118,26 @@ def test_a_copy_that_cannot_fit_is_refused(tmp_path, monkeypatch):
     with pytest.raises(StorageError, match="for its copy: free some disk space"):
         shrink_state(tmp_path)
     assert contents(tmp_path) == ITEMS
+
+
+@pytest.mark.parametrize("is_in_log", [False, True])
+def test_a_merge_that_cannot_fit_is_refused_before_the_file_grows(tmp_path, monkeypatch, is_in_log):
+    monkeypatch.setattr(writing, "SMALL_FLUSH_RECORDS_MAX", 100)
+    added = {b"\0\0new%04d" % number: Stored(2, bytes(3000)) for number in range(1000)}
+    with opened(filled(tmp_path)) as store:
+        state = store.recover().shards[0].state
+        if is_in_log:
+            batch = Batch(b"s" * 16, 1, 0, True, False, 1, bytes([PUT]) * 1000, list(added), [bytes(3000)] * 1000)
+            entry = encode_entry(1, 1, 1, EntryKind.BATCH, 1, CapnpBatchCodec().encode_batch(batch))
+            store.commit_log([LogBatch((LogWrite(1, 0, None, (entry,), HardState(1, 1, 1)),))])
+        else:
+            flush(store, state, dict(added))
+    file = tmp_path / "state" / "data.mdb"
+    size_bytes = file.stat().st_size
+    monkeypatch.setattr(DataDirectory, "free_bytes", lambda self: LIVE_BYTES)
+    with pytest.raises(StorageError, match="free some disk space"):
+        shrink_state(tmp_path)
+    assert file.stat().st_size == size_bytes
 
 
 def test_a_shrink_that_is_killed_loses_nothing_and_leaves_no_file_of_root(tmp_path, monkeypatch):
