@@ -91,7 +91,7 @@ def test_a_split_that_a_crash_interrupted_finishes_before_the_host_serves(turns)
     cluster.reopen()
     cluster.put_expiring(50, UPPER + b"short")
     cluster.put_expiring(70, UPPER + b"long")
-    cluster.submit(SplitRequest(next(cluster.ids), 2, 20_000, encode_splits([Split(2, 2, 4, UPPER)])), settle=False)
+    cluster.submit(SplitRequest(next(cluster.ids), 2, 20_000, encode_splits((Split(2, 2, 4, UPPER),))), settle=False)
     for _ in range(turns):
         cluster.turn(cluster.process)
     cluster.reopen(60)

@@ -155,7 +155,7 @@ def test_a_watch_of_many_shards_does_not_report_a_shard_as_current_after_its_spl
     cursors = [ShardCursor(each.shard, each.machine.key_range.end, each.machine.revision) for each in host.replicas]
     boundary = (int.from_bytes(cursors[1].end, "big") - 1).to_bytes(2, "big")
     host.cluster.send_request(host.process, ChangesRequest(100, 1, [b""], 2, tuple(cursors), 9, 900, 3_000, ()))
-    intent = encode_splits([Split(2, 2, shards + 1, boundary)])
+    intent = encode_splits((Split(2, 2, shards + 1, boundary),))
     host.cluster.send_request(host.process, SplitRequest(101, 2, 20_000, intent))
     host.cluster.run(0.05)
     assert host.replicas[1].machine.key_range.end == boundary
