@@ -72,13 +72,13 @@ class ProcessCluster:
         for host in hosts or self.processes:
             self.processes[host].start()
 
-    def wait_until_ready(self, behind_max: int = 0) -> ClusterView:
+    def wait_until_ready(self, behind_max: int = 0, within_seconds: float = READY_SECONDS_MAX) -> ClusterView:
         """Wait until all processes reply, every shard has a leader, and no replica lags by more than ``behind_max``.
 
         Under load some replica always lags by a few entries, so pass a nonzero ``behind_max`` then.
         """
         try:
-            return eventually(lambda: self._ready_view(behind_max), within_seconds=READY_SECONDS_MAX)
+            return eventually(lambda: self._ready_view(behind_max), within_seconds=within_seconds)
         except AssertionError as error:
             error.add_note(repr(self.view()))
             for host, process in self.processes.items():

@@ -111,7 +111,7 @@ class Upgrade:
         for client in self.clients:
             client.wait_for_more()
         cluster = self.cluster
-        cluster.wait_until_ready(BEHIND_UNDER_LOAD_MAX)
+        cluster.wait_until_ready(BEHIND_UNDER_LOAD_MAX, SECONDS_MAX * ROUNDS)  # Snapshots grow with each round.
         # A host that lacks only a few entries may still be waiting for a snapshot, and cannot help form a quorum.
         for shard in (1, 2):
             index = max(cluster.shard_status(host, shard).applied_index for host in cluster.hosts)
