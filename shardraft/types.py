@@ -31,7 +31,7 @@ Revision: TypeAlias = int
 SessionId: TypeAlias = bytes
 """The random 128-bit (16 byte) identity of an exactly-once session (thesis section 6.3)."""
 
-FEATURE_LEVEL: Final = 3
+FEATURE_LEVEL: Final = 4
 """The highest feature level that this version supports; each hello announces it.
 
 A level's features may be sent only to peers that support that level. Versions that predate feature levels have level 0.

@@ -12,6 +12,7 @@ LEVELS = {
     OLDEST: 0,  # A development version before 0.1.0.
     "7388d5c131e9f5e5252c19ef96062543df442cff": 1,  # 0.1.0
     "7a4c35419aed54d902cb8b12d9147767ab079631": 2,  # 0.2.0
+    "4c69c0484887c71b7452e868954761f554e746f1": 3,  # A development version before 0.3.0.
 }
 """The commits that clusters are upgraded from, and their feature levels. Each release adds its own."""
 
