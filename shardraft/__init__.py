@@ -1,7 +1,8 @@
 """A Raft-replicated, sharded key-value store with a tree of read replicas.
 
-This package is the server side. Applications that use a cluster import ``shardraft_router``, whose ``open_router`` is
-also exported here. ``open_local`` and ``open_host`` let an application run its own host (docs/embedding.md).
+This package is the server side. Applications that use a cluster import ``shardraft_router``, whose ``open_router``,
+``command`` and common errors are also exported here. ``open_local`` and ``open_host`` let an application run its own
+host (docs/embedding.md).
 
 - ``types``, ``errors``, ``config``, ``reporting``, ``octets``: basic values, exceptions, settings, exit codes and bulk
   operations on byte strings.
@@ -33,6 +34,24 @@ if TYPE_CHECKING:
     from shardraft.embedding.host import open_host as open_host
     from shardraft.embedding.local import LocalStore as LocalStore
     from shardraft.embedding.local import open_local as open_local
+    from shardraft.errors import Compacted as Compacted
+    from shardraft.errors import Conflict as Conflict
+    from shardraft.errors import DeadlineExceeded as DeadlineExceeded
+    from shardraft.errors import InvalidArgument as InvalidArgument
+    from shardraft.errors import LeaseLost as LeaseLost
+    from shardraft.errors import LockHeld as LockHeld
+    from shardraft.errors import Overloaded as Overloaded
+    from shardraft.errors import PartialWrite as PartialWrite
+    from shardraft.errors import PermissionDenied as PermissionDenied
+    from shardraft.errors import SessionExpired as SessionExpired
+    from shardraft.errors import ShardraftError as ShardraftError
+    from shardraft.errors import TooLarge as TooLarge
+    from shardraft.errors import TooStale as TooStale
+    from shardraft.errors import Unavailable as Unavailable
+    from shardraft.errors import Unreachable as Unreachable
+    from shardraft_router import Diverged as Diverged
+    from shardraft_router import Outdated as Outdated
+    from shardraft_router import command as command
     from shardraft_router import open_router as open_router
 
 RELEASE = "0.3.0"
@@ -74,6 +93,27 @@ _EMBEDDING_MODULES = {
     "EmbeddedHost": "host",
     "HostFailed": "attachment",
 }
+_ROUTER_NAMES = (
+    "open_router",
+    "command",
+    "Compacted",
+    "Conflict",
+    "DeadlineExceeded",
+    "Diverged",
+    "InvalidArgument",
+    "LeaseLost",
+    "LockHeld",
+    "Outdated",
+    "Overloaded",
+    "PartialWrite",
+    "PermissionDenied",
+    "SessionExpired",
+    "ShardraftError",
+    "TooLarge",
+    "TooStale",
+    "Unavailable",
+    "Unreachable",
+)
 
 
 def __getattr__(name: str) -> object:
@@ -83,8 +123,8 @@ def __getattr__(name: str) -> object:
         if not find_spec("shardraft.embedding"):
             raise ImportError(f"shardraft.{name} runs a host: install shardraft instead of shardraft-client")
         return getattr(_import_lazily(f"shardraft.embedding.{_EMBEDDING_MODULES[name]}"), name)
-    if name == "open_router":
-        return _import_lazily("shardraft_router").open_router
+    if name in _ROUTER_NAMES:
+        return getattr(_import_lazily("shardraft_router"), name)
     if name == "testing" and find_spec("shardraft.testing"):
         return _import_lazily("shardraft.testing")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

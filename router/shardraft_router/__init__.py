@@ -25,6 +25,7 @@ values implicitly, and never retries a write in a way that could apply it twice.
 - ``admin``: cluster administration.
 - ``endpoints``: parses endpoints, and finds the default cluster and certificates.
 - ``environment``: lets the pytest fixture redirect routers to its own cluster.
+- ``wrong_client``: the errors for using one client like the other.
 - ``core``: the client's logic, as pure state machines.
 - ``runtime``: runs the core on an event loop.
 - ``blocking``: the same API without ``await``.

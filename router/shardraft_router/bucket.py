@@ -14,6 +14,7 @@ from shardraft_router.scan import Scan, ScanItems
 from shardraft_router.transaction import Result, Transaction
 from shardraft_router.values import LINEARIZABLE, ReadPolicy
 from shardraft_router.watch import Watch
+from shardraft_router.wrong_client import async_only
 
 if TYPE_CHECKING:
     from shardraft_router.router import Router
@@ -264,6 +265,7 @@ class BucketTransaction(Generic[Value]):
         self._raw.delete(self._encoding.raw_key(key))
 
 
+@async_only
 class BucketScan(Generic[Value]):
     """A ``Scan`` with a bucket's keys and values."""
 
@@ -300,6 +302,7 @@ class BucketScan(Generic[Value]):
         await self.aclose()
 
 
+@async_only
 class _BucketItems(AsyncIterator[BucketItem[Value]]):
     """The iterator of ``BucketScan.items``. With an async generator, trio would warn when a loop is left early."""
 
@@ -311,6 +314,7 @@ class _BucketItems(AsyncIterator[BucketItem[Value]]):
         return self._encoding.item(await anext(self._raw))
 
 
+@async_only
 class BucketWatch(Generic[Value]):
     """A ``Watch`` with a bucket's keys and values."""
 

@@ -8,8 +8,10 @@ from typing import Generic, Self
 from shardraft_router.bucket_values import BucketEncoding, BucketReading, Value
 from shardraft_router.replica import Replica
 from shardraft_router.values import ReadPolicy
+from shardraft_router.wrong_client import async_only
 
 
+@async_only
 class BucketReplica(Generic[Value]):
     """A ``Replica`` with a bucket's keys and values. Each read decodes its values, so callers may modify them."""
 

@@ -21,6 +21,7 @@ from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.waiting import Signal
 from shardraft_router.transaction import Result, Transaction, transact
 from shardraft_router.values import Delete, Keep, Put, operation_of
+from shardraft_router.wrong_client import async_only
 
 if TYPE_CHECKING:
     from shardraft_router.runtime.driver import Driver, LeaseScope
@@ -32,6 +33,7 @@ The references are weak, so that an abandoned lease is garbage-collected.
 """
 
 
+@async_only
 class Lease:
     """A lock, held with ``async with router.lock(...) as lease``, or from ``acquire`` until ``release``.
 

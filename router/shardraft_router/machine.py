@@ -19,6 +19,7 @@ from shardraft_router.runtime.broadcast import Broadcast, wait_deadline_us
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import Driver
 from shardraft_router.values import LINEARIZABLE, ReadPolicy, consistency_of
+from shardraft_router.wrong_client import async_only
 
 State = TypeVar("State")
 Result = TypeVar("Result")
@@ -26,6 +27,7 @@ CommandArguments = TypeVarTuple("CommandArguments")
 Parameters = ParamSpec("Parameters")
 
 
+@async_only
 class Machine(Generic[State]):
     """This process's local copy of a replicated object: ``async with router.machine("stock", Stock) as stock``.
 

@@ -10,11 +10,13 @@ from shardraft.errors import InvalidArgument
 from shardraft_router.core.limits import ttl_ms_of
 from shardraft_router.core.locks.renewals import KeyRenewal
 from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.wrong_client import async_only
 
 if TYPE_CHECKING:
     from shardraft_router.router import Router
 
 
+@async_only
 class Registration:
     """A self-renewing key: ``async with router.register(key, value)``, or ``start`` and ``aclose``.
 

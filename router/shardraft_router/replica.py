@@ -21,6 +21,7 @@ from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.replica_cache import CachedState, CacheFile
 from shardraft_router.runtime.replica_saver import ReplicaSaver
 from shardraft_router.values import Bounded, ReadPolicy, consistency_of
+from shardraft_router.wrong_client import async_only
 
 if TYPE_CHECKING:
     from shardraft_router.router import Router
@@ -33,6 +34,7 @@ ANSWER_WAIT_US: Final = 1_000_000
 """How long a replica waits for any host to answer before it uses cached state."""
 
 
+@async_only
 class Replica:
     """The keys under a prefix, kept in memory: ``async with router.open_replica("flags/") as flags``.
 

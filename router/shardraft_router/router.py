@@ -4,25 +4,22 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, Literal, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, overload
 
 from shardraft.errors import InvalidArgument, PartialWrite, ShardraftError
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency, LearnerAddress, StatusReply, StatusRequest
-from shardraft_router.admin import Admin
 from shardraft_router.bucket import Bucket
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision, condition_of, warn_if_unconditional
 from shardraft_router.core import Call, HostCall, WriteGroup
 from shardraft_router.core.keys import Key, encode_items, encode_key, encode_keys, encode_range
-from shardraft_router.core.limits import check_scan, expiring, ttl_ms_of
+from shardraft_router.core.limits import STATE_BYTES_MAX, check_scan, expiring, ttl_ms_of
 from shardraft_router.core.locks.claims import Contender
-from shardraft_router.core.machines.writer import STATE_BYTES_MAX
 from shardraft_router.core.scans import Item, ScanPage, plan_scan, start_of, wanted_range
 from shardraft_router.core.watches.local_replica import REPLICA_BYTES_MAX
 from shardraft_router.endpoints import parse_endpoint, parse_endpoints
 from shardraft_router.lock import Lease
-from shardraft_router.machine import Machine, State
 from shardraft_router.readings import Reading, items_of, reading_of
 from shardraft_router.registration import Registration
 from shardraft_router.replica import Replica
@@ -42,6 +39,10 @@ from shardraft_router.values import (
     operation_of,
 )
 from shardraft_router.watch import Watch, watched_keys
+
+if TYPE_CHECKING:  # Most programs use neither, and both are slow to import.
+    from shardraft_router.admin import Admin
+    from shardraft_router.machine import Machine, State
 
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 """Cached because this module is not compiled, and looking up an enum member costs five times as much as a constant."""
@@ -490,6 +491,8 @@ class Router:
         diverged and makes all copies adopt this one's state. ``timeout_seconds`` applies to each request made to load
         or save the state. See docs/machines.md.
         """
+        from shardraft_router.machine import Machine
+
         return Machine(self._driver, name, cls, state_bytes_max, repair, timeout_seconds)
 
     # --- locks
@@ -549,6 +552,8 @@ class Router:
     @property
     def admin(self) -> Admin:
         """Administrative operations on the cluster."""
+        from shardraft_router.admin import Admin
+
         return Admin(self._driver)
 
     async def status(

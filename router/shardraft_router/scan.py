@@ -15,11 +15,13 @@ from shardraft_router.core.prefix_deletion import Deletion, PrefixDeletion
 from shardraft_router.core.scans import PAGE_BYTES_MAX, Row, ScanItem, ScanPage, cursor_after, item_of
 from shardraft_router.core.tasks import Steps
 from shardraft_router.readings import age_since
+from shardraft_router.wrong_client import async_only
 
 if TYPE_CHECKING:
     from shardraft_router.runtime.driver import Driver
 
 
+@async_only
 class Scan:
     """An iterator over keys and values, fetched in pages: ``async for key, value in router.scan(...)``.
 
@@ -123,6 +125,7 @@ class Scan:
         await self.aclose()
 
 
+@async_only
 class ScanItems:
     """See ``Scan.items``."""
 

@@ -14,6 +14,7 @@ from shardraft_router.router import Router
 from shardraft_router.runtime.async_driver import AsyncDriver
 from shardraft_router.runtime.driver import Settings
 from shardraft_router.runtime.event_loops import current_loop
+from shardraft_router.wrong_client import async_only
 
 
 def open_router(
@@ -110,6 +111,7 @@ def _of_current_driver(select: Callable[[AsyncDriver], object]) -> property:
     return property(lambda router: select(router._drivers.current()))
 
 
+@async_only
 class SharedRouter(Router):
     """A ``Router`` for any event loop, thread or forked process. Each loop gets its own connections.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
+from inspect import isawaitable
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from shardraft.errors import DeadlineExceeded, InvalidArgument, ShardraftError, Unavailable
@@ -14,6 +15,7 @@ from shardraft_router.core.tasks import Steps
 from shardraft_router.core.transactions.runs import Pause, TransactionRun
 from shardraft_router.runtime.dispatcher import calls_started, now_us
 from shardraft_router.runtime.waiting import Signal
+from shardraft_router.wrong_client import not_async_error
 
 if TYPE_CHECKING:
     from shardraft_router.runtime.driver import Driver
@@ -102,7 +104,7 @@ class Transaction:
         enclosing = _ENCLOSING.get()
         _ENCLOSING.set(self)
         try:
-            return await function(self)
+            return await _start(function, self)
         finally:
             self._is_over = True
             _ENCLOSING.set(enclosing)
@@ -160,6 +162,19 @@ async def transact(
         run.leave_queues()
         if driver.core.transactions.exchange.requests and not driver.dispatcher.closed:
             driver.dispatcher.flush_soon()  # Send the requests that release the reservation.
+
+
+def _start(function: Callable[[Transaction], Awaitable[Result]], transaction: Transaction) -> Awaitable[Result]:
+    """Call ``function``, and name the remedy if it was written for the blocking client."""
+    try:
+        started = function(transaction)
+    except (TypeError, AttributeError) as error:
+        if "'coroutine'" in str(error):  # The function used the result of a read that it did not await.
+            raise not_async_error() from error
+        raise
+    if not isawaitable(started):
+        raise not_async_error()
+    return started
 
 
 async def _wait_for(steps: Steps, driver: Driver, signal: Signal) -> None:

@@ -14,11 +14,13 @@ from shardraft_router.core.limits import check_key
 from shardraft_router.core.scans import wanted_range
 from shardraft_router.core.watches.cohorts import Change, Watcher
 from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.wrong_client import async_only
 
 if TYPE_CHECKING:
     from shardraft_router.runtime.driver import Driver
 
 
+@async_only
 class Watch:
     """A stream of changes: ``async with router.watch(...) as changes``, then ``async for change in changes``.
 
@@ -155,7 +157,7 @@ class Watch:
 
     def _entered(self) -> Watcher:
         if self._watcher is None:
-            raise RuntimeError("enter the watch first: async with router.watch(...) as changes")
+            raise RuntimeError("enter the watch first: use router.watch(...) in a with statement")
         return self._watcher
 
 

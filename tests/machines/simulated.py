@@ -3,10 +3,11 @@
 from shardraft.requests import Consistency
 from shardraft_router import command
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.limits import STATE_BYTES_MAX
 from shardraft_router.core.machines.definition import Definition
 from shardraft_router.core.machines.format import CHECKED, MachineKeys
 from shardraft_router.core.machines.local_copy import LocalCopy
-from shardraft_router.core.machines.writer import STATE_BYTES_MAX, LogWriter
+from shardraft_router.core.machines.writer import LogWriter
 
 KEYS = MachineKeys(b"m")
 TIMEOUT_US = 30_000_000

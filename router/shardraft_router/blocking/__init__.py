@@ -12,6 +12,7 @@ processes.
 - ``twins``: ``open_router``, and the blocking wrapper ("twin") of each async class.
 - ``bucket``: blocking buckets.
 - ``replica``: blocking in-memory replicas.
+- ``admin``, ``machine``: the twins of ``Admin`` and ``Machine``, which are imported at their first use.
 - ``driver``: drives the core from the threads that wait for it.
 - ``connection``: one connection on a non-blocking socket.
 - ``signals``: defers signal handlers while the main thread is inside the router.
@@ -24,13 +25,107 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import shardraft_router
+from shardraft import _import_lazily
 from shardraft_router.blocking import twins
+from shardraft_router.blocking.bucket import Bucket as Bucket
+from shardraft_router.blocking.bucket import BucketScan as BucketScan
+from shardraft_router.blocking.bucket import BucketTransaction as BucketTransaction
+from shardraft_router.blocking.bucket import BucketWatch as BucketWatch
+from shardraft_router.blocking.replica import BucketReplica as BucketReplica
+from shardraft_router.blocking.replica import Replica as Replica
+from shardraft_router.blocking.twins import open_router as open_router
+
+Router = twins.BlockingRouter
+Scan = twins.BlockingScan
+Watch = twins.BlockingWatch
+Transaction = twins.BlockingTransaction
+Lease = twins.BlockingLease
+Registration = twins.BlockingRegistration
 
 if TYPE_CHECKING:
-    # Type checkers use the first import of a name, so the blocking classes must come first.
-    from shardraft_router.blocking.twins import *  # noqa: F403, I001
-    from shardraft_router import *  # type: ignore[assignment]  # noqa: F403
+    # Each name is imported once, because type checkers disagree about which of two star imports wins.
+    from shardraft_router import BYTES as BYTES
+    from shardraft_router import JSON as JSON
+    from shardraft_router import TEXT as TEXT
+    from shardraft_router import UNCONDITIONAL as UNCONDITIONAL
+    from shardraft_router import AtLeast as AtLeast
+    from shardraft_router import Bounded as Bounded
+    from shardraft_router import BucketChange as BucketChange
+    from shardraft_router import BucketItem as BucketItem
+    from shardraft_router import BucketPage as BucketPage
+    from shardraft_router import BucketReading as BucketReading
+    from shardraft_router import Causal as Causal
+    from shardraft_router import Change as Change
+    from shardraft_router import ChangeMembersReply as ChangeMembersReply
+    from shardraft_router import Codec as Codec
+    from shardraft_router import Compacted as Compacted
+    from shardraft_router import CompactReply as CompactReply
+    from shardraft_router import Conflict as Conflict
+    from shardraft_router import Contender as Contender
+    from shardraft_router import CopyFailed as CopyFailed
+    from shardraft_router import CopyRefused as CopyRefused
+    from shardraft_router import DeadlineExceeded as DeadlineExceeded
+    from shardraft_router import Delete as Delete
+    from shardraft_router import Diverged as Diverged
+    from shardraft_router import HostUnreachable as HostUnreachable
+    from shardraft_router import InvalidArgument as InvalidArgument
+    from shardraft_router import Item as Item
+    from shardraft_router import Keep as Keep
+    from shardraft_router import LearnerAddress as LearnerAddress
+    from shardraft_router import LearnerPlace as LearnerPlace
+    from shardraft_router import LeaseLost as LeaseLost
+    from shardraft_router import Linearizable as Linearizable
+    from shardraft_router import LockHeld as LockHeld
+    from shardraft_router import NotLeader as NotLeader
+    from shardraft_router import NotYet as NotYet
+    from shardraft_router import Outdated as Outdated
+    from shardraft_router import Overloaded as Overloaded
+    from shardraft_router import PartialWrite as PartialWrite
+    from shardraft_router import PermissionDenied as PermissionDenied
+    from shardraft_router import ProtocolError as ProtocolError
+    from shardraft_router import Put as Put
+    from shardraft_router import Reading as Reading
+    from shardraft_router import ReadPolicy as ReadPolicy
+    from shardraft_router import ScanItem as ScanItem
+    from shardraft_router import ScanPage as ScanPage
+    from shardraft_router import SessionExpired as SessionExpired
+    from shardraft_router import ShardraftError as ShardraftError
+    from shardraft_router import SnapshotFailed as SnapshotFailed
+    from shardraft_router import SnapshotRefused as SnapshotRefused
+    from shardraft_router import SnapshotReply as SnapshotReply
+    from shardraft_router import Stale as Stale
+    from shardraft_router import StaleDisk as StaleDisk
+    from shardraft_router import StatusReply as StatusReply
+    from shardraft_router import StorageError as StorageError
+    from shardraft_router import TooLarge as TooLarge
+    from shardraft_router import TooStale as TooStale
+    from shardraft_router import TransferReply as TransferReply
+    from shardraft_router import Unavailable as Unavailable
+    from shardraft_router import UnconditionalWriteWarning as UnconditionalWriteWarning
+    from shardraft_router import Unimplemented as Unimplemented
+    from shardraft_router import UnknownRequest as UnknownRequest
+    from shardraft_router import Unreachable as Unreachable
+    from shardraft_router import UntaggedBatchWarning as UntaggedBatchWarning
+    from shardraft_router import WrongShard as WrongShard
+    from shardraft_router import __version__ as __version__
+    from shardraft_router import command as command
+    from shardraft_router.blocking.admin import BlockingAdmin
+    from shardraft_router.blocking.machine import BlockingMachine
+
+    Admin = BlockingAdmin
+    Machine = BlockingMachine
 else:
     globals()["__all__"] = shardraft_router.__all__
-    for _name in shardraft_router.__all__:
-        globals()[_name] = getattr(twins if _name in twins.__all__ else shardraft_router, _name)
+
+    def __getattr__(name: str) -> object:
+        if name in ("Admin", "Machine"):
+            value = getattr(_import_lazily(f"{__name__}.{name.lower()}"), f"Blocking{name}")
+        elif name in shardraft_router.__all__:
+            value = getattr(shardraft_router, name)
+        else:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        globals()[name] = value
+        return value
+
+    def __dir__() -> list[str]:
+        return sorted(shardraft_router.__all__)

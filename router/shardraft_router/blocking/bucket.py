@@ -9,17 +9,21 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from functools import wraps
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, cast
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, cast
 
 from shardraft_router import bucket as original
 from shardraft_router.blocking.replica import BucketReplica
 from shardraft_router.bucket_values import BucketChange, BucketEncoding, BucketItem, Value
 from shardraft_router.transaction import Result
+from shardraft_router.wrong_client import blocking_only
 
 if TYPE_CHECKING:
     from shardraft_router.blocking.twins import BlockingRouter, BlockingScan, BlockingTransaction, BlockingWatch
 
 Arguments = ParamSpec("Arguments")
+
+_NEEDS_PLAIN_FUNCTION: Final = "a blocking transaction takes a plain function: write def, without async or yield"
 
 
 def check_plain_function(function: Callable[..., object]) -> None:
@@ -28,7 +32,26 @@ def check_plain_function(function: Callable[..., object]) -> None:
     Calling such a function does not run its body, so the transaction would silently do nothing.
     """
     if iscoroutinefunction(function) or isgeneratorfunction(function) or isasyncgenfunction(function):
-        raise TypeError("a blocking transaction takes a plain function: write def, without async or yield")
+        raise TypeError(_NEEDS_PLAIN_FUNCTION)
+
+
+def check_plain_result(result: Result) -> Result:
+    """Return the result of a transaction's function, unless it is a coroutine, as from a lambda around an async def."""
+    if type(result) is CoroutineType:
+        result.close()
+        raise TypeError(_NEEDS_PLAIN_FUNCTION)
+    return result
+
+
+@blocking_only
+class BlockingItems(Iterator[Result]):
+    """The iterator that the ``items`` method of a blocking scan returns."""
+
+    def __init__(self, items: Iterator[Result]) -> None:
+        self._items = items
+
+    def __next__(self) -> Result:
+        return next(self._items)
 
 
 class _AwaitableRouter:
@@ -109,6 +132,7 @@ class BucketTransaction(Generic[Value]):
         self._raw.delete(self._encoding.raw_key(key))
 
 
+@blocking_only
 class BucketScan(Iterator[tuple[str, Value]]):
     """A ``Scan`` with a bucket's keys and values."""
 
@@ -129,7 +153,7 @@ class BucketScan(Iterator[tuple[str, Value]]):
 
     def items(self) -> Iterator[BucketItem[Value]]:
         """Iterate over ``BucketItem`` objects, which also have the revision and remaining TTL."""
-        return map(self._encoding.item, self._raw.items())
+        return BlockingItems(map(self._encoding.item, self._raw.items()))
 
     def close(self) -> None:
         """End the scan."""
@@ -142,6 +166,7 @@ class BucketScan(Iterator[tuple[str, Value]]):
         self.close()
 
 
+@blocking_only
 class BucketWatch(Iterator[BucketChange[Value]]):
     """A ``Watch`` with a bucket's keys and values."""
 

@@ -10,12 +10,14 @@ from shardraft_router.bucket_values import BucketEncoding, BucketReading, Value
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.readings import direct_reading, direct_value
 from shardraft_router.values import Causal, consistency_of
+from shardraft_router.wrong_client import blocking_only
 
 if TYPE_CHECKING:
     from shardraft_router import Reading, ReadPolicy, Router
     from shardraft_router.blocking.driver import BlockingDriver
 
 
+@blocking_only
 class Replica:
     """``with router.open_replica("flags/") as flags``, for any thread. See ``shardraft_router.Replica``.
 
@@ -135,6 +137,7 @@ class Replica:
         return self._driver().run(self._inner.wait_for_change, since, timeout_seconds=timeout_seconds)
 
 
+@blocking_only
 class BucketReplica(Generic[Value]):
     """A ``Replica`` with a bucket's keys and values. Each read decodes its values, so callers may modify them."""
 

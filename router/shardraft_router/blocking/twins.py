@@ -25,21 +25,22 @@ import shardraft_router as original
 from shardraft.platform.processes import after_fork_in_child
 from shardraft.tunnel.headers import GivenHeaders, find_headers
 from shardraft_router import environment
-from shardraft_router.blocking.bucket import Bucket, BucketScan, BucketTransaction, BucketWatch, check_plain_function
+from shardraft_router.blocking.bucket import BlockingItems, Bucket, check_plain_function, check_plain_result
 from shardraft_router.blocking.driver import BlockingDriver
-from shardraft_router.blocking.replica import BucketReplica, Replica
+from shardraft_router.blocking.replica import Replica
 from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
 from shardraft_router.core.keys import Key
-from shardraft_router.core.machines.writer import STATE_BYTES_MAX
+from shardraft_router.core.limits import STATE_BYTES_MAX
 from shardraft_router.endpoints import Certificates, find_credentials
-from shardraft_router.machine import CommandArguments, State
 from shardraft_router.runtime.driver import Settings
 from shardraft_router.runtime.waiting import Signal
-from shardraft_router.values import LINEARIZABLE
+from shardraft_router.wrong_client import blocking_only
 
-__all__ = ["open_router", "Router", "Admin", "Scan", "Watch", "Transaction", "Lease", "Registration", "Machine"]
-__all__ += ["Bucket", "BucketScan", "BucketTransaction", "BucketWatch", "BucketReplica", "Replica"]
+if TYPE_CHECKING:
+    from shardraft_router.blocking.admin import BlockingAdmin
+    from shardraft_router.blocking.machine import BlockingMachine
+    from shardraft_router.machine import State
 
 Inner = TypeVar("Inner")
 Result = TypeVar("Result")
@@ -247,6 +248,7 @@ class _Stream(_Twin[Any], Generic[Result]):
         self.close()
 
 
+@blocking_only
 class BlockingScan(_Stream[tuple[bytes, bytes]]):
     """Keys and values, page by page: ``for key, value in router.scan(...)``. See ``shardraft_router.Scan``."""
 
@@ -265,9 +267,10 @@ class BlockingScan(_Stream[tuple[bytes, bytes]]):
         """Iterate over ``ScanItem`` objects, which also have the revision and remaining TTL."""
         driver, scan = self._find()
         items = scan.items()
-        return iter(_Stream[original.ScanItem](self._opened, lambda: (driver, items)).__next__, None)
+        return BlockingItems(iter(_Stream[original.ScanItem](self._opened, lambda: (driver, items)).__next__, None))
 
 
+@blocking_only
 class BlockingWatch(_Stream[original.Change]):
     """``with router.watch(...) as changes``, then ``for change in changes``. See ``shardraft_router.Watch``.
 
@@ -345,12 +348,15 @@ def _transact(
     driver, inner = twin._find()
 
     async def attempt(transaction: original.Transaction) -> Result:
-        return driver.outside(function, BlockingTransaction(twin._opened, lambda: (driver, transaction)))
+        return check_plain_result(
+            driver.outside(function, BlockingTransaction(twin._opened, lambda: (driver, transaction)))
+        )
 
     result: Result = driver.run(inner.transact, attempt, timeout_seconds=timeout_seconds)
     return result
 
 
+@blocking_only
 class BlockingLease(_Twin[original.Lease]):
     """A lock, held with ``with router.lock(...) as lease``. See ``shardraft_router.Lease``.
 
@@ -410,6 +416,7 @@ class BlockingLease(_Twin[original.Lease]):
         driver.finish(lease._release_soon, lease.__aexit__, kind, error, trace)
 
 
+@blocking_only
 class BlockingRegistration(_Twin[original.Registration]):
     """A self-renewing key: ``with router.register(key, value)``. See ``shardraft_router.Registration``."""
 
@@ -464,138 +471,11 @@ class _ForkingCausal(original.Causal):
         return super().token_for(*keys)
 
 
-class BlockingMachine(_Twin[original.Machine[State]]):
-    """``with router.machine("stock", Stock) as stock``, for any thread. See ``shardraft_router.Machine``.
-
-    Commands and queries run inside the driver: one at a time, and never interrupted by a signal handler.
-    """
-
-    @overload
-    def do(
-        self,
-        command: Callable[[State, *CommandArguments], Result],
-        /,
-        *arguments: *CommandArguments,
-        call_id: str | None = None,
-        timeout_seconds: float | None = None,
-    ) -> Result: ...
-
-    @overload
-    def do(
-        self, command: Callable[..., Result], /, *arguments: object, call_id: str | None, **keywords: object
-    ) -> Result: ...
-
-    @overload
-    def do(
-        self, command: Callable[..., Result], /, *arguments: object, timeout_seconds: float | None, **keywords: object
-    ) -> Result: ...
-
-    @overload
-    def do(
-        self,
-        command: Callable[Concatenate[State, Arguments], Result],
-        /,
-        *arguments: Arguments.args,
-        **keywords: Arguments.kwargs,
-    ) -> Result: ...
-
-    def do(  # type: ignore[misc]  # No single signature expresses all of the overloads.
-        self,
-        command: Callable[..., Any],
-        /,
-        *arguments: Any,
-        call_id: str | None = None,
-        timeout_seconds: float | None = None,
-        **keywords: Any,
-    ) -> Any:
-        """Apply a ``@command`` method in every local copy, and return its result or raise its exception."""
-        self._opened.current()  # For an embedded store, this checks that its host is still running.
-        driver, machine = self._find()
-        return driver.run(machine.do, command, *arguments, call_id=call_id, timeout_seconds=timeout_seconds, **keywords)
-
-    def query(
-        self,
-        function: Callable[[State], Result],
-        policy: original.ReadPolicy = LINEARIZABLE,
-        *,
-        timeout_seconds: float | None = None,
-    ) -> Result:
-        """Return a copy of ``function(state)``, on a state as fresh as ``policy`` requires.
-
-        ``function`` must not modify the state.
-        """
-        self._opened.current_for_local_reads()
-        driver, machine = self._find()
-        policy = _evaluated(policy)
-        return driver.run(lambda: machine.query(function, policy, timeout_seconds=timeout_seconds))
-
-    def wait_for(
-        self,
-        predicate: Callable[[State], Result],
-        policy: original.ReadPolicy = LINEARIZABLE,
-        *,
-        timeout_seconds: float | None = None,
-    ) -> Result:
-        """Wait until ``predicate(state)`` is true, and return a copy of that result. None waits without a limit."""
-        self._opened.current_for_local_reads()
-        driver, machine = self._find()
-        policy = _evaluated(policy)
-        return driver.run(lambda: machine.wait_for(predicate, policy, timeout_seconds=timeout_seconds))
-
-    snapshot = _blocking(original.Machine.snapshot)
-
-    def close(self) -> None:
-        """Close this process's local copy of the machine. The stored machine is not affected."""
-        driver, machine = self._find()
-        if driver.pid == os.getpid():
-            driver.run(machine.aclose)
-
-    def open(self) -> Self:
-        """Load the state and return this machine. ``with`` calls this, and ``close`` at its end."""
-        driver, machine = self._find()
-        _enter(driver, machine.open, self.close)
-        return self
-
-    def __enter__(self) -> Self:
-        return self.open()
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-
 def _replica_twin(opened: _Opened, find: Callable[[], tuple[BlockingDriver, original.Replica]]) -> Replica:
     return Replica(find()[1], opened.current_for_local_reads, _evaluated)
 
 
-class BlockingAdmin(_Twin[original.Admin]):
-    """Administers a running cluster. See ``shardraft_router.Admin``."""
-
-    view = _blocking(original.Admin.view)
-    health = _blocking(original.Admin.health)
-    transfer = _blocking(original.Admin.transfer)
-    compact = _blocking(original.Admin.compact)
-    change_members = _blocking(original.Admin.change_members)
-    shard_of = _blocking(original.Admin.shard_of)
-    addresses = _blocking(original.Admin.addresses)
-    set_address = _blocking(original.Admin.set_address)
-    hold_level = _blocking(original.Admin.hold_level)
-    survey = _blocking(original.Admin.survey)
-    drain = _blocking(original.Admin.drain)
-    away = _blocking(original.Admin.away)
-    add_host = _blocking(original.Admin.add_host)
-    remove_host = _blocking(original.Admin.remove_host)
-    replace_host = _blocking(original.Admin.replace_host)
-    backup = _blocking(original.Admin.backup)
-    recover = _blocking(original.Admin.recover)
-    switch_planner = _blocking(original.Admin.switch_planner)
-    split = _blocking(original.Admin.split)
-    reshape = _blocking(original.Admin.reshape)
-    # Aliases that keep the method names of version 0.2.0 working.
-    snapshot = compact
-    places = addresses
-    place = set_address
-
-
+@blocking_only
 class BlockingRouter(_Twin[original.Router]):
     """A blocking client that any thread may use, also after a fork. See ``shardraft_router.Router``.
 
@@ -679,6 +559,8 @@ class BlockingRouter(_Twin[original.Router]):
         timeout_seconds: float | None = None,
     ) -> BlockingMachine[State]:
         """Replicate an instance of ``cls``. See ``shardraft_router.Router.machine``."""
+        from shardraft_router.blocking.machine import BlockingMachine
+
         driver = self._find()[0]
         machine = driver.call(lambda: original.Machine(driver, name, cls, state_bytes_max, repair, timeout_seconds))
         return BlockingMachine(self._opened, lambda: (driver, machine))
@@ -696,6 +578,7 @@ class BlockingRouter(_Twin[original.Router]):
     @property
     def admin(self) -> BlockingAdmin:
         """Administrative operations on the cluster."""
+        from shardraft_router.blocking.admin import BlockingAdmin
 
         def find() -> tuple[BlockingDriver, original.Admin]:
             driver, router = self._find()
@@ -721,13 +604,3 @@ class BlockingRouter(_Twin[original.Router]):
     def __repr__(self) -> str:
         closed = ", closed" if self._opened.is_closed else ""
         return f"<blocking Router for {','.join(self._opened.settings.endpoints)}{closed}>"
-
-
-Router = BlockingRouter
-Admin = BlockingAdmin
-Scan = BlockingScan
-Watch = BlockingWatch
-Transaction = BlockingTransaction
-Lease = BlockingLease
-Registration = BlockingRegistration
-Machine = BlockingMachine

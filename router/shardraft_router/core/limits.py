@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import attrs
 
 from shardraft.config import CLIENT_BATCH_BYTES_MAX, CLIENT_OPERATIONS_MAX, CLIENT_TIMEOUT_MS_MAX, check_numbers
 from shardraft.errors import InvalidArgument, TooLarge
 from shardraft.kv.commands import PUT, PUT_EXPIRING, TTL_BYTES, TTL_MS_MAX, with_ttl
+
+STATE_BYTES_MAX: Final = 64 << 20
+"""The default limit on the size of a machine's snapshot."""
 
 Given: TypeAlias = Any
 """An argument from a caller that has not been checked yet.

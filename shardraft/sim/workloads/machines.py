@@ -17,11 +17,12 @@ from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import Demand, Freshness, decode_token
+from shardraft_router.core.limits import STATE_BYTES_MAX
 from shardraft_router.core.machines.definition import Definition, command
 from shardraft_router.core.machines.errors import Diverged, Outdated
 from shardraft_router.core.machines.format import MachineKeys
 from shardraft_router.core.machines.local_copy import LocalCopy
-from shardraft_router.core.machines.writer import STATE_BYTES_MAX, LogWriter
+from shardraft_router.core.machines.writer import LogWriter
 from shardraft_router.core.tasks import Steps
 
 if TYPE_CHECKING:

@@ -18,8 +18,6 @@ from shardraft_router.core.machines.storage import finished
 from shardraft_router.core.machines.values import unpack, unpack_exception
 from shardraft_router.core.tasks import Steps
 
-STATE_BYTES_MAX: Final = 64 << 20
-"""The default limit on the size of a snapshot."""
 _TRIM_WAIT_US: Final = 500_000
 """How long commands wait after a snapshot for old log entries to be deleted.
 
