@@ -589,6 +589,19 @@ struct StatusReply {
   # The links to other voter hosts, except those whose state is not known yet.
   certificateWarning @16 :Text;
   # Why the process's certificate needs attention; empty if it does not.
+  events @17 :List(RecentEvent);
+  # The latest events since the process started, oldest first; empty if its version does not report them.
+}
+
+struct RecentEvent {
+  # An event that matters to an operator, such as an election.
+
+  kind @0 :Text;
+  # One word, such as "election", "split", "move" or "restart". Later versions may add kinds.
+  text @1 :Text;
+  # The description for people.
+  ageMs @2 :UInt64;
+  # Milliseconds since the event.
 }
 
 struct PeerStatus {

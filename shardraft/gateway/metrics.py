@@ -13,6 +13,7 @@ from prometheus_client.registry import Collector
 from shardraft.admin.view import ClusterView, ShardView
 from shardraft.gateway.exchange import Backend
 from shardraft.gateway.limits import DURATION_BOUNDS_SECONDS
+from shardraft.gateway.ui.rates import buckets_of
 from shardraft.requests import ShardStatus, StatusReply
 from shardraft.types import NO_HOST
 
@@ -69,6 +70,14 @@ _OF_CLUSTER: Final[dict[str, tuple[str, Callable[[ShardView], int]]]] = {
 }
 _OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]]] = {
     "uptime_seconds": ("Time since the process started.", lambda reply: reply.uptime_ms / 1000),
+    "process_cpu_seconds_total": (
+        "CPU time that the host or learner has used.",
+        lambda reply: None if (cpu_us := dict(reply.counters).get("process_cpu_us")) is None else cpu_us / 1e6,
+    ),
+    "process_resident_memory_bytes": (
+        "Resident memory of the host or learner, including the mapped pages of its state.",
+        lambda reply: dict(reply.counters).get("process_resident_bytes"),
+    ),
     "ready": ("1 while the process is ready.", lambda reply: reply.readiness.ready),
     "feature_level": ("The feature level in use.", lambda reply: reply.level.in_use),
     "disk_free_bytes": ("Free disk space for data.", lambda reply: reply.room.free_bytes),
@@ -119,13 +128,19 @@ _OF_SHARDS: Final[dict[str, tuple[str, Callable[[ShardStatus], float | None]]]] 
     "state_revision": ("The last revision; it grows by one with each change of a key.", lambda shard: shard.revision),
     "state_sessions": ("Sessions of writing clients.", lambda shard: shard.sessions),
 }
-_SYNC_BUCKET: Final = "log_sync_us_le_"
+HISTOGRAMS: Final = {
+    "log_sync": ("log_sync_duration_seconds", "Time from submitting a batch to the log until it is durable."),
+    "write_latency": ("write_duration_seconds", "Time from receiving a batch of writes until its reply or timeout."),
+    "read_latency": ("read_duration_seconds", "Time from receiving a read or scan until its reply or timeout."),
+}
+"""The metric and the help text of each histogram in a status reply (``host.counters``)."""
 
 
 def render(own: ClusterView, cluster: ClusterView, backend: Backend) -> bytes:
     """Render all metrics. ``own`` has the processes that the gateway represents, and ``cluster`` all voter hosts."""
     registry = CollectorRegistry()
-    families = [*_of_cluster(cluster), *_of_processes(own.processes, len(own.unreachable)), _syncs(own.processes)]
+    families = [*_of_cluster(cluster), *_of_processes(own.processes, len(own.unreachable))]
+    families += [_histogram(name, own.processes) for name in HISTOGRAMS]
     registry.register(_Scrape([*families, *_of_gateway(backend)]))
     ProcessCollector(namespace="shardraft_gateway", registry=registry)
     return generate_latest(registry)
@@ -179,19 +194,15 @@ def _of_processes(replies: Sequence[StatusReply], unreachable: int) -> Iterator[
         yield _family(name, text, {(host,): named.get(name) for host, named in counters.items()})
 
 
-def _syncs(replies: Sequence[StatusReply]) -> Metric:
-    text = "Time from submitting a batch to the log until it is durable."
-    family = HistogramMetricFamily("shardraft_log_sync_duration_seconds", text, labels=["host"])
+def _histogram(histogram: str, replies: Sequence[StatusReply]) -> Metric:
+    name, text = HISTOGRAMS[histogram]
+    family = HistogramMetricFamily(f"shardraft_{name}", text, labels=["host"])
     for reply in replies:
         named = dict(reply.counters)
-        buckets = [
-            (str(int(name.removeprefix(_SYNC_BUCKET)) / 1e6), count)
-            for name, count in reply.counters
-            if name.startswith(_SYNC_BUCKET)
-        ]
+        buckets = [(str(bound_us / 1e6), count) for bound_us, count in buckets_of(histogram, named).items()]
         if buckets:
-            buckets.append(("+Inf", named["log_sync_us_count"]))
-            family.add_metric([str(reply.host)], buckets, named["log_sync_us_sum"] / 1e6)
+            buckets.append(("+Inf", named[f"{histogram}_us_count"]))
+            family.add_metric([str(reply.host)], buckets, named[f"{histogram}_us_sum"] / 1e6)
     return family
 
 

@@ -55,6 +55,7 @@ Requests:
 - ``lock_queues``: a leader's index of lock queues.
 - ``readiness``: whether a rolling restart may move on from this process.
 - ``counters``: the counters for status replies and metrics.
+- ``recent_events``: the latest elections, splits, moves and restarts, for status replies.
 
 Shared by all parts:
 

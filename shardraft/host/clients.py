@@ -296,6 +296,7 @@ class Clients:
             tuple([host for host in self._addresses.others if self._addresses.is_fenced(host)]),
             self._reporter.peer_statuses(now_us),
             self._reporter.certificate_warning,
+            self._reporter.events.report(now_us),
         )
         self._outbox.reply(connection, reply)
 

@@ -20,10 +20,11 @@ from shardraft.host.turn import (
     StageChunk,
 )
 from shardraft.raft.ready import BecameLeader, Campaigned, Reconfigured, Truncated
+from shardraft.types import NEVER_US
 
-SYNC_BUCKETS: Final = 18
-SYNC_US_FIRST: Final = 125
-"""The upper bound of the first bucket in the histogram of log sync times. Each further bucket doubles it."""
+BUCKETS: Final = 18
+FIRST_BUCKET_US: Final = 125
+"""The upper bound of the first bucket of a histogram. Each further bucket doubles it."""
 
 OUTDATED_BACKUP_US: Final = 24 * 3600 * 1_000_000
 """How long the status keeps reporting that a client of an older version has made a backup."""
@@ -50,6 +51,50 @@ _REFUSALS: Final[dict[ErrorCode, str]] = {
 _OTHER_REFUSAL: Final = "requests_refused_total"
 
 
+class Histogram:
+    """Counts durations in ``BUCKETS`` buckets, and in one more for all longer durations.
+
+    Consecutive durations mostly fall into the same bucket. They are counted in an attribute, which compiled code
+    increments without allocating an integer, as it would for an item of a list.
+    """
+
+    def __init__(self) -> None:
+        self._counts = [0] * (BUCKETS + 1)
+        self._sum_us = 0
+        self._bucket = 0
+        """The current bucket, which has the durations above ``_low_us`` and up to ``_high_us``."""
+        self._low_us = -1
+        self._high_us = FIRST_BUCKET_US
+        self._current_count = 0
+        """The number of durations in the current bucket that ``_counts`` does not include yet."""
+
+    def record(self, took_us: int) -> None:
+        took_us = max(0, took_us)
+        if not self._low_us < took_us <= self._high_us:
+            self._change_bucket(took_us)
+        self._current_count += 1
+        self._sum_us += took_us
+
+    def _change_bucket(self, took_us: int) -> None:
+        self._counts[self._bucket] += self._current_count
+        bucket, low_us, high_us = 0, -1, FIRST_BUCKET_US
+        while bucket < BUCKETS and took_us > high_us:
+            bucket, low_us, high_us = bucket + 1, high_us, 2 * high_us
+        self._bucket, self._current_count = bucket, 0
+        self._low_us, self._high_us = low_us, high_us if bucket < BUCKETS else NEVER_US
+
+    def named(self, name: str) -> dict[str, int]:
+        """Return the histogram as counters. ``NAME_us_le_N`` counts every duration of at most N microseconds."""
+        counts = list(self._counts)
+        counts[self._bucket] += self._current_count
+        named = {f"{name}_us_sum": self._sum_us, f"{name}_us_count": sum(counts)}
+        total = 0
+        for bucket in range(BUCKETS):
+            total += counts[bucket]
+            named[f"{name}_us_le_{FIRST_BUCKET_US << bucket}"] = total
+        return named
+
+
 class Counters:
     """The counters of one host. Frequently updated counters are attributes; the others are in a dictionary."""
 
@@ -64,17 +109,16 @@ class Counters:
         self.outdated_backup_us: int | None = None
         self.tls_gauges: dict[str, int] = {}
         """Gauges about TLS, which the server sets if it has certificates."""
-        self._sync_us = 0
-        self._syncs = [0] * (SYNC_BUCKETS + 1)
+        self.process_usage: dict[str, int] = {}
+        """The CPU time and memory of the process, which the server measures about once a second."""
+        self.write_latency = Histogram()
+        self.read_latency = Histogram()
+        self._syncs = Histogram()
         self._rare = dict.fromkeys([*_EVENTS.values(), *_REFUSALS.values(), _OTHER_REFUSAL], 0)
 
     def synced(self, took_us: int) -> None:
         """Record that a log batch became durable ``took_us`` after it was submitted."""
-        bucket = 0
-        while bucket < SYNC_BUCKETS and took_us > SYNC_US_FIRST << bucket:
-            bucket += 1
-        self._syncs[bucket] += 1
-        self._sync_us += max(0, took_us)
+        self._syncs.record(took_us)
 
     def happened(self, events: Sequence[HostLogEvent | SnapshotCommand]) -> None:
         for event in events:
@@ -89,10 +133,7 @@ class Counters:
         return self.outdated_backup_us is not None and now_us - self.outdated_backup_us < OUTDATED_BACKUP_US
 
     def named(self, gauges: dict[str, int]) -> tuple[tuple[str, int], ...]:
-        """Return all counters and ``gauges`` as (name, value) pairs.
-
-        The histogram is cumulative: ``log_sync_us_le_N`` counts every sync of at most N microseconds.
-        """
+        """Return all counters and ``gauges`` as (name, value) pairs."""
         named = {
             "write_requests_total": self.write_requests,
             "read_requests_total": self.read_requests,
@@ -101,12 +142,12 @@ class Counters:
             "planner_splits_total": self.planned_splits,
             "planner_transfers_total": self.planned_transfers,
             "planner_moves_total": self.planned_moves,
-            "log_sync_us_sum": self._sync_us,
-            "log_sync_us_count": sum(self._syncs),
         }
-        for bucket in range(SYNC_BUCKETS):
-            named[f"log_sync_us_le_{SYNC_US_FIRST << bucket}"] = sum(self._syncs[: bucket + 1])
+        named.update(self._syncs.named("log_sync"))
+        named.update(self.write_latency.named("write_latency"))
+        named.update(self.read_latency.named("read_latency"))
         named.update(self._rare)
         named.update(gauges)
         named.update(self.tls_gauges)
+        named.update(self.process_usage)
         return tuple(named.items())

@@ -421,6 +421,7 @@ class Host:
     def begin_turn(self, now_us: int) -> Turn:
         """Process the due timers and all touched voters, and return the output for the driver to carry out."""
         self._turn += 1
+        self.pending.turn_us = now_us
         levels = self.levels.turn(now_us)
         if levels is not None:
             self.snapshots.use_level(self.levels.in_use)

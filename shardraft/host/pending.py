@@ -58,6 +58,7 @@ class Pending:
     __slots__ = (
         "age_us",
         "answered",
+        "arrived_us",
         "batch",
         "blocker",
         "connection",
@@ -68,8 +69,9 @@ class Pending:
         "term",
     )
 
-    def __init__(self, serial: int, connection: int, request: WaitingRequest) -> None:
+    def __init__(self, serial: int, connection: int, request: WaitingRequest, arrived_us: int) -> None:
         self.serial = serial
+        self.arrived_us = arrived_us
         self.connection = connection
         self.request: WaitingRequest = request
         """If a scan continues in a later turn, this is replaced by a request for the remaining range."""
@@ -106,7 +108,7 @@ class PendingRequests:
     ``deadline_ms_max``. An answered request is released at once, with its payload.
     """
 
-    __slots__ = ("_deadlines", "_limits", "_outbox", "_serial", "_waiting")
+    __slots__ = ("_deadlines", "_limits", "_outbox", "_serial", "_waiting", "turn_us")
 
     def __init__(self, limits: Limits, outbox: Outbox) -> None:
         self._limits = limits
@@ -116,6 +118,8 @@ class PendingRequests:
         self._waiting: dict[int, Pending] = {}
         """The unanswered requests, by serial number."""
         self._serial = 0
+        self.turn_us = 0
+        """When the current turn began. A request's latency ends there, so that measuring it needs no clock call."""
 
     @property
     def count(self) -> int:
@@ -132,7 +136,7 @@ class PendingRequests:
             return None
         deadline_us = now_us + 1000 * min(request.timeout_ms, self._limits.deadline_ms_max)
         self._serial += 1
-        pending = self._waiting[self._serial] = Pending(self._serial, connection, request)
+        pending = self._waiting[self._serial] = Pending(self._serial, connection, request, now_us)
         heapq.heappush(self._deadlines, (deadline_us, self._serial))
         return pending
 
@@ -146,6 +150,14 @@ class PendingRequests:
             return
         self.drop(pending)
         self._outbox.reply(pending.connection, reply)
+        self._record_latency(pending)
+
+    def _record_latency(self, pending: Pending) -> None:
+        request = pending.request
+        if isinstance(request, WriteRequest):
+            self._outbox.counters.write_latency.record(self.turn_us - pending.arrived_us)
+        elif isinstance(request, (ReadRequest, ScanRequest)):
+            self._outbox.counters.read_latency.record(self.turn_us - pending.arrived_us)
 
     def drop(self, pending: Pending) -> None:
         """Release the request without sending a reply."""
@@ -154,9 +166,13 @@ class PendingRequests:
             del self._waiting[pending.serial]
 
     def fail(self, pending: Pending, error: ShardraftError) -> None:
-        if not pending.answered:
-            self._outbox.counters.refused(error)
-        self.answer(pending, ErrorReply(pending.request.request_id, error))
+        if pending.answered:
+            return
+        self.drop(pending)
+        self.refuse(pending.connection, pending.request, error)
+        # Without the timeouts, an outage would not show in the latency. Redirects and refusals would only lower it.
+        if isinstance(error, DeadlineExceeded):
+            self._record_latency(pending)
 
     @property
     def deadline_us(self) -> int | None:

@@ -12,7 +12,7 @@ For durability, start with ``files``.
 - ``names``: name lookups that outlive an attempt to connect.
 - ``polling``: eventfd, poll and epoll, or portable substitutes.
 - ``process_groups``: runs a command so that it can be stopped together with its descendants.
-- ``processes``: fork hooks, and the environment for child processes.
+- ``processes``: fork hooks, resident memory, and the environment for child processes.
 - ``signals``: fast replacement of Python's signal handlers.
 - ``tcp``: TCP options and queries that not every system has.
 - ``unix_sockets``: the limit on a socket's path, and the account of its peer. Needs a POSIX system.

@@ -1,7 +1,8 @@
-"""Forks, and child processes that run the same code as their parent."""
+"""Forks, the memory of this process, and child processes that run the same code as their parent."""
 
 from __future__ import annotations
 
+import mmap
 import os
 import site
 import sys
@@ -30,6 +31,15 @@ def process_exists(pid: int) -> bool:
     except PermissionError:
         pass  # It belongs to another user.
     return True
+
+
+def resident_bytes() -> int | None:
+    """Return the resident memory of this process, or None on a system without Linux's ``/proc``."""
+    try:
+        with open("/proc/self/statm", "rb", buffering=0) as file:
+            return int(file.read(256).split()[1]) * mmap.PAGESIZE
+    except OSError:
+        return None
 
 
 def child_environment() -> dict[str, str]:

@@ -272,15 +272,27 @@ DIVERGED: Final = "diverged"
 REFUSED: Final = "refused"
 
 NAMED_MAX: Final = 12
-"""The maximum number of ids that ``named`` lists; it only counts the rest."""
+"""The maximum number of ids and ranges that ``named`` lists; it only counts the remaining ids."""
+_RANGE_IDS_MIN: Final = 4
 
 
 def named(noun: str, ids: Iterable[int]) -> str:
-    """Format ids for a message, such as "shard 3" or "hosts 1, 2"."""
+    """Format ids for a message, such as "shard 3", "hosts 1, 2" or "shards 1-12, 15"."""
     ordered = sorted(ids)
-    listed = ", ".join([str(each) for each in ordered[:NAMED_MAX]])
-    more = f" and {len(ordered) - NAMED_MAX} more" if len(ordered) > NAMED_MAX else ""
-    return f"{noun}{'' if len(ordered) == 1 else 's'} {listed}{more}"
+    parts: list[str] = []
+    first = 0
+    while first < len(ordered) and len(parts) < NAMED_MAX:
+        last = first
+        while last + 1 < len(ordered) and ordered[last + 1] == ordered[last] + 1:
+            last += 1
+        if last - first + 1 >= _RANGE_IDS_MIN:
+            parts.append(f"{ordered[first]}-{ordered[last]}")
+            first = last + 1
+        else:
+            parts.append(str(ordered[first]))
+            first += 1
+    more = f" and {len(ordered) - first} more" if first < len(ordered) else ""
+    return f"{noun}{'' if len(ordered) == 1 else 's'} {', '.join(parts)}{more}"
 
 
 @attrs.frozen(slots=True)
@@ -296,6 +308,19 @@ class Readiness:
     code: str = ""
     reason: str = ""
     conflict: str = ""
+
+
+@attrs.frozen(slots=True)
+class RecentEvent:
+    """An event that a process observed ``age_ms`` ago. ``text`` describes it for people.
+
+    ``kind`` is "start", "restart", "disconnect", "election", "split", "move", "disk", "fault" or "recovery". Later
+    versions may add kinds.
+    """
+
+    kind: str
+    text: str
+    age_ms: int
 
 
 @attrs.frozen(slots=True)
@@ -326,6 +351,8 @@ class StatusReply(AdminReply):
     """The links to other voter hosts, except those whose state is not known yet. Empty up to version 0.2.0."""
     certificate_warning: str = ""
     """Why the process's certificate needs attention. Up to version 0.2.0, only a counter of this name is reported."""
+    events: tuple[RecentEvent, ...] = ()
+    """The latest events since the process started, oldest first. Empty only if its version does not report them."""
 
 
 @attrs.frozen(slots=True)

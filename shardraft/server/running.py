@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import Callable
 from random import Random
 from typing import Final
@@ -15,7 +16,8 @@ from shardraft.host.host import Host
 from shardraft.host.identity.rejoin import RejoinPlan
 from shardraft.host.ports import Recovered
 from shardraft.host.silence import POLL_US
-from shardraft.host.turn import DiskUsage
+from shardraft.host.turn import DiskUsage, HostLogEvent
+from shardraft.platform.processes import resident_bytes
 from shardraft.requests import AddressRequest
 from shardraft.server.boot import open_guard
 from shardraft.server.certificates import CertificateWatch
@@ -96,6 +98,7 @@ class Running:
             local_time=None if self._local is None else self._local.time,
         )
         telemetry.host_of = self._host_of
+        self._host.reporter.events.started(self._identity.incarnation, now_us(), is_learner=bool(options.parents))
         self.rejoin_plan: RejoinPlan | None = None
         """Set if ``serve`` returned so that the process can rejoin its cluster with a new data directory."""
         self._make_connections(recovered)
@@ -105,7 +108,7 @@ class Running:
             self._network,
             self._inbox,
             config.limits,
-            telemetry.record,
+            self._record_log_events,
             on_failure,
             self._enrollment.connect_to,
             self._send_levels,
@@ -290,6 +293,10 @@ class Running:
 
     # Failures and periodic checks.
 
+    def _record_log_events(self, log_events: tuple[HostLogEvent, ...]) -> None:
+        self._telemetry.record(log_events)
+        self._host.reporter.events.record(log_events, now_us())
+
     def _record(self, log_event: TransportLogEvent) -> None:
         if isinstance(log_event, HandlerFailed) and isinstance(log_event.error, StorageError):
             # A storage error while serving a connection is a failure of the disk, not of that connection.
@@ -313,6 +320,7 @@ class Running:
                 gauges = self._certificates.poll(self._listener.plain_connections)
                 self._host.outbox.counters.tls_gauges = gauges | {"tls_required": int(not self._options.takes_plain)}
                 self._host.reporter.certificate_warning = self._certificates.warning
+            self._measure_process()
             self._record_clocks()
             self._peer_links.poll()
             self._parent_links.poll()
@@ -322,6 +330,13 @@ class Running:
             # Links measure silence by counting polls. So keep a steady rate, and do not catch up after a pause.
             due_us = max(due_us, now_us() - _POLL_SLACK_US) + POLL_US
             await self._inbox.sleep_coalesced(due_us, due_us + _POLL_SLACK_US)
+
+    def _measure_process(self) -> None:
+        # A status request can come up to a second later, so a CPU rate needs the time of the measurement too.
+        usage = {"process_cpu_us": time.process_time_ns() // 1000, "process_measured_us": now_us()}
+        if (memory_bytes := resident_bytes()) is not None:
+            usage["process_resident_bytes"] = memory_bytes
+        self._host.outbox.counters.process_usage = usage
 
     def _poll_disk(self) -> bool:
         """Report the disk usage to the host if it has changed. Returns False if the disk or the data is gone."""

@@ -48,7 +48,7 @@ from shardraft.requests import (
     StatusReply,
     WriteReply,
 )
-from shardraft.requests.admin import StuckTransactions
+from shardraft.requests.admin import RecentEvent, StuckTransactions
 from shardraft.requests.placement import HostReport
 from shardraft.requests.recovery import RecoveryReply
 from shardraft.requests.table import REPLY_NAMES
@@ -205,8 +205,9 @@ def _encode_status(reply: StatusReply) -> bytes:
     texts = [reply.version, reply.room.reason, *[name for name, _ in reply.counters]]
     texts += [reply.build, reply.domain, reply.readiness.code, reply.readiness.reason, reply.readiness.conflict]
     texts += [reply.certificate_warning, *[peer.error for peer in reply.peers]]
+    texts += [event.kind + event.text for event in reply.events]
     texts += [shard.role + shard.following for shard in reply.shards]
-    size = address_bytes + members + sum([32 + 4 * len(text) for text in texts])
+    size = address_bytes + members + 16 * len(reply.events) + sum([32 + 4 * len(text) for text in texts])
     message = _begin(reply.request_id, 16 + 40 * len(reply.shards) + size // 8)
     status = message.init("status")
     status.host = reply.host
@@ -246,6 +247,9 @@ def _encode_status(reply: StatusReply) -> bytes:
             item.host, item.isRunning, item.error = peer.host, peer.is_running, peer.error
     if reply.certificate_warning:
         status.certificateWarning = reply.certificate_warning
+    if reply.events:
+        for item, event in zip(status.init("events", len(reply.events)), reply.events, strict=True):
+            item.kind, item.text, item.ageMs = event.kind, event.text, event.age_ms
     if reply.counters:
         for item, (name, value) in zip(status.init("counters", len(reply.counters)), reply.counters, strict=True):
             item.name, item.value = name, value
@@ -307,6 +311,7 @@ def _decode_status(request_id: int, reader: Any) -> ClientReply:
         tuple(reader.fenced),
         tuple(PeerStatus(item.host, item.isRunning, item.error) for item in reader.peers),
         reader.certificateWarning,
+        tuple(RecentEvent(item.kind, item.text, item.ageMs) for item in reader.events),
     )
 
 

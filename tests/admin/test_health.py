@@ -173,7 +173,8 @@ def test_a_lagging_learner_is_stale_if_its_age_is_too_high_or_unknown(age, verdi
 
 
 def test_a_long_list_of_ids_is_shortened():
-    assert named("shard", range(1, NAMED_MAX + 6)).endswith(f", {NAMED_MAX} and 5 more")
+    assert named("shard", range(2, 2 * (NAMED_MAX + 6), 2)).endswith(f", {2 * NAMED_MAX} and 5 more")
+    assert named("shard", [*range(1, 1001), 1002, 1003, 1004]) == "shards 1-1000, 1002, 1003, 1004"
 
 
 def founded_with(hosts, *marks):

@@ -56,7 +56,7 @@ def test_removing_a_leader_succeeds_and_warns_first_about_two_voters(seed):
     events = []
     results = admin.run(change_hosts(MemberChange(remove=3), on_progress=events.append))
     assert [each.voters for each in results] == [(1, 2)] * 4
-    assert events[0].message.startswith("warning: without host 3, shards 1, 2, 3, 4 will have 2 voters")
+    assert events[0].message.startswith("warning: without host 3, shards 1-4 will have 2 voters")
     events.clear()
     admin.run(change_hosts(MemberChange(remove=2), shard=4, on_progress=events.append))
     assert events[0].message.startswith("warning: without host 2, shard 4 will have 1 voter instead of 3")

@@ -11,13 +11,15 @@ import anyio.lowlevel
 
 from shardraft.admin.view import Unreachable, view_of
 from shardraft.config import PlannerConfig
-from shardraft.requests.admin import DiskStatus, FollowerStatus, Readiness, ShardStatus, StatusReply
+from shardraft.requests.admin import DiskStatus, FollowerStatus, Readiness, RecentEvent, ShardStatus, StatusReply
 from shardraft.requests.placement import HostReport, LastContact, ReplicaReport
 from shardraft.shards.keyspace import Partitioning, split_evenly
 from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.types import Membership
 
 INDEX = 100_000
+WRITE_LATENCY = {"le_1000": 0, "le_2000": 100, "le_4000": 200, "count": 200}
+"""The growth per second of each process's histogram."""
 
 
 class ReportedCluster:
@@ -28,6 +30,10 @@ class ReportedCluster:
         self.hosts, self.shards, self.learners = hosts, shards, learners
         self.seconds = 1000
         self.down, self.lagging = set(), set()
+        self.older = set()
+        """The hosts whose version reports no latency, CPU time, memory or events."""
+        self.started, self.events = {}, {}
+        """By host: the value of ``seconds`` at its start, and its events as (text, value of ``seconds``)."""
         self.survey_error = None
         self.calls = Counter()
 
@@ -92,9 +98,23 @@ class ReportedCluster:
     def _reply(self, host, tier, parent, shards):
         rates = {"read_requests_total": 100, "log_sync_us_sum": 60_000, "log_sync_us_count": 50}
         rates |= {"requests_overloaded_total": 0, "requests_timed_out_total": 0}
+        is_current = host not in self.older
+        if is_current:
+            rates |= {"process_cpu_us": 250_000, "process_measured_us": 1_000_000}
+            rates |= {f"write_latency_us_{end}": rate for end, rate in WRITE_LATENCY.items()}
+            rates |= {f"read_latency_us_{end}": 0 for end in WRITE_LATENCY}
         counters = tuple((name, rate * self.seconds) for name, rate in rates.items())
-        fields = {"counters": counters, "readiness": Readiness(True), "room": DiskStatus(10**12)}
-        return StatusReply(0, host, "0.2.0", tier, parent, self.seconds * 1000, tuple(shards), (), **fields)
+        counters += (("process_resident_bytes", 64 << 20),) * is_current
+        uptime_ms = 1000 * (self.seconds - self.started.get(host, 0))
+        events = [RecentEvent("start", f"host {host} started", uptime_ms)]
+        events += [RecentEvent("election", text, 1000 * (self.seconds - at)) for text, at in self.events.get(host, ())]
+        fields = {
+            "events": tuple(events) * is_current,
+            "counters": counters,
+            "readiness": Readiness(True),
+            "room": DiskStatus(10**12),
+        }
+        return StatusReply(0, host, "0.2.0", tier, parent, uptime_ms, tuple(shards), (), **fields)
 
 
 def writes_per_second(shard):

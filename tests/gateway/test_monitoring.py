@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from shardraft import testing
 from shardraft.gateway import Gateway
-from shardraft.gateway.metrics import COUNTERS, TLS_GAUGES
+from shardraft.gateway.metrics import COUNTERS, HISTOGRAMS, TLS_GAUGES
 from shardraft.gateway.routes import ROUTES
 from shardraft.host.counters import Counters
 from tests.eventually import eventually
@@ -37,7 +37,7 @@ def test_status_and_tree_show_every_process(call: Caller) -> None:
     assert (nodes[0]["parents"], nodes[1]["parents"]) == ([], [1])
     status = call("GET", "/v1/status").json
     assert {"shard": 2, "leader": 1} in status["shards"]
-    named = {name for name in status["hosts"][0]["counters"] if not name.startswith("log_sync_us")}
+    named = {name for name in status["hosts"][0]["counters"] if not name.startswith((*HISTOGRAMS, "process_"))}
     assert named == set(COUNTERS), "each counter of a host has its text for /metrics"
 
 
@@ -51,6 +51,8 @@ def test_metrics_count_reads_writes_and_errors(call: Caller) -> None:
     grown = {name.removeprefix("shardraft_") for name, value in complete().items() if value > before.get(name, 0)}
     assert grown >= {"write_requests_total", "read_requests_total", "log_sync_duration_seconds_count"}
     assert grown >= {"state_revision", "http_client_errors_total", "http_request_duration_seconds_count"}
+    assert grown >= {"write_duration_seconds_count", "write_duration_seconds_sum", "read_duration_seconds_count"}
+    assert before["shardraft_process_cpu_seconds_total"] > 0
     assert before["shardraft_raft_elections_won_total"] >= 2
 
 
@@ -69,10 +71,10 @@ def test_a_scrape_refreshes_the_age_of_a_learner_without_readers() -> None:
 
 def test_sync_duration_buckets_are_cumulative() -> None:
     counters = Counters()
-    for took_us in (125, 126, 10**9):
+    for took_us in (125, 126, 10**9, 10**10, -1, 250):
         counters.synced(took_us)
     named = dict(counters.named({}))
-    assert [named[f"log_sync_us_{end}"] for end in ("le_125", "le_250", "le_16384000", "count")] == [1, 2, 2, 3]
+    assert [named[f"log_sync_us_{end}"] for end in ("le_125", "le_250", "le_16384000", "count")] == [2, 4, 4, 6]
 
 
 def test_without_a_majority_a_gateway_stays_ready_and_reports_the_shards() -> None:

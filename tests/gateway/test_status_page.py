@@ -1,6 +1,7 @@
 """The status page without a browser: its routes, the shared survey and the list of locks. See also browser.py."""
 
 import re
+import sys
 
 import anyio
 import attrs
@@ -11,6 +12,7 @@ from shardraft.admin.health import health_of
 from shardraft.errors import Unavailable
 from shardraft.gateway import Gateway
 from shardraft.gateway.ui import lock_list
+from shardraft.gateway.ui.events import EVENTS_MAX
 from shardraft.gateway.ui.survey import GAP_SECONDS_MAX, HISTORY_SECONDS_MAX, SharedSurvey
 from shardraft.placement.state import state_of
 from shardraft.requests.admin import LevelStatus, PeerStatus
@@ -52,6 +54,16 @@ def test_the_overview_of_a_real_cluster(call):
         return edges == [(1, 101), (101, 201)] and data["placement"].get("sizes", {}).keys() == {"1", "2"}
 
     eventually(is_complete)
+
+    def measured():
+        call("PUT", "/v1/kv/measured", b"v")
+        data = call("GET", "/ui/api/cluster").json
+        return data["history"][-1]["write_latency_p99_ms"] and data["hosts"][0]["cpu_percent"] is not None and data
+
+    data = eventually(measured)
+    assert {"host 1 started", "learner 101 started"} <= {each["text"] for each in data["events"]}
+    assert "election" in [each["kind"] for each in data["events"]]
+    assert sys.platform != "linux" or 1 << 20 < data["hosts"][0]["memory_bytes"] < 1 << 30
 
 
 def check_lock_list(call, endpoints, monkeypatch):
@@ -127,6 +139,45 @@ async def test_rates_are_unknown_until_measured_and_follow_the_number_of_shards(
     assert (await cluster.after(2))["history"][-1]["reads"] is None
     assert (await cluster.after(2 * GAP_SECONDS_MAX))["history"][-1]["reads"] is None
     assert len((await cluster.after(HISTORY_SECONDS_MAX + 1))["history"]) == 1
+
+
+@pytest.mark.trio
+async def test_latency_and_usage_are_unknown_and_not_zero_without_a_measurement():
+    cluster = Surveyed()
+    data = await cluster.after(0)
+    assert (data["history"][-1]["write_latency_p99_ms"], data["history"][-1]["idle"]) == (None, [])
+    assert (data["hosts"][0]["cpu_percent"], data["hosts"][0]["memory_bytes"]) == (None, 64 << 20)
+    cluster.older = {3}
+    data = await cluster.after(2)
+    point = data["history"][-1]
+    assert (point["write_latency_median_ms"], point["write_latency_p99_ms"]) == (2, 3.96)
+    assert (point["read_latency_median_ms"], point["idle"]) == (None, ["read_latency"])
+    assert point["partial"] == ["write_latency", "read_latency"]
+    usage = [(each["cpu_percent"], each["memory_bytes"], each["reports_events"]) for each in data["hosts"]]
+    assert usage == [(25, 64 << 20, True), (25, 64 << 20, True), (None, None, False)]
+    assert "host 3 started" in [each["text"] for each in data["events"]]
+    cluster.older = {1, 2, 3}
+    point = (await cluster.after(2))["history"][-1]
+    assert (point["write_latency_median_ms"], point["idle"], point["reads"]) == (None, [], 300)
+
+
+@pytest.mark.trio
+async def test_events_are_listed_once_and_outlast_the_process_that_reported_them():
+    async def events_after(seconds):
+        events = (await cluster.after(seconds))["events"]
+        return [(each["text"], each["age_seconds"]) for each in events if each["age_seconds"] < 1000]
+
+    cluster = Surveyed()
+    cluster.events = {1: [("both", 990), ("first", 995)], 2: [("both", 990)]}
+    assert await events_after(0) == [("first", 5), ("both", 10)]
+    assert await events_after(2) == [("first", 7), ("both", 12)]
+    cluster.down, cluster.events[1] = {1}, []
+    assert await events_after(2) == [("first", 9), ("both", 14)]
+    cluster.down, cluster.started[1] = set(), 1005
+    assert await events_after(2) == [("host 1 started", 1), ("first", 11), ("both", 16)]
+    assert await events_after(2) == [("host 1 started", 3), ("first", 13), ("both", 18)]
+    cluster.events[3] = [(str(number), 1008) for number in range(2 * EVENTS_MAX)]
+    assert len(await events_after(2)) == EVENTS_MAX
 
 
 @pytest.mark.trio

@@ -85,6 +85,7 @@ from shardraft.requests import (
     WriteReply,
     WriteRequest,
 )
+from shardraft.requests.admin import RecentEvent
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import HostAddress, Partitioning, ShardMap
 from shardraft.types import TERM_MAX, Member, Membership
@@ -215,6 +216,7 @@ replies = st.one_of(
         st.builds(LevelStatus, u16, u16, u16, u16, tuples_of(u32)),
         peers=tuples_of(st.builds(PeerStatus, u32, st.booleans(), texts)),
         certificate_warning=texts,
+        events=tuples_of(st.builds(RecentEvent, texts, texts, u64)),
         room=st.builds(DiskStatus, st.none() | st.integers(0, 2**64 - 2), st.sampled_from(Refused), texts),
         counters=st.lists(st.tuples(texts, st.integers(0, 2**64 - 1)), max_size=3).map(tuple),
         build=texts,

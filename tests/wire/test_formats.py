@@ -58,6 +58,12 @@ def test_the_links_of_version_0_2_0_are_unknown() -> None:
     assert (decoded.peers, decoded.certificate_warning) == ((), "")
 
 
+def test_a_status_from_before_events_were_reported_has_none() -> None:
+    decoded = decode_reply((GOLDEN / "older" / "reply_status_level_3.bin").read_bytes())
+    assert decoded == samples.REPLIES["status"]
+    assert decoded.events == ()
+
+
 def test_build_and_readiness_of_version_0_1_0_are_unknown() -> None:
     decoded = decode_reply((GOLDEN / "older" / "reply_status_0_1_0.bin").read_bytes())
     assert decoded == samples.REPLIES["status"]

@@ -11,9 +11,9 @@ from shardraft.admin.health import health_of, needs_planner_state
 from shardraft.admin.view import ClusterView, ShardView, change_of
 from shardraft.gateway.ui.rates import Rates
 from shardraft.placement.planner import Action, describe, plan
-from shardraft.placement.reshaping import reshape_advice
+from shardraft.placement.reshaping import reasons_to_split, reshape_advice
 from shardraft.placement.state import ClusterState
-from shardraft.requests.admin import named
+from shardraft.requests.admin import StatusReply, named
 from shardraft.types import NO_HOST, HostId, ShardId
 
 
@@ -23,11 +23,12 @@ def overview_of(view: ClusterView, rates: Rates, state: ClusterState | None = No
     None in the result means unknown. With ``state``, the health verdict includes the findings about splits.
     """
     unjudged = contact_of(view).unjudged
+    parents = {split.child: split.parent for split in view.shard_map.splits} if view.shard_map else {}
     return {
         "health": health_of(view, None, state if needs_planner_state(view) else None).as_value(),
-        "hosts": _hosts(view),
-        "shards": [_shard(shard, rates, unjudged) for shard in view.shards],
-        "learners": _learners(view),
+        "hosts": _hosts(view, rates),
+        "shards": [_shard(shard, rates, unjudged) | {"parent": parents.get(shard.shard)} for shard in view.shards],
+        "learners": _learners(view, rates),
         "edges": [attrs.asdict(edge, recurse=False) | {"shards": len(edge.shards)} for edge in view.edges],
     }
 
@@ -35,6 +36,7 @@ def overview_of(view: ClusterView, rates: Rates, state: ClusterState | None = No
 def placement_of(state: ClusterState) -> dict[str, Any]:
     """Return the planner's part of the overview. Like ``shardraft plan``, it is only for administrators."""
     answering = {host for host, each in state.hosts.items() if each.answers}
+    due = reasons_to_split(state, len(answering)) if state.is_reshaping else []
     return {
         "is_on": not state.is_off,
         "coordinator": state.steward or None,
@@ -42,6 +44,9 @@ def placement_of(state: ClusterState) -> dict[str, Any]:
         "is_reshaping": state.is_reshaping,
         "split_bytes": state.config.split_bytes,
         "advice": reshape_advice(state) or None,
+        "splitting": [shard.shard for shard in state.shards if shard.is_splitting],
+        "split_reasons": {shard.shard: reason for shard, reason in due},
+        "load_window_seconds": state.config.load_window_ms / 1000,
         "loads": {shard.shard: shard.operations_per_second for shard in state.shards},
         "sizes": {shard.shard: shard.size_bytes for shard in state.shards if answering & set(shard.voters)},
         "draining": [host for host, each in state.hosts.items() if each.drain],
@@ -61,7 +66,7 @@ def _steps(state: ClusterState) -> list[dict[str, Any]]:
     return steps + [{"is_waiting": True, "text": f"{named('shard', ids)}: {reason}"} for reason, ids in waiting.items()]
 
 
-def _hosts(view: ClusterView) -> list[dict[str, Any]]:
+def _hosts(view: ClusterView, rates: Rates) -> list[dict[str, Any]]:
     endpoints = {each.host: each.endpoint for each in view.shard_map.hosts} if view.shard_map else {}
     ids = {*endpoints, *(reply.host for reply in view.hosts), *(host for shard in view.shards for host in shard.hosts)}
     hosts = {host: {"id": host, "endpoint": endpoints.get(host), "is_reachable": False} for host in sorted(ids)}
@@ -73,10 +78,19 @@ def _hosts(view: ClusterView) -> list[dict[str, Any]]:
             "version": reply.version,
             "uptime_seconds": reply.uptime_ms // 1000,
             "free_bytes": reply.room.free_bytes,
+            "reports_events": bool(reply.events),
+            **_usage(reply, rates),
         }
         for reply in view.hosts
     }
     return [fields | details.get(host, {}) for host, fields in hosts.items()]
+
+
+def _usage(reply: StatusReply, rates: Rates) -> dict[str, float | None]:
+    return {
+        "cpu_percent": rates.cpu_percent.get(reply.host),
+        "memory_bytes": dict(reply.counters).get("process_resident_bytes"),
+    }
 
 
 def _shard(shard: ShardView, rates: Rates, unjudged: frozenset[HostId]) -> dict[str, Any]:
@@ -104,10 +118,13 @@ def _replica_state(shard: ShardView, host: HostId, unjudged: frozenset[HostId]) 
     return "follower" if host in shard.in_sync else "behind"
 
 
-def _learners(view: ClusterView) -> list[dict[str, Any]]:
+def _learners(view: ClusterView, rates: Rates) -> list[dict[str, Any]]:
     tiers: dict[HostId, int | None] = {each.host: None for each in view.unreachable if each.is_learner}
     tiers |= {edge.child: edge.tier for edge in view.edges}
     answered = {each.host: {"lag_entries": each.lag_entries, "age_seconds": each.age_seconds} for each in view.learners}
+    for reply in view.processes:
+        if reply.host in answered:
+            answered[reply.host] |= _usage(reply, rates)
     return [
         {"id": host, "tier": tiers[host], "is_reachable": host in answered, **answered.get(host, {})}
         for host in sorted(tiers)

@@ -15,6 +15,7 @@ import anyio
 
 from shardraft.admin.view import ClusterView, view_of
 from shardraft.errors import ShardraftError
+from shardraft.gateway.ui.events import EventList
 from shardraft.gateway.ui.overview import overview_of, placement_of
 from shardraft.gateway.ui.rates import Rates, rates_between
 from shardraft.placement.state import ClusterState, state_of
@@ -40,7 +41,7 @@ _TIMEOUT_MARGIN_SECONDS: Final = 3.0
 
 
 class SharedSurvey:
-    """The latest view of the cluster, and the history of its throughput."""
+    """The latest view of the cluster, the history of its throughput and latency, and its recent events."""
 
     def __init__(
         self, router: Router, credentials: Credentials | None, clock: Callable[[], float] = time.monotonic
@@ -54,6 +55,7 @@ class SharedSurvey:
         self._state: ClusterState | None = None
         self._placement: dict[str, Any] = {}
         self._history: deque[tuple[float, dict[str, object]]] = deque()
+        self._events = EventList()
         self._learners_seen_at: dict[HostId, float] = {}
         """When each learner was last seen.
 
@@ -77,6 +79,7 @@ class SharedSurvey:
             **self._overview,
             "placement": self._placement if with_placement else {"error": "your certificate needs the admin role"},
             "history": [{"age_seconds": round(self._finished_at - at, 2), **point} for at, point in self._history],
+            "events": self._events.as_value(self._clock()),
             "departed_learners": [
                 {"id": host, "age_seconds": self._clock() - at}
                 for host, at in self._learners_seen_at.items()
@@ -105,6 +108,7 @@ class SharedSurvey:
         self._interval_seconds = max(INTERVAL_SECONDS_MIN, replicas / REPLICAS_PER_SECOND_MAX)
         self._finished_at = self._clock()
         self._history.append((self._finished_at, rates.totals(view)))
+        self._events.update(view.processes, self._finished_at)
         self._learners_seen_at |= {each["id"]: self._finished_at for each in self._overview["learners"]}
         self._forget_before(self._finished_at - HISTORY_SECONDS_MAX)
 

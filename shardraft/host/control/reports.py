@@ -11,6 +11,7 @@ from typing import Final
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError
 from shardraft.host.context import HostContext
 from shardraft.host.control.administration import next_replica
+from shardraft.host.recent_events import RecentEvents
 from shardraft.host.splits.guards import is_splitting
 from shardraft.host.splits.sizes import ShardSizes
 from shardraft.host.splits.timers import SplitTimers
@@ -47,6 +48,8 @@ class HostReporter:
         """Why this process's certificate needs attention, or "". Set by the driver."""
         self.outbound: dict[HostId, PeerStatus] = {}
         """The outcome of the latest attempt to connect to each other voter host. Set by the driver."""
+        self.events = RecentEvents(context.host, context.voters)
+        """The driver adds the start of the process and the log events of each turn."""
         self.coordinator = Coordinator(context.host, context.config.planner)
         self.heard_us: dict[HostId, int] = {}
         """When this host last had a message or a connection event from each other host."""
@@ -82,6 +85,8 @@ class HostReporter:
         self._link_changes += 1
         if is_open or host in self._addresses.linked:
             self.heard_us[host] = now_us
+        if not is_open and host in self._addresses.linked:
+            self.events.peer_disconnected(host, now_us)
         if is_open:
             self._addresses.linked.add(host)
         else:
