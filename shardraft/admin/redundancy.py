@@ -12,15 +12,16 @@ from shardraft.types import NO_HOST, HostId, ShardId
 
 
 def intended_voters(view: ClusterView) -> int:
-    """Return ``VOTERS`` if the cluster has, or once had, that many hosts, and otherwise 1.
+    """Return ``VOTERS`` if the cluster has several hosts or once had that many, and otherwise 1.
 
     A host that was removed or fenced leaves the shard map, but its drain mark stays.
     """
     hosts = {host for shard in view.shards for host in shard.hosts}
     if view.shard_map is not None:
         hosts.update(each.host for each in view.shard_map.hosts)
-        hosts.update(mark.host for mark in view.shard_map.marks if mark.kind is MarkKind.DRAIN)
-    return VOTERS if len(hosts) >= VOTERS else 1
+    marks = () if view.shard_map is None else view.shard_map.marks
+    drained = {mark.host for mark in marks if mark.kind is MarkKind.DRAIN}
+    return VOTERS if len(hosts - drained) > 1 or len(hosts | drained) >= VOTERS else 1
 
 
 def shortages(view: ClusterView, without: HostId = NO_HOST) -> Iterator[tuple[list[ShardId], str]]:

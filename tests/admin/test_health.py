@@ -186,7 +186,7 @@ def founded_with(hosts, *marks):
     ("voters", "shard_map", "words"),
     [
         (1, founded_with(1), ""),
-        (1, founded_with(2), ""),
+        (1, founded_with(2), "1 voter instead of 3"),
         (1, founded_with(1, Mark(MarkKind.DRAIN, 2, 1, 1)), ""),
         (1, founded_with(1, *(Mark(MarkKind.DRAIN, host, 1, DRAIN_LOST) for host in (2, 3))), "1 voter instead of 3"),
         (1, founded_with(3), "shard 1 has 1 voter instead of 3"),
@@ -194,7 +194,7 @@ def founded_with(hosts, *marks):
         (3, founded_with(5), ""),
     ],
 )
-def test_too_few_voters_are_a_warning_unless_the_cluster_never_had_three_hosts(voters, shard_map, words):
+def test_too_few_voters_are_a_warning_unless_the_cluster_is_a_single_host(voters, shard_map, words):
     view = view_of(cluster(Membership.of({host: host for host in range(1, voters + 1)})), shard_map)
     assert verdict_and_codes(view) == ["healthy"] + ["low-redundancy"] * bool(words)
     assert all(words in finding.reason for finding in health_of(view).findings)
