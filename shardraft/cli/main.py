@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import importlib
+import os
 import sys
 from collections.abc import Sequence
 from io import TextIOWrapper
@@ -141,10 +142,13 @@ def help_command(names: tuple[str, ...]) -> int:
     return run([*names, "--help"])
 
 
-def run(arguments: Sequence[str] | None = None) -> int:
-    """Run one command line and return its exit code. An expected error is printed as one line on standard error."""
+def run(arguments: Sequence[str] | None = None, data_dir: os.PathLike[str] | None = None) -> int:
+    """Run one command line and return its exit code. An expected error is printed as one line on standard error.
+
+    An embedded host passes the ``data_dir`` that it has already opened, which then replaces ``--data-dir``.
+    """
     try:
-        result = group.main(arguments, prog_name="shardraft", standalone_mode=False)
+        result = group.main(arguments, prog_name="shardraft", standalone_mode=False, obj=data_dir)
         if sys.stdout is not None:  # It is None if the shell closed it (">&-").
             sys.stdout.flush()
     except click.exceptions.NoArgsIsHelpError as error:

@@ -325,6 +325,7 @@ def _serve(
     if options["http_tunnel_allowed"] and not options["http_tunnel"]:
         raise click.UsageError("--http-tunnel-allow needs --http-tunnel")
     _add_via_headers(options)
+    options["data_dir"] = click.get_current_context().obj or options["data_dir"]
     if certificates is not None:
         options |= {"credentials": Credentials(certificates), "tls": tls or "require"}
     elif tls or options["http_certificates"]:

@@ -9,15 +9,16 @@ import socket
 import subprocess
 import sys
 import venv
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
-from shardraft import HostFailed, open_local
+from shardraft import HostFailed, open_host, open_local
 from shardraft.embedding import attachment, ports
-from shardraft.embedding.directory import Status
+from shardraft.embedding.directory import Directory, Status
 from shardraft.errors import ShardraftError
 from shardraft.platform.processes import process_exists
 from shardraft.tls.authority import Authority
@@ -140,6 +141,23 @@ def test_a_copy_that_replaces_an_open_store_is_never_touched(tmp_path, part):
         with pytest.raises(HostFailed, match="was moved or replaced while it was open"):
             store.host.check()
     assert contents(live / part) == untouched
+
+
+def test_a_host_that_waits_for_its_cluster_keeps_to_the_directory_that_it_opened(tmp_path, monkeypatch):
+    monkeypatch.setattr(Directory, "why_replaced", lambda _: "")  # The application would stop the host once it notices.
+    live = tmp_path / "learner"
+    (parent, held), (own, other) = ports.reserve_any_port(""), ports.reserve_any_port("")
+    os.close(other)
+    with ThreadPoolExecutor() as pool:
+        starting = pool.submit(open_host(live, id=101, listen=own, parents=parent).start)
+        with socket.socket(fileno=held) as silent_parent:
+            silent_parent.settimeout(60)
+            silent_parent.accept()[0].close()  # The learner has asked for the cluster id, and has no data yet.
+            live.rename(tmp_path / "old")
+            live.mkdir()
+        with open_host(tmp_path / "voter", id=1, listen=parent, peers={1: parent}, shards=1):
+            starting.result().close()
+    assert not any(live.iterdir())
 
 
 def test_a_release_that_only_sys_path_finds_starts_the_host_and_may_be_removed(tmp_path):
