@@ -16,6 +16,7 @@ from shardraft.host.identity.guard import IdentityGuard, JoinPolicy
 from shardraft.host.identity.record import IdentityRecord, record_at_start
 from shardraft.host.identity.rejoin import RejoinPlan, install
 from shardraft.host.ports import Recovered
+from shardraft.server.clock_record import announce_start
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
 from shardraft.shards.shard_map import HostAddress, ShardMap
@@ -62,7 +63,8 @@ def open_voter_store(options: ServerOptions) -> tuple[DiskStore, Recovered]:
     if is_first_start(options.data_dir):
         create_data_directory(options.data_dir, cluster_id_of(options), options.host)
     cluster_id = _stored_cluster_id(options)
-    store = open_store(options.data_dir, cluster_id=cluster_id, host=options.host, limits=options.config.limits)
+    nonce, limits = None if options.local is None else announce_start(options.data_dir), options.config.limits
+    store = open_store(options.data_dir, cluster_id=cluster_id, host=options.host, boot_nonce=nonce, limits=limits)
     recovered = store.recover()
     book = PeerBook(store.pinned_path, store.check_directory)
     shard_map = recovered.shard_map

@@ -2,20 +2,27 @@
 
 The file relates each shard's log time to a reading of the boot clock and of the time of day. These relations hold for a
 whole run, so the file is written at the start, and again only if the time of day is stepped.
+
+The file is useless once a version has run that stops the log's time, because the keys that it wrote would expire too
+early. So the file names the incarnations for which it holds: the one that wrote it, and the one that is starting.
 """
 
 from __future__ import annotations
 
 import json
+import secrets
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import attrs
 
+from shardraft.errors import StorageError
 from shardraft.platform.clock import boot_id, namespace_offset_us
-from shardraft.storage.directory import replace_file
+from shardraft.storage.directory import DataDirectory, replace_file
+from shardraft.storage.identity import check_directory, read_identity_file
 from shardraft.storage.log.clock import now_us
 from shardraft.types import Identity, ShardId
 
@@ -45,6 +52,21 @@ class ClockReading:
         return max(0, self.boot_us - earlier.boot_us if is_same_boot else self.wall_us - earlier.wall_us)
 
 
+def announce_start(data_dir: Path) -> int:
+    """Choose the boot nonce of the next incarnation, and note it in the file if that holds for the previous one.
+
+    The file then remains usable if the host is killed after it has begun its incarnation, and before ``update``.
+    """
+    boot_nonce, directory = 1 + secrets.randbits(63), DataDirectory(data_dir)
+    with suppress(StorageError, OSError, ValueError, KeyError, TypeError):
+        previous = read_identity_file(directory.starting) or check_directory(directory, None, None)
+        fields: dict[str, Any] = json.loads((data_dir / FILE_NAME).read_bytes())
+        if fields["incarnation"] == previous.incarnation or fields["starting"] == previous.boot_nonce:
+            fields |= {"incarnation": previous.incarnation, "starting": boot_nonce}
+            replace_file(data_dir / FILE_NAME, json.dumps(fields).encode())
+    return boot_nonce
+
+
 class ClockRecord:
     """Reads and writes the file in ``data_dir``, for the run of the host that has ``identity``."""
 
@@ -59,11 +81,7 @@ class ClockRecord:
         return ClockReading(self._boot, host_us - self._namespace_offset_us, time.time_ns() // 1000)
 
     def read_offsets(self) -> dict[ShardId, int]:
-        """Return each shard's present log time minus the host time. Empty unless the previous run wrote the file.
-
-        The file of an earlier run is useless. A version that stops the log's time may have run since, and the keys that
-        it wrote would expire too early.
-        """
+        """Return each shard's present log time minus the host time. Empty unless the file holds for this run."""
         try:
             fields = json.loads(self._path.read_bytes())
             previous = (FORMAT_VERSION, self._identity.cluster_id.hex(), self._identity.incarnation - 1)

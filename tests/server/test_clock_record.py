@@ -7,7 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from shardraft.server import clock_record
-from shardraft.server.clock_record import FILE_NAME, STEP_US_MIN, ClockRecord
+from shardraft.server.clock_record import FILE_NAME, STEP_US_MIN, ClockRecord, announce_start
+from shardraft.storage.identity import create_data_directory
+from shardraft.storage.store import open_store
 from shardraft.types import Identity
 from tests.rules import ROOT
 
@@ -79,6 +81,29 @@ def test_a_step_while_the_host_runs_does_not_count_after_a_reboot(tmp_path, mach
 @pytest.mark.parametrize("identity", [{"incarnation": 9}, {"incarnation": 7}, {"cluster": b"r" * 16}])
 def test_only_the_record_of_the_previous_run_is_used(tmp_path, machine, identity):
     assert log_seconds(tmp_path, **identity) == {}
+
+
+@pytest.mark.parametrize(
+    ("starts", "is_used"),
+    [
+        ("killed killed", True),
+        ("announced killed announced", True),
+        ("older", False),
+        ("announced older", False),
+        ("killed older killed", False),
+    ],
+)
+def test_the_record_survives_interrupted_starts_but_no_run_of_an_older_version(tmp_path, machine, starts, is_used):
+    path = tmp_path / "host"
+    create_data_directory(path, b"c" * 16, 1, incarnation=7)
+    shutil.copy(SAMPLE, path / FILE_NAME)
+    for start in [*starts.split(), "killed"]:
+        nonce = None if start == "older" else announce_start(path)
+        if start != "announced":
+            store = open_store(path, cluster_id=None, host=1, boot_nonce=nonce)
+            incarnation = store.recover().identity.incarnation
+            store.close()
+    assert log_seconds(path, incarnation=incarnation) == ({1: 900, 2: 40} if is_used else {})
 
 
 @pytest.mark.parametrize(
