@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any
+from functools import lru_cache
+from typing import Any, Final
 
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.marks import Mark, MarkKind, newest
 from shardraft.shards.shard_map import HostAddress, Partitioning, Shard, ShardMap
 from shardraft.shards.splits import decode_splits, encode_splits
 from shardraft.types import Member, Membership
+from shardraft.wire.schema import load, open_message
+from shardraft.wire.thread_switch import allow_thread_switch
+
+UNCACHED_SHARDS_MAX: Final = 32
+"""The codec remembers the last map with more shards. Routers request it every few seconds, but it rarely changes."""
 
 
 def shard_map_bytes(shard_map: ShardMap) -> int:
@@ -31,16 +37,30 @@ def write_shard_map(builder: Any, shard_map: ShardMap) -> None:
     for item, host in zip(builder.init("hosts", len(shard_map.hosts)), shard_map.hosts, strict=True):
         item.host = host.host
         item.endpoint = host.endpoint
-    for item, shard in zip(builder.init("shards", len(shard_map.shards)), shard_map.shards, strict=True):
+    if len(shard_map.shards) > UNCACHED_SHARDS_MAX:
+        builder.shards = _encoded_shards(shard_map.shards)
+    else:
+        _write_shards(builder, shard_map.shards)
+    _write_marks(builder, "marks", [mark for mark in shard_map.marks if mark.kind <= MarkKind.PLANNER_OFF])
+    _write_marks(builder, "laterMarks", [mark for mark in shard_map.marks if mark.kind > MarkKind.PLANNER_OFF])
+    if shard_map.splits:
+        builder.splits = encode_splits(shard_map.splits)
+
+
+def _write_shards(builder: Any, shards: tuple[Shard, ...]) -> None:
+    for item, shard in zip(builder.init("shards", len(shards)), shards, strict=True):
         item.shard = shard.shard
         item.start = shard.key_range.start
         item.end = shard.key_range.end
         write_membership(item.init("membership"), shard.membership)
         item.membershipIndex = shard.membership_index
-    _write_marks(builder, "marks", [mark for mark in shard_map.marks if mark.kind <= MarkKind.PLANNER_OFF])
-    _write_marks(builder, "laterMarks", [mark for mark in shard_map.marks if mark.kind > MarkKind.PLANNER_OFF])
-    if shard_map.splits:
-        builder.splits = encode_splits(shard_map.splits)
+
+
+@lru_cache(maxsize=1)
+def _encoded_shards(shards: tuple[Shard, ...]) -> Any:
+    message = load("common").ShardMap.new_message()
+    _write_shards(message, shards)
+    return message.as_reader().shards
 
 
 def _write_marks(builder: Any, field: str, marks: list[Mark]) -> None:
@@ -51,6 +71,17 @@ def _write_marks(builder: Any, field: str, marks: list[Mark]) -> None:
 
 def read_shard_map(reader: Any) -> ShardMap:
     """Decode a ``ShardMap`` struct. Raises one of ``schema.MALFORMED``, also for an unknown partitioning."""
+    if len(reader.shards) > UNCACHED_SHARDS_MAX:
+        return _decoded_map(reader.as_builder(reader.total_size.word_count + 1).to_bytes())
+    return _read_map(reader)
+
+
+@lru_cache(maxsize=1)
+def _decoded_map(message: bytes) -> ShardMap:
+    return _read_map(open_message(load("common").ShardMap, message))
+
+
+def _read_map(reader: Any) -> ShardMap:
     return ShardMap(
         reader.clusterId,
         reader.epoch,
@@ -74,6 +105,7 @@ def _read_marks(reader: Any) -> tuple[Mark, ...]:
 
 def write_membership(builder: Any, membership: Membership) -> None:
     """Write ``membership`` into the builder of a ``Membership`` struct."""
+    allow_thread_switch()  # Every message that lists shards has one of these for each.
     for item, member in zip(builder.init("members", len(membership.members)), membership.members, strict=True):
         item.replica = member.replica
         item.host = member.host
@@ -85,6 +117,7 @@ def write_membership(builder: Any, membership: Membership) -> None:
 
 def read_membership(reader: Any) -> Membership:
     """Decode a ``Membership`` struct."""
+    allow_thread_switch()
     return Membership(
         tuple(Member(item.replica, item.host) for item in reader.members),
         tuple(reader.voters),

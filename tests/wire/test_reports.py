@@ -10,6 +10,7 @@ from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import BOUNDARY_BYTES_MAX, Split
 from shardraft.wire.client import decode_reply, decode_request, encode_reply, encode_request
+from shardraft.wire.maps import UNCACHED_SHARDS_MAX
 from tests.wire import samples
 
 
@@ -47,3 +48,12 @@ def test_a_map_with_splits_round_trips():
     marks = (Mark(MarkKind.PLANNER_OFF, 0, 1, 1), Mark(MarkKind.RESHAPE, 0, 2, 1))
     request = PushMapRequest(1, attrs.evolve(founded.with_splits((Split(3, 1, 2, b"\x01\x00"),)), marks=marks))
     assert decode_request(encode_request(request)) == request
+
+
+def test_a_large_map_is_converted_only_once_and_any_change_is_noticed():
+    large = ShardMap.bootstrap(b"c" * 16, samples.SHARD_MAP.hosts[:3], UNCACHED_SHARDS_MAX + 1)
+    moved = attrs.evolve(large, shards=(*large.shards[:-1], attrs.evolve(large.shards[-1], membership_index=9)))
+    maps = [large, large, attrs.evolve(large, epoch=7), moved, large]
+    decoded = [decode_request(encode_request(PushMapRequest(n, each))).shard_map for n, each in enumerate(maps)]
+    assert decoded == maps
+    assert decoded[0] is decoded[1]
