@@ -1,6 +1,8 @@
 """A counter that many tasks increment at once, with compare-and-set, on asyncio.
 
-    python examples/counter.py HOST:PORT
+    python examples/counter.py [HOST:PORT]
+
+Without an address, it uses the cluster that SHARDRAFT_ENDPOINT names, or that of ``shardraft dev``.
 
 Each task reads the counter with its revision, and writes it back only if it has not changed since. Even if hosts fail,
 no increment is lost or duplicated: the router retries, and a write is never applied twice.
@@ -32,7 +34,7 @@ async def increment(router: Router) -> int:
             return attempts
 
 
-async def main(endpoints: str) -> None:
+async def main(endpoints: str | None = None) -> None:
     async with open_router(endpoints) as router:
         before = int(await router.get(KEY) or b"0")
 
@@ -46,6 +48,6 @@ async def main(endpoints: str) -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
-        sys.exit("usage: python examples/counter.py HOST:PORT[,HOST:PORT...]")
-    asyncio.run(main(sys.argv[1]))
+    if len(sys.argv) > 2:
+        sys.exit("usage: python examples/counter.py [HOST:PORT,...]")
+    asyncio.run(main(*sys.argv[1:]))

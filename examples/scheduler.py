@@ -1,6 +1,8 @@
 """A scheduler that uses leader election, so that only one of its instances is active.
 
-    python examples/scheduler.py HOST:PORT NAME [TTL_SECONDS]
+    python examples/scheduler.py [HOST:PORT] NAME [TTL_SECONDS]
+
+Without an address, it uses the cluster that SHARDRAFT_ENDPOINT names, or that of ``shardraft dev``.
 
 Start it in several terminals and kill the instance that prints: another takes over with the next number. No number is
 skipped or repeated, because a job and the job counter are written atomically, and only by the current leader.
@@ -29,7 +31,7 @@ async def schedule(router: Router, term: Lease, name: str) -> None:
         await asyncio.sleep(EVERY_SECONDS)
 
 
-async def main(endpoints: str, name: str, ttl_seconds: float) -> None:
+async def main(endpoints: str | None, name: str, ttl_seconds: float) -> None:
     async with open_router(endpoints) as router:
         while True:
             try:
@@ -40,7 +42,9 @@ async def main(endpoints: str, name: str, ttl_seconds: float) -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) not in (3, 4):
-        sys.exit("usage: python examples/scheduler.py HOST:PORT[,HOST:PORT...] NAME [TTL_SECONDS]")
+    arguments = sys.argv[1:]
+    endpoints = arguments.pop(0) if arguments and ":" in arguments[0] else None
+    if len(arguments) not in (1, 2):
+        sys.exit("usage: python examples/scheduler.py [HOST:PORT,...] NAME [TTL_SECONDS]")
     with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(main(sys.argv[1], sys.argv[2], float(sys.argv[3]) if len(sys.argv) == 4 else 5.0))
+        asyncio.run(main(endpoints, arguments[0], float(arguments[1]) if len(arguments) == 2 else 5.0))

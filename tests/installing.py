@@ -70,33 +70,33 @@ class NewUser:
 
     def install(self, source: str) -> None:
         if source == "checkout":
-            self.run(FENCED.findall(README)[0][1].splitlines()[0], cwd=self.checkout)
+            self.run(next(text for _, text in FENCED.findall(README) if text.startswith("pip ")), cwd=self.checkout)
         else:
             self.run(f"pip install --upgrade git+{self.checkout.as_uri()}")
 
     def follow_the_readme(self, build: str, cwd: Path) -> str:
         """Run the README's code blocks on free ports, except commands that never exit. Returns the log of host 1."""
         port = next(first for first in range(17_400, 19_000, 10) if all(map(port_is_free, range(first, first + 10))))
-        (_, start), *blocks = FENCED.findall(README.replace("7400", str(port)).replace("7480", str(port + 9)))
-        self.run("mkdir -p docs; echo text > docs/guide.md; echo picture > logo.png", cwd=cwd)
+        blocks = FENCED.findall(README.replace("7480", str(port + 9)))
+        (start,) = [text for _, text in blocks if text.startswith("shardraft dev")]
         home = self.environment["XDG_DATA_HOME"] = tempfile.mkdtemp(dir=self.folder)
         output = self.folder / "dev.log"
         with output.open("w") as log:
-            command = [*shlex.split(start.splitlines()[-1]), f"--http=127.0.0.1:{port + 9}"]
+            command = [*shlex.split(start), f"--port={port}", f"--http=127.0.0.1:{port + 9}"]
             dev = subprocess.Popen(command, cwd=cwd, env=self.environment, stdout=log, stderr=log)
         try:
             eventually(lambda: "ready after" in output.read_text() or dev.poll() is not None, within_seconds=120)
             answers = [
                 self.run(re.sub(r"(?m)^.*# .*until Ctrl-C$", "", text), language, cwd)
                 for language, text in blocks
-                if language in ("sh", "python") and not text.startswith(("make ", "pip "))
+                if language in ("sh", "python") and not text.startswith(("make ", "pip ", start))
             ]
             hosts = json.loads(self.run("shardraft status --json"))["hosts"]
         finally:
             dev.terminate()
             assert dev.wait(60) == 0, output.read_text()
-        assert "hello, world" in answers[0]
-        assert "blue" in answers[1]
+        assert "hello, world" in answers[1]
+        assert "blue" in answers[-1]
         assert output.read_text().endswith("stopping the cluster\nstopped\n")
         assert {(host["version"], host["build"]) for host in hosts} == {(source_version(self.checkout), build)}
         return Path(home, "shardraft/dev/logs/host-1.log").read_text()
@@ -157,13 +157,12 @@ def test_the_lowest_dependency_versions_without_linux_calls(user):
 def test_the_client_wheel_works_without_the_server_dependencies(user: NewUser, tmp_path: Path) -> None:
     installed = user.run(f"pip install --quiet {make_wheel(ROOT, tmp_path).name}; pip list").split()
     assert {"lmdb", "rich", "click", "trio"}.isdisjoint(installed)
-    program = next(text for language, text in FENCED.findall(README) if language == "python" and "open_router" in text)
+    program = FENCED.findall(PAGES["client.md"])[0][1]
     program = program.replace("trio", "asyncio")
     with cluster() as running:
-        program = program.replace("run(main)", "run(main())").replace("127.0.0.1:7400", running.endpoint)
-        assert user.run(program, "python").startswith("b'hello'")
+        program = program.replace("run(main)", "run(main())")
+        user.environment["SHARDRAFT_ENDPOINT"] = running.endpoint
+        assert user.run(program, "python").startswith("taken")
         user.use_the_blocking_client_without_linux_calls(running.endpoint)
         user.run(f"pip install --quiet '{make_wheel(ROOT, tmp_path)}[trio]'")
-        assert user.run(program.replace("asyncio", "trio").replace("(main())", "(main)"), "python").startswith(
-            "b'hello'"
-        )
+        assert user.run(program.replace("asyncio", "trio").replace("(main())", "(main)"), "python").startswith("taken")

@@ -28,17 +28,22 @@ from tests.interface.names import command_names, setting_names
 from tests.rules import ROOT, product
 
 README = (ROOT / "README.md").read_text()
-PAGES = {page.name: page.read_text() for page in sorted((ROOT / "docs").glob("*.md"))}
+CONTRIBUTING = (ROOT / "CONTRIBUTING.md").read_text()
+PAGES = {page.name: page.read_text().split(generate.MARKER)[0] for page in sorted((ROOT / "docs").glob("*.md"))}
+"""The handwritten part of each page."""
+INTERNALS = ("architecture.md", "protocol.md", "storage.md")
+GUIDE = {name: text for name, text in PAGES.items() if name not in (*INTERNALS, *generate.REFERENCES)}
+GUIDE_LINES_MAX = 3_300
 OPERATING = PAGES["operating.md"]
 TUTORIAL = PAGES["tutorial.md"]
 NOT_RUN = {
     "import shardraft_router.adapters.limits  # Registers shardraft://": "needs an extra; see make test-adapters",
     "from shardraft_router.adapters.key_value import ShardraftStore": "needs an extra; see make test-adapters",
-    "curl -X PUT 127.0.0.1:7480/v1/kv/colour -d blue": "its watch never ends; tests/gateway runs it",
-    "pip install .": "installs the package that is being tested; the cluster it then starts is this module's fixture",
+    "curl -X PUT 127.0.0.1:7480/v1/kv/color -d blue": "its watch never ends; tests/gateway runs it",
+    "pip install .": "installs the package that is being tested; see make test-install",
+    "shardraft dev": "never ends; its cluster is this module's fixture",
     "shardraft member replace --host 3 --by 4": "its machines are those of the test about machines",
-    "make demo": "the demo is run below; make test is what runs this",
-    "make bench-puts": "takes minutes; tests/bench runs the harness",
+    "make demo    # a cluster loses a host, and no write": "the demo is run below; make test is what runs this",
 }
 WITH_A_ROUTER = """
 import asyncio, shardraft_router
@@ -68,12 +73,14 @@ class Block:
 
 
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
-BLOCKS = [
-    Block(language, text)
-    for page in (README, *PAGES.values())
-    if page is not TUTORIAL  # The tutorial kills a host, so it gets its own cluster.
-    for language, text in FENCED.findall(page)
-]
+
+
+def blocks_of(page: str) -> list[Block]:
+    return [Block(language, text) for language, text in FENCED.findall(page)]
+
+
+# The tutorial kills a host, so it gets its own cluster.
+BLOCKS = [block for page in (README, *PAGES.values()) if page is not TUTORIAL for block in blocks_of(page)]
 
 FILE_ENDINGS = (".json", ".md", ".py", ".toml", ".capnp")
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
@@ -92,19 +99,9 @@ def sources() -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
-    """The cluster for the README's examples. It must be new, because the README shows the first write's revision."""
+    """The cluster that the examples of the README and the manual share."""
     with dev_cluster(tmp_path_factory.mktemp("readme")) as running:
         yield running
-
-
-@pytest.fixture(scope="module")
-def desk(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the files that the README's commands name."""
-    directory = tmp_path_factory.mktemp("desk")
-    (directory / "docs").mkdir()
-    (directory / "docs" / "guide.md").write_text("# Guide\n")
-    (directory / "logo.png").write_bytes(bytes(range(256)))
-    return directory
 
 
 def environment(cluster: DevCluster) -> dict[str, str]:
@@ -133,44 +130,67 @@ def test_every_block_is_run_or_listed_with_a_reason() -> None:
 
 
 @pytest.mark.slow
-def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, desk: Path) -> None:
-    """The blocks run in order, starting with the README, because a block may use what an earlier block stored."""
+def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, tmp_path: Path) -> None:
+    """The blocks run in order, starting with the README, because a block may use what an earlier block stored.
+
+    The pages that a new user starts with then run again, on the data that they left.
+    """
     printed = []
-    for block in BLOCKS:
+    for block in (*BLOCKS, *blocks_of(README), *blocks_of(PAGES["client.md"])):
         if block.is_server or block.first_line in NOT_RUN or block.language not in ("sh", "python"):
             continue
         if "curl " in block.text and shutil.which("curl") is None:
             continue
-        ran = run(block, cluster, desk)
+        ran = run(block, cluster, tmp_path)
         if block.language == "python":
-            printed += ran.stdout.splitlines()
-    first, second, reading, conflict = printed
-    assert (first, second) == ("b'hello'", "1000")
-    assert reading.startswith("Reading(")
-    assert conflict.startswith("taken, at revision ")
-    assert (desk / "copy.png").read_bytes() == (desk / "logo.png").read_bytes()
+            printed.append(ran.stdout)
+    assert re.fullmatch(r"(b'hello'\n1000\nb'(hi|hello)'\ntaken, at revision .*\n){2}", "".join(printed)), printed
 
 
 @pytest.mark.slow
-def test_the_tutorial_prints_what_it_shows(tmp_path: Path) -> None:
-    start, *steps = [Block(language, text) for language, text in FENCED.findall(TUTORIAL)]
+def test_the_tutorial_prints_what_it_shows_twice_in_a_row(tmp_path: Path) -> None:
+    start, *steps = blocks_of(TUTORIAL)
     assert start.text == "shardraft dev --no-restart --ready-file ready.json\n"
-    with dev_cluster(tmp_path, "--no-restart") as running:
-        for step, shown in zip(steps[::2], steps[1::2], strict=True):
-            assert shown.language == "text"
-            ran = run(step, running, tmp_path)
-            for line in shown.text.splitlines():
-                assert line in ran.stdout + ran.stderr
+    for _ in range(2):
+        with dev_cluster(tmp_path, "--no-restart") as running:
+            for step, shown in zip(steps[::2], steps[1::2], strict=True):
+                assert shown.language == "text"
+                ran = run(step, running, tmp_path)
+                for line in shown.text.splitlines():
+                    pattern = ".*".join(map(re.escape, line.split("...")))
+                    assert re.search(f"^{pattern}$", ran.stdout + ran.stderr, re.MULTILINE), ran.stdout + ran.stderr
 
 
 def test_the_reference_has_every_command_option_and_setting() -> None:
     """Generating the page also fails if a setting has no description."""
-    settings, commands = generate.expand(PAGES["settings.md"]), generate.expand(PAGES["commands.md"])
+    settings, commands = generate.reference("settings.md"), generate.reference("commands.md")
     former = [f"{table}.{name}" for table, names in FORMER_SETTINGS.items() for name in names]
-    assert [name for name in setting_names() if f"`{name.split('.')[1]}` = " not in settings] == former
+    assert [name for name in setting_names() if f"| `{name.split('.')[1]}` |" not in settings] == former
     sections = dict(section.split("\n", 1) for section in commands.split("\n### ")[1:])
     assert set(sections) == {name.split(" -")[0] for name in command_names()} - {"shardraft"}
     assert "--can-stop" in sections["shardraft health"]
+
+
+def test_the_guide_is_short() -> None:
+    lines = sum(text.count("\n") for text in GUIDE.values())
+    assert lines <= GUIDE_LINES_MAX, "cut repetition, or move rare cases to docstrings or the internals"
+
+
+def test_only_the_page_on_upgrading_mentions_earlier_versions_and_feature_levels() -> None:
+    """Performance also names a version: the one that was measured."""
+    remark = re.compile(r"(?<![\d.])0\.\d+\.0(?!\.?\d)|feature\s+level\s+\d|#feature-levels")
+    assert {name for name, text in GUIDE.items() if remark.search(text)} <= {"upgrading.md", "performance.md"}
+
+
+def test_the_figures_of_the_readme_are_ratios_of_the_performance_page() -> None:
+    ratios = re.findall(r"([\d.]+)\s+times", README)
+    assert ratios
+    assert [ratio for ratio in ratios if f"| {ratio} |\n" not in PAGES["performance.md"]] == []
+
+
+def test_the_index_lists_every_example() -> None:
+    programs = {path.name for path in (ROOT / "examples").glob("*.py")} - {"local_cluster.py"}  # A shared helper.
+    assert set(re.findall(r"^\| `examples/(.+?)` \|", PAGES["index.md"], re.MULTILINE)) == programs
 
 
 def test_the_index_lists_every_page_once() -> None:
@@ -217,7 +237,15 @@ def process(arguments: list[str], log: Path) -> Iterator[subprocess.Popen[bytes]
 @pytest.mark.slow
 def test_the_documented_commands_start_three_hosts_and_two_learners_and_replace_a_host(tmp_path: Path) -> None:
     machines = Machines(tmp_path, free_ports(()))
-    servers = [block.text for block in BLOCKS if block.is_server and block.text in OPERATING]
+    first, *learners, spare = [
+        block.text
+        for page in ("operating.md", "learners.md", "shards.md")
+        for block in blocks_of(PAGES[page])
+        if block.is_server
+    ]
+    # The manual shows the first host, and says which options differ on the others.
+    own_options = re.compile(r"(--id |--listen 10\.0\.0\.|certificates/host-)1")
+    servers = [*(own_options.sub(rf"\g<1>{number}", first) for number in (1, 2, 3)), *learners, spare]
     assert len(servers) == 6
     (certify,) = [block.text for block in BLOCKS if block.first_line == "shardraft certificates init"]
     for line in certify.splitlines():
@@ -268,7 +296,9 @@ def test_the_table_of_limits_has_the_current_defaults() -> None:
 
 def test_every_target_that_the_docs_name_is_in_the_makefile() -> None:
     named = {
-        target for page in (README, *PAGES.values()) for target in re.findall(r"(?:`|^)make ([a-z-]+)", page, re.M)
+        target
+        for page in (README, CONTRIBUTING, *PAGES.values())
+        for target in re.findall(r"(?:`|^)make ([a-z-]+)", page, re.M)
     }
     assert named
     makefile = (ROOT / "Makefile").read_text()
@@ -276,7 +306,7 @@ def test_every_target_that_the_docs_name_is_in_the_makefile() -> None:
 
 
 def test_every_link_and_file_that_the_docs_name_exists() -> None:
-    for name, text in {"../README.md": README, **PAGES}.items():
+    for name, text in {"../README.md": README, "../CONTRIBUTING.md": CONTRIBUTING, **PAGES}.items():
         page = ROOT / "docs" / name
         for target, anchor in re.findall(r"\]\(([\w/.-]*)(?:#([\w-]+))?\)", text):
             linked = page.parent / target if target else page
@@ -284,7 +314,8 @@ def test_every_link_and_file_that_the_docs_name_exists() -> None:
             if anchor:
                 assert anchor in map(anchor_of, HEADING.findall(linked.read_text())), f"{name}: {target}#{anchor}"
         for file in re.findall(r"`([\w/.]+\.(?:py|md|capnp)|LICENSE)`", text):
-            assert (ROOT / file).exists() or (ROOT / "shardraft" / file).exists(), f"{name}: {file}"
+            folders = (ROOT, ROOT / "shardraft", ROOT / "router/shardraft_router")
+            assert any((folder / file).exists() for folder in folders), f"{name}: {file}"
 
 
 def anchor_of(heading: str) -> str:
@@ -340,8 +371,9 @@ def test_every_heading_that_the_code_cites_exists_in_the_docs() -> None:
 
 def test_the_counter_example_counts(cluster: DevCluster) -> None:
     ran = subprocess.run(
-        [sys.executable, "examples/counter.py", ",".join(cluster.endpoints)],
+        [sys.executable, "examples/counter.py"],
         cwd=ROOT,
+        env=cluster.environment,
         capture_output=True,
         text=True,
         timeout=120,

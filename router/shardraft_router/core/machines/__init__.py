@@ -1,4 +1,4 @@
-"""Replicates an application's own class on top of batches, reads and watches (docs/machines.md, "How it works").
+"""Replicates an application's own class on top of batches, reads and watches (docs/protocol.md, "State machines").
 
 These modules are not compiled, so their classes must not inherit from other classes of the core.
 
