@@ -56,6 +56,7 @@ A source tree uses Python equivalents instead (``octets.functions``, ``storage.l
 NOT_COMPILED: Final = {
     "shardraft/sim/failure.py": "mypyc makes no subclass of AssertionError",
     "shardraft/sim/workloads/machines.py": "it marks a method as a command, and inherits from a plain class",
+    "shardraft/wire/thread_switch.py": "only the interpreter hands over the GIL",
     "shardraft_router/core/cohorts.py": "it only re-exports classes for old pickles",
     "shardraft_router/core/lock_queries.py": "it only re-exports a class for old pickles",
     "shardraft_router/core/positions.py": "it only re-exports a class for old pickles",
