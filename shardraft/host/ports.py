@@ -16,7 +16,7 @@ from shardraft.errors import SnapshotRefused
 from shardraft.host.turn import ForcedRecovery, InstallSnapshot, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, BatchCodec, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
-from shardraft.kv.scan import Scan
+from shardraft.kv.scan import IndexedKeys, Scan
 from shardraft.kv.splits import SplitState, encode_split_state
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.ready import HardState, LogReader, LogSummary
@@ -146,14 +146,37 @@ class Store(LogReader, Protocol):
         """
         ...
 
-    def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
-        """Iterate over the flushed keys in [``start``, ``end``) in ascending order. An empty ``end`` is unbounded.
+    def scan(
+        self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+    ) -> Scan:
+        """Iterate over the flushed keys in [``start``, ``end``) in ascending order, or descending if ``reverse``.
 
+        An empty ``end`` is unbounded.
         The rows are read lazily, all from the same state, and their records are not validated. ``within`` restricts the
         scan to that range of user keys in each slot.
 
         The scan also yields two kinds of rows that the caller must skip: deleted keys, which have no record, and a
         key's older records, which follow its newest record. That lets the caller count them towards its limit on work.
+        """
+        ...
+
+    def read_index(
+        self,
+        shards: list[ShardId],
+        spans: list[KeyRange],
+        within: KeyRange,
+        reverse: bool,
+        with_records: bool,
+        rows_max: int,
+        bytes_max: int,
+    ) -> IndexedKeys | None:
+        """Return the first flushed keys in the range ``within`` of user keys, in descending order if ``reverse``.
+
+        Each of ``shards`` contributes the routing keys in its item of ``spans``, all from the same state. Reading stops
+        after about ``rows_max`` keys, or once the work exceeds ``bytes_max``, but always covers a part of ``within``.
+
+        Returns None unless the key index is complete for all of ``shards``. Only a store with hash partitioning has the
+        index, from ``KEY_INDEX_LEVEL`` on.
         """
         ...
 

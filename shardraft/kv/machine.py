@@ -35,7 +35,7 @@ from shardraft.kv.expiries import EXPIRY_BUDGET, ExpiredKeys, Expiries, ExpiryRe
 from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN, Prefetch
 from shardraft.kv.records import Record, row_bytes, stored_in
 from shardraft.kv.renewals import RENEWALS_LEVEL, REWRITTEN_VALUE_BYTES_MAX, Renewal, RenewalBuffer
-from shardraft.kv.scan import Page, Scan, read_page
+from shardraft.kv.scan import IndexedKeys, Page, Scan, read_page
 from shardraft.kv.sessions import OperationResult, Session, SessionRecord, SessionTable, join_results, split_result
 from shardraft.kv.size import SizeEstimate
 from shardraft.kv.splits import DIVIDE, FLUSH, RECORD, SplitState, SplitStep, decode_split_state, encode_split_state
@@ -65,7 +65,20 @@ class StateReader(ExpiryReader, Protocol):
 
     def get_many(self, shard: ShardId, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]: ...
 
-    def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan: ...
+    def scan(
+        self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+    ) -> Scan: ...
+
+    def read_index(
+        self,
+        shards: list[ShardId],
+        spans: list[KeyRange],
+        within: KeyRange,
+        reverse: bool,
+        with_records: bool,
+        rows_max: int,
+        bytes_max: int,
+    ) -> IndexedKeys | None: ...
 
 
 @attrs.frozen(slots=True)
@@ -175,6 +188,18 @@ class ShardStateMachine:
     def buffer_bytes(self) -> int:
         """The size of the applied changes that are not known to be durable, including those of a flush in flight."""
         return self._buffer.size_bytes + self.expiries.size_bytes + self._renewals.size_bytes
+
+    @property
+    def buffer(self) -> WriteBuffer:
+        return self._buffer
+
+    @property
+    def renewals(self) -> RenewalBuffer:
+        return self._renewals
+
+    @property
+    def reader(self) -> StateReader:
+        return self._reader
 
     @property
     def is_flushing(self) -> bool:
@@ -561,7 +586,15 @@ class ShardStateMachine:
                     found[index] = self._renewals.apply_to(keys[index], stored)
         return found
 
-    def scan(self, start: bytes, end: bytes, entries_max: int, bytes_max: int, within: KeyRange | None = None) -> Page:
+    def scan(
+        self,
+        start: bytes,
+        end: bytes,
+        entries_max: int,
+        bytes_max: int,
+        within: KeyRange | None = None,
+        reverse: bool = False,
+    ) -> Page:
         """Return a page of the keys in [``start``, ``end``) as of ``last_applied``. An empty ``end`` is unbounded.
 
         The keys and values total at most ``bytes_max`` bytes, unless the first row alone is larger. ``bytes_max`` also
@@ -573,10 +606,10 @@ class ShardStateMachine:
         layers = self._buffer.layers()
         unsorted = [layer.sort_keys(1 + bytes_max // SORT_BYTES) for layer in layers]
         if any(unsorted):
-            return Page([], start, bytes_max)
-        buffered = [scan for layer in reversed(layers) for scan in layer.scans(start, end, within)]
-        with closing(self._reader.scan(self.shard, start, end, within)) as stored:
-            page = read_page(buffered, stored, entries_max, bytes_max)
+            return Page([], end if reverse else start, bytes_max)
+        buffered = [scan for layer in reversed(layers) for scan in layer.scans(start, end, within, reverse)]
+        with closing(self._reader.scan(self.shard, start, end, within, reverse)) as stored:
+            page = read_page(buffered, stored, entries_max, bytes_max, reverse)
         if not self._renewals.size_bytes:
             return page
         rows = [(key, self._renewals.apply_to(key, found)) for key, found in page.rows]

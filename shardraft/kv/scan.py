@@ -14,23 +14,59 @@ from shardraft.kv.records import HEADER_BYTES, Record, decode_record, stored_in
 from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange
 
 Scan: TypeAlias = Generator[tuple[bytes, Record | None], None, None]
-"""Yields (key, record) in ascending key order. A record that is None or empty marks a deleted key."""
+"""Yields (key, record) in key order. A record that is None or empty marks a deleted key."""
+
+KEY_INDEX_LEVEL: Final = 4
+"""The feature level from which a store has the key index. Earlier versions would not maintain it."""
 
 ROW_BYTES: Final = 1024
 """The cost of visiting one row, as the number of bytes that can be copied in the same time."""
+KEY_BYTES: Final = 128
+"""The cost of visiting one key without its row, in the same unit."""
 
 _key_of: Final = itemgetter(0)
+user_key_in: Final = itemgetter(slice(SLOT_BYTES, None))
+"""Returns the user key in a routing key with a slot."""
 
 
 @attrs.frozen(slots=True)
 class Page:
-    """One page of a scan: live keys in ascending order."""
+    """One page of a scan: live keys in the order of the scan."""
 
     rows: list[tuple[bytes, Stored]]
     next_start: bytes | None
-    """The key at which the scan continues, or None at the end of the range. The rest may have no live keys."""
+    """The key at which the scan continues, or None at the end of the range. The rest may have no live keys.
+
+    In a reverse scan, it is the exclusive end of the rest.
+    """
     spent_bytes: int
     """The cost of reading the page, including skipped rows, as a number of bytes copied."""
+
+
+@attrs.frozen(slots=True)
+class IndexedKeys:
+    """The flushed live keys at one end of a range of user keys, as read from the store's key index."""
+
+    keys: list[bytes]
+    """Routing keys, in the requested order of user keys."""
+    records: list[Record]
+    """The unverified record of each key. Empty if records were not requested."""
+    last: bytes | None
+    """The user key through which the range was read, or None if all of it was. That key itself may be absent."""
+    spent_bytes: int
+
+
+def keys_through(within: KeyRange, last: bytes, reverse: bool) -> KeyRange:
+    """Return the part of ``within`` that a scan in this direction has read once it has read the key ``last``."""
+    return KeyRange(last, within.end) if reverse else KeyRange(within.start, last + b"\0")
+
+
+def keys_after(within: KeyRange, last: bytes, reverse: bool) -> KeyRange | None:
+    """Return the part of ``within`` that ``keys_through`` leaves, or None if that is empty."""
+    if reverse:
+        return KeyRange(within.start, last) if last > within.start else None
+    rest = KeyRange(last + b"\0", within.end)
+    return None if rest.is_empty() else rest
 
 
 def skip_scan(seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], start: bytes, within: KeyRange) -> Scan:
@@ -56,7 +92,28 @@ def skip_scan(seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], st
         start = max(slot.to_bytes(SLOT_BYTES, "big") + low, row[0] + b"\0")
 
 
-def read_page(changes: Sequence[Scan], stored: Scan, entries_max: int, bytes_max: int) -> Page:
+def skip_scan_back(
+    seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], end: bytes, within: KeyRange
+) -> Scan:
+    """Like ``skip_scan``, but in descending order from before ``end``, which is unbounded if it is empty.
+
+    ``seek(key)`` must return the rows before the routing key ``key``, in descending order.
+    """
+    low, high = within.start, within.end
+    while True:
+        slot = -1
+        for row in seek(end):
+            key = row[0][SLOT_BYTES:]
+            if key < low or (high and key >= high):
+                slot = int.from_bytes(row[0][:SLOT_BYTES], "big") - (key < low)
+                break
+            yield row
+        if slot < 0:
+            return
+        end = min(slot.to_bytes(SLOT_BYTES, "big") + high if high else row[0][:SLOT_BYTES], row[0])
+
+
+def read_page(changes: Sequence[Scan], stored: Scan, entries_max: int, bytes_max: int, reverse: bool = False) -> Page:
     """Merge the buffer's ``changes``, newest layer first, over the ``stored`` rows, and return the first live keys.
 
     The page has at most ``entries_max`` rows, whose keys and values total at most ``bytes_max`` bytes. A single larger
@@ -65,12 +122,15 @@ def read_page(changes: Sequence[Scan], stored: Scan, entries_max: int, bytes_max
     """
     rows: list[tuple[bytes, Stored]] = []
     found_bytes = passed_bytes = 0
-    changed = heapq.merge(*changes, key=_key_of)
+    changed = heapq.merge(*changes, key=_key_of, reverse=reverse)
     change, flushed = next(changed, None), next(stored, None)
     last: bytes | None = None
     next_start: bytes | None = None
     while True:
-        is_change = flushed is None or (change is not None and change[0] <= flushed[0])
+        if change is None or flushed is None:
+            is_change = flushed is None
+        else:
+            is_change = change[0] >= flushed[0] if reverse else change[0] <= flushed[0]
         row = change if is_change else flushed
         if row is None:
             break
@@ -78,7 +138,7 @@ def read_page(changes: Sequence[Scan], stored: Scan, entries_max: int, bytes_max
         row_bytes = len(key) + len(record) - HEADER_BYTES if record else 0
         is_full = len(rows) >= entries_max or (bool(rows) and found_bytes + row_bytes > bytes_max)
         if key != last and (is_full or passed_bytes > bytes_max):
-            next_start = key
+            next_start = key + b"\0" if reverse else key
             break
         if key == last or not record:
             passed_bytes += ROW_BYTES + row_bytes

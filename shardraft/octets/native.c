@@ -1016,6 +1016,33 @@ static PyObject *octets_merge_leaves(PyObject *module, PyObject *args) {
     return rows != NULL || PyErr_Occurred() ? rows : PyErr_NoMemory();
 }
 
+/* KEY INDEX: keys in the order of user keys. */
+
+#define SLOT_BYTES 2
+
+static PyObject *octets_seek_user_key(PyObject *module, PyObject *const *args, Py_ssize_t arguments) {
+    if (arguments != 2 || !PyList_CheckExact(args[0]) || !PyBytes_CheckExact(args[1])) {
+        PyErr_SetString(PyExc_TypeError, "seek_user_key takes a list of keys and the bytes of a user key");
+        return NULL;
+    }
+    Py_ssize_t low = 0, high = PyList_GET_SIZE(args[0]);
+    while (low < high) {
+        Py_ssize_t middle = low + (high - low) / 2;
+        PyObject *key = PyList_GET_ITEM(args[0], middle);
+        if (!PyBytes_CheckExact(key)) {
+            PyErr_SetString(PyExc_TypeError, "keys are bytes");
+            return NULL;
+        }
+        size_t size = (size_t)PyBytes_GET_SIZE(key), skipped = size < SLOT_BYTES ? size : SLOT_BYTES;
+        if (compare(PyBytes_AS_STRING(key) + skipped, size - skipped, PyBytes_AS_STRING(args[1]),
+                    (size_t)PyBytes_GET_SIZE(args[1])) < 0)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return PyLong_FromSsize_t(low);
+}
+
 /* DIGESTS of rows, in memory or in an LMDB page. A page is read from disk and may be corrupt, so every offset and size
    in it is checked. */
 
@@ -1106,6 +1133,7 @@ static PyMethodDef functions[] = {
     {"pack_leaves", octets_pack_leaves, METH_VARARGS, NULL},
     {"find_row", (PyCFunction)(void (*)(void))octets_find_row, METH_FASTCALL, NULL},
     {"merge_leaves", octets_merge_leaves, METH_VARARGS, NULL},
+    {"seek_user_key", (PyCFunction)(void (*)(void))octets_seek_user_key, METH_FASTCALL, NULL},
     {"digest_rows", octets_digest_rows, METH_O, NULL},
     {"digest_page", octets_digest_page, METH_O, NULL},
     {NULL, NULL, 0, NULL},

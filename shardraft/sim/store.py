@@ -20,10 +20,10 @@ from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.records import decode_record, encode_record
 from shardraft.kv.renewals import renewed
-from shardraft.kv.scan import Scan
+from shardraft.kv.scan import KEY_INDEX_LEVEL, ROW_BYTES, IndexedKeys, Scan, user_key_in
 from shardraft.raft.entry import EntryError, decode_entry
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
-from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
+from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, Partitioning
 from shardraft.shards.shard_map import ShardMap
 from shardraft.sim.snapshots import StagedSnapshot, encode_snapshot
 from shardraft.types import INTEGER_MAX, LEVEL_NOT_HELD, NO_REPLICA, Identity, Index, ReplicaId, ShardId, Term
@@ -115,6 +115,8 @@ class StoredState:
     expiries: set[Expiry] = attrs.field(factory=set)
     ordered: list[bytes] | None = None
     """A cache of the sorted keys; None if the keys may have changed since they were sorted."""
+    is_indexed: bool = True
+    """False from the install of a snapshot until the next flush, which simulates the time to build the key index."""
 
     def copy(self) -> StoredState:
         """Return an independent copy of the state."""
@@ -379,7 +381,7 @@ class SimStore:
             if image.state.key_range != kept.state.key_range:
                 kept = self.states[image.state.shard] = kept.part(image.state)
             kept.state = image.state
-            kept.ordered = None
+            kept.ordered, kept.is_indexed = None, True
             for key, record in image.changes.items():
                 if record is None:
                     kept.items.pop(key, None)
@@ -406,21 +408,60 @@ class SimStore:
         """
         return look_up(keys, lambda key: self.get(shard, key), bytes_max)
 
-    def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
-        """Flushed keys in [``start``, ``end``) in ascending order; an empty ``end`` means no end."""
+    def scan(
+        self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+    ) -> Scan:
+        """Flushed keys in [``start``, ``end``) in ascending order, or descending; an empty ``end`` means no end."""
         kept = self.states[shard]
         if kept.ordered is None:
             kept.ordered = sorted(kept.items)
         ordered = kept.ordered
-        for position in range(bisect_left(ordered, start), len(ordered)):
-            key = ordered[position]
-            if end and key >= end:
-                return
+        low, high = bisect_left(ordered, start), bisect_left(ordered, end) if end else len(ordered)
+        for offset in range(high - low):
+            key = ordered[high - 1 - offset if reverse else low + offset]
             if within is not None and not within.holds(key[SLOT_BYTES:]):
                 continue
-            stored = kept.items[key]
-            record = encode_record(key, stored)
-            yield key, _flip(record) if stored is self.flipped else record
+            yield key, self._record_of(key, kept.items[key])
+
+    def _record_of(self, key: bytes, stored: Stored) -> bytes:
+        record = encode_record(key, stored)
+        return _flip(record) if stored is self.flipped else record
+
+    def read_index(
+        self,
+        shards: list[ShardId],
+        spans: list[KeyRange],
+        within: KeyRange,
+        reverse: bool,
+        with_records: bool,
+        rows_max: int,
+        bytes_max: int,
+    ) -> IndexedKeys | None:
+        """Return the flushed keys at one end of ``within``, or None if a shard's index is incomplete."""
+        is_hashed = self.shard_map is not None and self.shard_map.partitioning is Partitioning.HASH
+        if self.level < KEY_INDEX_LEVEL or not is_hashed or not all(self.states[shard].is_indexed for shard in shards):
+            return None
+        found = {
+            key: stored
+            for shard, span in zip(shards, spans, strict=True)
+            for key, stored in self.states[shard].items.items()
+            if span.holds(key) and within.holds(key[SLOT_BYTES:])
+        }
+        keys: list[bytes] = []
+        last: bytes | None = None
+        spent_bytes = 0
+        for key in sorted(found, key=user_key_in, reverse=reverse):
+            if (
+                keys
+                and (len(keys) >= rows_max or spent_bytes > bytes_max)
+                and key[SLOT_BYTES:] != keys[-1][SLOT_BYTES:]
+            ):
+                last = keys[-1][SLOT_BYTES:]
+                break
+            keys.append(key)
+            spent_bytes += ROW_BYTES + len(found[key].value) if with_records else len(key)
+        records = [self._record_of(key, found[key]) for key in keys] if with_records else []
+        return IndexedKeys(keys, records, last, spent_bytes)
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         """Return up to ``rows_max`` flushed expiry rows after ``after`` that are due by ``until_ms``, earliest
@@ -492,6 +533,7 @@ class SimStore:
         kept = StoredState(state, items, expiries)
         if convert is not None:
             kept = kept.part(convert(state))
+        kept.is_indexed = False
         self.states[kept.state.shard] = kept
         self.logs.setdefault(kept.state.shard, StoredLog())
         return kept.state

@@ -20,7 +20,7 @@ from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone
 from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.kv.machine import MachineState
-from shardraft.kv.scan import Scan
+from shardraft.kv.scan import IndexedKeys, Scan
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
@@ -314,8 +314,22 @@ class DiskStore:
             return False
         return self._state.merge_when_idle() or self._state.scrub()
 
-    def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
-        return self._state.scan(shard, start, end, within)
+    def scan(
+        self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+    ) -> Scan:
+        return self._state.scan(shard, start, end, within, reverse)
+
+    def read_index(
+        self,
+        shards: list[ShardId],
+        spans: list[KeyRange],
+        within: KeyRange,
+        reverse: bool,
+        with_records: bool,
+        rows_max: int,
+        bytes_max: int,
+    ) -> IndexedKeys | None:
+        return None
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         return self._state.due(shard, until_ms, rows_max, after)

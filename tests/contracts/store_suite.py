@@ -24,6 +24,7 @@ from tests.contracts.store_log import StoreLogContract
 from tests.contracts.store_replicas import StoreReplicasContract
 from tests.contracts.store_snapshots import StoreSnapshotsContract
 from tests.contracts.store_splits import StoreSplitsContract
+from tests.contracts.store_walks import StoreWalksContract
 from tests.contracts.store_world import (
     CHUNK_BYTES,
     CLUSTER,
@@ -51,6 +52,7 @@ class StoreContract(
     StoreLevelsContract,
     StoreExpiriesContract,
     StoreSplitsContract,
+    StoreWalksContract,
 ):
     """The complete contract. Subclass it, and provide the fixture ``world``."""
 

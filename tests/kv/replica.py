@@ -107,11 +107,15 @@ class MemoryStore:
         self.reads += 1
         return look_up(keys, self.rows.get, bytes_max)
 
-    def scan(self, shard: int, start: bytes, end: bytes, within: None = None) -> Scan:
+    def scan(self, shard: int, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False) -> Scan:
         assert shard == self.state.shard
-        for key in sorted(key for key in self.rows.keys() | self.deleted if start <= key and (not end or key < end)):
-            self.reads += 1
-            yield key, encode_record(key, self.rows[key]) if key in self.rows else None
+        for key in sorted(filter(KeyRange(start, end).holds, self.rows.keys() | self.deleted), reverse=reverse):
+            if within is None or within.holds(key[2:]):
+                self.reads += 1
+                yield key, encode_record(key, self.rows[key]) if key in self.rows else None
+
+    def read_index(self, *arguments: object) -> None:
+        return None
 
     def due(self, shard: int, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         rows = sorted(row for row in self.expiries if row > after and row[0] <= until_ms)[:rows_max]

@@ -78,11 +78,16 @@ class MemoryReader:
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         return []
 
-    def scan(self, shard: ShardId, start: bytes, end: bytes, within: None = None) -> Scan:
+    def scan(
+        self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+    ) -> Scan:
         held = KeyRange(start, end)
-        for key in sorted(self._entries):
-            if held.holds(key):
+        for key in sorted(self._entries, reverse=reverse):
+            if held.holds(key) and (within is None or within.holds(key[2:])):
                 yield key, encode_record(key, self._entries[key])
+
+    def read_index(self, *arguments: object) -> None:
+        return None
 
 
 def at(host: HostId) -> str:

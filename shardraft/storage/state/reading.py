@@ -18,7 +18,7 @@ from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineState
 from shardraft.kv.records import decode_record
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, renewed
-from shardraft.kv.scan import Scan, skip_scan
+from shardraft.kv.scan import Scan, skip_scan, skip_scan_back
 from shardraft.octets.functions import find_row
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
@@ -50,6 +50,7 @@ from shardraft.storage.state.runs import (
     damaged_leaf,
     newest_rows,
     rows_of_run,
+    rows_of_run_back,
 )
 from shardraft.storage.state.scrubbing import check_absent, seek
 from shardraft.types import ShardId
@@ -183,27 +184,30 @@ class StateReader(Environment):
                 return transaction, databases
             transaction.abort()
 
-    def scan(self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None) -> Scan:
+    def scan(
+        self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+    ) -> Scan:
         """Yield the routing keys and unverified records in [``start``, ``end``); see ``host.ports.Store.scan``."""
         namespace = self.namespaces[shard]
         with self.reading(KEYS) as transaction:
-            sources = self._sources(transaction, namespace, end)
-            scans = [source(start) if within is None else skip_scan(source, start, within) for source in sources]
-            yield from heapq.merge(*scans, key=_key_of)
+            sources = self._sources(transaction, namespace, start, end, reverse)
+            skip, edge = (skip_scan_back, end) if reverse else (skip_scan, start)
+            scans = [source(edge) if within is None else skip(source, edge, within) for source in sources]
+            yield from heapq.merge(*scans, key=_key_of, reverse=reverse)
 
     def records(
         self, transaction: Transaction, namespace: KeyNamespace, start: bytes = b"", end: bytes = b""
     ) -> Iterator[tuple[bytes, bytes]]:
         """Return a shard's current routing keys and unverified records in a read transaction, in ascending order."""
-        return newest_rows([source(start) for source in self._sources(transaction, namespace, end)])
+        return newest_rows([source(start) for source in self._sources(transaction, namespace, start, end, False)])
 
     def _sources(
-        self, transaction: Transaction, namespace: KeyNamespace, end: bytes
+        self, transaction: Transaction, namespace: KeyNamespace, start: bytes, end: bytes, reverse: bool
     ) -> list[Callable[[bytes], Iterator[Row]]]:
         """Return one function for each run, newest first, and one for the main tree.
 
-        Each takes a start key, and iterates over the shard's rows in that source up to ``end``. Runs also yield
-        deletions.
+        Each takes a start key, and iterates over the shard's rows in that source up to ``end``. If ``reverse``, each
+        takes an end instead, and iterates down to ``start``. Runs also yield deletions.
         """
         with self.error_context("runs"):
             runs = decode_runs(transaction.get(RUNS_KEY, db=self.database(META)))
@@ -219,8 +223,15 @@ class StateReader(Environment):
             )
             return rows if renewals is None else renewals.apply_to(rows)
 
-        in_runs = [partial(read, transaction.cursor(self._run_databases[run]), True) for run in runs]
-        return [*in_runs, partial(read, transaction.cursor(self._keys), False)]
+        def read_back(cursor: Cursor, is_run: bool, end: bytes) -> Iterator[Row]:
+            db_key = min(beyond, namespace.prefix + end) if end else beyond
+            below = rows_of_run_back(cursor, db_key) if is_run else _rows_below(cursor, db_key)
+            rows = _records_down_to(below, max(namespace.start, namespace.prefix + start))
+            return rows if renewals is None else renewals.apply_to(rows)
+
+        source = read_back if reverse else read
+        in_runs = [partial(source, transaction.cursor(self._run_databases[run]), True) for run in runs]
+        return [*in_runs, partial(source, transaction.cursor(self._keys), False)]
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         """Return up to ``rows_max`` expiry rows after ``after`` that are due by ``until_ms``, earliest first.
@@ -296,6 +307,19 @@ class StateReader(Environment):
                 if shard_key(state.shard) != key:
                     raise StorageError(f"it is the state of shard {state.shard}")
             yield state
+
+
+def _rows_below(cursor: Cursor, end: bytes) -> Iterable[Row]:
+    """Return the rows of the main tree before the database key ``end``, in descending order."""
+    return cursor.iterprev() if (cursor.prev() if seek(cursor, end) else cursor.last()) else ()
+
+
+def _records_down_to(rows: Iterable[Row], lowest: bytes) -> Iterator[Row]:
+    """Yield descending ``rows`` down to the database key ``lowest``, without their namespace prefix."""
+    for db_key, record in rows:
+        if db_key < lowest:
+            return
+        yield db_key[SHARD_KEY.size :], record
 
 
 def _records_in(rows: Iterable[Row], beyond: bytes) -> Iterator[Row]:

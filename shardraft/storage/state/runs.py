@@ -122,6 +122,15 @@ def rows_of_run(run: Cursor, start: bytes) -> Iterator[Row]:
                 yield row
 
 
+def rows_of_run_back(run: Cursor, end: bytes) -> Iterator[Row]:
+    """Yield the rows of a run before the database key ``end``, in descending order, including deletions."""
+    if run.set_range(end) or run.last():
+        for key, leaf in run.iterprev():
+            for row in reversed(_merged(((leaf,),), b"", key, len(leaf), len(leaf))):
+                if row[0] < end:
+                    yield row
+
+
 def add_to_sum(found: RunSum, leaves: Iterable[tuple[bytes | memoryview, bytes | memoryview]]) -> RunSum:
     """Return a run's digest so far, ``found``, extended by the (key, leaf) pairs in ``leaves``."""
     count, digest = found

@@ -1,0 +1,326 @@
+"""Reads the keys of one or more shards of a host in the order of user keys, in bounded steps.
+
+With hash partitioning, rows are sorted by slot first, so a range of user keys has a part in every slot. A walk reads
+the store's key index if that is complete, and otherwise searches each slot. Both ways give the same keys.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from shardraft.kv.buffer import BufferedKeys
+from shardraft.kv.commands import Stored
+from shardraft.kv.machine import SORT_BYTES, ShardStateMachine
+from shardraft.kv.records import HEADER_BYTES, Record, decode_record
+from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX
+from shardraft.kv.scan import KEY_BYTES, ROW_BYTES, IndexedKeys, keys_after, keys_through, user_key_in
+from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange, slot_range
+
+COUNT_KEYS_MAX: Final = 16_384
+"""The most keys that one step of a count reads. With the index, that takes about 2 ms."""
+COUNT_BYTES_MAX: Final = 4 << 20
+"""The limit on the work of one ``KeyCount.advance``, as a number of bytes copied."""
+STEP_SLOTS_MAX: Final = 1024
+"""The most slots that one step of a search without the index covers."""
+SEEK_BYTES: Final = 16 << 10
+"""The cost of seeking to a slot in all runs and the write buffer, as an equivalent number of bytes copied."""
+_SKIP_GROWTH: Final = 4
+"""The factor by which a walk reads more keys at once after deleted keys have left its page short."""
+
+
+@attrs.frozen(slots=True)
+class KeyPage:
+    """One page of a walk."""
+
+    keys: list[bytes]
+    """Routing keys, in the walk's order of user keys."""
+    found: list[Stored]
+    """The value of each key. Empty if the walk reads keys alone."""
+    rest: KeyRange | None
+    """The user keys that remain to be read, or None at the end. It may have no live keys."""
+    spent_bytes: int
+    """The cost of reading the page, as a number of bytes copied."""
+
+
+class KeyWalk:
+    """Reads the user keys in ``within``, page by page. ``slot_bytes`` is 0 with range partitioning.
+
+    A walk holds no resources of the store, and a new walk over a page's ``rest`` is equivalent to continuing this one.
+    """
+
+    def __init__(self, within: KeyRange, slot_bytes: int, reverse: bool = False, with_values: bool = True) -> None:
+        self._within = within
+        self._slot_bytes = slot_bytes
+        self._reverse = reverse
+        self._with_values = with_values
+        self._search: _Search | None = None
+        """The search for the current page, if an earlier ``read`` has left one unfinished."""
+
+    def read(
+        self, machines: list[ShardStateMachine], spans: list[KeyRange], rows_max: int, bytes_max: int
+    ) -> KeyPage | None:
+        """Return the next page of the keys that ``machines`` have in their ``spans`` of routing keys.
+
+        The machines must share a store, and each span must be inside its machine's range. The page has at most
+        ``rows_max`` keys, which total at most ``bytes_max`` bytes with their values, unless the first alone is larger.
+        ``bytes_max`` also limits the work, so a page may be short or empty although it has a ``rest``.
+
+        Returns None if the work reached its limit before the first key was known. The caller must then call again in a
+        later turn, and the page may combine rows that were read in different turns.
+        """
+        assert rows_max > 0, "a page without rows could not advance"
+        if not machines or self._within.is_empty():
+            return KeyPage([], [], None, 0)
+        if self._search is None and self._slot_bytes and not (len(spans) == 1 and _is_one_slot(spans[0])):
+            stored = self._read_index(machines, spans, self._within, rows_max, bytes_max)
+            if stored is not None:
+                return self._advance(self._fill_page(machines, spans, stored, rows_max, bytes_max))
+        search = self._search
+        if search is None or search.spans != spans:
+            search = self._search = _Search(spans, self._within, self._slot_bytes, self._reverse, self._with_values)
+        return self._advance(search.advance(machines, rows_max, bytes_max))
+
+    def _advance(self, page: KeyPage | None) -> KeyPage | None:
+        if page is not None:
+            self._search = None
+            self._within = KeyRange(b"\0", b"\0") if page.rest is None else page.rest
+        return page
+
+    def _read_index(
+        self, machines: list[ShardStateMachine], spans: list[KeyRange], within: KeyRange, rows_max: int, bytes_max: int
+    ) -> IndexedKeys | None:
+        shards = [machine.shard for machine in machines]
+        reader = machines[0].reader
+        return reader.read_index(shards, spans, within, self._reverse, self._with_values, rows_max, bytes_max)
+
+    def _fill_page(
+        self,
+        machines: list[ShardStateMachine],
+        spans: list[KeyRange],
+        first: IndexedKeys,
+        rows_max: int,
+        bytes_max: int,
+    ) -> KeyPage | None:
+        """Merge the write buffers over ``first`` and the next keys of the index, until the page is full.
+
+        Returns None while the buffers are being sorted.
+        """
+        sorts_left = 1 + bytes_max // SORT_BYTES
+        for machine in machines:
+            sorts_left = machine.buffer.sort_by_user_key(sorts_left)
+            if sorts_left < 0:
+                return None
+        keys: list[bytes] = []
+        records: list[Record] = []
+        within, stored, wanted, spent_bytes = self._within, first, rows_max, 0
+        while True:
+            buffered = BufferedKeys(within, self._reverse, stored.last)
+            for index, machine in enumerate(machines):
+                buffered.add(machine.buffer, spans[index])
+            buffered.limit(wanted)
+            buffered.merge(stored, keys, records, self._with_values)
+            spent_bytes += stored.spent_bytes + KEY_BYTES * buffered.count
+            rest = None if buffered.last is None else keys_after(within, buffered.last, self._reverse)
+            if rest is None or len(keys) >= rows_max or spent_bytes >= bytes_max:
+                break
+            wanted = min(_SKIP_GROWTH * wanted, 1 + bytes_max // ROW_BYTES)
+            more = self._read_index(machines, spans, rest, wanted, bytes_max - spent_bytes)
+            if more is None:
+                break
+            within, stored = rest, more
+        count = _rows_that_fit(keys, records, rows_max, bytes_max)
+        if count < len(keys):
+            del keys[count:], records[count:]
+            rest = keys_after(self._within, keys[-1][SLOT_BYTES:], self._reverse)
+        return KeyPage(keys, _decode(machines, spans, keys, records), rest, spent_bytes)
+
+
+def _rows_that_fit(keys: list[bytes], records: list[Record], rows_max: int, bytes_max: int) -> int:
+    """Return how many of the rows belong in a page. ``records`` is empty for keys alone."""
+    count = 0
+    while count < min(rows_max, len(keys)):
+        bytes_max -= len(keys[count]) + (len(records[count]) - HEADER_BYTES if records else 0)
+        if bytes_max < 0 and count:
+            break
+        count += 1
+    # The next page starts after a user key, so a key that a faulty client wrote to two slots must not be divided.
+    while count < len(keys) and keys[count][SLOT_BYTES:] == keys[count - 1][SLOT_BYTES:]:
+        count += 1
+    return count
+
+
+def _decode(
+    machines: list[ShardStateMachine], spans: list[KeyRange], keys: list[bytes], records: list[Record]
+) -> list[Stored]:
+    found: list[Stored] = []
+    for position, record in enumerate(records):
+        key = keys[position]
+        stored = decode_record(key, record)
+        if len(stored.value) > REWRITTEN_VALUE_BYTES_MAX:
+            for index, machine in enumerate(machines):
+                if machine.renewals.size_bytes and spans[index].holds(key):
+                    stored = machine.renewals.apply_to(key, stored)
+        found.append(stored)
+    return found
+
+
+class _Search:
+    """Finds one page without the index: scans the spans in the order of their rows, and retains the first user keys.
+
+    Once it has a full page, it reads only the user keys before the page's last, so most slots cost a single seek.
+    """
+
+    def __init__(
+        self, spans: list[KeyRange], within: KeyRange, slot_bytes: int, reverse: bool, with_values: bool
+    ) -> None:
+        self.spans = list(spans)
+        self._within = within
+        self._slot_bytes = slot_bytes
+        self._reverse = reverse
+        self._with_values = with_values
+        self._index = 0
+        """The position in ``spans`` of the span that is being scanned."""
+        self._unread = spans[0]
+        """The routing keys of that span that are not scanned yet."""
+        self._found: dict[bytes, Stored | None] = {}
+        """The page so far, in order, with None for values that are not wanted. It has no key beyond ``_last``."""
+        self._last: bytes | None = None
+        """The user key at which the page ends, once it has been full."""
+        self._spent_bytes = 0
+
+    def advance(self, machines: list[ShardStateMachine], rows_max: int, bytes_max: int) -> KeyPage | None:
+        """Scan until the work reaches ``bytes_max``. Returns the page once all spans are scanned."""
+        self._spent_bytes = 0
+        while self._index < len(self.spans):
+            if self._spent_bytes >= bytes_max:
+                return None
+            unread = self._step(machines[self._index], rows_max, bytes_max)
+            if unread is not None and not unread.is_empty():
+                self._unread = unread
+                continue
+            self._index += 1
+            if self._index < len(self.spans):
+                self._unread = self.spans[self._index]
+        last = self._last
+        rest = None if last is None else keys_after(self._within, last, self._reverse)
+        found = [stored for stored in self._found.values() if stored is not None]
+        return KeyPage(list(self._found), found, rest, self._spent_bytes)
+
+    def _step(self, machine: ShardStateMachine, rows_max: int, bytes_max: int) -> KeyRange | None:
+        """Scan one page of ``_unread``. Returns the routing keys that then remain, or None if none does."""
+        unread, reverse = self._unread, self._reverse
+        is_ordered = not self._slot_bytes or _is_one_slot(self.spans[self._index])
+        if is_ordered:
+            unread = scanned = unread.overlap(self._wanted_in(unread))
+        else:
+            if _end_slot(unread) - _slot_at(unread.start) > STEP_SLOTS_MAX:
+                # The last shard's range is unbounded, so skip to an existing key instead of visiting every slot.
+                probe = machine.scan(unread.start, unread.end, 0, bytes_max, None, reverse)
+                self._spent_bytes += probe.spent_bytes
+                if probe.next_start is None:
+                    return None
+                unread = _continued(unread, probe.next_start, reverse)
+            scanned = _first_slots(unread, reverse)
+        if scanned.is_empty():
+            return None
+        within = None if is_ordered else self._wanted()
+        page = machine.scan(scanned.start, scanned.end, rows_max, bytes_max, within, reverse)
+        self._add(page.rows, rows_max, bytes_max)
+        edge = page.next_start
+        if edge is None and scanned != unread:
+            edge = scanned.start if reverse else scanned.end
+        self._spent_bytes += page.spent_bytes + SEEK_BYTES
+        if not is_ordered:
+            seen = scanned if edge is None else _continued(scanned, edge, not reverse)
+            self._spent_bytes += SEEK_BYTES * min(STEP_SLOTS_MAX, max(0, _end_slot(seen) - _slot_at(seen.start) - 1))
+        if edge is None:
+            return None
+        unread = _continued(unread, edge, reverse)
+        return unread.overlap(self._wanted_in(unread)) if is_ordered else unread
+
+    def _wanted(self) -> KeyRange:
+        """Return the user keys that can still be in the page."""
+        last = self._last
+        return self._within if last is None else keys_through(self._within, last, self._reverse)
+
+    def _wanted_in(self, span: KeyRange) -> KeyRange:
+        """Return ``_wanted`` as routing keys, for a span in which both have the same order."""
+        wanted = self._wanted()
+        if not self._slot_bytes:
+            return wanted
+        head = _slot_at(span.start).to_bytes(SLOT_BYTES, "big")
+        return KeyRange(head + wanted.start, head + wanted.end if wanted.end else b"")
+
+    def _add(self, rows: list[tuple[bytes, Stored]], rows_max: int, bytes_max: int) -> None:
+        """Add ``rows`` to the page, and drop the keys that no longer fit."""
+        if not rows:
+            return
+        found, slot_bytes = self._found, self._slot_bytes
+        for key, stored in rows:
+            found[key] = stored if self._with_values else None
+        self._spent_bytes += KEY_BYTES * len(found)
+        keys = sorted(found, key=user_key_in if slot_bytes else None, reverse=self._reverse)
+        self._found = {}
+        last = b""
+        for key in keys:
+            value = found[key]
+            bytes_max -= len(key) + (0 if value is None else len(value.value))
+            if self._found and (len(self._found) >= rows_max or bytes_max < 0) and key[slot_bytes:] != last:
+                break
+            self._found[key] = value
+            last = key[slot_bytes:]
+        if len(self._found) >= rows_max or bytes_max <= 0:
+            self._last = last
+
+
+def _continued(span: KeyRange, edge: bytes, reverse: bool) -> KeyRange:
+    """Return the part of ``span`` that remains after a scan has reached ``edge``, its ``next_start``."""
+    return KeyRange(span.start, edge) if reverse else KeyRange(edge, span.end)
+
+
+def _first_slots(span: KeyRange, reverse: bool) -> KeyRange:
+    """Return the part of ``span`` in the first ``STEP_SLOTS_MAX`` slots that a scan in this direction visits."""
+    first, end = _slot_at(span.start), _end_slot(span)
+    if end - first <= STEP_SLOTS_MAX:
+        return span
+    return span.overlap(slot_range(end - STEP_SLOTS_MAX, end) if reverse else slot_range(first, first + STEP_SLOTS_MAX))
+
+
+def _is_one_slot(span: KeyRange) -> bool:
+    return _end_slot(span) - _slot_at(span.start) <= 1
+
+
+def _slot_at(routing_key: bytes) -> int:
+    return int.from_bytes(routing_key[:SLOT_BYTES].ljust(SLOT_BYTES, b"\0"), "big")
+
+
+def _end_slot(span: KeyRange) -> int:
+    """Return the first slot that is entirely after ``span``."""
+    return _slot_at(span.end) + (len(span.end) > SLOT_BYTES) if span.end else SLOTS_MAX
+
+
+class KeyCount:
+    """Counts the user keys in ``within`` of one shard, up to ``keys_max``, over as many turns as that takes.
+
+    If no entry is applied meanwhile, the result is equal on all replicas, whatever their stores look like.
+    """
+
+    def __init__(self, within: KeyRange, slot_bytes: int, keys_max: int) -> None:
+        self._walk = KeyWalk(within, slot_bytes, False, False)
+        self._keys_max = keys_max
+        self.count = 0
+        self.spent_bytes = 0
+
+    def advance(self, machine: ShardStateMachine, span: KeyRange) -> bool:
+        """Do one turn's work on the routing keys in ``span``. Returns whether ``count`` is final."""
+        if self.count >= self._keys_max:
+            return True
+        page = self._walk.read([machine], [span], min(COUNT_KEYS_MAX, self._keys_max - self.count), COUNT_BYTES_MAX)
+        if page is None:
+            self.spent_bytes += COUNT_BYTES_MAX
+            return False
+        self.spent_bytes += page.spent_bytes
+        self.count = min(self._keys_max, self.count + len(page.keys))
+        return page.rest is None or self.count == self._keys_max
