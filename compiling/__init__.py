@@ -13,6 +13,7 @@ Start with ``tree``.
 - ``tree``: builds a compiled tree, and checks whether it is up to date.
 - ``modules``: the list of compiled modules.
 - ``values``: rewrites attrs classes as plain classes.
+- ``public``: rewrites the classes that programs receive, for ``help``, subclasses and pickles.
 - ``described``: run-time support for the rewritten classes.
 - ``names``: rewrites name lookups in hot code.
 - ``compiler``: runs mypyc and the C compiler.

@@ -1,43 +1,74 @@
-"""Run-time support for attrs classes that ``values`` has rewritten as plain classes.
+"""Run-time support for the classes that ``values`` and ``public`` have rewritten.
 
 This file is copied into a compiled tree as ``shardraft._described``. It makes ``attrs.fields``, ``attrs.evolve``,
-``attrs.asdict``, ``attrs.has``, ``copy``, ``pickle`` and ``match`` work on the rewritten classes.
+``attrs.asdict``, ``attrs.has``, ``copy``, ``pickle``, ``match`` and ``help`` work on the rewritten classes.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeAlias
+import copyreg
+import inspect
+import sys
+from typing import Any
 
 import attrs
 
-Member: TypeAlias = "tuple[str, Any, Any, bool, bool]"
-"""A field: its name, its annotation as text, its default, whether ``__init__`` takes it, and if it is keyword-only."""
 
-FROM_FACTORY: Final[Any] = object()
-"""Marks a field whose default comes from a factory. Its parameter in ``__init__`` defaults to None."""
+def describe(kind: Any, fields: str, namespace: dict[str, Any], positional: str, frozen: str, doc: str | None) -> None:
+    """Register the fields of a native class with attrs, copy, pickle and inspect.
 
-
-def describe(kind: Any, source: str, namespace: dict[str, Any], is_frozen: bool) -> None:
-    """Register the fields of a native class with attrs, copy and pickle.
-
-    ``source`` is a generated list of members. It is evaluated here because compiling such lists to C is slow.
+    ``fields`` is the source of a dictionary of ``attrs.field`` calls, because compiling that to C would be slow.
+    ``positional`` and ``frozen`` are the names of the positional and of the read-only fields, separated by spaces.
     """
-    members: list[Member] = eval(source, dict(namespace, _MADE=FROM_FACTORY, attrs=attrs))
-    fields = {
-        name: attrs.field(
-            default=None if default is FROM_FACTORY else default, init=init, kw_only=kw_only, type=annotation
-        )
-        for name, annotation, default, init, kw_only in members
-    }
-    described: Any = attrs.make_class(kind.__name__, fields)
-    kind.__attrs_attrs__ = described.__attrs_attrs__
-    kind.__match_args__ = described.__match_args__  # type: ignore[misc]
-    kind.__reduce__ = _reduce
-    if is_frozen:
-        _freeze(kind, {name for name, _, _, init, _ in members if init})
+    kind.__attrs_attrs__ = _LazyFields(kind, fields, namespace)
+    kind.__match_args__ = tuple(positional.split())  # type: ignore[misc]
+    kind.__reduce__ = _reduce_to_constructor
+    kind.__doc__ = doc
+    if "__attrs_init__" not in vars(kind):
+        kind.__signature__ = _LazySignature(kind)
+    if sys.version_info >= (3, 13):
+        kind.__replace__ = attrs.evolve
+    if frozen:
+        _freeze(kind, frozenset(frozen.split()))
 
 
-def _freeze(kind: Any, names: set[str]) -> None:
+class _LazyFields:
+    """``__attrs_attrs__``, built at its first use. Most classes never need it, and building all would slow imports."""
+
+    def __init__(self, kind: Any, source: str, namespace: dict[str, Any]) -> None:
+        self._kind = kind
+        self._source = source
+        self._namespace = namespace
+
+    def __get__(self, value: object, owner: object = None) -> Any:
+        fields = eval(self._source, dict(self._namespace, attrs=attrs))
+        described: Any = attrs.make_class(self._kind.__name__, fields, init=False, repr=False, eq=False)
+        self._kind.__attrs_attrs__ = described.__attrs_attrs__
+        return described.__attrs_attrs__
+
+
+class _LazySignature:
+    """``__signature__``. mypyc records no annotations, and no signature at all if a default is not a literal."""
+
+    def __init__(self, kind: Any) -> None:
+        self._kind = kind
+
+    def __get__(self, value: object, owner: Any) -> inspect.Signature | None:
+        if owner.__init__ is not self._kind.__init__:
+            return None  # A subclass has its own constructor.
+        parameters = [_parameter_of(field) for field in self._kind.__attrs_attrs__ if field.init]
+        return inspect.Signature(sorted(parameters, key=lambda parameter: parameter.kind), return_annotation=None)
+
+
+def _parameter_of(field: Any) -> inspect.Parameter:
+    kind = inspect.Parameter.KEYWORD_ONLY if field.kw_only else inspect.Parameter.POSITIONAL_OR_KEYWORD
+    default = inspect.Parameter.empty if field.default is attrs.NOTHING else field.default
+    if hasattr(default, "factory"):
+        default = attrs.NOTHING
+    return inspect.Parameter(field.alias, kind, default=default, annotation=field.type)
+
+
+def _freeze(kind: Any, names: frozenset[str]) -> None:
     """Make the fields ``names`` read-only once they are set, because mypyc 2.2 does not enforce ``Final`` at run time.
 
     Compiled code sets fields directly, and bypasses this check.
@@ -51,22 +82,60 @@ def _freeze(kind: Any, names: set[str]) -> None:
     kind.__setattr__ = set_once
 
 
-def represent(value: object, name: str, fields: str) -> str:
+def represent(value: object, fields: str) -> str:
     """Return the ``repr`` of an instance. All classes share this function, as a ``repr`` is not worth compiling."""
-    return f"{name}({', '.join(f'{field}={getattr(value, field)!r}' for field in fields.split())})"
+    return f"{type(value).__name__}({', '.join(f'{field}={getattr(value, field)!r}' for field in fields.split())})"
 
 
 def make(kind: Any, arguments: dict[str, Any]) -> Any:
-    """Construct an instance for ``pickle`` and ``copy``. A native class cannot be instantiated without ``__init__``."""
+    """Construct an instance for ``pickle`` and ``copy``. Most native classes cannot be created without ``__init__``."""
     return kind(**arguments)
 
 
-def _reduce(value: Any) -> tuple[Any, ...]:
+def _reduce_to_constructor(value: Any) -> tuple[Any, ...]:
     arguments, others = {}, {}
     for field in type(value).__attrs_attrs__:
         if field.init:
-            arguments[field.name.lstrip("_")] = getattr(value, field.name)
+            arguments[field.alias] = getattr(value, field.name)
         else:
             others[field.name] = getattr(value, field.name)
     made = make, (type(value), arguments)
     return (*made, (None, others)) if others else made
+
+
+def pickle_like_attrs(kind: Any) -> None:
+    """Give an attrs class the pickle format of attrs, so that each build loads the pickles of the other."""
+    kind.__reduce__ = _reduce_to_state
+    kind.__setstate__ = _set_state
+
+
+def _reduce_to_state(value: Any) -> tuple[Any, ...]:
+    state = {field.name: getattr(value, field.name) for field in type(value).__attrs_attrs__}
+    return copyreg.__newobj__, (type(value),), state  # type: ignore[attr-defined]
+
+
+def _set_state(value: Any, state: dict[str, Any] | tuple[None, dict[str, Any]]) -> None:
+    found = state[1] if isinstance(state, tuple) else state  # The tuple is from ``_reduce_to_constructor``.
+    for field in type(value).__attrs_attrs__:
+        if field.name in found:
+            object.__setattr__(value, field.name, found[field.name])
+
+
+def publish(kind: Any, doc: str, properties: dict[str, str], annotations: dict[str, str]) -> None:
+    """Restore what mypyc drops from an exported class. ``properties`` maps each property's name to its docstring."""
+    kind.__doc__ = doc
+    kind.__annotations__ = annotations
+    for name, text in properties.items():
+        documented = property(vars(kind)[name].__get__)
+        documented.__doc__ = text
+        setattr(kind, name, documented)
+    if "__attrs_attrs__" in vars(kind):
+        # The compiled comparison is false for a subclass, and does not let an object such as ``mock.ANY`` decide.
+        kind.__eq__, kind.__ne__ = _equals, object.__ne__
+
+
+def _equals(value: Any, other: object) -> Any:
+    if type(other) is not type(value):
+        return NotImplemented
+    names = [field.name for field in value.__attrs_attrs__ if field.eq]
+    return all(getattr(value, name) == getattr(other, name) for name in names)

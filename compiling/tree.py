@@ -14,6 +14,7 @@ from compiling.compiler import compile_in_place
 from compiling.metadata import source_digest
 from compiling.modules import DESCRIBED, NOT_COMPILED_IN_WHEELS, PACKAGES, SCHEMA, WRITTEN_IN_C, compiled_modules
 from compiling.names import bind, bind_members, members_of
+from compiling.public import expose
 from compiling.toolchain import error_of
 from compiling.values import Plain
 
@@ -81,7 +82,8 @@ def _make_tree(root: Path, into: Path, scratch: Path, for_wheel: bool) -> None:
     members = members_of(path.read_text() for path in work.rglob("*.py"))
     for module in modules:
         path = work / module
-        path.write_text(plain.plain(bind(bind_members(path.read_text(), members))))
+        original = path.read_text()
+        path.write_text(expose(module, original, plain.plain(bind(bind_members(original, members)))))
     compile_in_place(work, modules, WRITTEN_IN_C, scratch, strict=not for_wheel)
     for path in sorted(work.rglob(f"*{SUFFIX}")):
         shutil.copy(path, into / path.relative_to(work))

@@ -56,10 +56,12 @@ class Field:
             return f"self.{self.name} = {self.argument} if {self.argument} is not None else {self.factory}()"
         return f"self.{self.name} = {self.argument}"
 
-    def member(self) -> str:
-        """Return the source of this field's ``described.Member`` tuple."""
-        default = "_MADE" if self.factory is not None else self.default
-        return f"({self.name!r}, {self.annotation!r}, {default or 'attrs.NOTHING'}, {self.init}, {self.kw_only})"
+    def definition(self) -> str:
+        """Return the source of an ``attrs.field`` call that is equivalent to this field."""
+        options = {"type": repr(self.annotation), "default": self.default, "factory": self.factory}
+        options |= {name: "False" for name in ("init", "eq", "repr") if not getattr(self, name)}
+        options["kw_only"] = "True" if self.kw_only else None
+        return f"attrs.field({', '.join(f'{name}={text}' for name, text in options.items() if text is not None)})"
 
 
 @attrs.frozen(slots=True)
@@ -67,6 +69,7 @@ class AttrsClass:
     """One attrs class."""
 
     name: str
+    doc: str | None
     is_frozen: bool
     has_eq: bool
     inherited: tuple[Field, ...]
@@ -106,8 +109,11 @@ class AttrsClass:
         return lines if "__repr__" in self.methods else lines + self._repr()
 
     def description(self) -> str:
-        members = f"[{', '.join(field.member() for field in self.all_fields)}]"
-        return f"_describe({self.name}, {members!r}, globals(), {self.is_frozen})"
+        """Return the source of this class's call of ``described.describe``."""
+        fields = "{" + ", ".join(f"{field.name!r}: {field.definition()}" for field in self.all_fields) + "}"
+        positional = " ".join(field.name for field in self.all_fields if field.init and not field.kw_only)
+        frozen = " ".join(field.name for field in self.all_fields if field.init and self.is_frozen)
+        return f"_describe({self.name}, {fields!r}, globals(), {positional!r}, {frozen!r}, {self.doc!r})"
 
     def _init(self) -> list[str]:
         taken = [field for field in self.all_fields if field.init]
@@ -136,7 +142,7 @@ class AttrsClass:
 
     def _repr(self) -> list[str]:
         shown = " ".join(field.name for field in self.all_fields if field.repr)
-        return _method("__repr__(self) -> str", [f"return _represent(self, {self.name!r}, {shown!r})"])
+        return _method("__repr__(self) -> str", [f"return _represent(self, {shown!r})"])
 
 
 def _method(signature: str, body: Iterable[str]) -> list[str]:
@@ -168,7 +174,7 @@ class Plain:
         if not isinstance(node, ast.ClassDef):
             return None
         for decorator in node.decorator_list:
-            call = decorator if isinstance(decorator, ast.Call) else ast.Call(decorator, [], [])
+            call = _as_call(decorator)
             kind = ast.unparse(call.func)
             if kind in KINDS:
                 options = {str(keyword.arg): ast.literal_eval(keyword.value) for keyword in call.keywords}
@@ -180,6 +186,7 @@ class Plain:
             raise UnknownForm(f"{node.name}: {ast.unparse(decorator)}")
         value = AttrsClass(
             name=node.name,
+            doc=ast.get_docstring(node),
             is_frozen=is_frozen,
             has_eq=options.get("eq", True),
             inherited=tuple(field for base in node.bases for field in self._fields.get(ast.unparse(base), ())),
@@ -190,6 +197,15 @@ class Plain:
         )
         self._fields[node.name] = value.all_fields
         return value
+
+
+def is_attrs_class(node: ast.ClassDef) -> bool:
+    """Returns whether ``Plain`` rewrites this class."""
+    return any(ast.unparse(_as_call(decorator).func) in KINDS for decorator in node.decorator_list)
+
+
+def _as_call(decorator: ast.expr) -> ast.Call:
+    return decorator if isinstance(decorator, ast.Call) else ast.Call(decorator, [], [])
 
 
 def _fields_of(node: ast.ClassDef, kw_only: bool) -> Iterator[Field]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import pickle
 import re
 import subprocess
 import sys
@@ -20,6 +21,7 @@ import pytest
 
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
+from tests.compiling import public_classes
 from tests.compiling.borrowed import functions_that_use_released_objects
 from tests.rules import ROOT
 
@@ -54,6 +56,10 @@ import pickle
 from shardraft.sim.options import SimulationOptions
 world = SimulationOptions(seed=3, learners=(2, 1))
 print(pickle.loads(pickle.dumps(world)) == world)
+"""
+PICKLED_AGAIN = """
+import pickle
+print(pickle.dumps(pickle.loads(bytes.fromhex(input()))).hex())
 """
 OVERLAPPING = """
 import importlib, pkgutil
@@ -159,6 +165,20 @@ def test_a_frozen_field_outlives_a_comprehension_in_the_same_call(tmp_path: Path
 
 def test_compiled_attrs_classes_can_be_pickled() -> None:
     assert run(["-c", PICKLED]).stdout == "True\n"
+
+
+def test_public_classes_behave_alike_in_both_builds() -> None:
+    ran = run(["-m", "tests.compiling.public_classes"])
+    assert ran.returncode == 0, ran.stderr
+    assert json.loads(ran.stdout) == public_classes.observations()
+
+
+def test_each_build_loads_the_pickles_of_the_other() -> None:
+    """The compiled build loads the pickles of the plain build, and pickles the results again."""
+    results = public_classes.results()
+    ran = run(["-c", PICKLED_AGAIN], pickle.dumps(results).hex())
+    assert ran.returncode == 0, ran.stderr
+    assert repr(pickle.loads(bytes.fromhex(ran.stdout))) == repr(results)
 
 
 def test_no_class_has_its_dict_and_weakref_at_the_same_offset() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import sys
 import types
 from typing import Any
@@ -146,6 +147,24 @@ def test_attrs_knows_the_fields(made: Any) -> None:
     assert attrs.has(made.Open)
     assert attrs.evolve(made.Longer(1, (2,)), term=5) == made.Longer(5, (2,))
     assert attrs.asdict(made.ByName(first=1)) == {"first": 1, "second": 2}
+
+
+def test_classes_have_their_docstrings_and_signatures(made: Any) -> None:
+    assert (made.Message.__doc__, made.Same.__doc__) == ("A message.", None)
+    assert str(inspect.signature(made.Longer)) == (
+        "(term: 'int', entries: 'tuple[int, ...]' = (), secret: 'int' = 7, *, by_name: 'int' = 1) -> None"
+    )
+    assert str(inspect.signature(made.Open)) == "(items: 'list[int]' = NOTHING) -> None"
+    assert list(inspect.signature(made.Derived).parameters) == ["number"]
+    assert list(inspect.signature(made.OwnInit).parameters) == ["half"]
+
+
+def test_importing_a_rewritten_module_creates_no_attrs_class(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "shardraft._described", described)
+    monkeypatch.delattr(attrs, "make_class")
+    namespace: dict[str, Any] = {}
+    exec(Plain().plain(SAMPLE), namespace)
+    assert namespace["Message"](1).term == 1
 
 
 def test_values_match_positional_patterns(made: Any) -> None:

@@ -15,7 +15,7 @@ from shardraft.server.config_file import read_config
 from shardraft_router import blocking
 
 RENAMED = [(table, former, current) for table, names in FORMER_SETTINGS.items() for former, current in names.items()]
-PICKLES = Path(__file__).parents[1] / "formats" / f"pickles-0.2.0-{shardraft.build().split()[0]}.bin"
+FORMATS = Path(__file__).parents[1] / "formats"
 
 
 @pytest.mark.parametrize(("table", "former", "current"), RENAMED)
@@ -60,8 +60,10 @@ def test_the_source_of_a_recovery_keeps_its_former_attribute():
     assert ReplicaInfo(**required, awaits_split_state=True).is_unfilled
 
 
-def test_results_that_0_2_0_pickled_can_be_loaded():
-    change, token, contender, compacted, learner, error = pickle.loads(PICKLES.read_bytes())
+@pytest.mark.parametrize("build", sorted({"plain", shardraft.build().split()[0]}))
+def test_results_that_0_2_0_pickled_can_be_loaded(build):
+    pickled = (FORMATS / f"pickles-0.2.0-{build}.bin").read_bytes()
+    change, token, contender, compacted, learner, error = pickle.loads(pickled)
     assert (type(change), change.key, change.value, change.token) == (shardraft_router.Change, b"k", b"v", token)
     assert contender == shardraft_router.Contender(b"worker", 7, b"claim")
     assert compacted == shardraft_router.CompactReply(1, 2, 3, 4, 5, 6)
