@@ -14,7 +14,7 @@ others are:
 - ``common``: shared parameter types and options, opening a router, and printing results.
 - ``operating``: progress reports and concurrency for the commands that change a cluster.
 - ``environment``: option defaults from environment variables.
-- ``explaining``: diagnosing why a command is still waiting.
+- ``explaining``, ``outages``: saying why a command is still waiting, and diagnosing the cause.
 - ``failures``: a closed standard output, and exception groups.
 - ``terminal``: tables and progress bars.
 - ``escaping``: escaping control characters for terminals.

@@ -9,6 +9,7 @@ import json
 import os
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, TypeVar
 
 import attrs
@@ -21,7 +22,7 @@ from shardraft.types import Endpoint, HostId
 from shardraft_router.endpoints import CERTIFICATES_VARIABLE, local_endpoints, parse_endpoints
 
 if TYPE_CHECKING:
-    from shardraft_router import Router
+    from shardraft_router import Router, blocking
 
 Result = TypeVar("Result")
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
@@ -194,6 +195,18 @@ def with_router(
     except BaseExceptionGroup as errors:
         # Unwrap the group, so that callers can distinguish a closed pipe from a disk error by the exception's type.
         raise most_severe(errors) from errors
+
+
+def blocking_router(target: Target) -> AbstractContextManager[blocking.Router]:
+    """Open a blocking router to ``target``, for a ``with`` block. It starts much faster than ``with_router``.
+
+    While a call waits for a quorum, the cause is printed on standard error.
+    """
+    from shardraft.cli.explaining import closing_and_explaining
+    from shardraft_router.blocking import open_router
+
+    router = open_router(list(target.endpoints), timeout_seconds=target.timeout_seconds)
+    return closing_and_explaining(router, target.timeout_seconds)
 
 
 def bytes_of(text: str, *, is_base64: bool) -> bytes:

@@ -15,6 +15,7 @@ from shardraft.bulk.directories import FILE_BYTES_MAX
 from shardraft.bulk.records import fields_of, record_line
 from shardraft.cli.common import (
     Target,
+    blocking_router,
     bytes_of,
     json_of,
     json_option,
@@ -30,7 +31,7 @@ from shardraft.errors import TooLarge
 from shardraft.reporting import EXIT_REFUSED, shown
 
 if TYPE_CHECKING:
-    from shardraft_router import Reading, ReadPolicy, Router
+    from shardraft_router import ReadPolicy, Router
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -84,11 +85,8 @@ def get_command(
     """Print the value of KEY. The exit code is 1 if the key does not exist."""
     wanted = bytes_of(key, is_base64=is_base64)
     policy = _policy_of(stale, max_age, at_least)
-
-    async def read(router: Router) -> Reading:
-        return await router.read(wanted, policy)
-
-    reading = with_router(target_of(endpoints, timeout_seconds), read)
+    with blocking_router(target_of(endpoints, timeout_seconds)) as router:
+        reading = router.read(wanted, policy)
     if as_json:
         print_json(
             {
@@ -177,14 +175,11 @@ def put_command(
     data = source.read(FILE_BYTES_MAX + 1) if value is None else bytes_of(value, is_base64=is_base64)
     if len(data) > FILE_BYTES_MAX:
         raise TooLarge(f"--file has over {FILE_BYTES_MAX} bytes; the limit is value_bytes_max, 1 MiB by default")
-
-    async def write(router: Router) -> tuple[int, str | None]:
-        revision = await router.put(
+    with blocking_router(target_of(endpoints, timeout_seconds)) as router:
+        revision = router.put(
             wanted, data, if_revision=_condition(if_revision), if_absent=if_absent, ttl_seconds=ttl_seconds
         )
-        return revision, router.causal().token if as_token else None
-
-    revision, token = with_router(target_of(endpoints, timeout_seconds), write)
+        token = router.causal().token if as_token else None
     _print_written({**fields_of(wanted), "revision": revision}, f"revision {revision}", token, as_json=as_json)
     return 0
 
@@ -209,11 +204,8 @@ def add_command(
     if key.startswith("--"):
         raise click.NoSuchOption(key)
     wanted = bytes_of(key, is_base64=is_base64)
-
-    async def write(router: Router) -> int:
-        return await router.add(wanted, amount, ttl_seconds=ttl_seconds)
-
-    total = with_router(target_of(endpoints, timeout_seconds), write)
+    with blocking_router(target_of(endpoints, timeout_seconds)) as router:
+        total = router.add(wanted, amount, ttl_seconds=ttl_seconds)
     _print_written({**fields_of(wanted), "total": total}, str(total), None, as_json=as_json)
     return 0
 
@@ -247,12 +239,9 @@ def delete_command(
     if key is None or prefix is not None:
         raise click.UsageError("give either a KEY or --prefix")
     wanted = bytes_of(key, is_base64=is_base64)
-
-    async def write(router: Router) -> tuple[int | None, str | None]:
-        revision = await router.delete(wanted, if_revision=_condition(if_revision))
-        return revision, router.causal().token if as_token else None
-
-    revision, token = with_router(target_of(endpoints, timeout_seconds), write)
+    with blocking_router(target_of(endpoints, timeout_seconds)) as router:
+        revision = router.delete(wanted, if_revision=_condition(if_revision))
+        token = router.causal().token if as_token else None
     fields = {**fields_of(wanted), "deleted": revision is not None, "revision": revision}
     text = "no such key" if revision is None else f"deleted at revision {revision}"
     _print_written(fields, text, token, as_json=as_json)
@@ -265,7 +254,8 @@ def _delete_prefix(prefix: bytes, target: Target, *, asks: bool, as_json: bool) 
     question = f"Delete every key that begins with {shown(prefix)} at {','.join(target.endpoints)}?"
     if asks and os.isatty(0) and not click.confirm(question, err=True):
         return _refuse("nothing was deleted")
-    count = with_router(target, lambda router: router.delete_prefix(prefix))
+    with blocking_router(target) as router:
+        count = router.delete_prefix(prefix)
     _print_written({"deleted": count}, f"deleted {count} key{'' if count == 1 else 's'}", None, as_json=as_json)
     return 0
 

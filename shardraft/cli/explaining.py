@@ -1,24 +1,22 @@
-"""Explains on standard error why a command is still waiting: hosts are unreachable, or a shard has no majority."""
+"""Explains on standard error why a command is still waiting.
+
+Every data command imports this module, and few wait. So trio and ``outages`` are imported only when they are needed.
+"""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, TypeAlias
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
 
-import trio
-
-from shardraft.admin.contact import contact_of
-from shardraft.admin.view import ClusterView, Unreachable, view_of
 from shardraft.errors import DeadlineExceeded, ShardraftError
-from shardraft.reporting import line_of
 from shardraft.requests import StatusReply
-from shardraft.requests.admin import named
-from shardraft.types import NO_HOST
-from shardraft_router.runtime.cluster_view import address_problem
 
 if TYPE_CHECKING:
-    from shardraft_router import HostUnreachable, Router
+    from shardraft.cli.outages import Answers
+    from shardraft_router import Router, blocking
 
 EXPLAIN_AFTER_SECONDS: Final = 0.1
 """How long a command waits before it requests the status of all hosts, to find the cause of the delay."""
@@ -31,64 +29,60 @@ SECOND_POLL_SECONDS_MAX: Final = 4.0
 A slow host may only be busy or behind a distant proxy, so it gets this long before it is reported as unreachable.
 """
 
-Answers: TypeAlias = Sequence["StatusReply | HostUnreachable"]
-
 
 async def explain_waiting(router: Router, timeout_seconds: float, needs_quorum: bool = True) -> None:
     """Request the status of all hosts, and print why the cluster is unavailable, if it is.
 
     This runs concurrently with the command, which keeps retrying. Without ``needs_quorum``, one host is enough for it.
     """
+    import trio
+
     if timeout_seconds <= TIMEOUT_SECONDS_MIN:
         return
     await trio.sleep(EXPLAIN_AFTER_SECONDS)
     try:
         answers = await router.status(timeout_seconds=POLL_SECONDS_MAX)
-        errors = [answer.error for answer in answers if not isinstance(answer, StatusReply)]
-        if any(isinstance(error, DeadlineExceeded) for error in errors):
+        if _has_timeout(answers):
             answers = await router.status(timeout_seconds=SECOND_POLL_SECONDS_MAX)
     except ShardraftError:
         return
-    if not needs_quorum and any(isinstance(answer, StatusReply) for answer in answers):
-        return
-    outage = diagnose_outage(answers)
-    if outage:
+    if needs_quorum or not any(isinstance(answer, StatusReply) for answer in answers):
+        _print_outage(answers, timeout_seconds)
+
+
+@contextmanager
+def closing_and_explaining(router: blocking.Router, timeout_seconds: float) -> Iterator[blocking.Router]:
+    """Like ``explain_waiting``, but for a blocking router and in a thread. Closes ``router`` at the end."""
+    is_done = threading.Event()
+
+    def explain() -> None:
+        if timeout_seconds <= TIMEOUT_SECONDS_MIN or is_done.wait(EXPLAIN_AFTER_SECONDS):
+            return
+        try:
+            answers = router.status(timeout_seconds=POLL_SECONDS_MAX)
+            if _has_timeout(answers):
+                answers = router.status(timeout_seconds=SECOND_POLL_SECONDS_MAX)
+        except (ShardraftError, RuntimeError):  # The RuntimeError says that the router was closed meanwhile.
+            return
+        if not is_done.is_set():
+            _print_outage(answers, timeout_seconds)
+
+    thread = threading.Thread(target=explain, name="shardraft-explain")
+    thread.start()
+    try:
+        yield router
+    finally:
+        is_done.set()
+        router.close()  # This also ends the thread's status request.
+        thread.join()
+
+
+def _has_timeout(answers: Answers) -> bool:
+    return any(not isinstance(each, StatusReply) and isinstance(each.error, DeadlineExceeded) for each in answers)
+
+
+def _print_outage(answers: Answers, timeout_seconds: float) -> None:
+    from shardraft.cli.outages import diagnose_outage
+
+    if outage := diagnose_outage(answers):
         print(f"{outage}; trying for {timeout_seconds:g} s", file=sys.stderr, flush=True)
-
-
-def diagnose_outage(answers: Answers) -> str:
-    """Return the cause and remedy of an outage, given the hosts' answers to a status request.
-
-    Returns "" if every shard has a leader, or enough reachable voters to elect one.
-    """
-    replies = [answer for answer in answers if isinstance(answer, StatusReply)]
-    silent = [answer for answer in answers if not isinstance(answer, StatusReply)]
-    unreachable = [Unreachable(NO_HOST, each.endpoint, line_of(each.error)) for each in silent]
-    return address_problem(each.error for each in silent) or why_unavailable(view_of(replies, None, unreachable))
-
-
-def why_unavailable(view: ClusterView) -> str:
-    """Return the cause and remedy of the outage that ``view`` shows, or "" if it shows none."""
-    if view.address_problem:
-        return view.address_problem
-    unreachable = ", ".join(map(str, view.unreachable))
-    if not view.processes:
-        if any(
-            cause in unreachable for cause in ("certificate", "answered HTTP 4", "HTTPS to")
-        ):  # These errors show that a server did respond, so do not suggest starting a cluster.
-            return f"no host can be reached ({unreachable})"
-        return f"no host can be reached ({unreachable}): is the cluster running? shardraft dev starts a local one"
-    running = {host.host for host in view.hosts}
-    contact = contact_of(view)
-    for shard in view.shards:
-        if shard.leader == NO_HOST and shard.voters and not shard.is_quorum(shard.voting & running | contact.unjudged):
-            voters, left = (" ".join(map(str, sorted(hosts))) for hosts in (shard.voting, shard.voting & running))
-            reached, rest = (f"only {left}", "the others") if left else ("none", "them")
-            cause = f"of hosts {voters} {reached} can be reached ({unreachable})"
-            return f"there is no majority for shard {shard.shard}: {cause}; start {rest}"
-    for shard in view.shards:
-        # With a reachable majority, a missing leader is usually an election, unless it is known to run elsewhere.
-        if contact.is_unjudged(shard) and (not shard.is_quorum(running) or shard.voting & contact.running):
-            hosts = named("host", shard.voting & contact.unjudged)
-            return f"shard {shard.shard} cannot be judged from here: this client cannot reach {hosts} ({unreachable})"
-    return ""

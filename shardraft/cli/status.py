@@ -12,7 +12,7 @@ import click
 from shardraft.admin.health import conflict_findings, describe_disk_status, domain_warnings
 from shardraft.admin.view import ClusterView, ShardView, change_of, level_in_words
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
-from shardraft.cli.explaining import why_unavailable
+from shardraft.cli.outages import why_unavailable
 from shardraft.cli.tree import tree_as_value
 from shardraft.reporting import EXIT_UNAVAILABLE
 from shardraft.requests import StatusReply

@@ -8,9 +8,6 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, Literal, Self, TypeAlias
 
-import anyio
-import anyio.to_thread
-
 from shardraft.embedding.attachment import Attachment, HostFailed, describe_failure
 from shardraft.embedding.directory import STOP_SECONDS_MAX, Directory, Status
 from shardraft.embedding.options import Options
@@ -162,6 +159,8 @@ class EmbeddedHost:
 
     async def aclose(self) -> None:
         """The asynchronous form of ``close``, for trio and asyncio."""
+        import anyio
+
         attachment, self._attachment = self._attachment, None
         if attachment is not None:
             attachment.detach()
@@ -233,6 +232,8 @@ def _poll(step: Callable[[], bool], seconds: float) -> bool:
 
 
 async def _poll_async(step: Callable[[], bool], seconds: float) -> bool:
+    import anyio.to_thread  # Imported late, because a blocking program never needs it.
+
     deadline = time.monotonic() + seconds
     while not (is_done := await anyio.to_thread.run_sync(step)) and time.monotonic() < deadline:
         await anyio.sleep(_POLL_SECONDS)

@@ -17,7 +17,6 @@ from shardraft_router import Router
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.twins import BlockingRouter, _Opened
 from shardraft_router.runtime.driver import Settings
-from shardraft_router.shared_router import LoopDrivers, SharedRouter
 
 
 def open_local(
@@ -126,6 +125,8 @@ class LocalStore(BlockingRouter):
         self.close()
 
     async def __aenter__(self) -> Router:
+        from shardraft_router.shared_router import LoopDrivers, SharedRouter  # A blocking program never needs anyio.
+
         settings = self._opened.settings
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(self.host)

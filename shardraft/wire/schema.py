@@ -10,12 +10,12 @@ import ctypes
 import struct
 from collections.abc import Sequence
 from functools import cache
-from importlib.resources import as_file, files
 from pathlib import Path
 from typing import Any, Final
 
 import capnp
 
+import shardraft
 from shardraft.octets.plain import ITEMS_MAX
 from shardraft.platform.working_directory import call_with_working_directory
 
@@ -61,11 +61,14 @@ def _schemas() -> dict[str, Any]:
 
 
 def _parse(parser: Any, name: str) -> Any:
-    packaged = files("shardraft") / "schema"
-    if packaged.is_dir():
-        with as_file(packaged) as directory:
+    package = Path(shardraft.__file__).parent
+    for directory in (package / "schema", package.resolve().parent / "schema"):
+        if directory.is_dir():
             return parser.load(str(directory / f"{name}.capnp"))
-    return parser.load(str(Path(__file__).resolve().parents[2] / "schema" / f"{name}.capnp"))
+    from importlib.resources import as_file, files  # Slow to import, and only a package in a zip file needs it.
+
+    with as_file(files("shardraft") / "schema") as extracted:
+        return parser.load(str(extracted / f"{name}.capnp"))
 
 
 @cache

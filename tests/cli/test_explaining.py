@@ -8,7 +8,8 @@ import subprocess
 import attrs
 import pytest
 
-from shardraft.cli.explaining import diagnose_outage, explain_waiting
+from shardraft.cli.explaining import explain_waiting
+from shardraft.cli.outages import diagnose_outage
 from shardraft.errors import DeadlineExceeded, Unavailable
 from shardraft.requests import PeerStatus
 from shardraft_router import HostUnreachable, open_router

@@ -1,17 +1,18 @@
-"""Collects the replies from which ``shardraft.admin.view`` builds the cluster view."""
+"""Collects the replies from which ``shardraft.admin.view`` builds the cluster view.
+
+Every router imports this module for ``status``. So ``shardraft.admin`` and ``shardraft.placement``, which are slow to
+import, are imported only by the functions that use them.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial, reduce
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import attrs
 
-from shardraft.admin.contact import needs_confirmation
-from shardraft.admin.view import ClusterView, Unreachable, is_mid_split, view_of
 from shardraft.errors import Unavailable
-from shardraft.placement.state import ClusterState, state_of
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
 from shardraft.requests.placement import HostReport, HostReportRequest
 from shardraft.shards.shard_map import ShardMap
@@ -20,6 +21,10 @@ from shardraft_router.core import RequestFactory
 from shardraft_router.core.calls import HostCall
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import Driver
+
+if TYPE_CHECKING:
+    from shardraft.admin.view import ClusterView
+    from shardraft.placement.state import ClusterState
 
 PROVE_AGES_MS: Final = 2_000
 NEW_SHARD_WAIT_US_MAX: Final = 2_000_000
@@ -68,6 +73,9 @@ async def request_statuses(
 
 async def collect_view(driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool) -> ClusterView:
     """Build the cluster view. Waits briefly if a split or an election could otherwise look like a lost quorum."""
+    from shardraft.admin.contact import needs_confirmation
+    from shardraft.admin.view import is_mid_split
+
     began_us = now_us()
     until_us = min(began_us + NEW_SHARD_WAIT_US_MAX, (began_us + deadline_us) // 2)
     while True:
@@ -79,6 +87,8 @@ async def collect_view(driver: Driver, deadline_us: int, *, prove_ages: bool, le
 
 async def collect_state(driver: Driver, view: ClusterView, deadline_us: int) -> ClusterState | None:
     """Return the planner's state, merged from the reports of the reachable hosts in ``view``; None if none replies."""
+    from shardraft.placement.state import state_of
+
     reachable = {reply.host for reply in view.hosts}
     endpoints = [each.endpoint for each in (view.shard_map.hosts if view.shard_map else ()) if each.host in reachable]
     calls = await call_hosts(driver, endpoints, HostReportRequest, deadline_us)
@@ -87,6 +97,8 @@ async def collect_state(driver: Driver, view: ClusterView, deadline_us: int) -> 
 
 
 async def _collect_once(driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool) -> ClusterView:
+    from shardraft.admin.view import Unreachable, view_of
+
     maps, calls = await request_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
     # The router's own map may still name hosts that were removed, which must not count as unreachable.
     shard_map = reduce(ShardMap.joined_with, maps) if maps else driver.core.shard_map

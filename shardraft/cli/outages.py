@@ -1,0 +1,57 @@
+"""Diagnoses an outage from the hosts' statuses: hosts are unreachable, or a shard has no majority."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, TypeAlias
+
+from shardraft.admin.contact import contact_of
+from shardraft.admin.view import ClusterView, Unreachable, view_of
+from shardraft.reporting import line_of
+from shardraft.requests import StatusReply
+from shardraft.requests.admin import named
+from shardraft.types import NO_HOST
+from shardraft_router.runtime.cluster_view import address_problem
+
+if TYPE_CHECKING:
+    from shardraft_router import HostUnreachable
+
+Answers: TypeAlias = Sequence["StatusReply | HostUnreachable"]
+
+
+def diagnose_outage(answers: Answers) -> str:
+    """Return the cause and remedy of an outage, given the hosts' answers to a status request.
+
+    Returns "" if every shard has a leader, or enough reachable voters to elect one.
+    """
+    replies = [answer for answer in answers if isinstance(answer, StatusReply)]
+    silent = [answer for answer in answers if not isinstance(answer, StatusReply)]
+    unreachable = [Unreachable(NO_HOST, each.endpoint, line_of(each.error)) for each in silent]
+    return address_problem(each.error for each in silent) or why_unavailable(view_of(replies, None, unreachable))
+
+
+def why_unavailable(view: ClusterView) -> str:
+    """Return the cause and remedy of the outage that ``view`` shows, or "" if it shows none."""
+    if view.address_problem:
+        return view.address_problem
+    unreachable = ", ".join(map(str, view.unreachable))
+    if not view.processes:
+        if any(
+            cause in unreachable for cause in ("certificate", "answered HTTP 4", "HTTPS to")
+        ):  # These errors show that a server did respond, so do not suggest starting a cluster.
+            return f"no host can be reached ({unreachable})"
+        return f"no host can be reached ({unreachable}): is the cluster running? shardraft dev starts a local one"
+    running = {host.host for host in view.hosts}
+    contact = contact_of(view)
+    for shard in view.shards:
+        if shard.leader == NO_HOST and shard.voters and not shard.is_quorum(shard.voting & running | contact.unjudged):
+            voters, left = (" ".join(map(str, sorted(hosts))) for hosts in (shard.voting, shard.voting & running))
+            reached, rest = (f"only {left}", "the others") if left else ("none", "them")
+            cause = f"of hosts {voters} {reached} can be reached ({unreachable})"
+            return f"there is no majority for shard {shard.shard}: {cause}; start {rest}"
+    for shard in view.shards:
+        # With a reachable majority, a missing leader is usually an election, unless it is known to run elsewhere.
+        if contact.is_unjudged(shard) and (not shard.is_quorum(running) or shard.voting & contact.running):
+            hosts = named("host", shard.voting & contact.unjudged)
+            return f"shard {shard.shard} cannot be judged from here: this client cannot reach {hosts} ({unreachable})"
+    return ""
