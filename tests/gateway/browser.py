@@ -93,6 +93,9 @@ def test_the_page_shows_host_and_learner_failures(browser, tmp_path):
         expect(page.locator("#grid .leader")).to_have_count(8)
         expect(page.locator(".chart.writes")).to_contain_text("keys/s")
         expect(edge).to_have_text(re.compile(r"lag 0 · age ≤ \d+ m?s"))
+        expect(page.locator('#hosts [data-host="1"]')).to_contain_text(re.compile(r"\d %[\d.]+ MiB"))
+        expect(page.locator("#events")).to_contain_text(re.compile("became the leader.*Host 1 started"))
+        expect(page.locator(".chart.write_latency p")).to_have_text("idle")
         audit(page, "healthy")
 
         parent = int(edge.get_attribute("data-parent"))
@@ -106,6 +109,9 @@ def test_the_page_shows_host_and_learner_failures(browser, tmp_path):
         expect(page.locator("#grid .leader")).to_have_count(8)
         expect(verdict).to_have_text("Degraded")
         expect(page.locator(".findings")).to_contain_text(re.compile("Host 3 is unreachable.*Start it"))
+        expect(page.locator("#events")).to_contain_text("Host 3 disconnected")
+        expect(page.locator('#hosts [data-host="3"] [data-label="CPU"]')).to_have_text("unknown")
+        expect(page.locator(".chart.rejections p")).to_have_text("none where measured")
         expect(page.locator("#planner .feed")).to_contain_text("ost 3")
         audit(page, "degraded")
 
@@ -163,7 +169,9 @@ def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
         tab_to(page, page.get_by_label("Key prefix"))
         page.keyboard.type("a&b/\n")
         expect(rows).to_have_count(3)
-        expect(rows.first.locator("td")).to_have_text([f"a&b/{MARKUP}", MARKUP, str(revision), "10 h"])
+        expect(rows.first.locator("td")).to_have_text(
+            [f"a&b/{MARKUP}", MARKUP, f"{len(MARKUP)} B", str(revision), "10 h"]
+        )
         expect(rows).to_contain_text([r"a&b/\u{202e}x1\n2", r"a&b/\xff\x00\xfe"])
 
         expect(page.locator("#changes")).to_contain_text("Watching")
@@ -201,9 +209,15 @@ def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
         router.put("a&b/meanwhile", b"")
         page.go_back()
         expect(page.locator("#changes li").first).to_contain_text("meanwhile")
+        router.put("a&b/a.json", b'{"id":12345678901234567890,"a, \\"b":[{}]}')
+        page.get_by_role("button", name="a&b/a.json").press("Enter")
+        indented = '{\n  "id": 12345678901234567890,\n  "a, \\"b": [\n    {}\n  ]\n}'
+        assert page.locator("dialog pre").text_content() == indented
+        page.keyboard.press("Escape")
         page.get_by_role("button", name="Dark theme").press("Space")
         page.reload()
         expect(page.locator("html")).to_have_attribute("data-theme", "dark")
+        expect(page.locator("#theme")).to_have_text("Light theme")
 
 
 def test_the_page_shows_an_unreachable_cluster_as_unavailable(browser):
@@ -238,7 +252,7 @@ def test_the_page_handles_1000_shards_and_200_learners(browser, call):
         page.goto("ui/")
         expect(page.locator(".tiles .tile")).to_have_count(1000)
         expect(page.locator('.edge[data-child="333"]')).to_have_text("lag 48K · age ≤ 95 s")
-        assert page.evaluate("document.body.scrollHeight") < 2.5 * VIEWPORT["height"]
+        assert page.evaluate("document.body.scrollHeight") < 3 * VIEWPORT["height"]
         audit(page, "large")
         page.get_by_label("Go to shard").fill("777")
         expect(page.locator("#grid .found")).to_have_text("#777")
@@ -249,9 +263,16 @@ def test_the_page_handles_1000_shards_and_200_learners(browser, call):
         page.locator("summary").press("Enter")
         expect(page.locator("#edges tbody tr")).to_have_count(200)
 
-        documents.append(document_of(ReportedCluster(shards=5, learners=2)))
-        expect(page.locator("#grid .leader")).to_have_count(5)
+        cluster = ReportedCluster(shards=16, learners=2)
+        cluster.older = {3}
+        documents.append(document_of(cluster))
+        expect(page.locator("#grid .leader")).to_have_count(16)
+        expect(page.locator(".chart.write_latency")).to_contain_text("where measured2 ms median4 ms p99")
+        expect(page.locator('#hosts [data-label="Memory"]')).to_have_text(["64 MiB", "64 MiB", "unknown"])
+        expect(page.locator("#events")).to_contain_text("older version")
         page.set_viewport_size({"width": 390, "height": 800})
+        expect(page.locator("#tree .outline")).to_be_visible()
+        assert page.locator(".scroll:visible").evaluate_all("all => all.every(e => e.scrollWidth <= e.clientWidth)")
         audit(page, "phone")
 
 

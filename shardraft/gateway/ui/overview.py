@@ -44,7 +44,9 @@ def placement_of(state: ClusterState) -> dict[str, Any]:
         "is_reshaping": state.is_reshaping,
         "split_bytes": state.config.split_bytes,
         "advice": reshape_advice(state) or None,
-        "splitting": [shard.shard for shard in state.shards if shard.is_splitting],
+        "splitting": [
+            shard.shard for shard in state.shards if shard.is_splitting or shard.shard == state.unfinished_split
+        ],
         "split_reasons": {shard.shard: reason for shard, reason in due},
         "load_window_seconds": state.config.load_window_ms / 1000,
         "loads": {shard.shard: shard.operations_per_second for shard in state.shards},

@@ -63,8 +63,10 @@ export const notice = (...text) => html("p", { class: "notice" }, text);
 
 /** `columns` maps each heading to the class of its cells. */
 export function table(columns, rows) {
-  const classes = Object.values(columns);
-  const headings = Object.keys(columns).map((name) => html("th", { scope: "col", class: columns[name] }, name));
-  const row = (cells) => html("tr", {}, cells.map((cell, index) => html("td", { class: classes[index] }, cell)));
-  return html("table", {}, html("thead", {}, html("tr", {}, headings)), html("tbody", {}, rows.map(row)));
+  const names = Object.keys(columns);
+  const headings = names.map((name) => html("th", { scope: "col", class: columns[name] }, name));
+  const cell = (content, index) => html("td", { class: columns[names[index]], "data-label": names[index] }, content);
+  return html("table", { class: "stacking" },
+    html("thead", {}, html("tr", {}, headings)),
+    html("tbody", {}, rows.map((cells) => html("tr", {}, cells.map(cell)))));
 }

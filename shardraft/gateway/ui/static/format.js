@@ -11,10 +11,12 @@ export const compact = orUnknown((value) => (value < 10000 ? exact : short).form
 export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
+export const percent = orUnknown((value) => `${compact(value)} %`);
+
+/** Binary units with one decimal, as in the commands and in the planner's reasons. */
 export const size = orUnknown((bytes) => {
-  const rounded = Number(bytes.toPrecision(3));
-  const power = Math.min(4, Math.floor(Math.log10(rounded || 1) / 3));
-  return `${count(rounded / 1000 ** power)} ${["B", "kB", "MB", "GB", "TB"][power]}`;
+  const power = [1, 2, 3, 4].findLast((each) => bytes >= 1024 ** each) ?? 0;
+  return `${count((bytes / 1024 ** power).toFixed(1))} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 });
 
 /** Rounds up, because ages are upper bounds. */
@@ -46,6 +48,29 @@ export function bytesAsText(item, name, lengthMax = Infinity, { multiline = fals
   return text.length > lengthMax ? `${shown}…` : shown;
 }
 
-/** The same bytes, percent-encoded for a query. */
+export const byteLength = (item, name) =>
+  name in item ? new TextEncoder().encode(item[name]).length : atob(item[`${name}_base64`]).length;
+
+const JSON_TOKEN = /"(?:[^"\\]|\\.)*"|[[{]\s*[\]}]|[^\s"]/g;
+const JSON_DEPTH_MAX = 16;
+
+/** Indents a JSON object or array, and returns null for other text. Parsing would round numbers and reorder keys. */
+export function indentedJson(text) {
+  try {
+    if (!(JSON.parse(text) instanceof Object)) return null;
+  } catch {
+    return null;
+  }
+  let depth = 0;
+  const newLine = (change) => `\n${"  ".repeat(Math.min(JSON_DEPTH_MAX, (depth += change)))}`;
+  return text.match(JSON_TOKEN).map((token) => {
+    if (token === "{" || token === "[") return token + newLine(1);
+    if (token === "}" || token === "]") return newLine(-1) + token;
+    if (token === ",") return token + newLine(0);
+    return token === ":" ? ": " : token;
+  }).join("");
+}
+
+/** The bytes that the API sends as `name` or `name_base64`, percent-encoded for a query. */
 export const bytesAsQuery = (item, name) =>
   name in item ? encodeURIComponent(item[name]) : atob(item[`${name}_base64`]).replace(/./gs, (b) => `%${hex(b)}`);

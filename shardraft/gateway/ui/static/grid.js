@@ -1,11 +1,12 @@
 // A row for each host and a column for each shard. If the shards do not fit, they are paged below a map of all of them.
 
-import { badge, byId, empty, html, onActivate, render } from "./dom.js";
-import { compact, count, duration, size, sum } from "./format.js";
+import { byId, empty, html, onActivate, render } from "./dom.js";
+import { capitalize, compact, count, duration, size } from "./format.js";
 
-const HOST_COLUMNS_WIDTH = 640;
+const hostColumnWidth = () => (matchMedia("(max-width: 700px)").matches ? 88 : 150);
 const SHARD_COLUMN_WIDTH = 66;
-const COLUMNS_MIN = 8;
+const COLUMNS_MIN = 3;
+const NUMBERED_TILES_MAX = 100;
 // Each state has its own symbol, so that colour is never the only difference.
 const REPLICAS = {
   leader: ["L", "Leader"],
@@ -28,27 +29,30 @@ let page = 0;
 export function renderGrid(data = latest) {
   latest = data;
   const shards = annotatedShards(data);
-  const columns = Math.max(COLUMNS_MIN, Math.floor((byId("grid").clientWidth - HOST_COLUMNS_WIDTH) / SHARD_COLUMN_WIDTH));
+  const columns = Math.max(COLUMNS_MIN, Math.floor((byId("grid").clientWidth - hostColumnWidth()) / SHARD_COLUMN_WIDTH));
   const isPaged = shards.length > columns;
   byId("grid-tools").hidden = !isPaged;
-  if (!shards.length) return render("grid", empty("Hosts and shards are unknown until a host answers."));
+  if (!shards.length) return render("grid", empty("Unknown until a host answers."));
   const shown = isPaged ? renderPager(shards, columns) : shards;
-  const headings = ["Leaders", "Size", "Writes/s", "Free space"];
-  const footer = (name, text) =>
-    html("tr", {}, html("th", { scope: "row", colspan: 2 + headings.length, class: "number" }, name),
-      shown.map((shard) => html("td", { class: "shard" }, text(shard))));
+  const row = (name, content, attributes = {}) =>
+    html("tr", attributes, html("th", { scope: "row" }, name),
+      shown.map((shard) => html("td", { class: "shard" }, content(shard))));
+  const { loads, load_window_seconds } = data.placement;
+  const load = ["Load/s ", html("small", {}, loads && `${duration(load_window_seconds)} mean, with reads`)];
   render("grid", html("table", { class: data.hosts.length > 6 && "dense" },
-    html("thead", {}, html("tr", {},
-      ["Host", "State"].map((name) => html("th", { scope: "col" }, name)),
-      headings.map((name) => html("th", { scope: "col", class: "number" }, name)),
-      shown.map(({ id }) => html("th", { scope: "col", class: id === searched() ? "shard found" : "shard" },
-        isPaged ? `#${id}` : `Shard ${id}`)))),
-    html("tbody", {}, data.hosts.map((host) => hostRow(host, shards, shown, data.placement))),
+    html("thead", {}, html("tr", {}, html("th", { scope: "col" }, "Shard"), shown.map(heading))),
+    html("tbody", {}, data.hosts.map(({ id }) => row(`Host ${id}`, (shard) => replica(shard, id), { "data-host": id }))),
     html("tfoot", {},
-      footer("Shard size", (shard) => size(shard.size)),
-      footer("Shard writes/s", (shard) => compact(shard.writes)),
-      footer("Shard load/s, with reads", (shard) => compact(data.placement.loads?.[shard.id])))));
+      row("Size", (shard) => size(shard.size)),
+      row("Writes/s", (shard) => compact(shard.writes)),
+      row(load, (shard) => compact(loads?.[shard.id])),
+      shards.some((shard) => shard.parent) && row("Split from", ({ parent }) => parent && `#${parent}`))));
 }
+
+const heading = ({ id, isSplitting, splitReason }) =>
+  html("th", { scope: "col", class: id === searched() ? "shard found" : "shard" }, `#${id}`,
+    (isSplitting || splitReason) && html("small", { class: "split", title: splitReason && capitalize(splitReason) },
+      isSplitting ? "splitting" : "split due"));
 
 const searched = () => byId("shard-search").valueAsNumber;
 
@@ -58,6 +62,8 @@ function annotatedShards({ shards, health, placement }) {
   return shards.map((shard) => ({
     ...shard,
     size: placement.sizes?.[shard.id],
+    isSplitting: placement.splitting?.includes(shard.id),
+    splitReason: placement.split_reasons?.[shard.id],
     condition: shard.leader ? severities.get(shard.id) ?? (shard.change ? "moving" : "healthy") : "unavailable",
   }));
 }
@@ -80,13 +86,14 @@ function renderPager(shards, columns) {
 
 function renderMap(shards, shown) {
   const peak = Math.max(1, ...shards.map((shard) => shard.writes ?? 0));
+  const isNumbered = shards.length <= NUMBERED_TILES_MAX;
   const tile = (shard) => {
     const load = shard.writes === null ? "unknown" : Math.ceil(4 * Math.sqrt(shard.writes / peak));
     return html("i", {
       class: `tile ${shard.condition} load-${load}${shown.includes(shard) ? " shown" : ""}`,
       title: `Shard ${shard.id}: ${shard.condition}, size ${size(shard.size)}, writes/s ${compact(shard.writes)}`,
       "data-item": shard.id,
-    });
+    }, isNumbered && shard.id);
   };
   const total = (name) => html("li", {}, name === "healthy"
     ? [0, 2, 4].map((load) => html("i", { class: `tile healthy load-${load}` }))
@@ -94,36 +101,9 @@ function renderMap(shards, shown) {
   `${count(shards.filter((shard) => shard.condition === name).length)} ${name}`,
   name === "healthy" && ", from idle to busiest");
   render("shard-map",
-    html("div", { class: "tiles", role: "img", "aria-label": "Map of all shards" }, shards.map(tile)),
+    html("div", { class: isNumbered ? "tiles numbered" : "tiles", role: "img", "aria-label": "Map of all shards" },
+      shards.map(tile)),
     html("ul", { class: "legend" }, SEVERITIES.toReversed().map(total)));
-}
-
-function hostRow(host, shards, shown, placement) {
-  const held = shards.filter((shard) => host.id in shard.replicas);
-  const figures = [
-    `${count(held.filter((shard) => shard.leader === host.id).length)} of ${count(held.length)}`,
-    size(sum(held.map((shard) => shard.size))),
-    compact(sum(held.map((shard) => shard.writes))),
-    size(host.free_bytes),
-  ];
-  const title = host.is_reachable &&
-    `Version ${host.version}, up for ${duration(host.uptime_seconds)}, failure domain ${host.domain || "unknown"}`;
-  const figure = (text) => host.is_reachable
-    ? html("td", { class: "number" }, text)
-    : html("td", { class: "number note" }, "unknown");
-  return html("tr", { "data-host": host.id },
-    html("th", { scope: "row", title }, `Host ${host.id} `, html("small", {}, host.endpoint ?? "address unknown")),
-    html("td", {}, hostBadge(host, placement)),
-    figures.map(figure),
-    shown.map((shard) => html("td", { class: "shard" }, replica(shard, host.id))));
-}
-
-function hostBadge(host, placement) {
-  if (!host.is_reachable) return badge("unavailable", "Unreachable");
-  if (host.is_ready === false) return badge("degraded", "Not ready");
-  if (placement.draining?.includes(host.id)) return badge("moving", "Draining");
-  if (placement.in_maintenance?.includes(host.id)) return badge("moving", "Maintenance");
-  return badge("healthy", "Up");
 }
 
 function replica(shard, host) {

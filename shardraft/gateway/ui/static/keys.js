@@ -3,10 +3,11 @@
 import { Poller, getJson } from "./api.js";
 import { ChangeFeed } from "./changes.js";
 import { byId, empty, html, notice, onActivate, render, table } from "./dom.js";
-import { bytesAsQuery, bytesAsText, duration } from "./format.js";
+import { byteLength, bytesAsQuery, bytesAsText, duration, indentedJson, size } from "./format.js";
 
 const PAGE_KEYS = 50;
 const PREVIEW_LENGTH_MAX = 120;
+const BINARY_PREVIEW_BYTES_MAX = 8;
 const VALUE_LENGTH_MAX = 65536;
 let prefix, cursors, list, feed;
 
@@ -53,21 +54,29 @@ function renderList() {
     notice(html("strong", {}, "These values are of unknown age. "), `A current read failed: ${data.staleReason}.`));
   if (!data) return render("key-list", !list.error && empty("Loading…"));
   if (!data.items.length) return render("key-list", empty(prefix ? "No keys have this prefix." : "There are no keys."));
-  render("key-list", table({ Key: "data", Value: "data", Revision: "number", TTL: "number" }, data.items.map((item) => [
+  const columns = { Key: "data", Value: "data", Size: "number", Revision: "number", TTL: "number" };
+  render("key-list", table(columns, data.items.map((item) => [
     html("button", { class: "link", "data-item": bytesAsQuery(item, "key") }, bytesAsText(item, "key")),
-    bytesAsText(item, "value", PREVIEW_LENGTH_MAX) || html("em", { class: "note" }, "empty"),
+    bytesAsText(item, "value", isBinary(item) ? BINARY_PREVIEW_BYTES_MAX : PREVIEW_LENGTH_MAX) ||
+      html("em", { class: "note" }, "empty"),
+    size(byteLength(item, "value")),
     item.revision,
     "ttl_seconds" in item ? duration(item.ttl_seconds) : html("span", { class: "note" }, "none"),
   ])));
 }
 
+const isBinary = (item) => !("value" in item) || item.value.slice(0, PREVIEW_LENGTH_MAX).includes("\0");
+
 onActivate("key-list", (key) => {
   const item = list.data.items.find((each) => bytesAsQuery(each, "key") === key);
+  const indented = item.value?.length <= VALUE_LENGTH_MAX && indentedJson(item.value);
+  const shown = indented ? { value: indented } : item;
   render("value-title", bytesAsText(item, "key"));
   render("value",
-    html("p", { class: "note padded" }, `Revision ${item.revision} · `,
+    html("p", { class: "note padded" }, `Revision ${item.revision} · ${size(byteLength(item, "value"))} · `,
+      indented && "JSON, indented for reading · ",
       html("a", { href: `../v1/kv/?key=${key}`, download: "value" }, "Download the current value")),
-    html("pre", { class: "data padded" }, bytesAsText(item, "value", VALUE_LENGTH_MAX, { multiline: true })));
+    html("pre", { class: "data padded" }, bytesAsText(shown, "value", indented ? Infinity : VALUE_LENGTH_MAX, { multiline: true })));
   byId("value-dialog").showModal();
 });
 byId("keys-previous").addEventListener("click", () => {

@@ -3,9 +3,11 @@
 import { Poller, getJson } from "./api.js";
 import { renderCharts } from "./charts.js";
 import { byId, empty, render } from "./dom.js";
+import { renderEvents } from "./events.js";
 import { capitalize, duration } from "./format.js";
 import { renderGrid } from "./grid.js";
 import { renderHealth } from "./health.js";
+import { renderHosts } from "./hosts.js";
 import { openKeys } from "./keys.js";
 import { openLocks } from "./locks.js";
 import { renderPlanner } from "./planner.js";
@@ -13,6 +15,7 @@ import { renderTree } from "./tree.js";
 import "./theme.js";
 
 const BACKGROUND_PAUSE_SECONDS = 15;
+const OVERVIEW = [renderCharts, renderHosts, renderEvents, renderGrid, renderTree, renderPlanner];
 const LISTS = new Map([["keys", openKeys], ["locks", openLocks]]);
 let view = null;
 let closeList = null;
@@ -28,7 +31,7 @@ const cluster = new Poller({
 function renderCluster() {
   renderStatus();
   if (view !== "overview") return;
-  for (const renderPart of [renderCharts, renderGrid, renderTree, renderPlanner]) renderPart(cluster.data);
+  for (const renderPart of OVERVIEW) renderPart(cluster.data);
 }
 
 function renderStatus() {

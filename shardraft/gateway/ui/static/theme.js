@@ -16,7 +16,7 @@ function storage() {
 
 function apply(theme = storage()?.getItem(STORAGE_KEY) ?? systemTheme()) {
   document.documentElement.dataset.theme = theme;
-  byId("theme").ariaPressed = theme === "dark";
+  byId("theme").textContent = theme === "dark" ? "Light theme" : "Dark theme";
 }
 
 byId("theme").addEventListener("click", () => {

@@ -1,7 +1,7 @@
 // The learner tree, drawn from left to right, with lag and proved age on each edge.
 
 import { byId, empty, notice, onActivate, render, svg, table } from "./dom.js";
-import { capitalize, compact, count, duration, plural, worst } from "./format.js";
+import { capitalize, compact, count, duration, percent, plural, size, worst } from "./format.js";
 import { EDGE_SPACING, LABELLED_EDGES_MAX, layOut } from "./tree-layout.js";
 
 const NODE_WIDTH = 132;
@@ -10,6 +10,9 @@ const LABEL_WIDTH = 168;
 const COLUMN_WIDTH_MIN = 336;
 const COLUMN_WIDTH_MAX = 440;
 const MARGIN = 20;
+const OUTLINE_WIDTH_MAX = 640;
+const OUTLINE_INDENT = 16;
+const OUTLINE_ROW_HEIGHT = 46;
 const DEPARTURES_SHOWN = 6;
 const unfolded = new Set();
 let latest;
@@ -18,7 +21,7 @@ export function renderTree(data = latest) {
   latest = data;
   byId("edge-details").hidden = !data.edges.length;
   render("departed", data.departed_learners.length > 0 && departures(data.departed_learners));
-  render("edges", byId("edge-details").open && edgeTable(data.edges));
+  render("edges", byId("edge-details").open && edgeTable(data));
   if (data.learners.length) return render("tree", drawing(data));
   const isKnown = data.hosts.some((host) => host.is_reachable);
   render("tree", empty(isKnown ? "No learners (read replicas) are connected." : "Unknown until a host answers."));
@@ -33,6 +36,7 @@ function departures(learners) {
 
 function drawing(data) {
   const { nodes, height } = layOut(data, unfolded);
+  if (byId("tree").clientWidth < OUTLINE_WIDTH_MAX) return outline(nodes);
   const depth = Math.max(...nodes.map((node) => node.column));
   byId("tree").classList.toggle("deep", depth > 2);
   const fitting = Math.floor((byId("tree").clientWidth - NODE_WIDTH - 2 * MARGIN) / depth);
@@ -44,16 +48,30 @@ function drawing(data) {
     svg("g", {}, nodes.map(box)));
 }
 
+/** The tree for a narrow screen: each node is indented below its parent, with its lag and age beside it. */
+function outline(nodes) {
+  nodes.forEach((node, row) =>
+    Object.assign(node, { x: (node.column + 1) * OUTLINE_INDENT, y: (row + 0.5) * OUTLINE_ROW_HEIGHT }));
+  const edge = (node) =>
+    svg("g", { class: `edge ${toneOf(node)}`, "data-parent": node.parent.id, "data-child": node.id },
+      svg("path", { d: `M${node.parent.x + OUTLINE_INDENT / 2} ${node.parent.y}V${node.y}H${node.x}` }),
+      svg("text", { x: node.x + NODE_WIDTH + 10, y: node.y + 4 }, label(node.kind === "group" ? worstOf(node) : node)));
+  const width = Math.max(...nodes.map((node) => node.x)) + NODE_WIDTH + LABEL_WIDTH;
+  return svg("svg", { class: "outline", width, height: nodes.length * OUTLINE_ROW_HEIGHT },
+    svg("g", {}, nodes.filter((node) => node.parent).map(edge)),
+    svg("g", {}, nodes.map(box)));
+}
+
+const worstOf = ({ members }) => ({
+  lag_entries: worst(members.map((member) => member.lag_entries)),
+  age_seconds: worst(members.map((member) => member.age_seconds)),
+});
 const age = (seconds) => (seconds == null ? "unknown" : `≤ ${duration(seconds)}`);
 const label = (edge) => `lag ${compact(edge.lag_entries)} · age ${age(edge.age_seconds)}`;
 
 function edgesInto(node, visible) {
   const source = (edge) => visible.get(edge.parent) ?? node.parent;
-  if (node.kind === "group") {
-    const worstOf = (name) => worst(node.members.map((member) => member[name]));
-    const text = label({ lag_entries: worstOf("lag_entries"), age_seconds: worstOf("age_seconds") });
-    return connector([node.parent], node, 0, !node.isOpen && text);
-  }
+  if (node.kind === "group") return connector([node.parent], node, 0, !node.isOpen && label(worstOf(node)));
   if (!node.edges.length) return connector([node.parent], node, 0, label(node));
   if (node.edges.length > LABELLED_EDGES_MAX) return connector(node.edges.map(source), node, 0, label(node));
   return node.edges.toSorted((a, b) => source(a).y - source(b).y).map((edge, index) =>
@@ -104,18 +122,22 @@ function box(node) {
   // Ids can have ten digits.
   const squeezed = name.length > 14 && { textLength: NODE_WIDTH - 32, lengthAdjust: "spacingAndGlyphs" };
   return svg("g", { class: `node ${node.kind} ${toneOf(node)}`, transform, ...attributes },
+    node.is_reachable && svg("title", {}, `CPU ${percent(node.cpu_percent)}, memory ${size(node.memory_bytes)}`),
     svg("rect", { width: NODE_WIDTH, height: NODE_HEIGHT, rx: 7 }),
     svg("circle", { cx: 14, cy: NODE_HEIGHT / 2, r: 4 }),
     svg("text", { x: 26, y: 16, ...squeezed }, name),
     svg("text", { x: 26, y: 30, class: "detail" }, detail));
 }
 
-const edgeTable = (edges) =>
-  table({ Learner: "", Address: "", Tier: "", Parent: "", State: "", Shards: "number", Lag: "number", Age: "number" },
-    edges.map((edge) => [
-      edge.child, edge.endpoint ?? "unknown", edge.tier, edge.parent ?? "none", edge.state,
-      count(edge.shards || null), count(edge.lag_entries), age(edge.age_seconds),
-    ]));
+function edgeTable({ edges, learners }) {
+  const byChild = new Map(learners.map((learner) => [learner.id, learner]));
+  const figures = { Shards: "number", Lag: "number", Age: "number", CPU: "number", Memory: "number" };
+  return table({ Learner: "", Address: "wide", Tier: "", Parent: "", State: "", ...figures }, edges.map((edge) => [
+    edge.child, edge.endpoint ?? "unknown", edge.tier, edge.parent ?? "none", edge.state,
+    count(edge.shards || null), count(edge.lag_entries), age(edge.age_seconds),
+    percent(byChild.get(edge.child).cpu_percent), size(byChild.get(edge.child).memory_bytes),
+  ]));
+}
 
 onActivate("tree", (parent) => {
   if (!unfolded.delete(Number(parent))) unfolded.add(Number(parent));

@@ -1,0 +1,31 @@
+// The latest elections, splits, moves and restarts, newest first.
+
+import { badge, empty, html, render } from "./dom.js";
+import { capitalize, duration, sentence } from "./format.js";
+
+const TONES = {
+  start: "healthy",
+  restart: "degraded",
+  disconnect: "unavailable",
+  election: "leader",
+  split: "moving",
+  move: "moving",
+  disk: "degraded",
+  fault: "unavailable",
+  recovery: "degraded",
+};
+
+export function renderEvents({ events, hosts }) {
+  const older = hosts.filter((host) => host.is_reachable && !host.reports_events).map((host) => host.id);
+  render("events",
+    older.length > 0 && html("p", { class: "note padded" },
+      `Hosts of an older version report only their start: ${older.join(", ")}.`),
+    events.length ? html("ul", { class: "feed" }, events.map(event)) : empty("Unknown until a host answers."));
+}
+
+const event = ({ kind, text, age_seconds }) =>
+  html("li", {},
+    badge(TONES[kind] ?? "unknown", capitalize(kind)),
+    html("p", {}, sentence(text)),
+    html("small", { title: new Date(Date.now() - 1000 * age_seconds).toLocaleString() },
+      `${duration(Math.max(1, age_seconds))} ago`));

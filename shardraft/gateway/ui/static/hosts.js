@@ -1,0 +1,53 @@
+// A row for each voter host: its state, its use of the machine, and its share of the shards.
+
+import { badge, empty, html, render } from "./dom.js";
+import { compact, count, duration, percent, size, sum } from "./format.js";
+
+const FIGURES = {
+  CPU: (host) => cpu(host.cpu_percent),
+  Memory: (host) => size(host.memory_bytes),
+  Leaders: (host, held) => `${count(held.filter((shard) => shard.leader === host.id).length)} of ${count(held.length)}`,
+  "Writes/s": (host, held) => writes(held),
+  Size: (host, held, placement) => size(sum(held.map((shard) => placement.sizes?.[shard.id]))),
+  "Free space": (host) => size(host.free_bytes),
+  Uptime: (host) => duration(host.uptime_seconds),
+};
+
+export function renderHosts({ hosts, shards, placement }) {
+  if (!hosts.length) return render("hosts", empty("Unknown until a host answers."));
+  render("hosts", html("table", { class: hosts.length > 6 ? "stacking dense" : "stacking" },
+    html("thead", {}, html("tr", {},
+      ["Host", "State"].map((name) => html("th", { scope: "col" }, name)),
+      Object.keys(FIGURES).map((name) => html("th", { scope: "col", class: "number" }, name)))),
+    html("tbody", {}, hosts.map((host) => row(host, shards.filter((shard) => host.id in shard.replicas), placement)))));
+}
+
+function row(host, held, placement) {
+  const title = host.is_reachable && `Version ${host.version}, failure domain ${host.domain || "unknown"}`;
+  return html("tr", { "data-host": host.id },
+    html("th", { scope: "row", title }, `Host ${host.id} `, html("small", {}, host.endpoint ?? "address unknown")),
+    html("td", {}, stateOf(host, placement)),
+    Object.entries(FIGURES).map(([name, figure]) =>
+      html("td", { class: host.is_reachable ? "number" : "number note", "data-label": name },
+        host.is_reachable ? figure(host, held, placement) : "unknown")));
+}
+
+/** A shard has no rate until it was surveyed twice, so a split or an election leaves only a lower bound. */
+function writes(shards) {
+  const [total, known] = [sum(shards.map((shard) => shard.writes)), sum(shards.map((shard) => shard.writes ?? 0))];
+  return total === null && known > 0 ? `≥ ${compact(known)}` : compact(total);
+}
+
+/** The bar is full at one core, because that is all that a host's main loop can use. */
+const cpu = (value) => [
+  percent(value),
+  value != null && html("progress", { max: 100, value, class: value >= 90 && "degraded", "aria-label": "Of one core" }),
+];
+
+function stateOf(host, placement) {
+  if (!host.is_reachable) return badge("unavailable", "Unreachable");
+  if (host.is_ready === false) return badge("degraded", "Not ready");
+  if (placement.draining?.includes(host.id)) return badge("moving", "Draining");
+  if (placement.in_maintenance?.includes(host.id)) return badge("moving", "Maintenance");
+  return badge("healthy", "Up");
+}
