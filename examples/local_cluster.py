@@ -24,7 +24,10 @@ class LocalCluster:
         command = [sys.executable, "-P", "-m", "shardraft", "dev", "--data-dir", str(directory / "data"), *arguments]
         with open(self.log_path, "wb") as log:
             self.process = subprocess.Popen(
-                [*command, "--ready-file", str(self.ready_file)], stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                [*command, "--port=0", "--ready-file", str(self.ready_file)],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
             )
 
     async def ready(self) -> dict[str, Any]:

@@ -42,7 +42,8 @@ class DevCluster:
         # ``wait_until_ready``.
         self.ready_file.unlink(missing_ok=True)
         paths = ["--data-dir", str(self.data_dir), "--ready-file", str(self.ready_file)]
-        command = [*SHARDRAFT, "dev", *paths, *arguments]
+        # Tests run side by side, so another one could take the preferred port between two runs of this cluster.
+        command = [*SHARDRAFT, "dev", *paths, "--port=0", *arguments]
         with open(self.output, "ab") as output:
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
 

@@ -9,7 +9,7 @@ import socket
 import sys
 import time
 from collections.abc import AsyncIterator
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.local.layout import (
     DEFAULT_LEARNERS,
     LOOPBACK,
+    PREFERRED_PORT,
     STATUS_SECONDS_MAX,
     Layout,
     LayoutOptions,
@@ -33,6 +34,7 @@ from shardraft.local.layout import (
     is_cluster_ready,
     parts_of,
     remove,
+    reserve_preferred_port,
     write_atomically,
 )
 from shardraft.local.sizes import tiers
@@ -68,6 +70,7 @@ class DevOptions:
     serves_http: bool
     tls: bool = False
     http_tunnel: bool = False
+    avoids_preferred_port: bool = False
 
     def certificates_of(self, name: str) -> Path:
         return self.data_dir / "certificates" / name
@@ -98,9 +101,9 @@ class DevOptions:
 )
 @click.option(
     "--port",
-    type=click.IntRange(1, 65_000),
+    type=click.IntRange(0, 65_000),
     metavar="N",
-    help="The first of consecutive ports.  [default: ports that are free]",
+    help=f"The first of consecutive ports; 0 for any free ports.  [default: {PREFERRED_PORT}, or ports that are free]",
 )
 @click.option(
     "--http",
@@ -134,12 +137,16 @@ def dev_command(
     """Run a local cluster for development, and restart its processes if they die.
 
     Each host and learner is a separate process that listens on loopback and syncs to disk. Ctrl-C stops the cluster.
-    Its data and ports are kept for the next start with the same --data-dir.
+    Its data is kept for the next start with the same --data-dir. So are its ports, with two exceptions: a cluster
+    leaves port 7400 if that is taken, and the cluster in the default directory returns there once it is free.
     """
     data_dir = data_dir or default_data_dir()
     if data_dir is None:
         raise click.UsageError("this user has no home directory to keep a cluster in: name another with --data-dir")
-    requested = LayoutOptions(hosts, shards, learners, port, partitioning)
+    # Clients find the cluster in the default directory without an address, so only that cluster can move unnoticed.
+    is_default = data_dir == default_data_dir()
+    requested = LayoutOptions(hosts, shards, learners, port or None, partitioning, moves_to_preferred=is_default)
+    given["avoids_preferred_port"] = port == 0
     options = DevOptions(data_dir.absolute(), requested, restart=not no_restart, serves_http=not no_http, **given)
     if no_http and options.http is not None:
         raise click.UsageError("give either --http or --no-http")
@@ -169,13 +176,17 @@ async def _dev(options: DevOptions) -> int:
     found = parts_of(data_dir)
     dev = None
     try:
-        with _http_listener(options) or nullcontext() as listener:
+        with _http_listener(options) or nullcontext() as listener, ExitStack() as reservation:
+            is_reserved = not options.avoids_preferred_port and reservation.enter_context(reserve_preferred_port())
+            requested = attrs.evolve(options.requested, prefers_port=is_reserved)
             # A layout file without any host's data was left by an interrupted start, and is discarded.
             if data_dir / "cluster.json" in found and (options.fresh or not any(data_dir.glob("host-*"))):
-                check_layout_options(options.requested)
+                check_layout_options(requested)
                 remove(found)
                 found.clear()
-            dev = Dev(options, ensure_layout(data_dir, options.requested), lock, listener)
+            dev = Dev(options, ensure_layout(data_dir, requested), lock, listener)
+            if dev.layout.hosts[0].endpoint.port != PREFERRED_PORT:
+                reservation.close()
             if options.tls:
                 from shardraft.local.certificates import certify_local_cluster
 
@@ -338,6 +349,9 @@ class Dev:
             role = f"tier {node.tier} below {node.parent}" if node.tier else "voter"
             pid = self.supervisor.children[node.name].pid
             print_line(f"  {node.name:<12} {node.endpoint!s:<18} pid {pid:<8} {role}")
+        first = self.layout.hosts[0].endpoint
+        if first.port != PREFERRED_PORT and not (self.options.requested.port or self.options.avoids_preferred_port):
+            print_line(f"  where the manual has {LOOPBACK}:{PREFERRED_PORT}, use {first}")
         if reason := why_plain():
             print_line(f"  this is the slower plain Python build: {reason}")
         print_line(f"ready after {seconds:.1f} s. Try, in another terminal:")

@@ -11,6 +11,7 @@ import secrets
 import shutil
 import socket
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,6 +29,8 @@ FORMAT_VERSION: Final = 1
 LOOPBACK: Final = "127.0.0.1"
 STATUS_SECONDS_MAX: Final = 2.0
 """The timeout of one status request while waiting for a cluster to become ready."""
+PREFERRED_PORT: Final = 7400
+"""The first port of ``shardraft dev`` if it is free. The manual's examples use it."""
 FREE_PORTS: Final = range(20_000, 32_000)
 """The range from which free ports are chosen.
 
@@ -90,6 +93,10 @@ class LayoutOptions:
     learners: tuple[int, ...] | None = None
     port: int | None = None
     partitioning: str | None = None
+    prefers_port: bool = False
+    """Whether to use ``PREFERRED_PORT`` if ``port`` is None and it is free. See ``reserve_preferred_port``."""
+    moves_to_preferred: bool = False
+    """Whether ``prefers_port`` also applies to an existing cluster whose ports were chosen at random."""
 
 
 DEFAULT_HOSTS: Final = 3
@@ -100,8 +107,8 @@ DEFAULT_LEARNERS: Final = (2, 2)
 def ensure_layout(data_dir: Path, requested: LayoutOptions) -> Layout:
     """Load the layout of the cluster in ``data_dir``, or create one from ``requested``, and persist any change.
 
-    The learners may change between starts, but hosts, shards, partitioning and ports are fixed at creation. Raises
-    ``click.UsageError``, and persists nothing, if one of those differs or a port is in use.
+    The learners may change between starts, but hosts, shards, partitioning and a requested port are fixed at creation.
+    Raises ``click.UsageError``, and persists nothing, if one of those differs or a port is in use.
     """
     path = data_dir / "cluster.json"
     stored = _load(path) if path.exists() else None
@@ -143,10 +150,10 @@ def _check_ports(layout: Layout) -> None:
 
 
 def _make(requested: LayoutOptions) -> Layout:
-    ports = iter(range(requested.port, 65_536)) if requested.port is not None else free_ports(())
     count = requested.hosts or DEFAULT_HOSTS
-    hosts = tuple(LocalNode(number, 0, NO_HOST, Endpoint(LOOPBACK, next(ports))) for number in range(1, count + 1))
     counts = DEFAULT_LEARNERS if requested.learners is None else requested.learners
+    ports = _ports_from(_first_port(requested, count + sum(counts)))
+    hosts = tuple(LocalNode(number, 0, NO_HOST, Endpoint(LOOPBACK, next(ports))) for number in range(1, count + 1))
     learners = _learners(counts, hosts, {}, ports)
     return Layout(
         requested.shards or DEFAULT_SHARDS, secrets.token_hex(8), hosts, learners, requested.partitioning or "hash"
@@ -158,18 +165,55 @@ def _adapt(stored: Layout, requested: LayoutOptions, data_dir: Path) -> Layout:
         ("--hosts", requested.hosts, len(stored.hosts)),
         ("--shards", requested.shards, stored.shards),
         ("--partitioning", requested.partitioning, stored.partitioning),
-        ("--port", requested.port, stored.hosts[0].endpoint.port),
+        ("--port", requested.port if _has_requested_port(stored) else None, stored.hosts[0].endpoint.port),
     ):
         if wanted is not None and wanted != made:
             raise click.UsageError(
                 f"the cluster in {data_dir} was made with {what} {made}; give another --data-dir, "
                 "or --fresh to delete its data"
             )
-    if requested.learners is None:
-        return stored
-    known = {node.host: node.endpoint for node in stored.learners}
-    ports = free_ports([node.endpoint.port for node in stored.nodes])
-    return attrs.evolve(stored, learners=_learners(requested.learners, stored.hosts, known, ports))
+    layout = stored
+    if requested.learners is not None:
+        known = {node.host: node.endpoint for node in stored.learners}
+        ports = free_ports([node.endpoint.port for node in stored.nodes])
+        layout = attrs.evolve(stored, learners=_learners(requested.learners, stored.hosts, known, ports))
+    return layout if _has_requested_port(stored) else _with_best_ports(layout, requested)
+
+
+def _has_requested_port(layout: Layout) -> bool:
+    """Returns whether the cluster was made with a ``--port`` other than ``PREFERRED_PORT``. The file does not say."""
+    first, *others = [node.endpoint.port for node in layout.nodes]
+    return first != PREFERRED_PORT and (first not in FREE_PORTS or others[:1] == [first + 1])
+
+
+def _with_best_ports(layout: Layout, requested: LayoutOptions) -> Layout:
+    """Return ``layout``, moved to other ports if necessary. The hosts adopt the addresses of their command lines."""
+    current = layout.hosts[0].endpoint.port
+    if requested.port is not None:
+        return layout if requested.port == current else _moved(layout, requested.port)
+    if current == PREFERRED_PORT:
+        # All clusters prefer these ports, so another one may have taken them while this one was stopped.
+        is_usable = requested.prefers_port and all(port_is_free(node.endpoint.port) for node in layout.nodes)
+        return layout if is_usable else _moved(layout, None)
+    first = _first_port(requested, len(layout.nodes)) if requested.moves_to_preferred else None
+    return layout if first is None else _moved(layout, first)
+
+
+def _moved(layout: Layout, first_port: int | None) -> Layout:
+    ports = _ports_from(first_port)
+    nodes = tuple(attrs.evolve(node, endpoint=Endpoint(LOOPBACK, next(ports))) for node in layout.nodes)
+    return attrs.evolve(layout, hosts=nodes[: len(layout.hosts)], learners=nodes[len(layout.hosts) :])
+
+
+def _first_port(requested: LayoutOptions, count: int) -> int | None:
+    """Return the first of ``count`` consecutive ports to use, or None to choose each port at random."""
+    if requested.port is not None or not requested.prefers_port:
+        return requested.port
+    return PREFERRED_PORT if all(map(port_is_free, range(PREFERRED_PORT, PREFERRED_PORT + count))) else None
+
+
+def _ports_from(first: int | None) -> Iterator[int]:
+    return free_ports(()) if first is None else iter(range(first, 65_536))
 
 
 def _learners(
@@ -220,6 +264,22 @@ def free_ports(taken: Sequence[int]) -> Iterator[int]:
         if port not in taken and port_is_free(port):
             yield port
     raise OSError(errno.EADDRINUSE, "no free port is left on loopback")
+
+
+@contextmanager
+def reserve_preferred_port() -> Iterator[bool]:
+    """Reserve ``PREFERRED_PORT`` against other local clusters, and yield whether that succeeded.
+
+    The TCP port looks free until its host listens, and again while that host restarts, so two clusters could choose it.
+    The UDP port of the same number serves as a lock: it works across users, and ends with the process.
+    """
+    with socket.socket(type=socket.SOCK_DGRAM) as lock:
+        try:
+            lock.bind((LOOPBACK, PREFERRED_PORT))
+            is_reserved = True
+        except OSError:
+            is_reserved = False
+        yield is_reserved
 
 
 def port_is_free(port: int) -> bool:

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from shardraft.cli.dev import stop_signals
+from shardraft.local.layout import free_ports, port_is_free
 from shardraft_router.blocking import open_router
 from tests.dev_cluster import SHARDRAFT, DevCluster, dev_cluster, is_running
 from tests.eventually import eventually
@@ -124,7 +125,7 @@ def test_no_process_survives_a_killed_supervisor_and_the_next_one_waits_for_them
 
 def failing(directory: Path, *arguments: str) -> tuple[int, str]:
     """Run a ``dev`` command that fails to start, and return its exit code and last error line."""
-    command = [*SHARDRAFT, "dev", "--data-dir", str(directory / "data"), *arguments]
+    command = [*SHARDRAFT, "dev", "--data-dir", str(directory / "data"), "--port=0", *arguments]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     return ran.returncode, ran.stderr.strip().splitlines()[-1]
 
@@ -143,6 +144,17 @@ def test_a_port_in_use_is_reported_before_anything_starts(tmp_path: Path) -> Non
     assert code == 2
     assert f"host-1 needs the address 127.0.0.1:{port}, but another program listens there" in line
     assert list(tmp_path.iterdir()) == [], "the next start may choose another port"
+
+
+def test_a_cluster_on_random_ports_moves_to_a_requested_port_with_its_data(tmp_path: Path) -> None:
+    layout = ("--shards", "2", "--learners", "1", "--no-http")
+    with dev_cluster(tmp_path, *layout) as cluster:
+        assert cluster.shardraft("put", "kept", "value").returncode == 0
+    port = next(first for first in free_ports(()) if all(map(port_is_free, range(first, first + 4))))
+    with dev_cluster(tmp_path, *layout, f"--port={port}") as cluster:
+        assert cluster.endpoints == [f"127.0.0.1:{port + offset}" for offset in range(3)]
+        assert cluster.shardraft("get", "kept").stdout.strip() == b"value"
+        eventually(lambda: cluster.shardraft("health").returncode == 0)
 
 
 def test_sighup_stops_the_cluster_unless_it_is_ignored() -> None:
@@ -171,7 +183,7 @@ def test_commands_find_the_dev_cluster_in_the_default_directory(tmp_path: Path) 
     environment["XDG_DATA_HOME"] = str(tmp_path)
     ready = tmp_path / "ready.json"
     dev = subprocess.Popen(
-        [*SHARDRAFT, "dev", *ALONE, "--ready-file", str(ready)], env=environment, stdout=subprocess.DEVNULL
+        [*SHARDRAFT, "dev", *ALONE, "--port=0", "--ready-file", str(ready)], env=environment, stdout=subprocess.DEVNULL
     )
     try:
         eventually(lambda: ready.exists())

@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import socket
 from pathlib import Path
 
 import click
 import pytest
 
-from shardraft.local.layout import LOOPBACK, LayoutOptions, ensure_layout, port_is_free, write_atomically
+from shardraft.local.layout import (
+    LOOPBACK,
+    Layout,
+    LayoutOptions,
+    ensure_layout,
+    port_is_free,
+    reserve_preferred_port,
+    write_atomically,
+)
 
 
 def test_the_default_layout_has_three_hosts_eight_shards_and_two_tiers_of_two_learners(tmp_path: Path) -> None:
@@ -63,6 +72,48 @@ def test_no_two_processes_share_a_port(tmp_path: Path) -> None:
 def test_ports_are_consecutive_from_the_given_port(tmp_path: Path) -> None:
     layout = ensure_layout(tmp_path, LayoutOptions(port=21000, learners=(1,)))
     assert [node.endpoint.port for node in layout.nodes] == [21000, 21001, 21002, 21003]
+
+
+@pytest.fixture
+def preferred(monkeypatch: pytest.MonkeyPatch) -> int:
+    """Replace the preferred port with the first of ten free ones, because a real cluster may be running on it."""
+    candidates = random.SystemRandom().sample(range(10_000, 20_000, 10), 100)
+    port = next(first for first in candidates if all(map(port_is_free, range(first, first + 10))))
+    monkeypatch.setattr("shardraft.local.layout.PREFERRED_PORT", port)
+    return port
+
+
+def ports_of(layout: Layout) -> list[int]:
+    return [node.endpoint.port for node in layout.nodes]
+
+
+def test_a_cluster_uses_the_preferred_ports_only_while_all_are_free(tmp_path: Path, preferred: int) -> None:
+    requested, expected = LayoutOptions(prefers_port=True), list(range(preferred, preferred + 7))
+    made = ensure_layout(tmp_path / "a", requested)
+    assert ports_of(made) == expected
+    assert (
+        ensure_layout(tmp_path / "a", requested) == made == ensure_layout(tmp_path / "a", LayoutOptions(port=preferred))
+    )
+    with socket.create_server((LOOPBACK, preferred + 6)):
+        with pytest.raises(click.UsageError, match="another program listens there"):
+            ensure_layout(tmp_path / "a", LayoutOptions(port=preferred))
+        moved = ensure_layout(tmp_path / "a", requested)
+        assert not {*ports_of(moved), *ports_of(ensure_layout(tmp_path / "b", requested))} & set(expected)
+    assert ensure_layout(tmp_path / "a", requested) == moved
+    assert ensure_layout(tmp_path / "a", LayoutOptions(prefers_port=True, moves_to_preferred=True)) == made
+    assert ports_of(ensure_layout(tmp_path / "b", LayoutOptions(port=preferred))) == expected
+
+
+def test_a_cluster_with_a_requested_port_does_not_move(tmp_path: Path, preferred: int) -> None:
+    made = ensure_layout(tmp_path, LayoutOptions(port=21000))
+    assert ensure_layout(tmp_path, LayoutOptions(prefers_port=True, moves_to_preferred=True)) == made
+
+
+def test_only_one_cluster_at_a_time_reserves_the_preferred_port(preferred: int) -> None:
+    with reserve_preferred_port() as first, reserve_preferred_port() as second:
+        assert (first, second, port_is_free(preferred)) == (True, False, True)
+    with reserve_preferred_port() as later:
+        assert later
 
 
 def test_a_learner_may_fall_back_on_the_others_of_its_parents_tier(tmp_path: Path) -> None:

@@ -79,7 +79,7 @@ def test_a_child_runs_our_code_and_nothing_from_the_working_directory(tmp_path, 
 @pytest.mark.slow
 def test_dev_fails_if_its_gateway_cannot_start(tmp_path, monkeypatch):
     run_at_startup("import os, sys\nif 'gateway' in sys.argv: os._exit(1)", tmp_path, monkeypatch)
-    command = [*SHARDRAFT, "dev", "--hosts=1", "--shards=1", "--learners=0", f"--data-dir={tmp_path}/data"]
+    command = [*SHARDRAFT, "dev", "--port=0", "--hosts=1", "--shards=1", "--learners=0", f"--data-dir={tmp_path}/data"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 1
     assert "gateway does not start" in done.stderr
