@@ -53,6 +53,14 @@ class Reading:
             raise Unimplemented(f"the TTL is unknown: upgrade the host at {self.served_by}, which does not report TTLs")
         return self.ttl_ms / 1000 if self.ttl_ms else None
 
+    def __repr__(self) -> str:
+        is_unknown = self.ttl_ms is None and self.value is not None
+        return (
+            f"Reading(value={self.value!r}, revision={self.revision}, applied_index={self.applied_index}, "
+            f"age_seconds={self.age_seconds}, served_by={self.served_by!r}, tier={self.tier}, "
+            f"ttl_seconds={'<unknown>' if is_unknown else self.ttl_seconds})"
+        )
+
 
 def reading_of(call: ReadCall, key: bytes) -> Reading:
     """Return the ``Reading`` of a single-key read that has completed successfully."""
