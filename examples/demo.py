@@ -208,15 +208,15 @@ def report(
     wrong_at_learner: list[str],
 ) -> int:
     """Print the results, and return the exit code: 1 if a file differs or no host was killed, otherwise 0."""
-    megabytes = sum(map(len, files.values())) / 1e6
+    mebibytes = sum(map(len, files.values())) / 2**20
     lost = [path for path in wrong_at_leaders if path.encode() in done.acknowledged]
     gaps = done.gaps.longest_seconds
     behind = "unknown" if lag is None else f"{lag} entries"
     table = Table(show_header=False)
     for name, value in (
         ("files", f"{len(files):,}"),
-        ("MB", f"{megabytes:.1f}"),
-        ("MB/s", f"{megabytes / done.seconds:.1f}"),
+        ("MiB", f"{mebibytes:.1f}"),
+        ("MiB/s", f"{mebibytes / done.seconds:.1f}"),
         ("killed with SIGKILL", done.killed),
         ("writes retried", f"{done.retried:,}"),
         ("acknowledged writes lost", f"{len(lost)}"),

@@ -104,15 +104,15 @@ class Sample(NamedTuple):
     seconds: float
     shards: int
     hosts: int
-    megabytes: float
+    mebibytes: float
     puts_per_second: float
 
 
-TITLES = ("shards", "hosts with replicas", "MB on the fullest host", "puts per second")
+TITLES = ("shards", "hosts with replicas", "MiB on the fullest host", "puts per second")
 
 
-def fullest_megabytes(state: ClusterState) -> float:
-    return max(sum(shard.size_bytes for shard in state.shards if host in shard.voters) for host in state.hosts) / 1e6
+def fullest_mebibytes(state: ClusterState) -> float:
+    return max(sum(shard.size_bytes for shard in state.shards if host in shard.voters) for host in state.hosts) / 2**20
 
 
 async def record(router: Router, load: Load, samples: list[Sample]) -> None:
@@ -123,7 +123,7 @@ async def record(router: Router, load: Load, samples: list[Sample]) -> None:
         state, now = state_of(await router.admin.survey()), time.monotonic()
         hosts = len({host for shard in state.shards for host in shard.voters})
         rate = (load.all_puts - puts) / (now - since)
-        samples.append(Sample(now - began, len(state.shards), hosts, fullest_megabytes(state), rate))
+        samples.append(Sample(now - began, len(state.shards), hosts, fullest_mebibytes(state), rate))
 
 
 async def fill(router: Router, megabytes: int) -> None:

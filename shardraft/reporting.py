@@ -1,4 +1,4 @@
-"""Exit codes, and one-line renderings of errors and keys for command output."""
+"""Exit codes, and one-line renderings of errors, keys, counts and sizes for command output."""
 
 from __future__ import annotations
 
@@ -51,3 +51,11 @@ def shown(data: bytes) -> str:
 def counted(count: int, noun: str, plural: str = "") -> str:
     """Format a count with its noun, such as "1 key" or "2,000 keys". ``plural`` is for irregular nouns."""
     return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
+
+
+def size_in_words(size_bytes: int) -> str:
+    """Format a size in binary units, such as "512 MiB" or "1.5 GiB". The status page formats sizes in the same way."""
+    for unit, shift in (("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)):
+        if size_bytes >= 1 << shift:
+            return f"{size_bytes / (1 << shift):,.1f}".removesuffix(".0") + f" {unit}"
+    return f"{size_bytes:,} B"

@@ -11,7 +11,7 @@ from shardraft.admin.cut import CutPoint, notify, pin_cut, read_indexes
 from shardraft.admin.inventory import Inventory, Node, fetch_snapshot, hold_splits, take_inventory
 from shardraft.admin.procedure import OnProgress, Procedure, Result, Sleep, invoke, new_deadline, now, report
 from shardraft.errors import ShardraftError, Unavailable, Unimplemented
-from shardraft.reporting import line_of
+from shardraft.reporting import line_of, size_in_words
 from shardraft.requests.recovery import PAUSE_MS_MAX, PauseRequest, PinRequest, RecoveryReply
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.shards.splits import Split
@@ -232,7 +232,7 @@ class _Backup:
                 continue
             yield from invoke(self._sink.commit_shard)
             position = f"{self._shards.index(shard) + 1} of {len(self._shards)}"
-            line = f"shard {shard.shard} ({position}): {size_bytes / 1e6:,.1f} MB from {node.name}"
+            line = f"shard {shard.shard} ({position}): {size_in_words(size_bytes)} from {node.name}"
             yield from report(self._on_progress, line)
             return
         raise Unavailable(f"cannot back up shard {shard.shard} ({'; '.join(errors) or 'no replica is reachable'})")

@@ -27,7 +27,7 @@ from shardraft.cli.common import (
 from shardraft.cli.failures import discard_output
 from shardraft.cli.terminal import progress
 from shardraft.errors import ShardraftError, StorageError
-from shardraft.reporting import counted
+from shardraft.reporting import counted, size_in_words
 from shardraft.storage.backup_file import Backup, BackupFile, read_backup
 from shardraft_router.blocking import open_router
 
@@ -125,7 +125,7 @@ def backup_command(
         json_of({**value, "founding_id": founding_id, "stale": backup.stale, "shards": shards})
         if as_json
         else f"{'the backup' if is_stream else path} is intact: {content}, "
-        f"{backup.size_bytes / 1e6:,.1f} MB, of cluster {cluster} at {taken_at(backup)}; {origin}; "
+        f"{size_in_words(backup.size_bytes)}, of cluster {cluster} at {taken_at(backup)}; {origin}; "
         f"{_STALENESS[backup.stale]}"
     )
     if is_stream and not check:

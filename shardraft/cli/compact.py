@@ -10,6 +10,7 @@ import click
 from shardraft.cli.common import json_option, positive_id, target_of, target_options
 from shardraft.cli.operating import Done, Report, for_each, operate
 from shardraft.errors import InvalidArgument, ShardraftError
+from shardraft.reporting import size_in_words
 from shardraft.requests import StatusReply
 from shardraft.types import HostId, ShardId
 
@@ -81,11 +82,10 @@ async def _compact(router: Router, replica: _Replica, report: Report) -> None:
     except ShardraftError as error:
         report.failed(what, {"shard": replica.shard, "host": replica.host}, error)
         return
-    before, after = reply.log_bytes_before / 1e6, reply.log_bytes / 1e6
+    before, after = size_in_words(reply.log_bytes_before), size_in_words(reply.log_bytes)
     report.done(
         Done(
-            f"{what}: flushed through index {reply.index:,}, log {before:.1f} MB -> {after:.1f} MB "
-            f"({reply.took_us / 1e6:.2f} s)",
+            f"{what}: flushed through index {reply.index:,}, log {before} -> {after} ({reply.took_us / 1e6:.2f} s)",
             {
                 "shard": replica.shard,
                 "host": replica.host,

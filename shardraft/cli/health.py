@@ -7,11 +7,19 @@ from typing import Final
 import click
 
 from shardraft.admin.health import Health
+from shardraft.cli.colour import BAD, COMMAND, GOOD, WARNING, print_coloured
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
 from shardraft.reporting import EXIT_REFUSED, EXIT_UNAVAILABLE
 from shardraft.types import HostId
 
 _EXIT_CODES: Final = {"healthy": 0, "degraded": EXIT_REFUSED, "unavailable": EXIT_UNAVAILABLE}
+_STYLES: Final = {
+    r"\A(healthy|safe.*)": GOOD,
+    r"\Adegraded|^- warning:": WARNING,
+    r"\A(unavailable|not safe.*)": BAD,
+    r"^  remedy:": "bold",
+    **COMMAND,
+}
 
 
 @click.command("health")
@@ -42,7 +50,7 @@ def health_command(can_stop: HostId | None, as_json: bool, endpoints: tuple[str,
     if as_json:
         print_json(health.as_value())
     else:
-        print("\n".join(_lines_of(health)))
+        print_coloured("\n".join(_lines_of(health)), _STYLES)
     if health.can_stop is not None:
         return 0 if health.can_stop.safe else EXIT_REFUSED
     return _EXIT_CODES[health.verdict]

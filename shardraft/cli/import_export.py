@@ -36,7 +36,7 @@ from shardraft.cli.common import Target, bytes_of, print_done, standard_output, 
 from shardraft.cli.escaping import escape_if_terminal
 from shardraft.cli.output_files import replace_on_success
 from shardraft.cli.terminal import progress
-from shardraft.reporting import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, line_of, shown
+from shardraft.reporting import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, line_of, shown, size_in_words
 from shardraft.shards.keyspace import LOCKS
 
 if TYPE_CHECKING:
@@ -220,12 +220,11 @@ def _keys(count: int) -> str:
 
 
 def _report_work(task: Import, seconds: float | None) -> None:
-    megabytes = task.bytes_written / 1e6
-    amount = f"{_keys(task.written)}, {megabytes:.1f} MB"
+    amount = f"{_keys(task.written)}, {size_in_words(task.bytes_written)}"
     if seconds is None:
         print_done(f"would write {amount}")
     else:
-        print_done(f"written {amount}, in {seconds:.1f} s ({megabytes / seconds:.1f} MB/s)")
+        print_done(f"written {amount}, in {seconds:.1f} s ({size_in_words(round(task.bytes_written / seconds))}/s)")
 
 
 def _report_warnings(warnings: ImportWarnings) -> None:

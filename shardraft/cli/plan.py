@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import attrs
 import click
 
+from shardraft.cli.colour import COMMAND, GOOD, WARNING, print_coloured
 from shardraft.cli.common import (
     json_option,
     print_json,
@@ -15,11 +16,19 @@ from shardraft.cli.common import (
     with_router,
 )
 from shardraft.placement.planner import describe, plan
-from shardraft.placement.reshaping import dominant_shard, reshape_advice, size_in_words
+from shardraft.placement.reshaping import dominant_shard, reshape_advice
 from shardraft.placement.state import ClusterState, state_of
+from shardraft.reporting import size_in_words
 
 if TYPE_CHECKING:
     from shardraft_router import Router
+
+_STYLES: Final = {
+    r"^the planner is on|^nothing to do": GOOD,
+    r"^the planner is off|^shard \d+ waits|^this cluster cannot heal": WARNING,
+    r"^shard \d+: [^(\n]+(?= \()": "bold magenta",
+    **COMMAND,
+}
 
 
 @click.command("plan")
@@ -52,16 +61,19 @@ def plan_command(on: bool | None, as_json: bool, endpoints: tuple[str, ...], tim
         print_json({**summary, "steps": values, **_splits_as_json(state)})
         return
     if state.is_off:
-        print("the planner is off: it starts no moves until shardraft plan --on")
+        lines = ["the planner is off: it starts no moves until shardraft plan --on"]
     else:
-        print(f"the planner is on; {f'host {state.steward}' if state.steward else 'nobody'} carries out its steps")
-    print("\n".join(map(describe, steps)) or "nothing to do: replicas and leaders are as even as they can be")
+        lines = [f"the planner is on; {f'host {state.steward}' if state.steward else 'nobody'} carries out its steps"]
+    lines += [*map(describe, steps)] or ["nothing to do: replicas and leaders are as even as they can be"]
     if state.is_reshaping:
-        print(f"reshaping is on: shards are split at {size_in_words(state.config.split_bytes)}, or for load")
+        lines.append(f"reshaping is on: shards are split at {size_in_words(state.config.split_bytes)}, or for load")
     elif advice := reshape_advice(state):
-        print(advice)
+        lines.append(advice)
     if not can_heal:
-        print("this cluster cannot heal: that needs three voters per shard and a spare host (shardraft host --join)")
+        lines.append(
+            "this cluster cannot heal: that needs three voters per shard and a spare host (shardraft host --join)"
+        )
+    print_coloured("\n".join(lines), _STYLES)
 
 
 def _splits_as_json(state: ClusterState) -> dict[str, object]:

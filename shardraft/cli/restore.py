@@ -27,6 +27,7 @@ from shardraft.cli.terminal import progress
 from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.local.layout import LayoutOptions, ensure_layout
+from shardraft.reporting import size_in_words
 from shardraft.server.config_file import read_config
 from shardraft.shards.shard_map import HostAddress
 from shardraft.storage.ownership import ROOT, inherit_owner, nearest_existing
@@ -143,7 +144,7 @@ def _fill(restore: Restore, directories: dict[HostId, Path], limits: Limits, set
             size_bytes = restore.bytes_on(host)
             with progress(f"host {host}", size_bytes) as advance:
                 restore.fill(directory, host, limits, advance)
-            print(f"host {host}: {size_bytes / 1e6:,.1f} MB in {directory}", file=sys.stderr)
+            print(f"host {host}: {size_in_words(size_bytes)} in {directory}", file=sys.stderr)
         set_owner()
     except BaseException:
         for directory in directories.values():

@@ -18,7 +18,7 @@ from shardraft.cli.common import (
     with_router,
 )
 from shardraft.placement.state import ClusterState, ShardState, state_of
-from shardraft.reporting import shown
+from shardraft.reporting import shown, size_in_words
 from shardraft.requests.placement import map_of
 from shardraft.shards.shard_map import Partitioning, Shard, ShardMap
 from shardraft.types import ShardId
@@ -110,7 +110,4 @@ def print_rows(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None
 
 
 def format_size(size_bytes: int | None) -> str:
-    if size_bytes is None:
-        return "?"
-    power = min(4, (len(str(size_bytes)) - 1) // 3)
-    return f"{size_bytes / 1000**power:.1f} {' kMGT'[power]}B" if power else f"{size_bytes} B"
+    return "?" if size_bytes is None else size_in_words(size_bytes)

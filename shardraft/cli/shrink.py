@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from shardraft.cli.common import json_of, json_option, print_done
+from shardraft.reporting import size_in_words
 
 
 @click.command("shrink")
@@ -29,7 +30,7 @@ def shrink_command(data_dir: Path, as_json: bool) -> int:
 
     result = shrink_state(data_dir)
     before, after, unapplied = result.bytes_before, result.bytes_after, result.unapplied_entries
-    line = f"{data_dir}: state {before / 1e6:,.1f} MB -> {after / 1e6:,.1f} MB"
+    line = f"{data_dir}: state {size_in_words(before)} -> {size_in_words(after)}"
     print_done(json_of({"bytes_before": before, "bytes": after, "unapplied_entries": unapplied}) if as_json else line)
     if unapplied:
         print(

@@ -14,6 +14,7 @@ from rich.segment import Segment
 from rich.table import Table
 
 from shardraft.cli.escaping import EscapingStream, escape_controls
+from shardraft.reporting import size_in_words
 
 if TYPE_CHECKING:
     from rich.progress import Progress, ProgressColumn
@@ -98,9 +99,15 @@ def progress(what: str, bytes_total: int | None) -> Iterator[Callable[[int], Non
     if not sys.stderr.isatty():
         yield lambda _bytes: None
         return
-    from rich.progress import BarColumn, DownloadColumn, TextColumn, TimeElapsedColumn, TransferSpeedColumn
+    from rich.progress import BarColumn, DownloadColumn, ProgressColumn, Task, TextColumn, TimeElapsedColumn
 
-    columns = (TextColumn(what), BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeElapsedColumn())
+    class SpeedColumn(ProgressColumn):
+        """Replaces rich's column for the speed, which has only decimal units."""
+
+        def render(self, task: Task) -> str:
+            return "" if task.speed is None else f"{size_in_words(round(task.speed))}/s"
+
+    columns = (TextColumn(what), BarColumn(), DownloadColumn(binary_units=True), SpeedColumn(), TimeElapsedColumn())
     with _bar(*columns) as bar:
         task = bar.add_task(what, total=bytes_total)
         yield lambda count: bar.advance(task, count)

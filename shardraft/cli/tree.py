@@ -9,18 +9,28 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 import click
 
 from shardraft.admin.view import ClusterView, Edge
+from shardraft.cli.colour import BAD, COMMAND, WARNING, coloured, print_coloured
 from shardraft.cli.common import json_flag, print_json, target_of, target_options, with_router
 from shardraft.reporting import EXIT_UNAVAILABLE
 from shardraft.types import HostId
 
 if TYPE_CHECKING:
     from shardraft_router import Router
+
+_STYLES: Final = {
+    r"^host \d+": "bold",
+    r"^[ │├└─]+(?= \d)": "dim",
+    r"\blag 0\b": "green",
+    r"\b(lag|age) \?|\b(copying|searching|attaching|not advertised)$|^no parent|\(not heard\)": WARNING,
+    r"\b(diverged|unreachable)$|^unreachable": BAD,
+    **COMMAND,
+}
 
 
 def tree_as_value(view: ClusterView) -> list[dict[str, Any]]:
@@ -120,7 +130,7 @@ def tree_command(
     if as_json:
         print_json(_as_value(view))
     else:
-        print(_as_text(view))
+        print_coloured(_as_text(view), _STYLES)
     return 0 if view.processes else EXIT_UNAVAILABLE
 
 
@@ -148,9 +158,8 @@ def _screen(*, as_json: bool) -> Iterator[Callable[[ClusterView], None]]:
         yield lambda view: print(f"{time.strftime('%X')}\n{_as_text(view)}\n", flush=True)
     else:
         from rich.live import Live
-        from rich.text import Text
 
         from shardraft.cli.terminal import SafeConsole
 
         with Live(console=SafeConsole(), redirect_stderr=False, auto_refresh=False, redirect_stdout=False) as live:
-            yield lambda view: live.update(Text(f"{time.strftime('%X')}\n{_as_text(view)}"), refresh=True)
+            yield lambda view: live.update(coloured(f"{time.strftime('%X')}\n{_as_text(view)}", _STYLES), refresh=True)

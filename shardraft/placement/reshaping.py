@@ -6,6 +6,7 @@ from collections import Counter
 from typing import Final
 
 from shardraft.placement.state import ClusterState, ShardState
+from shardraft.reporting import size_in_words
 from shardraft.types import HostId
 
 FAIR_SHARE_PERCENT_MAX: Final = 125
@@ -88,10 +89,3 @@ def reshape_advice(state: ClusterState) -> str:
         f"shard {shard.shard} holds {percent} % of the data ({size_in_words(shard.size_bytes)}), and reshaping is off: "
         "allow splits with `shardraft reshape --on`"
     )
-
-
-def size_in_words(size_bytes: int) -> str:
-    for unit, shift in (("GiB", 30), ("MiB", 20), ("KiB", 10)):
-        if size_bytes >> shift:
-            return f"{size_bytes / (1 << shift):.1f}".removesuffix(".0") + f" {unit}"
-    return f"{size_bytes} bytes"

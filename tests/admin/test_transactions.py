@@ -265,5 +265,5 @@ def test_backup_progress_numbers_shards_by_position_not_by_id():
     scenario.cluster.split(1, (100).to_bytes(2, "big"))
     scenario.cluster.settle()
     scenario.back_up()
-    saved = [each.partition(":")[0] for each in scenario.messages if "MB from" in each]
+    saved = [each.partition(":")[0] for each in scenario.messages if "B from" in each]
     assert saved == ["shard 1 (1 of 3)", "shard 3 (2 of 3)", "shard 2 (3 of 3)"]

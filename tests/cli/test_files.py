@@ -151,7 +151,7 @@ def test_a_dry_run_lists_everything_that_is_skipped(tmp_path: Path, capsys: pyte
     os.mkfifo(tmp_path / "pipe")
     assert run(["import", str(tmp_path), "--dry-run", "--exclude", ".git/", "--exclude", "*.pyc"]) == 0
     said = capsys.readouterr()
-    assert said.out == f"src/a.py\ttext\nwould write 1 key, 0.0 MB\nread {tmp_path} as a directory\n"
+    assert said.out == f"src/a.py\ttext\nwould write 1 key, 12 B\nread {tmp_path} as a directory\n"
     assert said.err.splitlines() == [
         "left out: by --exclude (2): .git, src/a.pyc",
         "left out: symlinks (1): link",

@@ -3,16 +3,19 @@
 import io
 import json
 import os
+import re
 import subprocess
 import sys
 from contextlib import suppress
 
 import pytest
 
+from shardraft.cli.colour import print_coloured
 from shardraft.cli.escaping import EscapingStream, escape_controls
 from shardraft.cli.main import run
 from shardraft.cli.output_files import replace_on_success
 from shardraft.cli.terminal import SafeConsole
+from shardraft.reporting import size_in_words
 
 TEXT = "a\x1b]0;title\x07\x9b\rb"
 
@@ -47,6 +50,53 @@ def test_a_console_keeps_its_own_styles(monkeypatch):
     monkeypatch.setattr(sys, "stdout", EscapingStream(screen := io.StringIO()))
     SafeConsole(force_terminal=True, color_system="standard").print("a\x1bc", style="bold", highlight=False)
     assert screen.getvalue() == "\x1b[1ma\\x1bc\x1b[0m\n"
+
+
+class Screen(io.StringIO):
+    encoding = "utf-8"
+
+    def isatty(self):
+        return True
+
+
+@pytest.fixture
+def screen(monkeypatch):
+    """Return a function that makes the standard output a new terminal with colours, and returns that terminal."""
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.delenv("NO_COLOR", raising=False)
+
+    def attach():
+        monkeypatch.setattr(sys, "stdout", EscapingStream(attached := Screen()))
+        return attached
+
+    return attach
+
+
+@pytest.mark.parametrize("command", ["health", "tree", "plan"])
+def test_reports_have_colour_only_on_a_terminal_that_allows_it(command, cluster, screen, monkeypatch, capsys):
+    def output(*options):
+        terminal = screen()
+        run([*arguments, *options])
+        return terminal.getvalue()
+
+    arguments = [command, "--endpoint", cluster.endpoints[0]]
+    run(arguments)
+    piped = capsys.readouterr().out
+    assert re.match(r"\x1b\[1(;3\d)?m\w", output())
+    assert json.loads(output("--json"))
+    monkeypatch.setenv("NO_COLOR", "1")
+    assert "\x1b" not in output() + piped
+
+
+def test_coloured_text_is_neither_markup_nor_wrapped(screen):
+    terminal, rest = screen(), " [red]:smile: 1" * 20
+    print_coloured(f"a\x1bc{rest}", {"^a": "bold"})
+    assert terminal.getvalue() == f"\x1b[1ma\x1b[0m\\x1bc{rest}\n"
+
+
+def test_sizes_have_binary_units():
+    sizes = [size_in_words(each) for each in (0, 1023, 600_000, 512 << 20, 3 << 39)]
+    assert sizes == ["0 B", "1,023 B", "585.9 KiB", "512 MiB", "1.5 TiB"]
 
 
 @pytest.mark.parametrize("command", [["export", "--prefix", "linked"], ["get", "linked", "--file"]])

@@ -90,7 +90,7 @@ def back_up(hosts, file, *, piped):
     target = ["--endpoint", hosts.endpoint, "--timeout", str(TIMEOUT_SECONDS)]
     done = subprocess.run([*SHARDRAFT, "backup", "-" if piped else file, *target], capture_output=True, check=False)
     assert done.returncode == 0, done.stderr.decode()
-    print(*[line for line in done.stderr.decode().splitlines() if "MB from" not in line], sep="\n")
+    print(*[line for line in done.stderr.decode().splitlines() if "B from" not in line], sep="\n")
     if piped:
         file.write_bytes(done.stdout)
 
