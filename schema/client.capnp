@@ -121,6 +121,27 @@ struct ScanRequest {
   # the page covers (up to `next`), so that the host may omit the others.
 }
 
+struct OrderedScanRequest {
+  # Reads one page of several shards of the host, in the order of user keys. Numbers are little-endian and unsigned.
+  # The envelope's `shard` is not used. Older hosts refuse the request with `unimplemented`.
+
+  head @0 :Data;
+  # limit u32 | flags u8. `limit` is the maximum number of keys to return, and the host may lower it.
+  # Flags, of which the host refuses any other with `unimplemented`:
+  #   1  Descending order.
+  #   2  Omit the values.
+  #   4  Return only the number of keys. The host then chooses the size of the page.
+  start @1 :Data;
+  # The start of the range of user keys, inclusive.
+  end @2 :Data;
+  # The end of the range of user keys, exclusive; empty means no upper bound.
+  parts @3 :Data;
+  # One record per shard, at most 1,024: age_us_max u64 | index_min u64 | shard u32 | consistency u16. They have the
+  # same meaning as in `ScanRequest`.
+  bounds @4 :List(Data);
+  # For each part, the start and the end of the routing keys to read. The shard must own all of them.
+}
+
 struct LockRequest {
   # Asks the leader which claims are ahead of a claim on a lock. The leader replies once the claim is in the queue or
   # has been deleted.
@@ -287,6 +308,8 @@ struct Request {
     # Start a split by recording it in shard 1, which puts all splits in one order. The reply is `split`.
     measure @24 :Void;
     # Request a shard's size and best split boundary from its leader; `invalidArgument` if it cannot be split.
+    orderedScan @25 :OrderedScanRequest;
+    # Read a range of user keys in several shards.
   }
 }
 
@@ -352,6 +375,29 @@ struct ScanReply {
   # The shard's revision when the page was read; 2^64-1 from a version that supports neither this field nor
   # `withinStart` and `withinEnd`.
   ttlsMs @9 :Data;
+  # One u64 per key: its remaining TTL in milliseconds, or 0 if it does not expire. Empty if no key expires.
+}
+
+struct OrderedScanReply {
+  # One page of an ordered scan. It covers the parts that have no error.
+
+  head @0 :Data;
+  # count u64 | tier u16: the number of keys in the page, and the replicas' depth in the read tree.
+  boundary @1 :Data;
+  # The user key at which the page ends: the `start` of the next request, or its `end` in descending order. Empty if the
+  # page covers the whole range. A page may have a boundary and no keys.
+  parts @2 :Data;
+  # One record per part of the request: applied_index u64 | age_us u64 | has_error u8. The age is 2^64-1 without a
+  # freshness proof.
+  errors @3 :List(Data);
+  # An encoded ErrorReply, stream framing included, for each part that has an error.
+  keys @4 :List(Data);
+  # User keys, in the requested order. Empty if only their number was requested.
+  values @5 :List(Data);
+  # One value per key; an empty list if the values were omitted.
+  revisions @6 :Data;
+  # One u64 per key: its revision.
+  ttlsMs @7 :Data;
   # One u64 per key: its remaining TTL in milliseconds, or 0 if it does not expire. Empty if no key expires.
 }
 
@@ -913,5 +959,7 @@ struct Reply {
     # The reply to `split` and `recordSplit`: the step is committed.
     measure @19 :MeasureReply;
     # The reply to `measure`.
+    orderedScan @20 :OrderedScanReply;
+    # The reply to `orderedScan`.
   }
 }

@@ -148,13 +148,18 @@ class Bucket(Generic[Value]):
         end: str | None = None,
         limit: int | None = None,
         ordered: bool = True,
+        reverse: bool = False,
+        keys_only: bool = False,
         policy: ReadPolicy = LINEARIZABLE,
         timeout_seconds: float | None = None,
     ) -> BucketScan[Value]:
-        """Iterate over ``(key, value)`` pairs."""
+        """Iterate over ``(key, value)`` pairs. With ``keys_only``, each value is None."""
         keys = self._encoding.selection(prefix, start, end)
-        raw = self._router.scan(**keys, limit=limit, ordered=ordered, policy=policy, timeout_seconds=timeout_seconds)
-        return BucketScan(raw, self._encoding)
+        raw = self._router.scan(
+            **keys, limit=limit, ordered=ordered, reverse=reverse, keys_only=keys_only, policy=policy,
+            timeout_seconds=timeout_seconds,
+        )  # fmt: skip
+        return BucketScan(raw, self._encoding.without_values() if keys_only else self._encoding)
 
     async def scan_page(
         self,
@@ -164,15 +169,32 @@ class Bucket(Generic[Value]):
         end: str | None = None,
         limit: int = 1000,
         cursor: str | bytes | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
         policy: ReadPolicy = LINEARIZABLE,
         timeout_seconds: float | None = None,
     ) -> BucketPage[Value]:
         """Return one page of an ordered scan. Pass its ``cursor`` to get the next page."""
         keys = self._encoding.selection(prefix, start, end)
         raw = await self._router.scan_page(
-            **keys, limit=limit, cursor=cursor, policy=policy, timeout_seconds=timeout_seconds
-        )
-        return BucketPage(tuple(map(self._encoding.item, raw.items)), raw.cursor, raw.age_seconds)
+            **keys, limit=limit, cursor=cursor, reverse=reverse, keys_only=keys_only, policy=policy,
+            timeout_seconds=timeout_seconds,
+        )  # fmt: skip
+        encoding = self._encoding.without_values() if keys_only else self._encoding
+        return BucketPage(tuple(map(encoding.item, raw.items)), raw.cursor, raw.age_seconds)
+
+    async def count(
+        self,
+        *,
+        prefix: str = "",
+        start: str | None = None,
+        end: str | None = None,
+        policy: ReadPolicy = LINEARIZABLE,
+        timeout_seconds: float | None = None,
+    ) -> int:
+        """Return the number of keys in the bucket, or in a prefix or range of it."""
+        keys = self._encoding.selection(prefix, start, end)
+        return await self._router.count(**keys, policy=policy, timeout_seconds=timeout_seconds)
 
     def watch(
         self,

@@ -34,6 +34,7 @@ JSON: Final[Codec[Any]] = Codec(
 )
 TEXT: Final[Codec[str]] = Codec(str.encode, bytes.decode)
 BYTES: Final[Codec[bytes]] = Codec(bytes.__bytes__, bytes)
+_NO_VALUES: Final[Codec[Any]] = Codec(bytes.__bytes__, lambda _: None)
 
 
 @attrs.frozen(slots=True)
@@ -107,6 +108,10 @@ class BucketEncoding(Generic[Value]):
         if not (hasattr(codec, "encode") and hasattr(codec, "decode")):
             raise TypeError(f"codec must be JSON, TEXT, BYTES or Codec(encode, decode), not {codec!r}")
         self._codec = codec
+
+    def without_values(self) -> BucketEncoding[Any]:
+        """Return the encoding for a scan with ``keys_only``, which decodes each omitted value as None."""
+        return BucketEncoding(self.prefix, _NO_VALUES)
 
     def raw_key(self, key: str) -> bytes:
         if not isinstance(key, str):

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, overload
 from shardraft.errors import InvalidArgument, PartialWrite, ShardraftError
 from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.requests import Consistency, LearnerAddress, StatusReply, StatusRequest
+from shardraft.shards.shard_map import ShardMap
 from shardraft_router.bucket import Bucket
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision, condition_of, warn_if_unconditional
@@ -16,7 +17,8 @@ from shardraft_router.core import Call, HostCall, WriteGroup
 from shardraft_router.core.keys import Key, encode_items, encode_key, encode_keys, encode_range
 from shardraft_router.core.limits import STATE_BYTES_MAX, check_scan, expiring, ttl_ms_of
 from shardraft_router.core.locks.claims import Contender
-from shardraft_router.core.scans import Item, ScanPage, plan_scan, start_of, wanted_range
+from shardraft_router.core.scans import Item, ScanPage, after_cursor, plan_scan, wanted_range
+from shardraft_router.core.scans import Scan as Cursor
 from shardraft_router.core.watches.local_replica import REPLICA_BYTES_MAX
 from shardraft_router.endpoints import parse_endpoint, parse_endpoints
 from shardraft_router.lock import Lease
@@ -25,7 +27,7 @@ from shardraft_router.registration import Registration
 from shardraft_router.replica import Replica
 from shardraft_router.runtime.cluster_view import PROVE_AGES_MS, call_hosts, discover, request_statuses
 from shardraft_router.runtime.driver import Driver
-from shardraft_router.scan import Scan, delete_many, delete_prefix, first_page
+from shardraft_router.scan import Scan, count_keys, delete_many, delete_prefix, first_page
 from shardraft_router.transaction import Result, Transaction, transact
 from shardraft_router.values import (
     LINEARIZABLE,
@@ -312,27 +314,27 @@ class Router:
         end: Key | None = None,
         limit: int | None = None,
         ordered: bool = True,
+        reverse: bool = False,
+        keys_only: bool = False,
         policy: ReadPolicy = LINEARIZABLE,
         timeout_seconds: float | None = None,
     ) -> Scan:
         """Iterate over up to ``limit`` keys that begin with ``prefix`` and are in [``start``, ``end``), with values.
 
-        With ``ordered``, keys are yielded in key order. A small prefix, or a ``limit`` of up to 1,024, takes one
-        request per shard. Otherwise, with hash partitioning, ordering more than 8,192 keys takes a request for each of
-        the 1,024 slots. ``ordered=False`` streams shard by shard, and is the right choice for an export. A prefix with
-        a complete ``{tag}`` maps to one slot, and is cheap either way.
+        Keys are yielded in ascending order, or with ``reverse`` in descending order; ``start`` is the lower bound
+        either way. With ``keys_only``, values are not transferred, and each is ``b""``. ``ordered=False`` allows any
+        order, which is faster for a scan of all keys.
         """
         prefix, start, end = encode_range(prefix, start, end)
         check_scan(prefix, start, end, limit)
         consistency = consistency_of(policy, self._core)
         self._driver.begin(timeout_seconds)
         core, wanted = self._core, wanted_range(prefix, start, end)
-        return Scan(
-            self._driver,
-            wanted,
-            lambda shard_map: plan_scan(core, shard_map, wanted, ordered, limit, consistency),
-            timeout_seconds,
-        )
+
+        def plan(shard_map: ShardMap) -> Cursor:
+            return plan_scan(core, shard_map, wanted, bool(ordered), limit, consistency, bool(reverse), bool(keys_only))
+
+        return Scan(self._driver, wanted, plan, timeout_seconds)
 
     async def scan_page(
         self,
@@ -342,20 +344,43 @@ class Router:
         end: Key | None = None,
         limit: int = 1000,
         cursor: str | bytes | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
         policy: ReadPolicy = LINEARIZABLE,
         timeout_seconds: float | None = None,
     ) -> ScanPage:
-        """Return one page of an ordered scan, about 4 MiB at most. Its ``cursor`` works with any router."""
+        """Return one page of an ordered ``scan``, about 4 MiB at most. Its ``cursor`` works with any router."""
         prefix, start, end = encode_range(prefix, start, end)
         check_scan(prefix, start, end, limit)
         if not limit:
             raise InvalidArgument("a page needs a limit of at least 1")
+        keys = wanted_range(prefix, start, end)
         if cursor is not None:
-            start = start_of(cursor, wanted_range(prefix, start, end))
+            keys = after_cursor(cursor, keys, bool(reverse))
         scan = self.scan(
-            prefix=prefix, start=start, end=end, limit=limit + 1, policy=policy, timeout_seconds=timeout_seconds
-        )
-        return await first_page(scan, limit)
+            start=keys.start, end=keys.end, limit=limit + 1, reverse=reverse, keys_only=keys_only, policy=policy,
+            timeout_seconds=timeout_seconds,
+        )  # fmt: skip
+        return await first_page(scan, limit, bool(reverse))
+
+    async def count(
+        self,
+        *,
+        prefix: Key = b"",
+        start: Key | None = None,
+        end: Key | None = None,
+        policy: ReadPolicy = LINEARIZABLE,
+        timeout_seconds: float | None = None,
+    ) -> int:
+        """Return the number of keys that begin with ``prefix`` and are in [``start``, ``end``).
+
+        The hosts count in steps, and the timeout applies to each. Like a scan, a count is not a snapshot: a key that
+        exists throughout is counted exactly once.
+        """
+        prefix, start, end = encode_range(prefix, start, end)
+        check_scan(prefix, start, end, None)
+        consistency = consistency_of(policy, self._core)
+        return await count_keys(self._driver, wanted_range(prefix, start, end), consistency, timeout_seconds)
 
     async def delete_prefix(self, prefix: Key, *, timeout_seconds: float | None = None) -> int:
         """Delete the keys that begin with ``prefix``, which must not be empty, and return their number.

@@ -10,9 +10,10 @@ from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft_router.core import Scan as Cursor
+from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import check_key, check_scan
 from shardraft_router.core.prefix_deletion import Deletion, PrefixDeletion
-from shardraft_router.core.scans import PAGE_BYTES_MAX, Row, ScanItem, ScanPage, cursor_after, item_of
+from shardraft_router.core.scans import PAGE_BYTES_MAX, Count, Row, ScanItem, ScanPage, cursor_after, item_of
 from shardraft_router.core.tasks import Steps
 from shardraft_router.readings import age_since
 from shardraft_router.wrong_client import async_only
@@ -89,22 +90,13 @@ class Scan:
         timeout_seconds = self._timeout_seconds
         deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
         if self._cursor is None:
-            self._cursor = self._plan(await self._shard_map(deadline_us))
+            self._cursor = self._plan(await _shard_map(driver, deadline_us))
         while (call := self._cursor.step(deadline_us)) is not None:
             await driver.wait(call)
         driver.dispatcher.flush_soon()  # Send the prefetch requests that the cursor has queued.
         rows = self._cursor.take_rows()
-        self._closed = not rows
+        self._closed = self._cursor.finished or not rows
         return rows
-
-    async def _shard_map(self, deadline_us: int) -> ShardMap:
-        core = self._driver.core
-        while core.shard_map is None:
-            known = core.await_map(deadline_us)
-            await self._driver.wait(known)
-            if known.error is not None:
-                raise known.error
-        return core.shard_map
 
     def _close(self) -> None:
         self._closed = True
@@ -139,7 +131,7 @@ class ScanItems:
         return item_of(await self._scan._next_row())
 
 
-async def first_page(scan: Scan, limit: int) -> ScanPage:
+async def first_page(scan: Scan, limit: int, reverse: bool) -> ScanPage:
     """Return up to ``limit`` items of an ordered scan, with a cursor if more follow.
 
     The scan's own limit must be ``limit + 1``, so that a further item can be detected.
@@ -147,12 +139,37 @@ async def first_page(scan: Scan, limit: int) -> ScanPage:
     items: list[ScanItem] = []
     size_bytes = 0
     async with scan:
-        async for item in scan.items():
-            if len(items) == limit or size_bytes >= PAGE_BYTES_MAX:
-                return ScanPage(tuple(items), cursor_after(items[-1].key), scan.age_seconds)
-            items.append(item)
-            size_bytes += len(item.value)
+        while rows := await scan._next_rows():
+            for row in rows:
+                if len(items) == limit or size_bytes >= PAGE_BYTES_MAX:
+                    return ScanPage(tuple(items), cursor_after(items[-1].key, reverse), scan.age_seconds)
+                items.append(item_of(row))
+                size_bytes += len(row[1])
     return ScanPage(tuple(items), None, scan.age_seconds)
+
+
+async def count_keys(driver: Driver, keys: KeyRange, consistency: Freshness, timeout_seconds: float | None) -> int:
+    """See ``Router.count``."""
+    deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
+    count = Count(driver.core, await _shard_map(driver, deadline_us), keys, consistency)
+    try:
+        while not count.finished:
+            while (call := count.step(deadline_us)) is not None:
+                await driver.wait(call)
+            deadline_us = driver.begin(timeout_seconds)
+    finally:
+        count.close()
+    return count.total
+
+
+async def _shard_map(driver: Driver, deadline_us: int) -> ShardMap:
+    core = driver.core
+    while core.shard_map is None:
+        known = core.await_map(deadline_us)
+        await driver.wait(known)
+        if known.error is not None:
+            raise known.error
+    return core.shard_map
 
 
 async def delete_prefix(driver: Driver, prefix: bytes, timeout_seconds: float | None) -> int:

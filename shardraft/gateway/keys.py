@@ -66,8 +66,12 @@ async def list_keys(request: HttpRequest) -> HttpResponse:
     async with listing_slot(request):
         page = await request.router.scan_page(
             prefix=request.key,
+            start=arguments.get("start"),
+            end=arguments.get("end"),
             limit=arguments.get("limit", 1000),
             cursor=arguments.get("cursor"),
+            reverse=arguments.get("reverse", False),
+            keys_only=arguments.get("keys_only", False),
             policy=_policy(request),
             timeout_seconds=request.timeout_seconds,
         )
@@ -81,6 +85,17 @@ async def list_keys(request: HttpRequest) -> HttpResponse:
         for item in page.items
     ]
     return json_response({"items": items, "cursor": page.cursor}, headers=_age_header(page.age_seconds))
+
+
+async def count_keys(request: HttpRequest) -> HttpResponse:
+    count = await request.router.count(
+        prefix=request.key,
+        start=request.arguments.get("start"),
+        end=request.arguments.get("end"),
+        policy=_policy(request),
+        timeout_seconds=request.timeout_seconds,
+    )
+    return json_response({"count": count})
 
 
 async def put_key(request: HttpRequest) -> HttpResponse:

@@ -129,6 +129,7 @@ RESPONSES: Final = {
     "Written": _response("A majority has it on disk.", _named("Written"), *_REVISION, "Shardraft-Token"),
     "Deleted": _response("The key is gone; `deleted` says whether it was there.", _named("Deleted"), "Shardraft-Token"),
     "Page": _response("Keys in order; `cursor` is null on the last page.", _named("Page"), "Shardraft-Age"),
+    "Count": _response("The number of keys.", _object({"count": _INTEGER})),
     "Revisions": _response(
         "The batch was applied; one revision per operation.", _object({"revisions": _list(_INTEGER)}), "Shardraft-Token"
     ),

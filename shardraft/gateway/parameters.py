@@ -88,6 +88,8 @@ KEY: Final = Parameter(
     "Overrides the key in the path: for keys such as `.` and `..`, which clients rewrite there.",
 )
 PREFIX: Final = Parameter("prefix", _BYTES, "Only keys that begin with this.")
+START: Final = Parameter("start", _BYTES, "Only keys from this one on.")
+END: Final = Parameter("end", _BYTES, "Only keys below this one.")
 TIMEOUT: Final = Parameter(
     "timeout", _seconds(0.1, CLIENT_TIMEOUT_MS_MAX // 1000), "Seconds to keep trying, 10 by default."
 )
@@ -101,6 +103,7 @@ LIMIT: Final = Parameter(
 )
 CURSOR: Final = Parameter("cursor", _OPAQUE, "Continue after the page that returned this cursor.")
 KEYS_ONLY: Final = Parameter("keys_only", _FLAG, "Leave the values out.")
+REVERSE: Final = Parameter("reverse", _FLAG, "List in descending order. `start` remains the lower bound.")
 TOKEN: Final = Parameter("token", _OPAQUE, "Resume after the event with this id.")
 LAST_EVENT: Final = Parameter(
     "Last-Event-ID", _OPAQUE, "The same as `token`, and takes precedence over it.", is_header=True

@@ -12,6 +12,7 @@ from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftEr
 from shardraft.host.context import HostContext
 from shardraft.host.events import RequestReceived
 from shardraft.host.pending import Pending
+from shardraft.host.reads.ordered import OrderedScan, request_for_part, scan_refusal
 from shardraft.host.reads.proofs import Proofs, lineage_refusal
 from shardraft.host.replica import Replica
 from shardraft.host.transactions.service import Transactions
@@ -28,6 +29,7 @@ from shardraft.requests import (
     HoldLevelRequest,
     MapReply,
     MapRequest,
+    OrderedScanRequest,
     ReadRequest,
     ReserveRequest,
     ScanRequest,
@@ -45,6 +47,7 @@ from shardraft.types import ShardId
 _LEVEL_AGREEMENT_US: Final = 5_000_000
 """The hosts are expected to agree on their feature level within this time after the last of them has connected."""
 
+_NO_MAP: Final = "this learner has not received the shard map yet"
 _PROBES_MAX: Final = 16
 _BUILD: Final = build()
 
@@ -89,6 +92,8 @@ class Clients:
 
     def __init__(self, context: HostContext, now_us: int) -> None:
         self._value_bytes_max = context.config.limits.value_bytes_max
+        self._limits = context.config.limits
+        self._reads = context.reads
         self._host = context.host
         self._voters = context.voters
         self._replicas = context.replicas
@@ -113,6 +118,7 @@ class Clients:
             WriteRequest: self._write,
             ReadRequest: self._read,
             ScanRequest: self._read,
+            OrderedScanRequest: self._scan_in_order,
             ChangesRequest: context.polls.requested,
             ReserveRequest: context.reservations.requested,
             MapRequest: self._map,
@@ -204,8 +210,29 @@ class Clients:
             self._pending.refuse(connection, request, error or self._unknown_shard(request.shard, request.epoch))
             return
         pending = self._pending.admit(connection, request, now_us)
-        if pending is None:
+        if pending is not None:
+            self._begin_read(replica, pending, request, now_us)
+
+    def _scan_in_order(self, connection: int, request: OrderedScanRequest, now_us: int) -> None:
+        self._outbox.counters.read_requests += 1
+        shard_map, error = self._addresses.shard_map, scan_refusal(request)
+        if error is not None or shard_map is None:
+            self._pending.refuse(connection, request, error or Unavailable(_NO_MAP))
             return
+        whole = self._pending.admit(connection, request, now_us)
+        if whole is None:
+            return
+        scan = OrderedScan(whole, request, shard_map.partitioning.slot_bytes, self._limits, self._pending, self._reads)
+        for position, part in enumerate(request.parts):
+            replica, single = self._replicas.get(part.shard), request_for_part(request, part)
+            error = self._read_refusal(replica, single)
+            if error is not None or replica is None:
+                scan.part_refused(position, error or self._unknown_shard(part.shard, request.epoch))
+            else:
+                self._begin_read(replica, scan.admit(position, replica, single), single, now_us)
+
+    def _begin_read(self, replica: Replica, pending: Pending, request: ReadRequest | ScanRequest, now_us: int) -> None:
+        """Make an admitted read wait until the replica satisfies its consistency."""
         if request.consistency is Consistency.SNAPSHOT:
             self._read_snapshot(replica, pending, now_us)
             return
@@ -253,8 +280,7 @@ class Clients:
     def _map(self, connection: int, request: MapRequest, now_us: int) -> None:
         shard_map = self._addresses.present or self._addresses.shard_map
         if shard_map is None:
-            error = Unavailable("this learner has not received the shard map yet")
-            self._pending.refuse(connection, request, error)
+            self._pending.refuse(connection, request, Unavailable(_NO_MAP))
             return
         learners = self._tree.learner_addresses()
         reply = MapReply(request.request_id, shard_map, learners, self._value_bytes_max, self._levels.in_use)

@@ -16,6 +16,7 @@ from shardraft.requests import (
     ClientRequest,
     CompactRequest,
     ErrorReply,
+    OrderedScanRequest,
     ReadRequest,
     ScanRequest,
     TransferRequest,
@@ -29,6 +30,7 @@ WaitingRequest: TypeAlias = (
     WriteRequest
     | ReadRequest
     | ScanRequest
+    | OrderedScanRequest
     | TransferRequest
     | CompactRequest
     | ChangeMembersRequest
@@ -66,6 +68,7 @@ class Pending:
         "holds_index",
         "request",
         "serial",
+        "shared",
         "term",
     )
 
@@ -93,12 +96,40 @@ class Pending:
         """
         self.blocker: Hold | None = None
         """The transaction's hold that this read is waiting for."""
+        self.shared: SharedRead | None = None
+        """The read of several shards that this is a part of. ``serial`` is then the part's position in that read."""
 
     @property
     def applied(self) -> Applied:
         """The outcome to report if the request fails now: "no" if it certainly had no effect, else "unknown"."""
         began = self.batch is not None or isinstance(self.request, _BEGUN_AT_ONCE)
         return "unknown" if began else "no"
+
+
+class SharedRead:
+    """The base class of a read whose parts wait in different shards, and share one reply.
+
+    Only ``whole`` is registered with ``PendingRequests``, and has a deadline.
+    """
+
+    def __init__(self, whole: Pending) -> None:
+        self.whole = whole
+
+    def part_pending(self, position: int, request: ScanRequest) -> Pending:
+        pending = Pending(position, self.whole.connection, request, self.whole.arrived_us)
+        pending.shared = self
+        return pending
+
+    def part_ready(self) -> None:
+        """Record that one more part may be read."""
+        raise NotImplementedError
+
+    def part_refused(self, position: int, error: ShardraftError) -> None:
+        raise NotImplementedError
+
+    def answer(self, now_us: int) -> int:
+        """Read the parts, and return the cost in bytes. The read queues itself again if it has not finished."""
+        raise NotImplementedError
 
 
 class PendingRequests:
@@ -144,6 +175,10 @@ class PendingRequests:
         self._outbox.counters.refused(error)
         self._outbox.reply(connection, ErrorReply(request.request_id, error))
 
+    def count_refusal(self, error: ShardraftError) -> None:
+        """Count an error that is sent as a part of a reply."""
+        self._outbox.counters.refused(error)
+
     def answer(self, pending: Pending, reply: ClientReply) -> None:
         """Send ``reply``, unless the request was already answered, for example because its deadline passed."""
         if pending.answered:
@@ -156,7 +191,7 @@ class PendingRequests:
         request = pending.request
         if isinstance(request, WriteRequest):
             self._outbox.counters.write_latency.record(self.turn_us - pending.arrived_us)
-        elif isinstance(request, (ReadRequest, ScanRequest)):
+        elif isinstance(request, (ReadRequest, ScanRequest, OrderedScanRequest)):
             self._outbox.counters.read_latency.record(self.turn_us - pending.arrived_us)
 
     def drop(self, pending: Pending) -> None:
@@ -167,6 +202,10 @@ class PendingRequests:
 
     def fail(self, pending: Pending, error: ShardraftError) -> None:
         if pending.answered:
+            return
+        if pending.shared is not None:
+            pending.answered = True
+            pending.shared.part_refused(pending.serial, error)
             return
         self.drop(pending)
         self.refuse(pending.connection, pending.request, error)

@@ -14,7 +14,7 @@ import attrs
 
 from shardraft.config import Limits
 from shardraft.errors import InvalidArgument, ShardraftError, Unavailable, WrongShard
-from shardraft.host.pending import Pending, PendingRequests
+from shardraft.host.pending import Pending, PendingRequests, SharedRead
 from shardraft.host.reads.scans import scan_page
 from shardraft.host.transactions.held_keys import (
     HOLD_WAIT_US_MAX,
@@ -49,7 +49,7 @@ A limit on bytes is not enough, because a delete needs a lookup, and so takes as
 
 _READ_KEY_BYTES: Final = 1024
 """The cost of looking up one key, as the number of bytes that could be copied in the same time."""
-_SCAN_BYTES: Final = 32 << 10
+SCAN_BYTES: Final = 32 << 10
 """The fixed cost of a scan, as an equivalent number of bytes copied.
 
 Even a scan that finds nothing must seek in all runs and the write buffer.
@@ -299,13 +299,13 @@ class Replica:
             end = request.end if next_start is None else next_start
             pending.blocker = blocker_of_scan(machine.transactions, request, end, pending.holds_index)
             if pending.blocker is not None:
-                return _SCAN_BYTES + page.spent_bytes
+                return SCAN_BYTES + page.spent_bytes
         if next_start is not None and not found and not (request.goes_on and next_start > start):
             # The page is empty, and a reply would not let the client advance: without ``goes_on`` it continues only
             # after a key that it has received, and with ``goes_on`` it needs a ``next_start`` above ``start``. Leave
             # the request unanswered, so that the host requeues the scan and continues it at ``next_start``.
             pending.request = attrs.evolve(request, start=next_start)
-            return _SCAN_BYTES + page.spent_bytes
+            return SCAN_BYTES + page.spent_bytes
         if found:
             self.scanned(request, found[-1][0])
         ttls_ms = [self.time_left_ms(stored) for _, stored in found]
@@ -323,7 +323,7 @@ class Replica:
             ttls_ms if any(ttls_ms) else (),
         )
         self._pending.answer(pending, reply)
-        return _SCAN_BYTES + page.spent_bytes
+        return SCAN_BYTES + page.spent_bytes
 
     def scanned(self, request: ScanRequest, last_key: bytes) -> None:
         """Called for each page of a scan that has keys; the leader samples its load here."""
@@ -390,8 +390,10 @@ class AnswerableReads:
         self._bytes_max = bytes_max
         self._pending = pending
         self._ready: deque[tuple[Replica, Pending]] = deque()
+        self._shared: deque[SharedRead] = deque()
+        """The reads of several shards whose parts are all ready or refused."""
         self._closed: set[int] = set()
-        """Closed connections that may still have reads in ``_ready``."""
+        """Closed connections that may still have reads in ``_ready`` or ``_shared``."""
         self._blocked: dict[Hold, tuple[Replica, list[Pending]]] = {}
         """The reads that wait for each transaction's hold."""
         self.deadline_us = NEVER_US
@@ -400,10 +402,16 @@ class AnswerableReads:
     @property
     def waiting(self) -> bool:
         """Whether answerable reads are left for the next turn."""
-        return bool(self._ready)
+        return bool(self._ready or self._shared)
 
     def add(self, replica: Replica, pending: Pending) -> None:
-        self._ready.append((replica, pending))
+        if pending.shared is None:
+            self._ready.append((replica, pending))
+        else:
+            pending.shared.part_ready()
+
+    def add_shared(self, read: SharedRead) -> None:
+        self._shared.append(read)
 
     def waited(self, replica: Replica, pending: Pending, age_us: int | None, error: ShardraftError | None) -> None:
         """Resume a read that waited for a proof or an index: fail it with ``error``, or else queue it."""
@@ -415,7 +423,7 @@ class AnswerableReads:
 
     def connection_closed(self, connection: int) -> None:
         """Mark the queued reads of ``connection`` to be dropped without being executed."""
-        if self._ready:
+        if self.waiting:
             self._closed.add(connection)
 
     def _review_blocked(self, now_us: int) -> None:
@@ -434,7 +442,8 @@ class AnswerableReads:
                     replica, pending, pending.age_us, None if has_ended else key_held_error(replica.shard, hold)
                 )
 
-    def _block(self, replica: Replica, pending: Pending, hold: Hold, now_us: int) -> None:
+    def block(self, replica: Replica, pending: Pending, hold: Hold, now_us: int) -> None:
+        """Make a read wait until ``hold`` has ended. It is then added again, or refused if the hold is stuck."""
         self._blocked.setdefault(hold, (replica, []))[1].append(pending)
         left_us = HOLD_WAIT_US_MAX - hold.age_us(now_us, replica.machine.time_us)
         self.deadline_us = min(self.deadline_us, now_us + max(left_us, 0))
@@ -443,7 +452,7 @@ class AnswerableReads:
         """Answer queued reads until this turn's budget is spent."""
         if self._blocked:
             self._review_blocked(now_us)
-        if not self._ready:
+        if not self.waiting:
             return
         ready, bytes_left = self._ready, self._bytes_max
         while ready and bytes_left > 0:
@@ -455,15 +464,27 @@ class AnswerableReads:
             elif replica.serving:
                 bytes_left -= replica.answer_read(pending)
                 if pending.blocker is not None:
-                    self._block(replica, pending, pending.blocker, now_us)
+                    self.block(replica, pending, pending.blocker, now_us)
                 elif not pending.answered:
                     # Requeue the unfinished scan behind the other reads, which are cheaper.
                     ready.append((replica, pending))
             else:
                 error = Unavailable("a snapshot of the shard is being installed here", shard=replica.shard)
                 self._pending.fail(pending, error)
-        if not ready:
+        if self._shared:
+            self._answer_shared(bytes_left, now_us)
+        if not self.waiting:
             self._closed.clear()
+
+    def _answer_shared(self, bytes_left: int, now_us: int) -> None:
+        """Spend the rest of the turn's budget on reads of several shards. One runs even if nothing is left."""
+        bytes_left = max(bytes_left, 1)
+        while self._shared and bytes_left > 0:
+            read = self._shared.popleft()
+            if read.whole.connection in self._closed:
+                self._pending.drop(read.whole)
+            elif not read.whole.answered:
+                bytes_left -= read.answer(now_us)
 
 
 class LearnerReplica(Replica):

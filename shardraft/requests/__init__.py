@@ -4,6 +4,7 @@ The client chooses ``request_id``, which is unique on its connection and is echo
 remaining milliseconds, never as a time of day. Keys are routing keys unless stated otherwise.
 
 - ``data``: reading, writing and watching keys.
+- ``scans``: scanning several shards of one host in key order.
 - ``locks``: waiting in the queue of a lock.
 - ``reservations``: queueing conflicting transactions at a leader.
 - ``admin``: the shard map, status, leadership transfers, compaction, membership and feature levels.
@@ -72,6 +73,7 @@ from shardraft.requests.data import (
 )
 from shardraft.requests.locks import LockReply, LockRequest
 from shardraft.requests.reservations import ReserveReply, ReserveRequest
+from shardraft.requests.scans import OrderedScanReply, OrderedScanRequest, ScanPart, ScanPartResult
 
 __all__ = [
     "ChangeMembersReply",
@@ -97,6 +99,8 @@ __all__ = [
     "NO_KEYS",
     "AddressReply",
     "AddressRequest",
+    "OrderedScanReply",
+    "OrderedScanRequest",
     "ReadReply",
     "ReadRequest",
     "Readiness",
@@ -104,6 +108,8 @@ __all__ = [
     "ReserveReply",
     "ReserveRequest",
     "DiskStatus",
+    "ScanPart",
+    "ScanPartResult",
     "ScanReply",
     "ScanRequest",
     "ShardChanges",
@@ -122,10 +128,25 @@ __all__ = [
 ]
 
 ClientRequest: TypeAlias = (
-    WriteRequest | ReadRequest | ScanRequest | ChangesRequest | LockRequest | ReserveRequest | AdminRequest
+    WriteRequest
+    | ReadRequest
+    | ScanRequest
+    | OrderedScanRequest
+    | ChangesRequest
+    | LockRequest
+    | ReserveRequest
+    | AdminRequest
 )
 ClientReply: TypeAlias = (
-    WriteReply | ReadReply | ScanReply | ChangesReply | LockReply | ReserveReply | ErrorReply | AdminReply
+    WriteReply
+    | ReadReply
+    | ScanReply
+    | OrderedScanReply
+    | ChangesReply
+    | LockReply
+    | ReserveReply
+    | ErrorReply
+    | AdminReply
 )
 
 # Aliases for the names that these classes had in 0.2.0.

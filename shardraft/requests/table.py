@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.requests import admin, data, locks, placement, recovery, reservations, splits
+from shardraft.requests import admin, data, locks, placement, recovery, reservations, scans, splits
 from shardraft.requests.kinds import RequestKind
 
-_ROWS: Final = (
-    data.KINDS + locks.KINDS + reservations.KINDS + admin.KINDS + placement.KINDS + recovery.KINDS + splits.KINDS
-)
+_ROWS: Final = [
+    *data.KINDS, *scans.KINDS, *locks.KINDS, *reservations.KINDS, *admin.KINDS, *placement.KINDS, *recovery.KINDS,
+    *splits.KINDS,
+]  # fmt: skip
 
 REQUEST_KINDS: Final[dict[type, RequestKind]] = {kind.request: kind for kind in _ROWS}
 REPLY_NAMES: Final[dict[type, str]] = {kind.reply: kind.name for kind in reversed(_ROWS)}

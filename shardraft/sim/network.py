@@ -22,7 +22,7 @@ from typing import Any, Final, TypeAlias
 import attrs
 
 from shardraft.raft.entry import Entry
-from shardraft.requests import ReadReply, ReadRequest, ScanReply, WriteRequest
+from shardraft.requests import OrderedScanReply, ReadReply, ReadRequest, ScanReply, WriteRequest
 from shardraft.sim.clock import Agenda
 
 Node: TypeAlias = int
@@ -353,7 +353,7 @@ def size_of(message: object) -> int:
         size += len(message.payload)
     elif isinstance(message, ReadRequest):
         size += sum([len(key) for key in message.keys])
-    elif isinstance(message, ReadReply | ScanReply):
+    elif isinstance(message, ReadReply | ScanReply | OrderedScanReply):
         size += sum([len(value) for value in message.values if value is not None])
     return size
 

@@ -155,6 +155,8 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int | None) -> Iterato
     elif isinstance(request, requests.ScanRequest):
         if request.within != requests.NO_KEYS:
             yield _scanned(request, slot_bytes)
+    elif isinstance(request, requests.OrderedScanRequest):
+        yield KeyRange(request.start, request.end)
     elif isinstance(request, requests.ReserveRequest):
         yield from (only(key[slot_bytes:]) for key in (*request.read_keys, *request.written_keys))
     elif isinstance(request, requests.LockRequest):

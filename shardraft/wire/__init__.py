@@ -12,6 +12,8 @@ frames. It checks the format of a message, never its meaning: the receiver check
 - ``client``: the entry point for messages between clients and hosts.
 - ``requests``, ``replies``: the codecs of all client requests and replies.
 - ``reads``, ``writes``: hand-written fast codecs for reads and writes.
+- ``scans``: hand-written codecs for ordered scans.
+- ``errors``: the errors in replies.
 - ``batch``: batches of writes, which are also the payload of log entries.
 - ``changes``, ``reports``, ``recovery``: codecs for watches, placement, and backup and recovery.
 - ``flat``: codecs that are derived from the schema, for messages without nested structs.

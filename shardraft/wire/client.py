@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from shardraft.requests import ClientRequest
 from shardraft.wire.batch import CapnpBatchCodec
-from shardraft.wire.replies import decode_reply, encode_reply, refusal_of
+from shardraft.wire.errors import refusal_of
+from shardraft.wire.replies import decode_reply, encode_reply
 from shardraft.wire.requests import add_request, decode_request, encode_request
 
 __all__ = [

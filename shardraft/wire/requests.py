@@ -20,6 +20,7 @@ from shardraft.wire.flat import FlatCodecs
 from shardraft.wire.reads import decode_read_request, encode_read_request
 from shardraft.wire.recovery import decode_recovery_request, encode_recovery_request
 from shardraft.wire.reports import decode_push_map, encode_push_map
+from shardraft.wire.scans import decode_ordered_scan_request, encode_ordered_scan_request, read_ordered_scan_request
 from shardraft.wire.schema import MALFORMED, data_list, load, open_message
 from shardraft.wire.writes import decode_write_request, pieces_of_write_request
 
@@ -59,7 +60,7 @@ def decode_request(frame: bytes) -> ClientRequest:
     if quick is not None:
         return quick
     try:
-        return _read_request(open_message(load("client").Request, frame))
+        return decode_ordered_scan_request(frame) or _read_request(open_message(load("client").Request, frame))
     except MALFORMED:
         raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the frame is not a request of this protocol") from None
 
@@ -161,6 +162,7 @@ def _decode_scan(request_id: int, message: Any) -> ClientRequest:
 # (``wire.flat``).
 _ENCODERS: Final[dict[str, Callable[[Any], bytes]]] = {
     "scan": _encode_scan,
+    "orderedScan": encode_ordered_scan_request,
     "changes": encode_changes_request,
     "rescue": encode_recovery_request,
     "tellMap": encode_push_map,
@@ -169,6 +171,7 @@ _DECODERS: Final[dict[str, Callable[[int, Any], ClientRequest]]] = {
     "write": _decode_write,
     "read": _decode_read,
     "scan": _decode_scan,
+    "orderedScan": read_ordered_scan_request,
     "changes": decode_changes_request,
     "rescue": decode_recovery_request,
     "tellMap": decode_push_map,

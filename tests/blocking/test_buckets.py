@@ -140,6 +140,9 @@ def test_a_blocking_bucket_stays_inside_its_prefix(router):
     assert bucket.get_many(["b", "c", "d"]) == dict(bucket.scan(start="b")) == {"b": None, "c": 3}
     assert [item.key for item in bucket.scan(end="b").items()] == ["a"]
     assert [item.value for item in bucket.scan_page(cursor=bucket.scan_page(limit=2).cursor).items] == [3]
+    assert list(bucket.scan(reverse=True, keys_only=True)) == [("c", None), ("b", None), ("a", None)]
+    assert [item.value for item in bucket.scan_page(reverse=True, limit=1).items] == [3]
+    assert (bucket.count(), bucket.count(end="c"), router.count(prefix="{b}")) == (3, 2, 5)
     with bucket.follow(key="b") as changes:
         assert [(change.key, change.value, change.deleted) for change in changes.take()] == [("b", None, False)]
         assert bucket.delete_prefix("") == 3

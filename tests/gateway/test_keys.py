@@ -40,6 +40,18 @@ def test_every_byte_value_in_a_key_round_trips(call: Caller) -> None:
     assert (len(pages), items[65]["value"], "value" in items[100]) == (3, "A", False)
 
 
+def test_a_range_is_listed_in_reverse_and_counted(call: Caller) -> None:
+    for name in "abcde":
+        call("PUT", f"/v1/kv/rank/{name}", b"1")
+    query = "prefix=rank/&start=rank/b&end=rank/e"
+    first = call("GET", f"/v1/kv?{query}&reverse&limit=2").json
+    second = call("GET", f"/v1/kv?{query}&reverse&cursor={first['cursor']}").json
+    assert [item["key"] for item in first["items"] + second["items"]] == ["rank/d", "rank/c", "rank/b"]
+    assert call("GET", f"/v1/kv?{query}&cursor={first['cursor']}").status == 400
+    assert call("GET", f"/v1/count?{query}").json == {"count": 3}
+    assert call("GET", "/v1/count?prefix=rank/&max_age=0").json == {"count": 5}
+
+
 def test_listings_above_the_limit_wait_for_a_slot(cluster: BlockingCluster) -> None:
     with served(Gateway(cluster.endpoints, limits=GatewayLimits(listings_max=1))) as call:
         assert call("GET", "/v1/kv?cursor=x").status == 400

@@ -14,7 +14,7 @@ import anyio
 import pytest
 
 from shardraft.kv.commands import ANY_REVISION, PUT
-from shardraft.requests import ScanRequest
+from shardraft.requests import OrderedScanRequest
 from shardraft.testing import BlockingCluster, cluster
 from shardraft_router import (
     Compacted,
@@ -268,13 +268,17 @@ async def test_concurrent_additions_of_two_routers_each_return_a_distinct_total(
         await router.add(b"hits")
 
 
-async def test_the_first_keys_of_a_large_prefix_take_one_request_per_shard(router, monkeypatch):
+async def test_the_first_keys_of_a_large_prefix_take_one_request_per_host(router, monkeypatch):
     keys = [b"large/%04d" % number for number in range(9000)]
     await router.put_many(dict.fromkeys(keys, b"v"))
     sent, encode = [], driver.encode_requests
     monkeypatch.setattr(driver, "encode_requests", lambda requests: sent.extend(requests) or encode(requests))
     assert [key async for key, _ in router.scan(prefix=b"large/", limit=10)] == keys[:10]
-    assert len({request.start for _, request in sent if isinstance(request, ScanRequest)}) == 4
+    requests = [request for _, request in sent if isinstance(request, OrderedScanRequest)]
+    assert len({part.shard for request in requests for part in request.parts}) == 4
+    assert len(requests) <= 3
+    assert await router.count(prefix=b"large/", start=keys[1]) == 8999
+    assert [key async for key, _ in router.scan(prefix=b"large/", reverse=True, keys_only=True)] == keys[::-1]
 
 
 async def test_a_single_guard_key_is_validated(router):

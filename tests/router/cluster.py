@@ -14,7 +14,7 @@ from random import Random
 import attrs
 
 from shardraft.config import Limits
-from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError, WrongShard
+from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError, Unimplemented, WrongShard
 from shardraft.kv.commands import (
     ANY_REVISION,
     DELETE,
@@ -39,6 +39,7 @@ from shardraft.requests import (
     LearnerAddress,
     MapReply,
     MapRequest,
+    OrderedScanRequest,
     ReadReply,
     ReadRequest,
     ScanReply,
@@ -56,6 +57,7 @@ from shardraft.sim.store import look_up
 from shardraft.types import HostId, ShardId
 from shardraft_router.core import Call, ReadCall, RouterCore, RouterLimits, WriteCall
 from tests.router.operators import OPERATORS_REQUESTS, answer_operator
+from tests.router.ordered import answer_ordered_scan
 
 CLUSTER_ID = b"the test cluster"
 ShardRequest = WriteRequest | ReadRequest | ScanRequest
@@ -140,6 +142,8 @@ class FakeCluster:
         """The feature level to which the hosts are raised. A hold below this level is rejected."""
         self.dead: set[HostId] = set()
         """Hosts to which a leadership transfer fails."""
+        self.old_hosts: set[HostId] = set()
+        """Hosts whose version does not know ordered scans."""
         self.feature_level = 0
         self.time_us = 1
         self.page_entries_max = 1000
@@ -213,6 +217,10 @@ class FakeCluster:
                 return self._status(request, host, tier)
             if isinstance(request, OPERATORS_REQUESTS):
                 return answer_operator(self, host, request)
+            if isinstance(request, OrderedScanRequest):
+                if host in self.old_hosts:
+                    raise Unimplemented("this host does not know the request")
+                return answer_ordered_scan(self, host, tier, request)
             return self._answer(host, tier, request)
         except ShardraftError as error:
             return ErrorReply(request.request_id, error)

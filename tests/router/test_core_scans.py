@@ -9,12 +9,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardraft.errors import DeadlineExceeded
-from shardraft.requests import ClientReply, ClientRequest, Consistency, ReadReply, ReadRequest, ScanReply, ScanRequest
-from shardraft.shards.keyspace import Partitioning
-from shardraft_router.core import ReadGroup, RouterLimits
+from shardraft.errors import DeadlineExceeded, InvalidArgument, ProtocolError, Unimplemented
+from shardraft.requests import ClientReply, ClientRequest, Consistency, OrderedScanReply, ReadReply, ReadRequest
+from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range
+from shardraft_router.core import RouterLimits
 from shardraft_router.core.calls import UNPROVED_US
 from shardraft_router.core.prefix_deletion import PrefixDeletion
+from shardraft_router.core.scans import SORTED_BYTES_MAX, SORTED_PAGES_MAX, Count, after_cursor, cursor_after
 from tests.router.cluster import FakeCluster, World, learner_at
 from tests.router.scanning import start_scan
 
@@ -36,10 +37,11 @@ def scan(
     ordered: bool = True,
     consistency: Consistency = Consistency.LINEARIZABLE,
     between: Callable[[], object] = lambda: None,
+    **options: bool,
 ) -> list[tuple[bytes, bytes]]:
     """Run a scan to its end and return its entries. ``between`` is called before each wait."""
     cursor = start_scan(
-        seen.core, prefix=prefix, start=start, end=end, limit=limit, ordered=ordered, consistency=consistency
+        seen.core, prefix=prefix, start=start, end=end, limit=limit, ordered=ordered, consistency=consistency, **options
     )
     entries: list[tuple[bytes, bytes]] = []
     while True:
@@ -56,6 +58,17 @@ def scan(
         entries += page
 
 
+def count(seen: World, wanted: KeyRange, between: Callable[[], object] = lambda: None) -> int:
+    counting = Count(seen.core, seen.core.shard_map, wanted, Consistency.LINEARIZABLE)
+    while not counting.finished:
+        while (call := counting.step(seen.deadline())) is not None:
+            between()
+            seen.settle()
+            if not call.done:
+                seen.pass_time(1)
+    return counting.total
+
+
 def expected(
     keys: list[bytes], prefix: bytes = b"", start: bytes | None = None, end: bytes | None = None
 ) -> list[tuple[bytes, bytes]]:
@@ -70,7 +83,7 @@ KEYS = [b"%s/%03d" % (folder, number) for folder in (b"a", b"b", b"{tag}") for n
 def seen(request: pytest.FixtureRequest) -> World:
     cluster = FakeCluster(shards=4, partitioning=request.param, learners={21: 2})
     cluster.page_entries_max = 7
-    world = World(cluster, limits=RouterLimits(page_entries_max=5, page_keys_max=4, pages_in_flight_max=6)).ready()
+    world = World(cluster, limits=RouterLimits(page_entries_max=5, pages_in_flight_max=6)).ready()
     fill(world, KEYS)
     return world
 
@@ -99,6 +112,9 @@ def test_a_scan_finds_exactly_the_keys_it_asks_for(
     found = scan(seen, prefix=prefix, start=start, end=end, ordered=ordered)
     wanted = expected(KEYS, prefix, start, end)
     assert (found if ordered else sorted(found)) == wanted
+    backward = scan(seen, prefix=prefix, start=start, end=end, ordered=ordered, reverse=True, keys_only=True)
+    assert backward == [(key, b"") for key, _ in reversed(wanted)]
+    assert count(seen, prefix_range(prefix).overlap(KeyRange(start or b"", end or b""))) == len(wanted)
 
 
 @pytest.mark.parametrize("ordered", [True, False])
@@ -111,7 +127,7 @@ def test_a_scan_stops_at_its_limit(seen: World, limit: int, ordered: bool) -> No
         assert found == expected(KEYS)[:limit]
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=120, deadline=None, derandomize=True)
 @given(
     keys=st.lists(st.binary(min_size=1, max_size=4), max_size=60, unique=True),
     prefix=st.binary(max_size=1),
@@ -120,41 +136,136 @@ def test_a_scan_stops_at_its_limit(seen: World, limit: int, ordered: bool) -> No
     limit=st.none() | st.integers(0, 40),
     page=st.integers(1, 6),
     slots=st.sampled_from([4, 16]),
+    reverse=st.booleans(),
+    old_hosts=st.sets(st.integers(1, 3), max_size=1),
 )
-def test_an_ordered_scan_is_the_sorted_keys(
-    keys: list[bytes], prefix: bytes, start: bytes | None, end: bytes | None, limit: int | None, page: int, slots: int
-) -> None:
+def test_an_ordered_scan_is_the_sorted_keys(keys, prefix, start, end, limit, page, slots, reverse, old_hosts) -> None:
     world = World(
         FakeCluster(shards=3, slots=slots),
-        limits=RouterLimits(page_keys_max=page, page_entries_max=page, pages_in_flight_max=3),
+        limits=RouterLimits(page_entries_max=page, pages_in_flight_max=3),
     ).ready()
     fill(world, keys)
-    wanted = expected(keys, prefix, start, end)
-    assert scan(world, prefix=prefix, start=start, end=end, limit=limit) == (
+    world.cluster.old_hosts = old_hosts
+    wanted = sorted(expected(keys, prefix, start, end), reverse=reverse)
+    keys_wanted = prefix_range(prefix).overlap(KeyRange(start or b"", end or b""))
+    is_one_key = keys_wanted.end == keys_wanted.start + b"\0"  # Old hosts cannot read one slot in reverse.
+    assert scan(world, prefix=prefix, start=start, end=end, limit=limit, reverse=reverse and not is_one_key) == (
         wanted if limit is None else wanted[:limit]
     )
+    assert count(world, keys_wanted) == len(wanted)
 
 
-def test_an_ordered_scan_still_reaches_its_limit_if_keys_are_deleted_meanwhile() -> None:
-    world = World(FakeCluster(shards=2), limits=RouterLimits(page_keys_max=8, page_entries_max=2)).ready()
+def test_a_small_list_takes_one_request_per_leader_host_or_one_at_a_replica() -> None:
+    world = World(FakeCluster(shards=8)).ready()
     fill(world, KEYS)
-    vanished = expected(KEYS)[:3]
+    assert scan(world, prefix=b"a/") == expected(KEYS, b"a/")
+    assert sorted(len(request.parts) for _, request in world.sent) == [2, 3, 3]
+    world.sent.clear()
+    assert scan(world, prefix=b"a/", consistency=Consistency.STALE) == expected(KEYS, b"a/")
+    assert [len(request.parts) for _, request in world.sent if hasattr(request, "parts")] == [8]
 
-    def delete_before_values_are_read() -> None:
-        if not any(isinstance(request, ScanRequest) for _, request in world.outbox):
-            for key, _ in vanished:
-                world.delete(key)
+
+def test_each_host_is_asked_for_about_its_share_of_the_limit() -> None:
+    keys = [b"k%04d" % number for number in range(600)] + [b"{tag}%03d" % number for number in range(120)]
+    world = World(FakeCluster(shards=8, slots=1024)).ready()
+    fill(world, keys)
+    assert scan(world, limit=100) == expected(keys)[:100]
+    assert (len(world.sent), sum(request.limit for _, request in world.sent) < 160) == (3, True)
+    world.sent.clear()
+    assert scan(world, limit=100, reverse=True) == expected(keys)[::-1][:100]  # One host has all of these.
+    assert len(world.sent) == 4
+
+
+def test_a_reverse_scan_of_range_shards_asks_only_the_shards_that_it_reaches() -> None:
+    world = World(FakeCluster(shards=4, partitioning=Partitioning.RANGE)).ready()
+    fill(world, [b"\x01", b"\x50", b"\xf0", b"\xf1"])
+    assert [key for key, _ in scan(world, limit=2, reverse=True)] == [b"\xf1", b"\xf0"]
+    assert len(world.sent) == 1
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("event", ["split", "leader change", "old host"])
+@pytest.mark.parametrize("after_waits", [0, 1, 4])
+def test_a_change_between_pages_loses_and_repeats_nothing(event: str, after_waits: int, reverse: bool) -> None:
+    def world_and_change() -> tuple[World, Callable[[], None]]:
+        cluster = FakeCluster(shards=4)
+        cluster.page_entries_max = 5
+        world = World(cluster, limits=RouterLimits(page_entries_max=3)).ready()
+        fill(world, KEYS)
+        waits = iter(range(10_000))
+
+        def change() -> None:
+            if next(waits) != after_waits:
+                return
+            if event == "split":
+                cluster.split(1, 5, b"\0\2")
+            cluster.leaders[5 if event == "split" else 1] = 2
+            cluster.old_hosts = {2} if event == "old host" else set()
+
+        return world, change
+
+    world, change = world_and_change()
+    assert scan(world, reverse=reverse, between=change) == sorted(expected(KEYS), reverse=reverse)
+    world, change = world_and_change()
+    assert count(world, KeyRange(), change) == len(KEYS)
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("value_bytes", [1, SORTED_BYTES_MAX // 8])
+def test_the_fallback_for_old_hosts_sorts_a_bounded_part_in_each_pass(reverse: bool, value_bytes: int) -> None:
+    world = World(FakeCluster(shards=2), limits=RouterLimits(page_entries_max=1)).ready()
+    world.cluster.old_hosts = {1, 2, 3}
+    keys = KEYS[: 40 if value_bytes == 1 else 10]
+    for key in keys:
+        world.put(key, bytes(value_bytes))
+    world.settle()
+    cursor = start_scan(
+        world.core, prefix=b"", start=None, end=None, limit=None, ordered=True, consistency=Consistency.STALE,
+        reverse=reverse,
+    )  # fmt: skip
+    passes = []
+    while not cursor.finished:
+        while cursor.step(world.deadline()) is not None:
             world.settle()
+        passes.append([key for key, _ in cursor.take()])
+    assert len(passes[0]) == (SORTED_PAGES_MAX if value_bytes == 1 else 8)
+    assert [key for each in passes for key in each] == sorted(keys, reverse=reverse)
 
-    found = scan(world, limit=10, between=delete_before_values_are_read)
-    assert len(found) == 10
-    assert set(found) <= set(expected(KEYS))
+
+def test_a_reverse_scan_of_one_slot_is_refused_while_its_host_is_old() -> None:
+    world = World(FakeCluster(shards=2)).ready()
+    fill(world, KEYS)
+    world.cluster.old_hosts = {1, 2, 3}
+    with pytest.raises(Unimplemented, match="too old to scan these keys in reverse"):
+        scan(world, prefix=b"{tag}", reverse=True)
+
+
+@pytest.mark.parametrize("changes", [{"boundary": b"a/"}, {"boundary": b"z"}, {"parts": []}, {"values": []}])
+def test_a_page_that_does_not_fit_its_request_is_a_protocol_error(changes) -> None:
+    class Faulty(FakeCluster):
+        def answer(self, endpoint: str, request: ClientRequest) -> ClientReply:
+            reply = super().answer(endpoint, request)
+            return attrs.evolve(reply, **changes) if isinstance(reply, OrderedScanReply) else reply
+
+    world = World(Faulty()).ready()
+    fill(world, KEYS)
+    with pytest.raises(ProtocolError):
+        scan(world, prefix=b"a/")
+
+
+def test_a_cursor_resumes_only_a_scan_in_its_own_direction() -> None:
+    wanted = KeyRange(b"a", b"z")
+    assert after_cursor("c2tdV2II", wanted, False) == KeyRange(b"k\0", b"z")  # The format of earlier versions.
+    assert after_cursor(cursor_after(b"k", True), wanted, True) == KeyRange(b"a", b"k")
+    for reverse in (False, True):
+        with pytest.raises(InvalidArgument, match="not the cursor of"):
+            after_cursor(cursor_after(b"k", reverse), wanted, not reverse)
 
 
 @pytest.mark.parametrize("ordered", [True, False])
 def test_a_key_present_throughout_appears_exactly_once_though_shards_split_meanwhile(ordered: bool) -> None:
     cluster = FakeCluster(shards=2)
-    world = World(cluster, limits=RouterLimits(page_entries_max=3, page_keys_max=2, pages_in_flight_max=2)).ready()
+    world = World(cluster, limits=RouterLimits(page_entries_max=3, pages_in_flight_max=2)).ready()
     fill(world, KEYS)
     splits = iter([(1, 3, 4), (2, 4, 12), (3, 5, 6)])
 
@@ -166,23 +277,6 @@ def test_a_key_present_throughout_appears_exactly_once_though_shards_split_meanw
     found = scan(world, ordered=ordered, between=split)
     assert (found if ordered else sorted(found)) == expected(KEYS)
     assert len(cluster.shard_map.shards) == 5
-
-
-def test_a_merged_scan_returns_the_revision_that_matches_each_value() -> None:
-    world = World(FakeCluster(shards=2), limits=RouterLimits(page_entries_max=2)).ready()
-    fill(world, KEYS)
-    cursor = start_scan(
-        world.core, prefix=b"", start=None, end=None, limit=3, ordered=True, consistency=Consistency.LINEARIZABLE
-    )
-    while (call := cursor.step(world.deadline())) is not None:
-        if isinstance(call, ReadGroup):  # The keys are listed, the values not yet read.
-            written = world.put(KEYS[0], b"new")
-            world.holding = True
-            world.settle()
-            world.outbox.reverse()
-            world.holding = False
-        world.settle()
-    assert cursor.take_rows()[0] == (KEYS[0], b"new", written.revision, 0)
 
 
 def test_a_scan_continues_after_an_empty_page() -> None:
@@ -200,15 +294,15 @@ def test_a_scan_continues_after_an_empty_page() -> None:
 
 
 def test_pages_are_prefetched_up_to_pages_in_flight_max() -> None:
-    world = World(FakeCluster(shards=8), limits=RouterLimits(pages_in_flight_max=5)).ready()
+    world = World(FakeCluster(shards=8), limits=RouterLimits(pages_in_flight_max=3)).ready()
     fill(world, KEYS)
     cursor = start_scan(
-        world.core, prefix=b"a/", start=None, end=None, limit=None, ordered=False, consistency=Consistency.LINEARIZABLE
+        world.core, prefix=b"", start=None, end=None, limit=None, ordered=False, consistency=Consistency.LINEARIZABLE
     )
     world.holding = True
     assert cursor.step(world.deadline()) is not None
     world.settle()
-    assert len(world.outbox) == 5
+    assert len(world.outbox) == 3
     cursor.close()
     world.completed.clear()
     world.holding = False
@@ -261,8 +355,12 @@ def test_a_result_from_several_shards_has_the_age_of_its_oldest_reply(oldest_us:
     class Aged(FakeCluster):
         def answer(self, endpoint: str, request: ClientRequest) -> ClientReply:
             reply = super().answer(endpoint, request)
-            if isinstance(request, ReadRequest | ScanRequest) and isinstance(reply, ReadReply | ScanReply):
-                return attrs.evolve(reply, age_us=oldest_us if request.shard == sorted(self.machines)[1] else 1)
+            if isinstance(request, ReadRequest) and isinstance(reply, ReadReply):
+                return attrs.evolve(reply, age_us=oldest_us if request.shard == 2 else 1)
+            if isinstance(reply, OrderedScanReply):
+                ages = [oldest_us if part.shard == 2 else 1 for part in request.parts]
+                parts = [attrs.evolve(part, age_us=age_us) for part, age_us in zip(reply.parts, ages, strict=True)]
+                return attrs.evolve(reply, parts=parts)
             return reply
 
     seen = World(Aged(shards=3)).ready()

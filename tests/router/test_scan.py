@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 from shardraft.errors import DeadlineExceeded, InvalidArgument
-from shardraft.requests import ClientRequest, ScanRequest, WriteRequest
+from shardraft.requests import ClientRequest, OrderedScanRequest, ScanRequest, WriteRequest
 from shardraft_router import Router, Stale, open_router
 from tests.router.server import FakeServer, serving
 
@@ -37,6 +37,30 @@ async def test_an_ordered_scan_yields_keys_in_order(router: Router) -> None:
     assert [entry async for entry in router.scan()] == list(ITEMS.items())
     part = router.scan(prefix=b"key 1", start=b"key 150", end=b"key 160", limit=5)
     assert [key async for key, _ in part] == [b"key 15%d" % number for number in range(5)]
+
+
+async def test_reverse_keys_alone_and_count(router: Router) -> None:
+    assert [entry async for entry in router.scan(reverse=True)] == list(ITEMS.items())[::-1]
+    part = router.scan(start="key 150", end="key 160", limit=2, reverse=True, keys_only=True, policy=Stale())
+    assert [entry async for entry in part] == [(b"key 159", b""), (b"key 158", b"")]
+    counts = [await router.count(), await router.count(prefix="key 1", end="key 150"), await router.count(prefix="x")]
+    assert counts == [300, 50, 0]
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+async def test_the_cursors_of_scan_page_visit_each_key_once(router: Router, reverse: bool) -> None:
+    pages = [await router.scan_page(prefix="key 1", limit=25, reverse=reverse)]
+    while pages[-1].cursor is not None:
+        pages.append(await router.scan_page(prefix="key 1", limit=25, reverse=reverse, cursor=pages[-1].cursor))
+    assert len(pages) == 4
+    assert [item.key for page in pages for item in page.items] == sorted(list(ITEMS)[100:200], reverse=reverse)
+
+
+async def test_a_bucket_does_not_decode_the_values_that_it_omits(router: Router) -> None:
+    bucket = router.bucket("key 29")  # Its values are not JSON.
+    assert [entry async for entry in bucket.scan(reverse=True, keys_only=True, limit=2)] == [("9", None), ("8", None)]
+    assert [(item.key, item.value) for item in (await bucket.scan_page(keys_only=True, limit=1)).items] == [("0", None)]
+    assert (await bucket.count(), await bucket.count(start="7")) == (10, 3)
 
 
 async def test_an_unordered_scan_yields_each_key_once(router: Router) -> None:
@@ -113,7 +137,7 @@ async def test_two_tasks_cannot_wait_for_the_same_entry(router: Router, server: 
     entries = router.scan()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(entries.__anext__)
-        await server.seen(ScanRequest)
+        await server.seen(OrderedScanRequest)
         with pytest.raises(RuntimeError, match="another task"):
             await anext(entries)
         server.release()

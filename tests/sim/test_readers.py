@@ -22,3 +22,4 @@ def test_readers_that_switch_between_replicas_get_correct_ages_and_causality() -
         checked.update(simulate(options).checked)
     for name in ("ages", "bounds", "linearizable_at_learners", "causal_reads", "typed_refusals"):
         assert checked[name] > 0, name
+    assert min(checked["forward_scans"], checked["reverse_scans"], checked["key_counts"]) > 0

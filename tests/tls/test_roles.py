@@ -31,6 +31,7 @@ TABLE: list[tuple[Any, str]] = [
     (r.StatusRequest(1), READERS),
     (r.ReadRequest(1, NOWHERE, 1, 100, r.Consistency.STALE, [b"..k"]), READERS),
     (r.ScanRequest(1, NOWHERE, 1, 100, r.Consistency.STALE, b"", b"", 1), READERS),
+    (r.OrderedScanRequest(1, 1, 100, [r.ScanPart(NOWHERE, b"", b"", r.Consistency.STALE)], b"", b"", 1), READERS),
     (r.ChangesRequest(1, 1, [b"k"], 2, (), 1, 0, 0), READERS),
     (r.ReserveRequest(1, NOWHERE, 1, (b"..k",)), "write admin"),
     (r.LockRequest(1, NOWHERE, 0, b"..k", b"", 0, False), READERS),
@@ -137,6 +138,9 @@ def test_no_scan_or_poll_reaches_beyond_a_prefix() -> None:
     def polls(slot_bytes: int, *bounds: bytes) -> bool:
         return passes(SHOP.check_request, r.ChangesRequest(1, 1, bounds, slot_bytes, (), 1, 0, 0), 2)
 
+    for start, end, is_allowed in ((b"shop/", b"shop0", True), (b"shop/", b"", False), (b"", b"shop0", False)):
+        ordered = r.OrderedScanRequest(1, 1, 1, [], start, end, 1, count_only=True)
+        assert passes(SHOP.check_request, ordered, 2) == is_allowed
     assert scans(2, b"aashop/", b"aashop0")
     assert not scans(2, b"aashop/", b"abshop0")
     assert not scans(0, b"shop/", b"")

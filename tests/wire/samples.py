@@ -100,9 +100,13 @@ from shardraft.requests import (
     LevelStatus,
     MapReply,
     MapRequest,
+    OrderedScanReply,
+    OrderedScanRequest,
     ReadReply,
     ReadRequest,
     Refused,
+    ScanPart,
+    ScanPartResult,
     ScanReply,
     ScanRequest,
     ShardChanges,
@@ -269,6 +273,17 @@ REQUESTS: Final[dict[str, ClientRequest]] = {
     "scan": ScanRequest(
         3, 7, 5, 9_000, Consistency.LINEARIZABLE, b"\x00\x01", b"\x00\x02", 100, keys_only=True, goes_on=True
     ),
+    "ordered_scan": OrderedScanRequest(
+        3,
+        5,
+        9_000,
+        [ScanPart(7, b"", b"\1\0", Consistency.LINEARIZABLE), ScanPart(8, b"\2\0", b"", Consistency.BOUNDED, 9, 4)],
+        b"a/",
+        b"a0",
+        100,
+        reverse=True,
+        keys_only=True,
+    ),
     "map": MapRequest(4),
     "status": StatusRequest(2**64 - 1),
     "transfer": TransferRequest(5, 7, 9_000, host=3),
@@ -292,6 +307,9 @@ REPLIES: Final[dict[str, ClientReply]] = {
             ShardChanges(ChangesStatus.TOO_OLD, False, 5, 9, [], [], ()),
             ShardChanges(ChangesStatus.BEHIND, True, 13, 44, [b"a", b"b", b"a"], [b"1", b"", None], (41, 42, 44)),
         ),
+    ),
+    "ordered_scan": OrderedScanReply(
+        3, 2, [ScanPartResult(13, 250), ScanPartResult(9, None)], 2, b"a", [b"b", b"a"], [b"1", b""], (40, 7), (0, 900)
     ),
     "scan_expiring": ScanReply(3, 13, None, 0, [b"a"], [b"1"], (40,), more=False, revision=44, ttls_ms=(900,)),
     "scan": ScanReply(3, 13, None, 0, [b"a", b"b"], [b"1", b""], (40, 41), more=True, next_start=b"bc"),

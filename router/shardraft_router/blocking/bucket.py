@@ -99,7 +99,8 @@ def _streaming(
 
     @wraps(method)
     def twin(self: Bucket[Any], /, *arguments: Any, **named: Any) -> Result:
-        return kind(method(self._inner, *arguments, **named)._raw, self._encoding)
+        made = method(self._inner, *arguments, **named)
+        return kind(made._raw, made._encoding)
 
     return twin
 
@@ -223,6 +224,7 @@ class Bucket(Generic[Value]):
     put = _blocking(original.Bucket[Value].put)
     put_many = _blocking(original.Bucket[Value].put_many)
     scan_page = _blocking(original.Bucket[Value].scan_page)
+    count = _blocking(original.Bucket.count)
     scan = _streaming(BucketScan[Value], original.Bucket.scan)
     watch = _streaming(BucketWatch[Value], original.Bucket.watch)
     follow = _streaming(BucketWatch[Value], original.Bucket.follow)

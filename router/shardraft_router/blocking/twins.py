@@ -253,8 +253,11 @@ class BlockingScan(_Stream[tuple[bytes, bytes]]):
     """Keys and values, page by page: ``for key, value in router.scan(...)``. See ``shardraft_router.Scan``."""
 
     def __next__(self) -> tuple[bytes, bytes]:
-        for row in self._find()[1]._rows:  # Rows that are already fetched need no driver.
+        scan = self._find()[1]
+        for row in scan._rows:  # Neither rows that are already fetched nor the end of the scan need the driver.
             return row[0], row[1]
+        if scan._closed:
+            raise StopIteration
         return super().__next__()
 
     @property
@@ -491,6 +494,7 @@ class BlockingRouter(_Twin[original.Router]):
     batch = _blocking(original.Router.batch)
     scan = _wrapping_result(BlockingScan, original.Router.scan)
     scan_page = _blocking(original.Router.scan_page)
+    count = _blocking(original.Router.count)
     delete_prefix = _blocking(original.Router.delete_prefix)
     delete_many = _blocking(original.Router.delete_many)
     add = _blocking(original.Router.add)

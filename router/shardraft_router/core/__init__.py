@@ -62,7 +62,8 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``reads``: one shard's read queues, with retries.
 - ``pacing``: delaying requests under load, so that batches are larger.
 - ``freshness``: read policies, and causal tokens.
-- ``scans``: ordered and unordered scans.
+- ``scans``: ordered and unordered scans, and counts.
+- ``ordered_pages``: one page of an ordered scan, with a request per host.
 - ``counters``: ``add``.
 - ``prefix_deletion``: ``delete_prefix`` and ``delete_many``.
 - ``tasks``: multi-step background work, as generators.

@@ -60,6 +60,12 @@ class Lane(Protocol):
         ...
 
 
+class UnsentRequest(Protocol):
+    """A request that several lanes fill during one flush."""
+
+    def send(self, now_us: int) -> None: ...
+
+
 @attrs.frozen(slots=True)
 class Output:
     """The actions that the driver must execute, and the number of reads in flight."""
@@ -97,6 +103,7 @@ class Exchange:
         "paces",
         "random",
         "requests",
+        "shared_requests",
         "subscriptions",
         "unrouted",
         "wake_us",
@@ -111,6 +118,8 @@ class Exchange:
         self.completed: list[Call] = []
         self.drops: list[str] = []
         self.lanes_to_flush: list[Lane] = []
+        self.shared_requests: dict[tuple[Call, Link], UnsentRequest] = {}
+        """The request of each page of an ordered scan to each host. It is empty except during ``flush_lanes``."""
         self.paces = {pacing: Pace(pacing, limits) for pacing in Pacing}
         self.unrouted: list[UnroutedCall] = []
         """Calls and batches that a host refused with ``WrongShard``, or whose shard changed.
@@ -195,6 +204,10 @@ class Exchange:
             else:
                 self.lanes_to_flush.append(lane)
                 self.wake_at(lane.pace.opens_us)
+        if self.shared_requests:
+            for request in self.shared_requests.values():
+                request.send(now_us)
+            self.shared_requests.clear()
 
     def wake_at(self, us: int) -> None:
         if us < self.wake_us:

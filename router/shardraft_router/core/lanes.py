@@ -21,6 +21,7 @@ from shardraft_router.core.calls import (
 )
 from shardraft_router.core.exchange import Exchange, UnroutedCall
 from shardraft_router.core.freshness import Demand, Freshness
+from shardraft_router.core.ordered_pages import OrderedPart
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.reads import DemandLane, ReadLane, ReplicaLane, ReplicaTarget
 from shardraft_router.core.routing.links import Links
@@ -113,6 +114,8 @@ class Lanes:
             self._route_atomic(item)
         elif isinstance(item, ReadCall):
             self._route_read(item)
+        elif isinstance(item, OrderedPart):
+            self._route_part(item)
         elif isinstance(item, PageCall):
             owner = self.shard_map.shard_of(item.start).shard
             self.read_lane(owner, item.consistency).submit_page(item)
@@ -209,6 +212,15 @@ class Lanes:
         self._exchange.frontier.has_crossed_shards = True
         for shard in self._shards_of(keys)[1:]:
             self._exchange.frontier.wrote(shard, 0, now_us)
+
+    def _route_part(self, part: OrderedPart) -> None:
+        """Divide a part of an ordered page among the shards that own its routing keys, and submit the pieces."""
+        while True:
+            owner = self.shard_map.shard_of(part.start)
+            self.read_lane(owner.shard, part.consistency).submit_page(part)
+            if not part.exceeds(owner.key_range.end):
+                return
+            part = part.divide(owner.key_range.end)
 
     def _route_read(self, call: ReadCall) -> None:
         if call.consistency is Consistency.SNAPSHOT:

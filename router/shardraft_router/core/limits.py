@@ -63,7 +63,7 @@ class RouterLimits:
     page_entries_max: int = 1024
     """Entries per page of a scan."""
     page_keys_max: int = 128
-    """Keys per page when an ordered scan merges slots."""
+    """Has no effect. Programs that set it keep working."""
     timeout_ms_max: int = CLIENT_TIMEOUT_MS_MAX
     """The longest timeout of a call. A longer timeout raises InvalidArgument."""
     silence_ms_max: int = 1_500

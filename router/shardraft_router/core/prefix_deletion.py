@@ -11,7 +11,7 @@ from shardraft.requests import Consistency
 from shardraft.shards.keyspace import LOCKS, Partitioning, prefix_range
 from shardraft_router.core.calls import WriteCall
 from shardraft_router.core.core import RouterCore
-from shardraft_router.core.scans import PagedScan
+from shardraft_router.core.scans import plan_scan
 from shardraft_router.core.tasks import Steps
 
 _LEADING: Final = re.compile(b"(" + re.escape(LOCKS) + rb").*[0-9a-f]{32}", re.DOTALL)
@@ -68,7 +68,9 @@ class PrefixDeletion(Deletion):
         super().__init__(core)
         self._prefix = prefix
         self._partitioning = shard_map.partitioning
-        self._scan = PagedScan(core, shard_map, prefix_range(prefix), Consistency.LINEARIZABLE, None, keys_only=True)
+        self._scan = plan_scan(
+            core, shard_map, prefix_range(prefix), False, None, Consistency.LINEARIZABLE, keys_only=True
+        )
 
     def run(self, next_deadline_us: Callable[[], int]) -> Steps:
         """Delete all keys with the prefix, and raise the first error.

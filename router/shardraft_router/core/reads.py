@@ -15,12 +15,23 @@ from shardraft.errors import (
     Unimplemented,
     WrongShard,
 )
-from shardraft.requests import ClientReply, Consistency, ErrorReply, ReadReply, ReadRequest, ScanReply, ScanRequest
+from shardraft.requests import (
+    ClientReply,
+    Consistency,
+    ErrorReply,
+    ReadReply,
+    ReadRequest,
+    ScanPart,
+    ScanPartResult,
+    ScanReply,
+    ScanRequest,
+)
 from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import Index
 from shardraft_router.core.calls import UNPROVED_US, PageCall, ReadCall, ReadGroup
 from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded, may_concern_one, refusal
 from shardraft_router.core.freshness import FOREIGN_TOKEN, UNKNOWN_INDEX, Demand
+from shardraft_router.core.ordered_pages import OrderedPart, shared_request
 from shardraft_router.core.pacing import Pace, Pacing
 from shardraft_router.core.routing.founding import digests_differ
 from shardraft_router.core.routing.links import Link
@@ -108,14 +119,19 @@ class ReadWave:
 
 
 class PageAttempt:
-    """One scan request."""
+    """One scan request, or one shard's part of a ``SharedRequest``."""
 
-    __slots__ = ("call", "lane", "sent_us", "timeout_from_us")
+    __slots__ = ("call", "lane", "operations", "sent_us", "timeout_from_us")
 
-    def __init__(self, lane: ReadLane, call: PageCall) -> None:
+    def __init__(self, lane: ReadLane, call: PageCall, operations: int, now_us: int) -> None:
         self.lane = lane
         self.call = call
-        self.sent_us = self.timeout_from_us = 0
+        self.operations = operations
+        """The attempt's weight in pacing. Only the first part of a shared request counts, as one operation."""
+        self.sent_us = self.timeout_from_us = now_us
+
+    def part_answered(self, link: Link, result: ScanPartResult, now_us: int) -> None:
+        self.lane.complete_page(self, link, result.applied_index, result.age_us, now_us)
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
         if isinstance(reply, ScanReply):
@@ -201,13 +217,17 @@ class ReadLane:
             # While the leader is unknown, only one request at a time probes for it.
             if self.in_flight and self._target.searching:
                 return
-            link = self._target.link(now_us)
+            is_wave = self._may_send_wave()
+            link = self._target.link(now_us) if is_wave else self._link_for(self.pages[0], now_us)
             if link is None:
                 return
-            if self._may_send_wave():
+            if is_wave:
                 self._send_wave(self._take_pending(self._calls_max(link, now_us)), link, now_us)
             else:
                 self._send_page(link, now_us)
+
+    def _link_for(self, call: PageCall, now_us: int) -> Link | None:
+        return self._target.link(now_us)
 
     def _retry_blocked(self, now_us: int) -> None:
         due = [call for call in self._blocked.take_due(now_us) if isinstance(call, ReadCall | PageCall)]
@@ -285,14 +305,14 @@ class ReadLane:
         if call.done:
             return
         call.sent = True
+        if isinstance(call, OrderedPart):
+            self._send_part(call, link, now_us)
+            return
         exchange = self._exchange
         shard_range = self.route.shard.key_range
         call.shard_end = shard_range.end
         ends_inside = bool(call.end) and (not shard_range.end or call.end <= shard_range.end)
-        attempt = PageAttempt(self, call)
-        self.in_flight[attempt] = None
-        self._pages_in_flight += 1
-        self.pace.sent(1, now_us)
+        attempt = self._begin_attempt(call, 1, now_us)
         consistency, age_us_max, index_min = self._read_options(link, 1)
         request = ScanRequest(
             exchange.take_request_id(),
@@ -312,10 +332,23 @@ class ReadLane:
         )
         exchange.send(link, attempt, request, now_us)
 
+    def _send_part(self, call: OrderedPart, link: Link, now_us: int) -> None:
+        request = shared_request(call.page, link, self.route.epoch, self._exchange)
+        consistency, age_us_max, index_min = self._read_options(link, 1)
+        part = ScanPart(self.route.shard.shard, call.start, call.end, consistency, age_us_max, index_min)
+        request.add(part, self._begin_attempt(call, 0 if request.parts else 1, now_us))
+
+    def _begin_attempt(self, call: PageCall, operations: int, now_us: int) -> PageAttempt:
+        attempt = PageAttempt(self, call, operations, now_us)
+        self.in_flight[attempt] = None
+        self._pages_in_flight += 1
+        self.pace.sent(operations, now_us)
+        return attempt
+
     # --- replies and failures
 
     def wave_answered(self, wave: ReadWave, link: Link, reply: ReadReply, now_us: int) -> None:
-        self._reached(wave, link, reply, now_us)
+        self._reached(wave, link, reply.applied_index, reply.age_us, now_us)
         age_us = self._age_us(reply.age_us, wave.sent_us, now_us)
         values, revisions = reply.values, reply.revisions
         rest: list[ReadCall] = []
@@ -355,25 +388,32 @@ class ReadLane:
         return age_us + (now_us - sent_us + 1) * 1_000_000 // (1_000_000 - self._exchange.limits.rho_ppm) + 1
 
     def page_answered(self, attempt: PageAttempt, link: Link, reply: ScanReply, now_us: int) -> None:
-        self._reached(attempt, link, reply, now_us)
         call = attempt.call
-        if call.done:
-            return
-        call.found_keys, call.found_values = reply.keys, reply.values
-        call.applied_index, call.tier = reply.applied_index, reply.tier
-        call.age_us = self._age_us(reply.age_us, attempt.sent_us, now_us)
-        call.as_of_us = _as_of_us(call.age_us, now_us)
-        call.found_revisions, call.found_ttls_ms, call.revision = reply.revisions, reply.ttls_ms, reply.revision
-        if reply.more:
-            call.next_start = reply.next_start or reply.keys[-1] + b"\0"
-        elif call.shard_end and (not call.end or call.shard_end < call.end):
-            call.next_start = call.shard_end
-        self._exchange.complete(call)
+        if not call.done:
+            call.found_keys, call.found_values, call.tier = reply.keys, reply.values, reply.tier
+            call.found_revisions, call.found_ttls_ms, call.revision = reply.revisions, reply.ttls_ms, reply.revision
+            if reply.more:
+                call.next_start = reply.next_start or reply.keys[-1] + b"\0"
+            elif call.shard_end and (not call.end or call.shard_end < call.end):
+                call.next_start = call.shard_end
+        self.complete_page(attempt, link, reply.applied_index, reply.age_us, now_us)
 
-    def _reached(self, attempt: ReadWave | PageAttempt, link: Link, reply: ReadReply | ScanReply, now_us: int) -> None:
+    def complete_page(self, attempt: PageAttempt, link: Link, index: Index, age_us: int | None, now_us: int) -> None:
+        """Complete the call of ``attempt``, which a replica has read at the applied ``index``."""
+        self._reached(attempt, link, index, age_us, now_us)
+        call = attempt.call
+        if not call.done:
+            call.applied_index = index
+            call.age_us = self._age_us(age_us, attempt.sent_us, now_us)
+            call.as_of_us = _as_of_us(call.age_us, now_us)
+            self._exchange.complete(call)
+
+    def _reached(
+        self, attempt: ReadWave | PageAttempt, link: Link, index: Index, age_us: int | None, now_us: int
+    ) -> None:
         self._ended(attempt)
         self._cause = None  # A later timeout must not be blamed on a problem that is over.
-        self._exchange.frontier.read(self.route.shard.shard, reply.applied_index, reply.age_us == 0, attempt.sent_us)
+        self._exchange.frontier.read(self.route.shard.shard, index, age_us == 0, attempt.sent_us)
         self._target.reached(link)
         self._exchange.queue(self)
 
@@ -392,7 +432,8 @@ class ReadLane:
         self._ended(attempt)
         self._cause = error
         live = [call for call in calls if not call.done]
-        if self._is_final(error):
+        # A host that does not support an ordered page makes the scan fall back, whatever the other hosts support.
+        if self._is_final(error) or (isinstance(error, Unimplemented) and isinstance(calls[0], OrderedPart)):
             if isinstance(attempt, ReadWave) and sum(attempt.counts) > 1 and may_concern_one(error):
                 self._halve(attempt, link, now_us)
             else:
@@ -444,7 +485,7 @@ class ReadLane:
         del self.in_flight[attempt]
         if isinstance(attempt, PageAttempt):
             self._pages_in_flight -= 1
-            self.pace.ended(1)
+            self.pace.ended(attempt.operations)
         else:
             self.pace.ended(len(attempt.calls))
 
@@ -459,7 +500,7 @@ class ReadLane:
     def _owns(self, call: ReadCall | PageCall) -> bool:
         key_range = self.route.shard.key_range
         if isinstance(call, PageCall):
-            return key_range.holds(call.start)
+            return key_range.holds(call.start) and not (isinstance(call, OrderedPart) and call.exceeds(key_range.end))
         if self.consistency is Consistency.SNAPSHOT:
             return key_range.holds(min(call.keys))
         return key_range.holds_all(call.keys[len(call.values) :])
@@ -526,8 +567,16 @@ class ReplicaLane(ReadLane):
         super().__init__(route, Consistency.STALE, target, exchange, exchange.paces[Pacing.FREE])
         self._replicas = replicas
 
-    def _reached(self, attempt: ReadWave | PageAttempt, link: Link, reply: ReadReply | ScanReply, now_us: int) -> None:
-        super()._reached(attempt, link, reply, now_us)
+    def _link_for(self, call: PageCall, now_us: int) -> Link | None:
+        self._replicas.favored = call.page.links if isinstance(call, OrderedPart) else None
+        link = self._target.link(now_us)
+        self._replicas.favored = None
+        return link
+
+    def _reached(
+        self, attempt: ReadWave | PageAttempt, link: Link, index: Index, age_us: int | None, now_us: int
+    ) -> None:
+        super()._reached(attempt, link, index, age_us, now_us)
         reads = len(attempt.calls) if isinstance(attempt, ReadWave) else 1
         self._replicas.answered(link, reads, now_us - attempt.sent_us)
 
@@ -559,14 +608,16 @@ class DemandLane(ReplicaLane):
     def _read_options(self, link: Link, calls: int) -> tuple[Consistency, int, Index]:
         return self._demand_target.read_options(link, calls)
 
-    def _reached(self, attempt: ReadWave | PageAttempt, link: Link, reply: ReadReply | ScanReply, now_us: int) -> None:
-        super()._reached(attempt, link, reply, now_us)
-        self._demand_target.met_at(reply.applied_index)
+    def _reached(
+        self, attempt: ReadWave | PageAttempt, link: Link, index: Index, age_us: int | None, now_us: int
+    ) -> None:
+        super()._reached(attempt, link, index, age_us, now_us)
+        self._demand_target.met_at(index)
         if self._lacks_index:
             calls: Sequence[ReadCall | PageCall] = attempt.calls if isinstance(attempt, ReadWave) else [attempt.call]
             for call in calls:
                 if isinstance(call.consistency, Demand):
-                    call.consistency.cover(self.route.shard.shard, reply.applied_index)
+                    call.consistency.cover(self.route.shard.shard, index)
 
     def _is_final(self, error: ShardraftError) -> bool:
         # Retry after ``Unimplemented``, because another host may run a newer version that supports the read.

@@ -6,20 +6,22 @@ The consumer drives a scan. ``step`` returns the next call to wait for, or None 
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable, Sequence
-from heapq import heappop, heappush
+from operator import itemgetter
 from typing import Final, Protocol, TypeAlias
 
 import attrs
 
-from shardraft.errors import InvalidArgument, ShardraftError
+from shardraft.errors import InvalidArgument, ShardraftError, Unimplemented
+from shardraft.requests import OrderedScanReply
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, Partitioning, prefix_range, slot_of
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, Revision
-from shardraft_router.core.calls import Call, PageCall, ReadGroup
+from shardraft_router.core.calls import Call, PageCall
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import Given, RouterLimits
+from shardraft_router.core.ordered_pages import OrderedPage
 from shardraft_router.core.watches.positions import seal, unseal
 
 Entry: TypeAlias = tuple[bytes, bytes]
@@ -27,9 +29,6 @@ Entry: TypeAlias = tuple[bytes, bytes]
 Row: TypeAlias = tuple[bytes, bytes, Revision, int]
 """A key, its value, its revision, and its remaining TTL in milliseconds (0 if it does not expire)."""
 
-_CHUNK_KEYS: Final = 256
-"""The number of values that ``MergedScan`` reads in one call."""
-_CHUNKS_AHEAD: Final = 2
 _RANGES_AHEAD: Final = 4
 """The number of shards that an unordered scan of all keys reads concurrently.
 
@@ -37,13 +36,15 @@ It is lower than ``_PREFIXES_AHEAD``, because such a scan gets a full page from 
 """
 _PREFIXES_AHEAD: Final = 16
 """The number of shards that an unordered scan reads concurrently if it wants only a range of keys from each slot."""
-SORTED_PAGES_MAX: Final = 8
-"""The most full pages that an ordered scan sorts in memory. A larger scan merges slots instead."""
+SORTED_PAGES_MAX: Final = 32
+"""The most full pages that ``SortedScan`` sorts in memory. A larger scan takes several passes."""
 SORTED_BYTES_MAX: Final = 8 << 20
-"""The most bytes of values that an ordered scan sorts in memory. A larger scan merges slots instead."""
+"""The most bytes of values that ``SortedScan`` sorts in memory. A larger scan takes several passes."""
 PAGE_BYTES_MAX: Final = 4 << 20
 """A ``ScanPage`` ends early once its values reach this total size."""
 _CURSOR: Final = b"s"
+_REVERSE_CURSOR: Final = b"d"
+_key_of: Final = itemgetter(0)
 
 
 @attrs.frozen(slots=True)
@@ -80,21 +81,30 @@ def item_of(row: Row) -> ScanItem:
     return ScanItem(key, value, revision, ttl_ms / 1000 if ttl_ms else None)
 
 
-def cursor_after(key: bytes) -> str:
-    return seal(_CURSOR, key)
+def cursor_after(key: bytes, reverse: bool) -> str:
+    return seal(_REVERSE_CURSOR if reverse else _CURSOR, key)
 
 
-def start_of(cursor: Given, wanted: KeyRange) -> bytes:
-    """Return the key at which a scan of ``wanted`` resumes after ``cursor``.
+def after_key(wanted: KeyRange, key: bytes, reverse: bool) -> KeyRange:
+    """Return the part of ``wanted`` that a scan reads after it has returned ``key``."""
+    return KeyRange(wanted.start, key) if reverse else KeyRange(key + b"\0", wanted.end)
 
-    Raises TypeError or ``InvalidArgument`` if the cursor is invalid, or is from a scan of other keys.
+
+def after_cursor(cursor: Given, wanted: KeyRange, reverse: bool) -> KeyRange:
+    """Return the part of ``wanted`` that a scan reads after ``cursor``.
+
+    Raises TypeError or ``InvalidArgument`` if the cursor is invalid, or is from a scan of other keys or in the other
+    direction.
     """
     if not isinstance(cursor, str | bytes):
         raise TypeError(f"a cursor must be the str from ScanPage.cursor, not {type(cursor).__name__}")
-    key = unseal(_CURSOR, cursor, "the cursor of a scan")
-    if not wanted.holds(key):
+    if reverse:
+        key = unseal(_REVERSE_CURSOR, cursor, "the cursor of a reverse scan")
+    else:
+        key = unseal(_CURSOR, cursor, "the cursor of a scan in ascending order")
+    if not key or not wanted.holds(key):
         raise InvalidArgument("the cursor is from a scan of other keys")
-    return key + b"\0"
+    return after_key(wanted, key, reverse)
 
 
 class PageReader(Protocol):
@@ -108,8 +118,6 @@ class PageReader(Protocol):
     def await_map(self, deadline_us: int) -> Call: ...
 
     def submit_page(self, call: PageCall) -> None: ...
-
-    def read_many(self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int) -> ReadGroup: ...
 
     def cancel(self, call: Call) -> object: ...
 
@@ -165,7 +173,7 @@ class Scan:
         """
         return call.error is not None and call.deadline_us <= self._read_ahead_deadline_us < self._deadline_us
 
-    def _check(self, call: PageCall | ReadGroup) -> None:
+    def _check(self, call: PageCall | OrderedPage) -> None:
         if call.error is not None:
             self.close()
             raise call.error
@@ -197,7 +205,9 @@ class PagedScan(Scan):
         self.lowest = 0
         """If not 0, only this many smallest user keys are needed, so hosts may omit the other keys from each page."""
         self.candidates: KeyRange | None = None
-        """The range of user keys that can still be among the ``lowest`` smallest; None until that many were read."""
+        """If set, only the user keys in this range are still needed, so hosts may omit the other keys."""
+        self._can_filter = True
+        """Whether the hosts apply ``PageCall.within``."""
         self._pages: deque[PageCall] = deque()
         span, within = span_of(shard_map, wanted)
         self.is_ordered = not self._slot_bytes or span != KeyRange()
@@ -242,7 +252,7 @@ class PagedScan(Scan):
 
         This is the fallback for a host of an older version, which ignores a request's ``within`` filter.
         """
-        self.lowest = 0
+        self.lowest, self._can_filter = 0, False
         parts = [in_slot(slot, within).overlap(asked) for slot in range(self._slots)]
         self._ranges.extendleft([(part, None) for part in reversed(parts) if not part.is_empty()])
         self._ahead = self._core.limits.pages_in_flight_max
@@ -251,7 +261,7 @@ class PagedScan(Scan):
         limits = self._core.limits
         limit = limits.page_entries_max if self._remaining is None else min(limits.page_entries_max, self._remaining)
         page = PageCall(start, end, self.lowest or limit, self._keys_only, self._consistency, deadline_us)
-        page.within = (self.candidates or within) if self.lowest else within
+        page.within = (self.candidates or within) if self._can_filter else within
         page.lowest = self.lowest > 0
         self._core.submit_page(page)
         return page
@@ -264,219 +274,317 @@ class PagedScan(Scan):
 
 
 class SortedScan(Scan):
-    """An ordered scan of keys in many slots.
+    """An ordered scan of keys in many slots, for hosts that cannot answer an ``OrderedPage``.
 
-    Most prefixes are small, so it first tries to read all keys and sort them in memory. If there are too many, it
-    starts again with a ``MergedScan``. With a limit of at most one page, each shard sends only its lowest keys, so the
-    size of the prefix does not matter.
+    It reads the keys in passes. Each pass visits all slots, and keeps the first keys that fit in memory. Once those are
+    enough, it requests only keys that could displace them, so a pass does not read the whole range.
     """
 
     def __init__(
-        self, core: PageReader, shard_map: ShardMap, wanted: KeyRange, consistency: Freshness, limit: int | None
-    ) -> None:
+        self, core: PageReader, shard_map: ShardMap, wanted: KeyRange, consistency: Freshness, limit: int | None,
+        reverse: bool, keys_only: bool,
+    ) -> None:  # fmt: skip
         super().__init__(core, consistency, limit)
-        self._slots = shard_map.slots
-        self._wanted = wanted
-        self._paged = PagedScan(core, shard_map, wanted, consistency, None)
-        if limit is not None and limit <= core.limits.page_entries_max:
-            self._paged.lowest = limit
-        self._source: Scan = self._paged
-        self._unsorted: list[Row] = []
-        self._unsorted_bytes = 0
+        self._shard_map = shard_map
+        self._reverse = reverse
+        self._keys_only = keys_only
+        self._kept: list[Row] = []
+        self._unread = wanted
+        self._pass = self._begin_pass()
+
+    def _begin_pass(self) -> PagedScan:
+        paged = PagedScan(self._core, self._shard_map, self._unread, self._consistency, None, self._keys_only)
+        if not self._reverse and self._remaining is not None and self._remaining <= self._core.limits.page_entries_max:
+            paged.lowest = self._remaining
+        return paged
 
     def step(self, deadline_us: int) -> Call | None:
         while not self._ready and not self.finished:
             try:
-                call = self._source.step(deadline_us)
+                call = self._pass.step(deadline_us)
             except ShardraftError:
                 self.close()
                 raise
             if call is not None:
                 return call
-            self.as_of_us = self._source.as_of_us
-            if isinstance(self._source, MergedScan):
-                self._ready = self._source.take_rows()
-            else:
-                self._gather(self._source.take_rows())
-            self.finished = self._source.finished
+            self.as_of_us = min(self.as_of_us, self._pass.as_of_us)
+            self._keep_first(self._pass.take_rows())
+            if self._pass.finished:
+                self._end_pass()
         return None
 
-    def _gather(self, rows: list[Row]) -> None:
-        self._unsorted += rows
-        self._unsorted_bytes += sum([len(row[1]) for row in rows])
-        if 0 < self._paged.lowest <= len(self._unsorted):
-            self._unsorted = sorted(self._unsorted)[: self._paged.lowest]
-            self._unsorted_bytes = sum([len(row[1]) for row in self._unsorted])
-            self._paged.candidates = KeyRange(self._wanted.start, self._unsorted[-1][0] + b"\0")
+    def _keep_first(self, rows: list[Row]) -> None:
+        candidates = self._pass.candidates or self._unread
+        self._kept += [row for row in rows if candidates.holds(row[0])]
+        self._kept.sort(key=_key_of, reverse=self._reverse)
         rows_max = SORTED_PAGES_MAX * self._core.limits.page_entries_max
-        if self._source.finished:
-            self._ready, self._unsorted = sorted(self._unsorted)[: self._remaining], []
-        elif len(self._unsorted) > rows_max or self._unsorted_bytes > SORTED_BYTES_MAX:
-            self._source.close()
-            slots = [in_slot(slot, self._wanted) for slot in range(self._slots)]
-            self._source, self._unsorted = MergedScan(self._core, slots, self._consistency, self._remaining), []
+        rows_max = min(rows_max, self._remaining or rows_max)
+        size_bytes = 0
+        for count, row in enumerate(self._kept, 1):
+            size_bytes += len(row[1])
+            if count == rows_max or size_bytes >= SORTED_BYTES_MAX:
+                del self._kept[count:]
+                bound = KeyRange(row[0], b"") if self._reverse else KeyRange(b"", row[0] + b"\0")
+                self._pass.candidates = self._unread.overlap(bound)
+                return
+
+    def _end_pass(self) -> None:
+        self._ready, self._kept = self._kept, []
+        if self._remaining is not None:
+            self._remaining -= len(self._ready)
+        if self._pass.candidates is None or self._remaining == 0:
+            self.finished = True
+        else:
+            self._unread = after_key(self._unread, self._ready[-1][0], self._reverse)
+            self._pass = self._begin_pass()
 
     def close(self) -> None:
         self.finished = True
-        self._source.close()
+        self._pass.close()
 
 
-class SlotStream:
-    """The keys of one slot in order, a page at a time. ``next_start`` is None when no page follows."""
+class HostStream:
+    """The rows of some ranges of routing keys that one host answered together, a page at a time."""
 
-    __slots__ = ("end", "keys", "next_start", "page_keys")
+    __slots__ = ("is_first", "middle", "page", "spans", "unread")
 
-    def __init__(self, key_range: KeyRange) -> None:
-        self.keys: deque[Row] = deque()
-        self.next_start: bytes | None = key_range.start
-        self.end = key_range.end
-        self.page_keys = 0
+    def __init__(self, spans: list[KeyRange], unread: KeyRange, middle: bytes = b"") -> None:
+        self.spans = spans
+        self.unread = unread
+        """The user keys that no page has covered yet. It is never empty."""
+        self.middle = middle
+        """The key in the middle of the last page, or empty. Once it has been merged, the next page is requested."""
+        self.page: OrderedPage | None = None
+        self.is_first = False
+        """Whether the stream covers all slots, and has not been divided among hosts yet."""
 
 
 class MergedScan(Scan):
-    """Returns the keys of many slots in user key order, by merging one stream per slot.
+    """Returns the user keys ``wanted`` in order, by merging one stream per host.
 
-    Only keys are merged, and their values are read afterwards. So it holds at most one page of keys per slot, and the
-    values of a few chunks. A key that is deleted before its value is read is omitted.
+    A row is ready once every stream has covered its key. Streams continue from a user key, so they are not affected by
+    splits and leader changes, which only divide a stream. At most one and a half pages per stream are in memory.
     """
 
-    def __init__(self, core: PageReader, ranges: Iterable[KeyRange], consistency: Freshness, limit: int | None) -> None:
+    def __init__(
+        self, core: PageReader, shard_map: ShardMap, wanted: KeyRange, consistency: Freshness, limit: int | None,
+        ordered: bool, reverse: bool, keys_only: bool,
+    ) -> None:  # fmt: skip
         super().__init__(core, consistency, limit)
-        self._streams = [SlotStream(key_range) for key_range in ranges]
-        self._first_keys = core.limits.page_keys_max if limit is None else 4 + 2 * limit // len(self._streams)
-        """The number of keys to request in each slot's first page.
-
-        It is small for a scan with a limit, because each slot probably contributes an equal share of the result.
-        """
-        self._page_keys = min(core.limits.page_keys_max, limit or core.limits.page_keys_max)
-        self._needing_page: deque[int] = deque(range(len(self._streams)))
-        """The streams that should request their next page as soon as the in-flight limit allows."""
-        self._in_flight: dict[int, PageCall] = {}
-        self._stalled: dict[int, None] = dict.fromkeys(self._needing_page)
-        """The streams whose next key is unknown. The merge cannot advance until this is empty."""
-        self._heap: list[tuple[bytes, int, Row]] = []
-        self._chunks: deque[tuple[list[Row], ReadGroup]] = deque()
-        self._rereads: dict[bytes, PageCall] = {}
+        self._shard_map = shard_map
+        self._ordered = ordered
+        self._reverse = reverse
+        self._keys_only = keys_only
+        self._unmerged = wanted
+        """The user keys that some stream has not covered yet."""
+        self._waiting: list[Row] = []
+        """The rows in ``_unmerged`` that have arrived, in ascending order."""
+        self._fallback: Scan | None = None
+        span = span_of(shard_map, wanted)[0]
+        self._is_one_span = shard_map.partitioning is Partitioning.RANGE or span != KeyRange()
+        self._streams: list[HostStream] = []
+        if shard_map.partitioning is Partitioning.RANGE:
+            for shard in shard_map.shards_over(span):
+                self._streams.append(HostStream([span.overlap(shard.key_range)], span.overlap(shard.key_range)))
+        else:
+            self._streams.append(HostStream([span], wanted))
+            self._streams[0].is_first = not self._is_one_span
 
     def step(self, deadline_us: int) -> Call | None:
         self._deadline_us = deadline_us
         while not self._ready and not self.finished:
-            self._absorb_pages()
-            self._read_chunks(deadline_us)
-            self._request_pages(deadline_us)
-            if self._chunks:
-                call = self._pending_chunk_call(deadline_us)
-                if call is not None:
-                    return call
-                self._absorb_chunk()
-            elif self._stalled and not self._is_limit_reached():
-                # Pages are requested in order, so the oldest one in flight should arrive next.
-                return next(iter(self._in_flight.values()))
-            else:
+            if self._fallback is not None:
+                return self._step_fallback(self._fallback, deadline_us)
+            if not self._absorb_pages():
+                self._fall_back()
+                continue
+            self._merge()
+            if not self._streams or self._remaining == 0:
                 self.close()
+                break
+            awaited = self._request_pages(deadline_us)
+            if not self._ready:
+                return awaited
         return None
 
-    def _is_limit_reached(self) -> bool:
-        return self._remaining is not None and self._remaining <= 0
+    def _absorb_pages(self) -> bool:
+        """Replace each stream whose page has arrived with a stream per reply. Returns False if a host cannot answer."""
+        streams: list[HostStream] = []
+        for stream in self._streams:
+            page = stream.page
+            if page is None or not page.done:
+                streams.append(stream)
+            elif isinstance(page.error, Unimplemented):
+                return False
+            elif self._needs_retry(page):
+                stream.page = None
+                streams.append(stream)
+            else:
+                self._check(page)
+                for answer in page.replies:
+                    reply = answer.reply
+                    self._waiting += _rows_in(reply)
+                    if reply.boundary:
+                        middle = reply.keys[len(reply.keys) // 2] if reply.keys else b""
+                        streams.append(HostStream(answer.spans, _unread_after(page, reply), middle))
+        self._streams = streams
+        return True
 
-    def _request_pages(self, deadline_us: int) -> None:
-        pages_max = self._core.limits.pages_in_flight_max
-        while self._needing_page and len(self._in_flight) < pages_max and not self._is_limit_reached():
-            number = self._needing_page.popleft()
-            stream = self._streams[number]
-            assert stream.next_start is not None, "a finished stream must not need another page"
-            stream.page_keys = self._page_keys if stream.page_keys else min(self._page_keys, self._first_keys)
-            page = PageCall(stream.next_start, stream.end, stream.page_keys, True, self._consistency, deadline_us)
-            stream.next_start = None
-            self._in_flight[number] = page
-            self._core.submit_page(page)
-
-    def _absorb_pages(self) -> None:
-        for number in [number for number, page in self._in_flight.items() if page.done]:
-            page = self._in_flight.pop(number)
-            stream = self._streams[number]
-            if self._needs_retry(page):
-                stream.next_start = page.start
-                self._needing_page.append(number)
-                continue
-            self._check(page)
-            stream.keys.extend(_rows_of(page, 0))
-            stream.next_start = page.next_start
-            if number in self._stalled:
-                del self._stalled[number]
-                self._push_next(number)
-
-    def _push_next(self, number: int) -> None:
-        """Push the next key of stream ``number`` onto the merge heap, and schedule its next page before it runs out."""
-        stream = self._streams[number]
-        if stream.keys:
-            row = stream.keys.popleft()
-            heappush(self._heap, (row[0][SLOT_BYTES:], number, row))
-        elif stream.next_start is not None or number in self._in_flight:
-            self._stalled[number] = None
-        if (
-            stream.next_start is not None
-            and len(stream.keys) <= stream.page_keys // 4
-            and number not in self._needing_page
-        ):
-            self._needing_page.append(number)
-
-    def _read_chunks(self, deadline_us: int) -> None:
-        while len(self._chunks) < _CHUNKS_AHEAD:
-            size = _CHUNK_KEYS if self._remaining is None else min(_CHUNK_KEYS, self._remaining)
-            keys: list[bytes] = []
-            rows: list[Row] = []
-            while self._heap and not self._stalled and len(keys) < size:
-                key, number, row = heappop(self._heap)
-                rows.append(row)
-                keys.append(key)
-                self._push_next(number)
-            if not keys:
-                return
-            if self._remaining is not None:
-                self._remaining -= len(keys)
-            self._chunks.append((rows, self._core.read_many(keys, self._consistency, deadline_us)))
-
-    def _pending_chunk_call(self, deadline_us: int) -> Call | None:
-        """Return the next call that the oldest chunk still waits for, or None if the chunk is complete.
-
-        Only pages report TTLs, so a key that was written after it was listed is read again as a page of one key.
-        """
-        rows, group = self._chunks[0]
-        if self._needs_retry(group):
-            group = self._core.read_many(group.keys, self._consistency, deadline_us)
-            self._chunks[0] = (rows, group)
-        if not group.done:
-            return group
-        self._check(group)
-        for (key, _, listed, _), revision in zip(rows, group.revisions(), strict=True):
-            if revision not in (0, listed) and key not in self._rereads:
-                self._rereads[key] = PageCall(key, key + b"\0", 1, False, self._consistency, deadline_us)
-                self._core.submit_page(self._rereads[key])
-        return next((page for page in self._rereads.values() if not page.done), None)
-
-    def _absorb_chunk(self) -> None:
-        for page in self._rereads.values():
-            self._check(page)
-        rows, group = self._chunks.popleft()
-        found = group.found()
-        for (routing_key, _, revision, ttl_ms), key in zip(rows, group.keys, strict=True):
-            if routing_key in self._rereads:
-                self._ready += _rows_of(self._rereads.pop(routing_key), SLOT_BYTES)
-            elif key in found:
-                self._ready.append((key, found[key], revision, ttl_ms))
+    def _merge(self) -> None:
+        """Move the rows whose keys all streams have covered to ``_ready``."""
+        waiting = self._waiting
+        waiting.sort(key=_key_of)
+        if not self._streams:
+            self._ready, self._waiting = waiting, []
+        elif self._reverse:
+            ends = [stream.unread.end for stream in self._streams]
+            end = max(ends) if all(ends) else b""
+            cut = bisect_left(waiting, end, key=_key_of) if end else len(waiting)
+            self._ready, self._waiting = waiting[cut:], waiting[:cut]
+            self._unmerged = KeyRange(self._unmerged.start, end)
+        else:
+            start = min([stream.unread.start for stream in self._streams])
+            cut = bisect_left(waiting, start, key=_key_of)
+            self._ready, self._waiting = waiting[:cut], waiting[cut:]
+            self._unmerged = KeyRange(start, self._unmerged.end)
+        if self._reverse:
+            self._ready.reverse()
         if self._remaining is not None:
-            self._remaining += len(rows) - len(self._ready)
+            del self._ready[self._remaining :]
+            self._remaining -= len(self._ready)
+
+    def _request_pages(self, deadline_us: int) -> OrderedPage:
+        """Request a page for each stream that is running out, and return a page without which no row can be merged."""
+        unmerged = self._unmerged
+        awaited: OrderedPage | None = None
+        for stream in self._streams:
+            is_awaited = stream.unread.end == unmerged.end if self._reverse else stream.unread.start == unmerged.start
+            if stream.page is None and (is_awaited or (stream.middle and not unmerged.holds(stream.middle))):
+                stream.page = self._page(stream, deadline_us)
+            if is_awaited:
+                awaited = stream.page
+        assert awaited is not None, "some stream must be at the merge's position"
+        return awaited
+
+    def _page(self, stream: HostStream, deadline_us: int) -> OrderedPage:
+        entries_max = self._core.limits.page_entries_max
+        limit = min(entries_max, self._remaining or entries_max)
+        page = OrderedPage(stream.unread, stream.spans, limit, self._consistency, deadline_us)
+        page.reverse, page.keys_only = self._reverse, self._keys_only
+        if stream.is_first and self._remaining is not None:
+            page.rows_wanted, page.slots = self._remaining, self._shard_map.slots
+        _submit(self._core, page)
+        return page
+
+    def _fall_back(self) -> None:
+        """Read the rest with ``PageCall``, which hosts of every version answer."""
+        self._drop_streams()
+        core, shard_map, rest, limit = self._core, self._shard_map, self._unmerged, self._remaining
+        if self._reverse and self._is_one_span:
+            # Each pass of ``SortedScan`` would read the whole range, because the last keys arrive last.
+            self.finished = True
+            raise Unimplemented("a host is too old to scan these keys in reverse: upgrade all hosts and learners")
+        if self._ordered:
+            self._fallback = SortedScan(core, shard_map, rest, self._consistency, limit, self._reverse, self._keys_only)
+        else:
+            self._fallback = PagedScan(core, shard_map, rest, self._consistency, limit, self._keys_only)
+
+    def _step_fallback(self, fallback: Scan, deadline_us: int) -> Call | None:
+        try:
+            call = fallback.step(deadline_us)
+        finally:
+            self.finished = fallback.finished
+        if call is None:
+            self.as_of_us = min(self.as_of_us, fallback.as_of_us)
+            self._ready = fallback.take_rows()
+        return call
+
+    def _drop_streams(self) -> None:
+        for stream in self._streams:
+            if stream.page is not None:
+                self._core.cancel(stream.page)
+        self._streams, self._waiting = [], []
 
     def close(self) -> None:
         self.finished = True
-        for page in [*self._in_flight.values(), *self._rereads.values()]:
+        self._drop_streams()
+        if self._fallback is not None:
+            self._fallback.close()
+
+
+class Count(Scan):
+    """Counts the user keys ``wanted`` on the hosts, a bounded page at a time. It has no rows.
+
+    ``step`` returns None after each page, so that the next pages get a new deadline.
+    """
+
+    def __init__(self, core: PageReader, shard_map: ShardMap, wanted: KeyRange, consistency: Freshness) -> None:
+        super().__init__(core, consistency, None)
+        self.finished = wanted.is_empty()
+        self.total = 0
+        self._shard_map = shard_map
+        self._wanted = wanted
+        self._unsent = [HostStream([span_of(shard_map, wanted)[0]], wanted)]
+        self._pages: deque[OrderedPage] = deque()
+        self._fallback: PagedScan | None = None
+
+    def step(self, deadline_us: int) -> Call | None:
+        if self.finished:
+            return None
+        if self._fallback is not None:
+            call = self._fallback.step(deadline_us)
+            if call is None:
+                self.total += len(self._fallback.take_rows())
+                self.finished = self._fallback.finished
+            return call
+        for stream in self._unsent:
+            page = OrderedPage(stream.unread, stream.spans, 1, self._consistency, deadline_us)
+            page.count_only = True
+            _submit(self._core, page)
+            self._pages.append(page)
+        self._unsent = []
+        if not self._pages[0].done:
+            return self._pages[0]
+        self._absorb(self._pages.popleft())
+        return None
+
+    def _absorb(self, page: OrderedPage) -> None:
+        if isinstance(page.error, Unimplemented):
+            # The streams are at different keys, so start again.
+            self.close()
+            self.finished, self.total = False, 0
+            self._fallback = PagedScan(self._core, self._shard_map, self._wanted, self._consistency, None, True)
+            return
+        self._check(page)
+        for answer in page.replies:
+            self.total += answer.reply.count
+            if answer.reply.boundary:
+                self._unsent.append(HostStream(answer.spans, _unread_after(page, answer.reply)))
+        self.finished = not self._unsent and not self._pages
+
+    def close(self) -> None:
+        self.finished = True
+        for page in self._pages:
             self._core.cancel(page)
-        for _, group in self._chunks:
-            self._core.cancel(group)
-        self._in_flight.clear()
-        self._chunks.clear()
-        self._stalled.clear()
+        self._pages.clear()
+        if self._fallback is not None:
+            self._fallback.close()
+
+
+def _submit(core: PageReader, page: OrderedPage) -> None:
+    for part in tuple(page.parts):  # Routing adds parts.
+        assert isinstance(part, PageCall)
+        core.submit_page(part)
+
+
+def _rows_in(reply: OrderedScanReply) -> list[Row]:
+    count = len(reply.keys)
+    columns = (reply.keys, reply.values or [b""] * count, reply.revisions, reply.ttls_ms or [0] * count)
+    return list(zip(*columns, strict=True))
+
+
+def _unread_after(page: OrderedPage, reply: OrderedScanReply) -> KeyRange:
+    return KeyRange(page.keys.start, reply.boundary) if page.reverse else KeyRange(reply.boundary, page.keys.end)
 
 
 def plan_scan(
@@ -486,12 +594,16 @@ def plan_scan(
     ordered: bool,
     limit: int | None,
     consistency: Freshness,
+    reverse: bool = False,
+    keys_only: bool = False,
 ) -> Scan:
-    """Return the scan to use for the user keys in ``wanted``."""
-    paged = PagedScan(core, shard_map, wanted, consistency, limit)
-    if paged.is_ordered or paged.finished or not ordered:
-        return paged
-    return SortedScan(core, shard_map, wanted, consistency, limit)
+    """Return the scan to use for the user keys in ``wanted``. ``reverse`` implies ``ordered``."""
+    # Routing keys are read directly if their order is the requested one, or if all keys are wanted in any order.
+    is_one_span = shard_map.partitioning is Partitioning.RANGE or _is_in_one_slot(wanted)
+    is_direct = not reverse and (is_one_span or (not ordered and wanted == KeyRange()))
+    if is_direct or wanted.is_empty() or limit == 0:
+        return PagedScan(core, shard_map, wanted, consistency, limit, keys_only)
+    return MergedScan(core, shard_map, wanted, consistency, limit, ordered or reverse, reverse, keys_only)
 
 
 def span_of(shard_map: ShardMap, wanted: KeyRange) -> tuple[KeyRange, KeyRange | None]:

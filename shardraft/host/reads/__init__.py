@@ -4,7 +4,8 @@
 on comparing the clocks of two hosts.
 
 - ``proofs``: an upper bound on the age of each replica's state, and the reads that wait for a bound or a token.
-- ``scans``: selects the rows of one page of a scan.
+- ``scans``: selects the rows of one page of a scan of one shard.
+- ``ordered``: answers a scan of several shards in the order of user keys.
 
 Start with ``Proofs.read``, after docs/protocol.md, "Proofs".
 """

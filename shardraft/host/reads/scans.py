@@ -7,6 +7,7 @@ from typing import Final
 from shardraft.kv.commands import Stored
 from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.scan import Page
+from shardraft.kv.walk import KeyWalk
 from shardraft.requests import NO_KEYS, ScanRequest
 from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange, slot_range
 
@@ -26,6 +27,8 @@ def scan_page(machine: ShardStateMachine, request: ScanRequest, entries_max: int
     entries_max = min(request.limit, entries_max)
     if request.within == NO_KEYS:
         page = Page([], None, 0)
+    elif (indexed := _page_from_index(machine, request, held, entries_max, bytes_max)) is not None:
+        page = indexed
     elif request.lowest and request.goes_on and entries_max == request.limit:
         page = _scan_slots(machine, held, request.within or KeyRange(), entries_max, bytes_max, lowest=True)
     elif request.within is None:
@@ -37,6 +40,26 @@ def scan_page(machine: ShardStateMachine, request: ScanRequest, entries_max: int
         # The shard ends earlier than in the client's map. Report a continuation, or the client would miss keys.
         next_start = held.end
     return Page(page.rows, next_start, page.spent_bytes)
+
+
+def _page_from_index(
+    machine: ShardStateMachine, request: ScanRequest, held: KeyRange, entries_max: int, bytes_max: int
+) -> Page | None:
+    """Answer the whole request from the key index, without a seek in each slot. Returns None if that is not possible.
+
+    The index has the order of user keys, so it cannot provide a page that ends at a routing key. Only the first page
+    of a shard tries it: if that fails, the slots have enough keys to be worth their seeks.
+    """
+    is_lowest = request.lowest and request.goes_on and entries_max == request.limit
+    if (request.within is None and not is_lowest) or held.start != machine.key_range.start:
+        return None
+    within = request.within or KeyRange()
+    if within.is_empty() or machine.reader.read_index([machine.shard], [held], within, False, False, 1, 1) is None:
+        return None
+    found = KeyWalk(within, SLOT_BYTES).read([machine], [held], entries_max, bytes_max)
+    if found is None or not (found.rest is None or (is_lowest and len(found.keys) == entries_max)):
+        return None
+    return Page(sorted(zip(found.keys, found.found, strict=True), key=lambda row: row[0]), None, found.spent_bytes)
 
 
 def _scan_slots(

@@ -8,7 +8,7 @@ Like all of ``sim``, a workload never uses the real clock or unseeded randomness
 - ``transactions``: runs one ``transact`` call in a simulated client, for ``contention`` and ``cross_shard``.
 - ``locks``: locks, expiring keys and sessions (``--locks``).
 - ``watchers``: watches and follows (``--watchers``).
-- ``readers``: reads at every replica under every read policy (``--readers``).
+- ``readers``: reads, scans and counts at every replica under every read policy (``--readers``).
 - ``local_replicas``: routers that read from replicas in their own memory (``--local-replicas``).
 - ``machines``: routers that share a ``router.machine`` (``--machines``).
 - ``recovery_clients``: clients that keep running while a majority is lost and recovered (``--disaster``).

@@ -11,24 +11,43 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from shardraft.errors import DeadlineExceeded, NotYet, TooStale
+from shardraft.errors import DeadlineExceeded, NotYet, ShardraftError, TooStale
 from shardraft.host.events import RequestReceived
 from shardraft.host.turn import Turn
 from shardraft.kv.commands import ANY_REVISION, PUT
-from shardraft.requests import Consistency, ReadReply, ReadRequest, ScanReply, ScanRequest
+from shardraft.requests import (
+    Consistency,
+    OrderedScanReply,
+    OrderedScanRequest,
+    ReadReply,
+    ReadRequest,
+    ScanReply,
+    ScanRequest,
+)
+from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.sim.checks.history import Operation, OperationKind
+from shardraft.sim.checks.scans import ScanCheck
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.workloads.keys import HOT_KEYS
 from shardraft.types import HostId, Index, Revision, ShardId
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.calls import Call, PageCall, ReadCall, WriteCall
 from shardraft_router.core.freshness import Demand, Freshness, decode_token
+from shardraft_router.core.scans import Count, Row, Scan, plan_scan
 
 if TYPE_CHECKING:
     from shardraft.sim.world import World
 
 _BOUNDS_US: Final = (0, 0, 0, 5_000, 50_000, 700_000)
 _THINK_US: Final = (100, 2_000, 20_000, 150_000)
+_SCANNED: Final = (
+    KeyRange(),
+    KeyRange(b"cold-7", b"reader-4"),
+    prefix_range(b"cold-"),
+    prefix_range(b"hot-"),
+    prefix_range(b"reader-"),
+    prefix_range(b"{tag}"),
+)
 _TASKS: Final = 2
 _ATTEMPTS_AFTER_HEALING: Final = 50
 
@@ -45,7 +64,7 @@ class AgeObserver:
 
         The time for log index ``i`` is list element ``i - 1``.
         """
-        self._arrived: dict[tuple[HostId, int, int], tuple[ShardId, int]] = {}
+        self._arrived: dict[tuple[HostId, int, int], tuple[list[ShardId], int]] = {}
         world.split_listeners.append(self._was_split)
 
     def _was_split(self, parent: ShardId, child: ShardId) -> None:
@@ -54,11 +73,12 @@ class AgeObserver:
 
     def requested(self, host: HostId, event: RequestReceived) -> None:
         request = event.request
-        if isinstance(request, (ReadRequest, ScanRequest)):
+        if isinstance(request, (ReadRequest, ScanRequest, OrderedScanRequest)):
             # A reply's age is relative to the arrival of the request, which may be several turns before a busy host
             # handles it.
             arrived_us = self._world.processes[host].clock.world_us(event.now_us)
-            self._arrived[host, event.connection, request.request_id] = request.shard, arrived_us
+            shards = [each.shard for each in request.parts] if isinstance(request, OrderedScanRequest) else []
+            self._arrived[host, event.connection, request.request_id] = shards or [request.shard], arrived_us
 
     def record_commits(self) -> None:
         world = self._world
@@ -71,7 +91,10 @@ class AgeObserver:
             for reply in replies:
                 arrived = self._arrived.pop((host, connection, reply.request_id), None)
                 if arrived is not None and isinstance(reply, (ReadReply, ScanReply)):
-                    self.check(f"host {host} proved", arrived[0], reply.applied_index, reply.age_us, arrived[1])
+                    self.check(f"host {host} proved", arrived[0][0], reply.applied_index, reply.age_us, arrived[1])
+                elif arrived is not None and isinstance(reply, OrderedScanReply):
+                    for shard, part in zip(arrived[0], reply.parts, strict=True):
+                        self.check(f"host {host} proved", shard, part.applied_index, part.age_us, arrived[1])
 
     def check(self, claim: str, shard: ShardId, index: Index, age_us: int | None, at_us: int) -> None:
         """Check that the state at ``index`` includes every entry committed more than ``age_us`` before ``at_us``."""
@@ -96,6 +119,7 @@ class ReplicaReaders:
         self.token: tuple[str, dict[ShardId, Revision]] | None = None
         """The causal token that a reader published last, with the revisions that this reader had seen by then."""
         self.counts = dict.fromkeys(("bounds", "linearizable_at_learners", "causal_reads", "typed_refusals"), 0)
+        self.counts.update(dict.fromkeys(("forward_scans", "reverse_scans", "key_counts"), 0))
         self.shared_endpoint = self.random.choice(list(world.processes.values())).endpoint
         """A replica that gets about half of all reads, so that reads of different clients overlap there."""
         self._programs: list[_ReplicaReader] = []
@@ -124,6 +148,21 @@ class ReplicaReaders:
                 raise world.failure(f"after healing, learner {learner.node} proves no age")
 
 
+class _Scanning:
+    """A reader's scan or count in progress."""
+
+    def __init__(
+        self, scan: Scan, check: ScanCheck, limit: int | None, reverse: bool, keys_only: bool, deadline_us: int
+    ) -> None:
+        self.scan = scan
+        self.check = check
+        self.limit = limit
+        self.reverse = reverse
+        self.keys_only = keys_only
+        self.deadline_us = deadline_us
+        self.rows: list[Row] = []
+
+
 class _ReplicaReader:
     """One client that keeps switching between replicas."""
 
@@ -141,6 +180,7 @@ class _ReplicaReader:
             replica_avoid_ms=self._random.choice((1, 1_000)),
             fallback_burst_max=self._random.choice((1, 100)),
             idle_lanes_max=self._random.choice((1, 256)),
+            page_entries_max=self._random.choice((4, 1024)),
         )
         self.client = world.add_client(limits, self._completed)
         world.split_listeners.append(self._was_split)
@@ -155,7 +195,9 @@ class _ReplicaReader:
         self._world.agenda.after(self._random.randrange(self._random.choice(_THINK_US)), self._begin)
 
     def _completed(self, call: Call) -> None:
-        if callable(call.waiter):
+        if isinstance(call.waiter, _Scanning):
+            self._continue_scan(call.waiter)
+        elif callable(call.waiter):
             call.waiter()
             self.schedule_next()
 
@@ -171,6 +213,8 @@ class _ReplicaReader:
             key = b"reader-%d" % random.randrange(8)
             call = core.write(PUT, key, b"read me", ANY_REVISION, deadline_us)
             call.waiter = partial(self._written, call, key)
+        elif random.random() < 0.1:
+            self._begin_scan(deadline_us)
         else:
             self._read(random.choice(HOT_KEYS), deadline_us)
         self.client.pump()
@@ -204,7 +248,7 @@ class _ReplicaReader:
             page = PageCall(routing, routing + b"\0", 1, False, policy, deadline_us)
             core.submit_page(page)
             # The observer checks the page's age when the reply leaves the host.
-            page.waiter = partial(self._check_error, page)
+            page.waiter = lambda: self._check_error(page.error)
             return
         call = core.read(key, policy, deadline_us)
         called = world.workload.history.next_position()
@@ -212,7 +256,7 @@ class _ReplicaReader:
 
     def _answered(self, call: ReadCall, key: bytes, floor: Revision, called: int, called_us: int) -> None:
         if call.error is not None:
-            self._check_error(call)
+            self._check_error(call.error)
             return
         world, observer, counts = self._world, self._readers.observer, self._readers.counts
         shard, index = world.shard_map.locate(key)[0].shard, call.applied_index
@@ -233,8 +277,56 @@ class _ReplicaReader:
             history.operations.append(Operation(key, OperationKind.GET, called, returned, value, revision=found))
             counts["linearizable_at_learners"] += int(call.tier > 0)
 
-    def _check_error(self, call: Call) -> None:
-        error = call.error
+    def _begin_scan(self, deadline_us: int) -> None:
+        random, core = self._random, self.client.core
+        shard_map = core.shard_map
+        if shard_map is None:
+            self.schedule_next()
+            return
+        policy, floors = self._policy() if random.random() < 0.7 else (Consistency.LINEARIZABLE, {})
+        is_linearizable = policy is Consistency.LINEARIZABLE or (isinstance(policy, Demand) and policy.age_us_max == 0)
+        wanted, limit = random.choice(_SCANNED), random.choice((None, None, 1, 7))
+        reverse, keys_only = random.random() < 0.5, random.random() < 0.3
+        scan: Scan
+        if random.random() < 0.25:
+            scan = Count(core, shard_map, wanted, policy)
+        else:
+            scan = plan_scan(core, shard_map, wanted, True, limit, policy, reverse, keys_only)
+        check = ScanCheck(self._world, wanted, None if is_linearizable else floors)
+        self._continue_scan(_Scanning(scan, check, limit, reverse, keys_only, deadline_us))
+
+    def _continue_scan(self, scanning: _Scanning) -> None:
+        scan = scanning.scan
+        try:
+            while not scan.finished:
+                call = scan.step(scanning.deadline_us)
+                if call is not None:
+                    call.waiter = scanning
+                    return
+                scanning.rows += scan.take_rows()
+        except ShardraftError as error:
+            self._check_error(error)
+        else:
+            self._scanned(scanning)
+        self.schedule_next()
+
+    def _scanned(self, scanning: _Scanning) -> None:
+        counts = self._readers.counts
+        if isinstance(scanning.scan, Count):
+            scanning.check.check_count(scanning.scan.total)
+            counts["key_counts"] += 1
+            return
+        scanning.check.check_rows(scanning.rows, scanning.limit, scanning.reverse, scanning.keys_only)
+        counts["reverse_scans" if scanning.reverse else "forward_scans"] += 1
+        # Later causal reads must not go back behind any row, whichever shard it came from.
+        seen: dict[ShardId, Revision] = {}
+        for row in scanning.rows:
+            shard = self._world.shard_map.locate(row[0])[0].shard
+            seen[shard] = max(row[2], seen.get(shard, 0))
+        for shard, revision in seen.items():
+            self._saw(shard, revision)
+
+    def _check_error(self, error: ShardraftError | None) -> None:
         if isinstance(error, (TooStale, NotYet)):
             self._readers.counts["typed_refusals"] += 1
         elif error is not None and not isinstance(error, DeadlineExceeded):

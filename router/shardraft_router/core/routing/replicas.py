@@ -47,6 +47,11 @@ class Replicas:
         """The learners that the router stays connected to."""
         self.preferred: list[Link] = []
         """The link to the replica that the application prefers, or an empty list if there is no preference."""
+        self.favored: list[Link] | None = None
+        """While a part of an ordered page chooses its replica, the links that the page already uses.
+
+        They go before the rotation, so that the shards of one page share a request.
+        """
         self.budget = FallbackBudget(exchange.limits)
         self._parents: list[HostId] = []
         """The parents of learners that refused a read. They are added to ``chosen``."""
@@ -156,6 +161,10 @@ class Replicas:
         if self._slow:
             nearest_us = min([self._round_trip_us(link) for link in ready])
             ready = [link for link in ready if self._round_trip_us(link) <= 2 * nearest_us]
+        if self.favored:
+            for link in self.favored:
+                if link in ready:
+                    return link
         self._rotation += 1
         return ready[self._rotation % len(ready)]
 

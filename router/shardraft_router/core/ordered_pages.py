@@ -1,0 +1,212 @@
+"""One page of an ordered scan: a part per shard, sent as one request per host.
+
+Each part waits in its shard's read lane like any other read, so it has its own choice of replica, freshness and
+retries. Only the request is shared. A part that a host refuses is sent again, perhaps to another host.
+"""
+
+from __future__ import annotations
+
+from math import isqrt
+from typing import Final, Protocol
+
+from shardraft.errors import ErrorCode, ProtocolError, ShardraftError
+from shardraft.requests import (
+    ClientReply,
+    ErrorReply,
+    OrderedScanReply,
+    OrderedScanRequest,
+    ScanPart,
+    ScanPartResult,
+)
+from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
+from shardraft.types import NEVER_US
+from shardraft_router.core.calls import Call, Group, PageCall
+from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.freshness import Freshness
+from shardraft_router.core.routing.links import Link
+
+_DEVIATIONS: Final = 3
+"""The margin, in standard deviations, by which a request's limit exceeds the expected share of its shards."""
+
+
+class PartAttempt(Protocol):
+    """One part in a request in flight, and the handler for its outcome."""
+
+    sent_us: int
+
+    def part_answered(self, link: Link, result: ScanPartResult, now_us: int) -> None: ...
+
+    def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None: ...
+
+
+class HostPage:
+    """The reply of one host, for the ranges of routing keys in ``spans``."""
+
+    __slots__ = ("reply", "spans")
+
+    def __init__(self, spans: list[KeyRange], reply: OrderedScanReply) -> None:
+        self.spans = spans
+        self.reply = reply
+
+
+class OrderedPage(Group):
+    """Reads the first user keys of ``keys`` in the routing keys ``spans``. If any part fails, the page fails.
+
+    Once it has succeeded, the spans of ``replies`` together are exactly ``spans``.
+    """
+
+    __slots__ = (
+        "as_of_us", "count_only", "keys", "keys_only", "limit", "links", "replies", "reverse", "rows_wanted", "slots",
+        "spans",
+    )  # fmt: skip
+
+    def __init__(
+        self, keys: KeyRange, spans: list[KeyRange], limit: int, consistency: Freshness, deadline_us: int
+    ) -> None:
+        super().__init__(deadline_us)
+        self.keys = keys
+        self.spans = spans
+        self.limit = limit
+        """The most rows of each reply."""
+        self.reverse = False
+        self.keys_only = False
+        self.count_only = False
+        self.rows_wanted = 0
+        """If not 0, only this many rows of all ``slots`` are needed, so each host is asked for about its share."""
+        self.slots = 0
+        self.links: list[Link] = []
+        """The links that parts were sent to. Other parts prefer them, if they may choose a replica."""
+        self.replies: list[HostPage] = []
+        self.as_of_us = NEVER_US
+        """The earliest ``as_of_us`` of any part."""
+        self.adopt([OrderedPart(self, span.start, span.end, consistency) for span in spans])
+
+    def part_done(self, part: Call) -> bool:
+        if part.error is None:
+            assert isinstance(part, OrderedPart), "each part of an OrderedPage must be an OrderedPart"
+            self.as_of_us = min(self.as_of_us, part.as_of_us)
+            return super().part_done(part)
+        self.error = part.error
+        self.give_up()
+        return True
+
+    def limit_for(self, parts: list[ScanPart]) -> int:
+        """Return the limit of a request for ``parts``.
+
+        Hashing spreads keys binomially over the slots. If the estimate is too low, as it may be for keys with tags, the
+        scan reads another page.
+        """
+        if not self.rows_wanted:
+            return self.limit
+        owned = 0
+        for part in parts:
+            end = int.from_bytes(part.end[:SLOT_BYTES], "big") if part.end else self.slots
+            owned += end - int.from_bytes(part.start[:SLOT_BYTES], "big")
+        mean = self.rows_wanted * owned // self.slots
+        variance = max(0, mean * (self.slots - owned) // self.slots)
+        return min(self.limit, mean + _DEVIATIONS * (isqrt(variance) + 1))
+
+
+class OrderedPart(PageCall):
+    """The part of an ``OrderedPage`` for the routing keys [``start``, ``end``)."""
+
+    __slots__ = ()
+
+    def __init__(self, page: OrderedPage, start: bytes, end: bytes, consistency: Freshness) -> None:
+        super().__init__(start, end, 0, False, consistency, page.deadline_us)
+        self.group = page
+
+    @property
+    def page(self) -> OrderedPage:
+        page = self.group
+        assert isinstance(page, OrderedPage)
+        return page
+
+    def exceeds(self, shard_end: bytes) -> bool:
+        """Returns whether the part extends beyond the end of the shard that owns its start."""
+        return bool(shard_end) and (not self.end or shard_end < self.end)
+
+    def divide(self, boundary: bytes) -> OrderedPart:
+        """End this part at ``boundary``, and return a new part of the same page for the rest."""
+        page = self.page
+        rest = OrderedPart(page, boundary, self.end, self.consistency)
+        self.end = boundary
+        page.parts.append(rest)
+        page.remaining += 1
+        return rest
+
+
+class SharedRequest:
+    """The request for the parts of one page that the lanes send to one host during a flush."""
+
+    __slots__ = ("_attempts", "_epoch", "_exchange", "link", "page", "parts", "sent_us", "timeout_from_us")
+
+    def __init__(self, page: OrderedPage, link: Link, epoch: int, exchange: Exchange) -> None:
+        self.page = page
+        self.link = link
+        self.parts: list[ScanPart] = []
+        self._attempts: list[PartAttempt] = []
+        self._epoch = epoch
+        self._exchange = exchange
+        self.sent_us = self.timeout_from_us = 0
+
+    def add(self, part: ScanPart, attempt: PartAttempt) -> None:
+        self.parts.append(part)
+        self._attempts.append(attempt)
+
+    def send(self, now_us: int) -> None:
+        exchange, page = self._exchange, self.page
+        request = OrderedScanRequest(
+            exchange.take_request_id(),
+            self._epoch,
+            exchange.remaining_ms(page.deadline_us, now_us),
+            self.parts,
+            page.keys.start,
+            page.keys.end,
+            page.limit_for(self.parts),
+            page.reverse,
+            page.keys_only,
+            page.count_only,
+        )
+        exchange.send(self.link, self, request, now_us)
+
+    def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
+        if isinstance(reply, ErrorReply):
+            self.lost(link, now_us, reply.error)
+            return
+        if not isinstance(reply, OrderedScanReply) or not self._fits(reply):
+            raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a page that does not fit its request")
+        spans: list[KeyRange] = []
+        for part, result in zip(self.parts, reply.parts, strict=True):
+            if result.error is None:
+                spans.append(KeyRange(part.start, part.end))
+        if spans:
+            self.page.replies.append(HostPage(spans, reply))
+        for attempt, result in zip(self._attempts, reply.parts, strict=True):
+            if result.error is None:
+                attempt.part_answered(link, result, now_us)
+            else:
+                attempt.lost(link, now_us, result.error)
+
+    def _fits(self, reply: OrderedScanReply) -> bool:
+        """Returns whether ``reply`` has a result for each part and the requested columns, and advances the scan."""
+        page = self.page
+        rows = 0 if page.count_only else reply.count
+        if reply.boundary and not (page.keys.start < reply.boundary and page.keys.holds(reply.boundary)):
+            return False
+        has_columns = len(reply.keys) == rows and len(reply.values) == (0 if page.keys_only else rows)
+        return has_columns and len(reply.parts) == len(self.parts)
+
+    def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:
+        for attempt in self._attempts:
+            attempt.lost(link, now_us, reason)
+
+
+def shared_request(page: OrderedPage, link: Link, epoch: int, exchange: Exchange) -> SharedRequest:
+    """Return the request that this flush sends to ``link`` for ``page``, creating it if necessary."""
+    request = exchange.shared_requests.get((page, link))
+    if request is None:
+        request = exchange.shared_requests[page, link] = SharedRequest(page, link, epoch, exchange)
+        page.links.append(link)
+    assert isinstance(request, SharedRequest)
+    return request

@@ -1,0 +1,82 @@
+"""The request that scans several shards of one host in the order of user keys, and its reply."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import attrs
+
+from shardraft.errors import ShardraftError
+from shardraft.requests.data import Consistency
+from shardraft.requests.kinds import RequestKind, Right
+from shardraft.types import Index, Revision, ShardId
+
+
+@attrs.frozen(slots=True)
+class ScanPart:
+    """One shard of an ordered scan: the routing keys [``start``, ``end``) that it must own, and its freshness."""
+
+    shard: ShardId
+    start: bytes
+    end: bytes
+    consistency: Consistency
+    age_us_max: int = 0
+    index_min: Index = 0
+
+
+@attrs.frozen(slots=True)
+class OrderedScanRequest:
+    """Read up to ``limit`` of the *user* keys in [``start``, ``end``) that ``parts`` own, as one ordered page."""
+
+    request_id: int
+    epoch: int
+    timeout_ms: int
+    parts: Sequence[ScanPart]
+    start: bytes
+    end: bytes
+    limit: int
+    reverse: bool = False
+    keys_only: bool = False
+    count_only: bool = False
+    """Whether to return only the number of keys. The host then ignores ``limit``, and bounds the page by its work."""
+
+    @property
+    def shard(self) -> ShardId:
+        """The shard that an error of the whole request names."""
+        return self.parts[0].shard if self.parts else 0
+
+
+@attrs.frozen(slots=True)
+class ScanPartResult:
+    """The state from which one part was read, or the ``error`` for which the page excludes the part's keys."""
+
+    applied_index: Index
+    age_us: int | None
+    error: ShardraftError | None = None
+
+
+@attrs.frozen(slots=True)
+class OrderedScanReply:
+    """One page of the parts that have no error. ``parts`` are in the order of the request."""
+
+    request_id: int
+    tier: int
+    parts: Sequence[ScanPartResult]
+    count: int
+    """The number of keys in the page. With ``count_only``, all the columns below are empty."""
+    boundary: bytes
+    """The user key at which the page ends, or empty if the page covers the whole range.
+
+    It is the ``start`` of the next request, or its ``end`` in reverse.
+    """
+    keys: Sequence[bytes] = ()
+    """User keys, in the requested order."""
+    values: Sequence[bytes] = ()
+    """Empty with ``keys_only``."""
+    revisions: Sequence[Revision] = ()
+    ttls_ms: Sequence[int] = ()
+    """Each key's remaining TTL, 0 for a key that does not expire. Empty if no key of the page expires."""
+
+
+KINDS: Final[list[RequestKind]] = [RequestKind("orderedScan", OrderedScanRequest, OrderedScanReply, Right.READ)]

@@ -1,0 +1,176 @@
+"""The codecs for ordered scans (``OrderedScanRequest`` and ``OrderedScanReply`` in ``schema/client.capnp``).
+
+Both structs consist of columns, so the cost per row is that of copying it. As in ``wire.reads``, the fast decoders
+handle only the layout that the encoders produce, and leave any other to the library.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Any, Final
+
+from shardraft.errors import ShardraftError, UnknownRequest
+from shardraft.octets.functions import pack_columns, take_columns
+from shardraft.octets.plain import IN_BYTES, OF_POINTERS
+from shardraft.requests import Consistency, OrderedScanReply, OrderedScanRequest, ScanPart, ScanPartResult
+from shardraft.types import INTEGER_MAX
+from shardraft.wire.errors import read_error, write_error
+from shardraft.wire.schema import data_list, load, open_message, pack_numbers, unpack_numbers
+
+_REQUEST: Final = struct.Struct("<2I 2I QIIQQ")
+"""The envelope of a request before its pointer: segment table; root pointer; request id, shard, timeout, epoch, tag."""
+_REQUEST_ROOT: Final = 0x00010004
+_REQUEST_TAG: Final = 21
+_REQUEST_FIELDS: Final = ("head", "start", "end", "parts", "bounds")
+_REQUEST_KINDS: Final = bytes([IN_BYTES, IN_BYTES, IN_BYTES, IN_BYTES, OF_POINTERS])
+_REQUEST_HEAD: Final = struct.Struct("<IB")
+_REQUEST_PART: Final = struct.Struct("<QQIH")
+_REVERSE: Final = 1
+_KEYS_ONLY: Final = 2
+_COUNT_ONLY: Final = 4
+
+_REPLY: Final = struct.Struct("<2I 2I QQ")
+"""The envelope of a reply before its pointer: segment table; root pointer; request id, union tag."""
+_REPLY_ROOT: Final = 0x00010002
+_REPLY_TAG: Final = 19
+_REPLY_FIELDS: Final = ("head", "boundary", "parts", "errors", "keys", "values", "revisions", "ttlsMs")
+_REPLY_KINDS: Final = bytes([IN_BYTES, IN_BYTES, IN_BYTES, OF_POINTERS, OF_POINTERS, OF_POINTERS, IN_BYTES, IN_BYTES])
+_REPLY_HEAD: Final = struct.Struct("<QH")
+_REPLY_PART: Final = struct.Struct("<QQ?")
+
+_TABLE: Final = struct.Struct("<2I")
+_CONSISTENCIES: Final = {int(consistency): consistency for consistency in Consistency}
+
+
+def _pack_member(columns: list[Any]) -> bytes:
+    """Return a pointer to a struct of ``columns``, followed by that struct.
+
+    Pointers are relative, so a message without its segment table can be the last part of an envelope.
+    """
+    return pack_columns(len(columns), dict(enumerate(columns)))[8:]
+
+
+def _take_member(frame: bytes, start: int, kinds: bytes) -> tuple[Any, ...] | None:
+    """Return the columns that ``_pack_member`` encoded from byte ``start`` on, or None for another layout."""
+    member = frame[start:]
+    return take_columns(_TABLE.pack(0, len(member) >> 3) + member, kinds)
+
+
+def _read_member(reader: Any, fields: tuple[str, ...], kinds: bytes) -> tuple[Any, ...]:
+    columns = [getattr(reader, field) for field in fields]
+    return tuple([data_list(each) if kind == OF_POINTERS else each for each, kind in zip(columns, kinds, strict=True)])
+
+
+def encode_ordered_scan_request(request: OrderedScanRequest) -> bytes:
+    records: list[bytes] = []
+    bounds: list[bytes] = []
+    for part in request.parts:
+        records.append(_REQUEST_PART.pack(part.age_us_max, part.index_min, part.shard, int(part.consistency)))
+        bounds.append(part.start)
+        bounds.append(part.end)
+    flags = _REVERSE if request.reverse else 0
+    flags |= (_KEYS_ONLY if request.keys_only else 0) | (_COUNT_ONLY if request.count_only else 0)
+    head = _REQUEST_HEAD.pack(request.limit, flags)
+    member = _pack_member([head, request.start, request.end, b"".join(records), bounds])
+    words = (_REQUEST.size + len(member) - 8) >> 3
+    envelope = _REQUEST.pack(
+        0, words, 0, _REQUEST_ROOT, request.request_id, 0, request.timeout_ms, request.epoch, _REQUEST_TAG
+    )
+    return envelope + member
+
+
+def decode_ordered_scan_request(frame: bytes) -> OrderedScanRequest | None:
+    """Decode a framed request. Returns None for another request, or for a layout that requires the library.
+
+    Raises ``UnknownRequest``, or one of ``schema.MALFORMED``.
+    """
+    if len(frame) < _REQUEST.size:
+        return None
+    more, words, zero, root, request_id, _, timeout_ms, epoch, tag = _REQUEST.unpack_from(frame)
+    if tag != _REQUEST_TAG or more or zero or root != _REQUEST_ROOT or len(frame) != 8 + 8 * words:
+        return None
+    columns = _take_member(frame, _REQUEST.size, _REQUEST_KINDS)
+    return None if columns is None else _request_of(request_id, epoch, timeout_ms, columns)
+
+
+def read_ordered_scan_request(request_id: int, message: Any) -> OrderedScanRequest:
+    """Decode the request from the library's reader of its envelope."""
+    columns = _read_member(message.orderedScan, _REQUEST_FIELDS, _REQUEST_KINDS)
+    return _request_of(request_id, message.epoch, message.timeoutMs, columns)
+
+
+def _request_of(request_id: int, epoch: int, timeout_ms: int, columns: tuple[Any, ...]) -> OrderedScanRequest:
+    head, start, end, records, bounds = columns
+    limit, flags = _REQUEST_HEAD.unpack(head)
+    if flags & ~(_REVERSE | _KEYS_ONLY | _COUNT_ONLY):
+        raise UnknownRequest(request_id, "this host does not know an option of the scan")
+    if 2 * len(records) != len(bounds) * _REQUEST_PART.size:
+        raise ValueError("columns of different lengths")
+    parts: list[ScanPart] = []
+    for age_us_max, index_min, shard, number in _REQUEST_PART.iter_unpack(records):
+        consistency = _CONSISTENCIES.get(number)
+        if consistency is None:
+            raise UnknownRequest(request_id, "this host does not know the consistency that was asked for")
+        first = 2 * len(parts)
+        parts.append(ScanPart(shard, bounds[first], bounds[first + 1], consistency, age_us_max, index_min))
+    reverse, keys_only, count_only = bool(flags & _REVERSE), bool(flags & _KEYS_ONLY), bool(flags & _COUNT_ONLY)
+    return OrderedScanRequest(request_id, epoch, timeout_ms, parts, start, end, limit, reverse, keys_only, count_only)
+
+
+def encode_ordered_scan_reply(reply: OrderedScanReply) -> bytes:
+    records: list[bytes] = []
+    errors: list[bytes] = []
+    for part in reply.parts:
+        age_us = INTEGER_MAX if part.age_us is None else part.age_us
+        records.append(_REPLY_PART.pack(part.applied_index, age_us, part.error is not None))
+        if part.error is not None:
+            errors.append(_encode_error(part.error))
+    head = _REPLY_HEAD.pack(reply.count, reply.tier)
+    revisions, ttls_ms = pack_numbers(reply.revisions), pack_numbers(reply.ttls_ms)
+    member = _pack_member(
+        [head, reply.boundary, b"".join(records), errors, reply.keys, reply.values, revisions, ttls_ms]
+    )
+    return _REPLY.pack(0, (_REPLY.size + len(member) - 8) >> 3, 0, _REPLY_ROOT, reply.request_id, _REPLY_TAG) + member
+
+
+def _encode_error(error: ShardraftError) -> bytes:
+    message = load("client").ErrorReply.new_message(32 + len(str(error)) // 2)
+    write_error(message, error)
+    framed: bytes = message.to_bytes()
+    return framed
+
+
+def decode_ordered_scan_reply(frame: bytes) -> OrderedScanReply | None:
+    """Decode a framed reply. Returns None for another reply, or for a layout that requires the library.
+
+    Raises one of ``schema.MALFORMED``.
+    """
+    if len(frame) < _REPLY.size:
+        return None
+    more, words, zero, root, request_id, tag = _REPLY.unpack_from(frame)
+    if tag != _REPLY_TAG or more or zero or root != _REPLY_ROOT or len(frame) != 8 + 8 * words:
+        return None
+    columns = _take_member(frame, _REPLY.size, _REPLY_KINDS)
+    return None if columns is None else _reply_of(request_id, columns)
+
+
+def read_ordered_scan_reply(request_id: int, reader: Any) -> OrderedScanReply:
+    """Decode the reply from the library's reader of its struct."""
+    return _reply_of(request_id, _read_member(reader, _REPLY_FIELDS, _REPLY_KINDS))
+
+
+def _reply_of(request_id: int, columns: tuple[Any, ...]) -> OrderedScanReply:
+    head, boundary, records, errors, keys, values, revision_column, ttl_column = columns
+    count, tier = _REPLY_HEAD.unpack(head)
+    revisions, ttls_ms = unpack_numbers(revision_column), unpack_numbers(ttl_column)
+    if len(revisions) != len(keys) or len(values) not in (0, len(keys)) or len(ttls_ms) not in (0, len(keys)):
+        raise ValueError("columns of different lengths")
+    parts: list[ScanPartResult] = []
+    failed = 0
+    for applied_index, age_us, has_error in _REPLY_PART.iter_unpack(records):
+        error: ShardraftError | None = None
+        if has_error:
+            error = read_error(open_message(load("client").ErrorReply, errors[failed]))
+            failed += 1
+        parts.append(ScanPartResult(applied_index, None if age_us == INTEGER_MAX else age_us, error))
+    return OrderedScanReply(request_id, tier, parts, count, boundary, keys, values, revisions, ttls_ms)
