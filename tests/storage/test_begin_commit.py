@@ -30,6 +30,7 @@ def begin(log: SegmentedLog, index: Index, payload_bytes: int) -> PlacedBlock | 
     return log.begin_commit([LogBatch((write_of(1, index, b"x" * payload_bytes),))])
 
 
+@pytest.mark.replaces_code
 def test_a_commit_above_the_limit_is_left_for_the_thread(log: SegmentedLog, monkeypatch: pytest.MonkeyPatch) -> None:
     at_most = len(entry(1, 1, 1, b"x" * 100).encoded)
     monkeypatch.setattr("shardraft.storage.log.log.LOOP_BLOCK_BYTES_MAX", at_most)

@@ -87,6 +87,7 @@ def to_the_next_sector(at: int) -> int:
     return -at % SECTOR_BYTES
 
 
+@pytest.mark.replaces_code
 def test_a_seal_that_was_torn_is_written_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(segments, "SEGMENT_BYTES_MIN", 2048)
     torn = 0
@@ -107,6 +108,7 @@ def test_a_seal_that_was_torn_is_written_again(tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.parametrize("kept", [1, 10, 19, 21, 60, 130])
+@pytest.mark.replaces_code
 def test_a_write_that_is_cut_at_any_byte_is_dropped_as_torn(
     log: SegmentedLog, monkeypatch: pytest.MonkeyPatch, kept: int
 ) -> None:
@@ -191,6 +193,7 @@ def test_a_log_whose_write_failed_is_not_recovered_in_the_same_process(
         log.recover()
 
 
+@pytest.mark.replaces_code
 def test_moves_of_a_refused_commit_are_repeated(log: SegmentedLog, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(segments, "SEGMENT_BYTES_MIN", 2048)
     monkeypatch.setattr(segments, "HELD_BYTES_SPARE", 6144)
@@ -253,6 +256,7 @@ def moved_by_each_block(patch: pytest.MonkeyPatch) -> list[list[int]]:
 @pytest.mark.parametrize(
     ("limit", "value", "most"), [("MOVED_ENTRIES_MAX", 3, 3), ("MOVED_BYTES_MAX", 100, 3), ("MOVED_BYTES_MAX", 1, 1)]
 )
+@pytest.mark.replaces_code
 def test_a_commit_moves_no_more_than_its_limits(
     log: SegmentedLog, monkeypatch: pytest.MonkeyPatch, limit: str, value: int, most: int
 ) -> None:
@@ -267,6 +271,7 @@ def test_a_commit_moves_no_more_than_its_limits(
     assert max(len(sizes) for sizes in moved) == most
 
 
+@pytest.mark.replaces_code
 def test_a_commit_empties_no_more_segments_than_its_limit(log: SegmentedLog, monkeypatch: pytest.MonkeyPatch) -> None:
     for index in range(1, 201):
         cold = (write_of(2, index // 8, b"cold"),) if index % 8 == 0 else ()
@@ -279,6 +284,7 @@ def test_a_commit_empties_no_more_segments_than_its_limit(log: SegmentedLog, mon
         assert before - len(list(log.path.glob("segment-*"))) <= 1
 
 
+@pytest.mark.replaces_code
 def test_entries_can_be_read_while_they_are_being_moved(log: SegmentedLog, monkeypatch: pytest.MonkeyPatch) -> None:
     """A lagging follower may need a moved entry at any time."""
     for index in range(1, 201):
@@ -315,6 +321,7 @@ def test_an_oversized_block_fails_an_assertion_and_writes_nothing(
     assert found_terms(log.path) == 2
 
 
+@pytest.mark.replaces_code
 def test_a_large_commit_is_written_in_several_blocks(log: SegmentedLog, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardraft.storage.log.log.BLOCK_BYTES_MAX", 1000)
     blocks = []

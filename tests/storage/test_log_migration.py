@@ -115,6 +115,7 @@ def test_a_log_of_an_earlier_incarnation_is_refused_and_not_deleted(directory: P
     assert (directory / "log" / "data.mdb").exists()
 
 
+@pytest.mark.replaces_code
 def test_a_large_log_is_converted_in_several_commits(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(former_log, "PART_BYTES", 300)
     commits = []

@@ -22,6 +22,8 @@ from shardraft.storage.log.segment import PlacedBlock, Segment, Spare, segment_n
 from shardraft.types import Identity, Index, ShardId, Term
 from tests.contracts.store_world import CLUSTER, HOST, entry
 
+pytestmark = pytest.mark.replaces_code
+
 SHARDS = (1, 2, 3, 4)
 IDENTITY = Identity(CLUSTER, HOST, 1, 1)
 

@@ -46,6 +46,8 @@ typedef struct {
     uint64_t given;
     uint64_t begun;
     uint64_t taken;
+    /* How much the threads have added, or are about to add, to `event` that `take_finished` has not read yet. */
+    uint64_t unread_signals;
     int threads;
     int is_stopping;
     int event;
@@ -114,8 +116,14 @@ static void *run(void *argument) {
         write->error = error;
         write->is_finished = 1;
         /* Signal only for the oldest write. A write that finishes earlier is collected together with the oldest. */
-        if (number == shared->taken && eventfd_write(shared->event, 1) != 0)
-            abort();
+        if (number == shared->taken) {
+            shared->unread_signals++;
+            /* The signal often makes the main loop preempt this thread, and the loop needs the mutex at once. */
+            pthread_mutex_unlock(&shared->mutex);
+            if (eventfd_write(shared->event, 1) != 0)
+                abort();
+            pthread_mutex_lock(&shared->mutex);
+        }
     }
     shared->threads--;
     pthread_cond_broadcast(&shared->ended);
@@ -233,7 +241,7 @@ static PyObject *writer_take_finished(BlockWriter *self, PyObject *unused) {
     PyObject *parts[WRITES_MAX];
     int errors[WRITES_MAX];
     int count = 0;
-    eventfd_t ignored;
+    eventfd_t signals;
     pthread_mutex_lock(&shared->mutex);
     while (shared->taken < shared->begun && shared->writes[shared->taken % WRITES_MAX].is_finished) {
         Write *write = &shared->writes[shared->taken % WRITES_MAX];
@@ -242,8 +250,8 @@ static PyObject *writer_take_finished(BlockWriter *self, PyObject *unused) {
         write->parts = NULL;
         shared->taken++;
     }
-    if (count > 0)
-        (void)eventfd_read(shared->event, &ignored);
+    if (shared->unread_signals > 0 && eventfd_read(shared->event, &signals) == 0)
+        shared->unread_signals -= signals;
     pthread_mutex_unlock(&shared->mutex);
     PyObject *taken = PyList_New(count);
     for (int i = 0; i < count; i++) {

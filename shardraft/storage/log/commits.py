@@ -10,7 +10,6 @@ This module is compiled.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from os import strerror
 from typing import Final, Protocol
@@ -99,9 +98,9 @@ class LogCommits:
         self._on_committed = on_committed
         self._on_failure = on_failure
         self._clock = clock
-        self._waiting: deque[_Waiting] = deque()
+        self._waiting: list[_Waiting] = []
         """The batches and jobs that have not been started, in arrival order."""
-        self._in_flight: deque[_InFlightBlock] = deque()
+        self._in_flight: list[_InFlightBlock] = []
         """The blocks that the writer has not reported yet, oldest first; at most ``WRITES_MAX``."""
         self._linger_us = linger_us
         self._lingers_until_us = 0
@@ -212,8 +211,7 @@ class LogCommits:
             self._commit_on_thread(numbers, batches)
 
     def _dequeue(self, count: int) -> None:
-        for _ in range(count):
-            self._waiting.popleft()
+        self._waiting = self._waiting[count:]
 
     def _report_empty(self, numbers: list[int]) -> None:
         """Report turns that wrote nothing as committed, but only after the blocks in flight, to keep turns in order."""
@@ -240,7 +238,7 @@ class LogCommits:
         self._prepare()
 
     def _run_job(self) -> None:
-        job = self._waiting.popleft().job
+        job = self._waiting.pop(0).job
         assert job is not None, "the first waiting item must be a job"
         self._run_exclusively(job)
 
@@ -271,7 +269,7 @@ class LogCommits:
             if error:
                 self._fail(self._store.fail_commit(OSError(error, strerror(error))))
                 break
-            block = self._in_flight.popleft()
+            block = self._in_flight.pop(0)
             durable += block.numbers
             try:
                 removal = self._store.end_commit(block.placed)

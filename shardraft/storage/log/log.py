@@ -14,6 +14,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -82,6 +83,8 @@ class SegmentedLog:
     def __init__(self, path: Path) -> None:
         """``path`` is the log's directory. Nothing is read yet."""
         self.path = path
+        self._name = format(path)
+        """The path as errors show it. A compiled f-string would bypass the ``__format__`` of a pinned path."""
         self._found: FoundLog | None = None
         """The result of ``inspect``, until ``recover`` consumes it."""
         self._open: _OpenLog | None = None
@@ -125,7 +128,7 @@ class SegmentedLog:
         try:
             yield
         except StorageError as error:
-            raise StorageError(f"{self.path / _IDENTITY_NAME}, {what}: {error}") from error
+            raise StorageError(f"{format(self.path / _IDENTITY_NAME)}, {what}: {error}") from error
 
     # Recovery
 
@@ -197,17 +200,14 @@ class SegmentedLog:
         run on the log thread. Otherwise returns None.
         """
         released = self._mark_durable(self._writable(), placed)
-        if not released:
-            return None
+        return partial(self._delete, released) if released else None
 
-        def remove() -> None:
-            try:
-                for one in released:
-                    one.remove()
-            except OSError as error:
-                raise self._failed(error) from error
-
-        return remove
+    def _delete(self, released: list[Segment]) -> None:
+        try:
+            for segment in released:
+                segment.remove()
+        except OSError as error:
+            raise self._failed(error) from error
 
     def has_unneeded(self) -> bool:
         """Returns whether the next commit, even an empty one, allows segments to be deleted."""
@@ -300,18 +300,20 @@ class SegmentedLog:
             # Update the in-memory index only after the write. The block may move entries out of old segments, and
             # another thread may read those entries at any time.
             self._apply_block(opened, placed)
-            for one in self._mark_durable(opened, placed):
-                one.remove()
         except OSError as error:
             raise self._failed(error) from error
+        self._delete(self._mark_durable(opened, placed))
 
     def _apply_block(self, opened: _OpenLog, placed: PlacedBlock) -> None:
         with self._lock:
             opened.logs.apply_block(placed.segment.number, placed.begin, placed.body)
 
     def _mark_durable(self, opened: _OpenLog, placed: PlacedBlock) -> list[Segment]:
+        placed.segment.mark_durable(placed)
+        if not placed.released and not opened.logs.has_freed:
+            return []
         with self._lock:
-            return opened.segments.mark_durable(placed, opened.logs)
+            return opened.segments.release(placed.released, opened.logs)
 
     def _failed(self, error: OSError) -> StorageError:
         self._failure = explain_failure(self.path, error)
@@ -329,10 +331,10 @@ class SegmentedLog:
             opened = self._open
             log = None if opened is None else opened.logs.logs.get(shard)
             if opened is None or log is None or low <= log.base:
-                raise StorageError(f"{self.path}: the entry of shard {shard} at {low} is compacted and cannot be read")
+                raise StorageError(f"{self._name}: the entry of shard {shard} at {low} is compacted and cannot be read")
             for index in range(low, high):
                 if index > log.last:
-                    raise StorageError(f"{self.path}: the log of shard {shard} has no entry at {index}")
+                    raise StorageError(f"{self._name}: the log of shard {shard} has no entry at {index}")
                 size = log.sizes[index - log.base - 1]
                 bytes_max -= size
                 if bytes_max < 0 and entries:
@@ -356,7 +358,7 @@ class SegmentedLog:
         return 0 if self._open is None else self._open.segments.held_bytes
 
     def _unreadable(self, error: OSError) -> StorageError:
-        return StorageError(f"{self.path} cannot be read ({error}): check the disk, then start the host again")
+        return StorageError(f"{self._name} cannot be read ({error}): check the disk, then start the host again")
 
     def close(self) -> None:
         """Close the log's files. ``recover`` opens them again."""

@@ -149,8 +149,8 @@ class Segments:
         """Add a ``RELEASE`` item for each unneeded segment to the block, and assign the block's offset.
 
         If the block does not fit, a new segment is started, which is allowed only while no block is in flight. ``logs``
-        must not include the block yet, because the new segment's head records their state before it. The caller must
-        call ``mark_durable`` once the block is durable.
+        must not include the block yet, because the new segment's head records their state before it. Once the block
+        is durable, the caller must call ``Segment.mark_durable`` and ``release``.
         """
         has_space = self.has_space(block)
         for number in self._unneeded:
@@ -162,8 +162,9 @@ class Segments:
             self._unsealed = self._newest
             head = self._begin(block.block_bytes, logs)
         placed = self._newest.place(block, tuple(self._unneeded), head)
-        self._releasing.update(self._unneeded)
-        self._unneeded = []
+        if self._unneeded:
+            self._releasing.update(self._unneeded)
+            self._unneeded = []
         return placed
 
     def write(self, placed: PlacedBlock, logs: ShardLogs) -> None:
@@ -212,19 +213,18 @@ class Segments:
         self._newest = segment
         return segment.place(_head_block(attrs.evolve(head, segment_bytes=segment.segment_bytes), logs))
 
-    def mark_durable(self, placed: PlacedBlock, logs: ShardLogs) -> list[Segment]:
-        """Record that the oldest block in flight is durable, and check whether more segments have become unneeded.
+    def release(self, numbers: tuple[int, ...], logs: ShardLogs) -> list[Segment]:
+        """Drop the segments that a durable block has released, and check whether more segments have become unneeded.
 
-        Returns the segments that the block released. The caller deletes their files.
+        Returns the dropped segments. The caller deletes their files.
         """
-        placed.segment.mark_durable(placed)
         with self._reading:
-            released = [self._segments.pop(number) for number in placed.released]
-            for number in placed.released:
+            released = [self._segments.pop(number) for number in numbers]
+            for number in numbers:
                 self._recently_read.pop(number, None)
             if self._unsealed in released:
                 self._unsealed = None
-        self._releasing.difference_update(placed.released)
+        self._releasing.difference_update(numbers)
         for segment in released:
             self.held_bytes -= segment.segment_bytes
             logs.forget_segment(segment.number)

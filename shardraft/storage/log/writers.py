@@ -29,7 +29,7 @@ class Writer(Protocol):
     """Writes asynchronously to files that were opened with ``O_DSYNC``, so a successful write is durable."""
 
     def fileno(self) -> int:
-        """Return a descriptor for epoll that is readable when ``take_finished`` has results."""
+        """Return a descriptor for epoll that is readable when ``take_finished`` has results, and rarely without."""
         ...
 
     def write(self, fd: int, parts: tuple[bytes, ...], at: int, /) -> None:
