@@ -21,6 +21,7 @@ frames. It checks the format of a message, never its meaning: the receiver check
 - ``peer``: the entry point for frames between hosts.
 - ``columns``: the columnar layout of frames between hosts.
 - ``records``, ``links``: the kinds of messages between voter hosts, and in the read tree.
+- ``frequent``: a hand-written fast codec for the usual frames between voter hosts.
 - ``words``: a fast reader and writer for structs whose fields are all byte strings.
 - ``stored``: the records on a host's own disk.
 - ``schema``: loads the schemas, and has the helpers that all codecs share.

@@ -88,9 +88,12 @@ class FrameDecoder:
             if available >= _COUNT_BYTES:
                 self._check_count(data, start)
             return WORD_BYTES
+        # With these annotations, mypyc computes with native integers instead of calling into Python.
+        more_segments: int
+        words: int
         more_segments, words = _SINGLE_TABLE.unpack_from(data, start)
         if more_segments == 0:
-            size: int = WORD_BYTES + words * WORD_BYTES
+            size = WORD_BYTES + words * WORD_BYTES
         else:
             count = self._check_count(data, start)
             table = (_COUNT_BYTES + _COUNT_BYTES * count + WORD_BYTES - 1) // WORD_BYTES * WORD_BYTES

@@ -12,6 +12,7 @@ from typing import Any, Final
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.host.messages import LinkMessage, PeerMessage
 from shardraft.wire.columns import FrameForm, Kind, encode_frames, read_frame
+from shardraft.wire.frequent import decode_frequent, encode_frequent
 from shardraft.wire.links import LINK_KINDS
 from shardraft.wire.records import PEER_KINDS
 from shardraft.wire.schema import MALFORMED, open_message
@@ -36,7 +37,7 @@ _LINK_BY_NUMBER: Final[Mapping[int, Kind]] = {kind.number: kind for kind in LINK
 
 def encode_peer_frame(messages: tuple[PeerMessage, ...]) -> bytes:
     """Encode the messages as one frame, or as several concatenated frames if they exceed ``FRAME_BYTES_WANTED``."""
-    return _joined(encode_frames(_PEER_FORM, PEER_KINDS, messages, FRAME_BYTES_WANTED))
+    return encode_frequent(messages) or _joined(encode_frames(_PEER_FORM, PEER_KINDS, messages, FRAME_BYTES_WANTED))
 
 
 def decode_peer_frame(frame: bytes) -> tuple[PeerMessage, ...]:
@@ -45,7 +46,7 @@ def decode_peer_frame(frame: bytes) -> tuple[PeerMessage, ...]:
     Raises ``ProtocolError``: INVALID_ARGUMENT for a malformed frame or an entry with a wrong checksum, and
     UNIMPLEMENTED for a kind of message that this version does not know.
     """
-    return _decode(_PEER_FORM, _PEER_BY_NUMBER, frame)
+    return decode_frequent(frame) or _decode(_PEER_FORM, _PEER_BY_NUMBER, frame)
 
 
 def encode_link_frame(messages: tuple[LinkMessage, ...]) -> bytes:

@@ -76,10 +76,20 @@ def decode_read_request(message: bytes) -> ReadRequest | None:
     """Decode a framed read request. Returns None for another request, or for a layout that requires the library."""
     if len(message) < 8 + 8 * _REQUEST_WORDS:
         return None
+    # With these annotations, mypyc compares the values as native integers instead of calling into Python.
+    more: int
+    words: int
+    zero: int
+    root: int
+    which: int
+    near: int
+    read: int
+    mode: int
+    offset: int
     more, words, zero, root, request_id, shard, timeout_ms, epoch, which, near, read, mode, age, index, offset, kind = (
         _REQUEST.unpack_from(message)
     )
-    if which != _READ or (more, zero, root, near, read, offset) != (0, 0, _REQUEST_ROOT, 0, _REQUEST_READ, 1):
+    if which != _READ or more or zero or near or root != _REQUEST_ROOT or read != _REQUEST_READ or offset != 1:
         return None
     consistency = _CONSISTENCIES.get(mode & ~_WANTS_TTLS)
     if len(message) != 8 + 8 * words or consistency is None:

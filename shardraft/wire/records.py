@@ -59,8 +59,8 @@ _ASK: Final = struct.Struct("<IIQQ")
 _PROOF: Final = struct.Struct("<IIQQQ")
 _TRANSACTION: Final = struct.Struct("<IIII")
 
-_FEEDS: Final = 2
-_FLAG: Final = 1
+FEEDS_BIT: Final = 2
+FLAG_BIT: Final = 1
 
 
 def _pack_pre_vote_request(message: RequestPreVote) -> bytes:
@@ -75,7 +75,7 @@ def _pack_vote_request(message: RequestVote) -> bytes:
 
 def _unpack_vote_requests(message: type) -> Callable[[Rows, list[bytes]], Sequence[Any]]:
     return lambda rows, _: [
-        message(shard, term, sender, target, last_log_index, last_log_term, word & _FLAG == 1)
+        message(shard, term, sender, target, last_log_index, last_log_term, word & FLAG_BIT == 1)
         for shard, sender, target, word, term, last_log_index, last_log_term in rows
     ]
 
@@ -86,11 +86,11 @@ def _pack_vote_reply(message: RequestVoteReply | RequestPreVoteReply) -> bytes:
 
 def _unpack_vote_replies(message: type) -> Callable[[Rows, list[bytes]], Sequence[Any]]:
     return lambda rows, _: [
-        message(shard, term, sender, target, word & _FLAG == 1) for shard, sender, target, word, term in rows
+        message(shard, term, sender, target, word & FLAG_BIT == 1) for shard, sender, target, word, term in rows
     ]
 
 
-def _pack_append(message: AppendEntries) -> bytes:
+def pack_append(message: AppendEntries) -> bytes:
     return _THREE.pack(
         message.shard,
         message.from_replica,
@@ -117,12 +117,12 @@ def _unpack_appends(rows: Rows, entries: list[bytes]) -> Sequence[AppendEntries]
     ]
 
 
-def _pack_append_reply(message: AppendEntriesReply) -> bytes:
+def pack_append_reply(message: AppendEntriesReply) -> bytes:
     return _THREE.pack(
         message.shard,
         message.from_replica,
         message.to_replica,
-        int(message.success) | (_FEEDS if message.feeds else 0),
+        int(message.success) | (FEEDS_BIT if message.feeds else 0),
         message.term,
         message.match_index,
         message.conflict_index,
@@ -133,13 +133,21 @@ def _pack_append_reply(message: AppendEntriesReply) -> bytes:
 def _unpack_append_replies(rows: Rows, _: list[bytes]) -> Sequence[AppendEntriesReply]:
     return [
         AppendEntriesReply(
-            shard, term, sender, target, word & _FLAG == 1, match, conflict_index, conflict_term, word & _FEEDS > 0
+            shard,
+            term,
+            sender,
+            target,
+            word & FLAG_BIT == 1,
+            match,
+            conflict_index,
+            conflict_term,
+            word & FEEDS_BIT > 0,
         )
         for shard, sender, target, word, term, match, conflict_index, conflict_term in rows
     ]
 
 
-def _pack_commit_advance(message: CommitAdvance) -> bytes:
+def pack_commit_advance(message: CommitAdvance) -> bytes:
     return _ONE.pack(message.shard, message.from_replica, message.to_replica, 0, message.term, message.commit_index)
 
 
@@ -147,7 +155,7 @@ def _unpack_commit_advances(rows: Rows, _: list[bytes]) -> Sequence[CommitAdvanc
     return [CommitAdvance(shard, term, sender, target, index) for shard, sender, target, _, term, index in rows]
 
 
-def _pack_heartbeat(message: Heartbeat) -> bytes:
+def pack_heartbeat(message: Heartbeat) -> bytes:
     m = message
     return _TWO.pack(m.shard, m.from_replica, m.to_replica, 0, m.term, m.commit_index, m.round)
 
@@ -159,14 +167,14 @@ def _unpack_heartbeats(rows: Rows, _: list[bytes]) -> Sequence[Heartbeat]:
     ]
 
 
-def _pack_heartbeat_reply(message: HeartbeatReply) -> bytes:
+def pack_heartbeat_reply(message: HeartbeatReply) -> bytes:
     m = message
     return _ONE.pack(m.shard, m.from_replica, m.to_replica, m.lacks_space, m.term, m.round)
 
 
 def _unpack_heartbeat_replies(rows: Rows, _: list[bytes]) -> Sequence[HeartbeatReply]:
     return [
-        HeartbeatReply(shard, term, sender, target, number, word & _FLAG == 1)
+        HeartbeatReply(shard, term, sender, target, number, word & FLAG_BIT == 1)
         for shard, sender, target, word, term, number in rows
     ]
 
@@ -176,7 +184,7 @@ def _pack_timeout_now(message: TimeoutNow) -> bytes:
 
 
 def _unpack_timeout_nows(rows: Rows, _: list[bytes]) -> Sequence[TimeoutNow]:
-    return [TimeoutNow(shard, term, sender, target, word & _FLAG == 1) for shard, sender, target, word, term in rows]
+    return [TimeoutNow(shard, term, sender, target, word & FLAG_BIT == 1) for shard, sender, target, word, term in rows]
 
 
 def _pack_snapshot_chunk(message: SnapshotChunk) -> bytes:
@@ -210,7 +218,7 @@ def _pack_chunk_reply(message: SnapshotChunkReply) -> bytes:
 
 def _unpack_chunk_replies(rows: Rows, _: list[bytes]) -> Sequence[SnapshotChunkReply]:
     return [
-        SnapshotChunkReply(shard, term, sender, target, snapshot_id, next_number, word & _FLAG == 1)
+        SnapshotChunkReply(shard, term, sender, target, snapshot_id, next_number, word & FLAG_BIT == 1)
         for shard, sender, target, word, term, snapshot_id, next_number in rows
     ]
 
@@ -340,7 +348,7 @@ def _unpack_proofs(rows: Rows, _: list[bytes]) -> Sequence[Proof]:
     return [Proof(shard, number, index, age_us) for shard, _, number, index, age_us in rows]
 
 
-def _pack_transaction(message: TransactionMessage) -> bytes:
+def pack_transaction(message: TransactionMessage) -> bytes:
     return _TRANSACTION.pack(message.shard, message.from_shard, message.from_host, message.hops)
 
 
@@ -387,15 +395,15 @@ PEER_KINDS: Final[dict[type, Kind]] = {
     RequestVoteReply: RecordKind(
         4, "requestVoteReplies", _PLAIN, _pack_vote_reply, _unpack_vote_replies(RequestVoteReply)
     ),
-    AppendEntries: RecordKind(5, "appendEntries", _THREE, _pack_append, _unpack_appends, _ENTRIES),
-    AppendEntriesReply: RecordKind(6, "appendEntriesReplies", _THREE, _pack_append_reply, _unpack_append_replies),
-    Heartbeat: RecordKind(7, "heartbeats", _TWO, _pack_heartbeat, _unpack_heartbeats),
-    HeartbeatReply: RecordKind(8, "heartbeatReplies", _ONE, _pack_heartbeat_reply, _unpack_heartbeat_replies),
+    AppendEntries: RecordKind(5, "appendEntries", _THREE, pack_append, _unpack_appends, _ENTRIES),
+    AppendEntriesReply: RecordKind(6, "appendEntriesReplies", _THREE, pack_append_reply, _unpack_append_replies),
+    Heartbeat: RecordKind(7, "heartbeats", _TWO, pack_heartbeat, _unpack_heartbeats),
+    HeartbeatReply: RecordKind(8, "heartbeatReplies", _ONE, pack_heartbeat_reply, _unpack_heartbeat_replies),
     TimeoutNow: RecordKind(9, "timeoutNows", _PLAIN, _pack_timeout_now, _unpack_timeout_nows),
     Round: RecordKind(12, "rounds", _ROUND, _pack_round, _unpack_rounds, _ROUND_LISTS),
     RoundReply: RecordKind(13, "roundReplies", _ROUND_REPLY, _pack_round_reply, _unpack_round_replies, _EXCEPTED),
     **COMMON_KINDS,
-    CommitAdvance: RecordKind(14, "commitAdvances", _ONE, _pack_commit_advance, _unpack_commit_advances),
+    CommitAdvance: RecordKind(14, "commitAdvances", _ONE, pack_commit_advance, _unpack_commit_advances),
     HashCheck: RecordKind(15, "hashChecks", _TWO, _pack_hash_check, _unpack_hash_checks),
     RemovalNotice: RecordKind(16, "removalNotices", _PLAIN, _pack_removal_notice, _unpack_removal_notices),
     SnapshotDelegation: RecordKind(17, "copyOrders", _DELEGATION, _pack_delegation, _unpack_delegations),
@@ -406,7 +414,7 @@ PEER_KINDS: Final[dict[type, Kind]] = {
         19, "orderedChunks", _DELEGATED_CHUNK, _pack_delegated_chunk, _unpack_delegated_chunks, _DELEGATED_CHUNKS
     ),
     TransactionMessage: RecordKind(
-        32, "transactions", _TRANSACTION, _pack_transaction, _unpack_transactions, _TRANSACTION_DATA
+        32, "transactions", _TRANSACTION, pack_transaction, _unpack_transactions, _TRANSACTION_DATA
     ),
 }
 """The kinds of messages between voter hosts, by message class."""
