@@ -6,7 +6,6 @@ here, on the poller, without yielding to other tasks (docs/architecture.md, "The
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 
 from shardraft.host.events import Event, PeerFrameReceived
@@ -36,7 +35,7 @@ class Arrivals:
         self.is_capacity_wanted = False
         """Whether a reader is waiting for capacity. If so, the next ``take`` calls ``on_capacity``."""
         self._events_max = events_max
-        self._events: deque[Event | LogCommitted] = deque()
+        self._events: list[Event | LogCommitted] = []
         self._clock = clock
         self._on_capacity = on_capacity
 
@@ -51,6 +50,10 @@ class Arrivals:
         self._events.append(event)
         if self.is_awaited:
             self.wake()
+
+    def put_committed(self, numbers: list[int]) -> None:
+        """Queue the event that the log batches of the turns ``numbers`` are durable."""
+        self.put(LogCommitted(numbers))
 
     def wake(self) -> None:
         """Wake the main loop if it is asleep, so that it takes a turn even without an event."""
@@ -84,7 +87,7 @@ class Arrivals:
             if now_us >= deadline_us:
                 return True
             wait_us = 0 if self._events else min(deadline_us, self.others_due_us) - now_us
-            self.poller.read(self.has_capacity, wait_us / 1e6)
+            self.poller.read(self.has_capacity, wait_us / 1e6, is_exact=deadline_us < self.others_due_us)
             if self._events:
                 return True
             now_us = self._clock()
@@ -95,12 +98,13 @@ class Arrivals:
 
         A frame from a peer counts once for each of its messages, because it may have one for every shard.
         """
-        events = self._events
-        taken: list[Event | LogCommitted] = []
-        while events and events_max > 0:
-            event = events.popleft()
-            taken.append(event)
+        events, count = self._events, 0
+        while count < len(events) and events_max > 0:
+            event = events[count]
+            count += 1
             events_max -= (len(event.messages) or 1) if isinstance(event, PeerFrameReceived) else 1
+        taken = events[:count]
+        del events[:count]
         if self.is_capacity_wanted:
             self.is_capacity_wanted = False
             self._on_capacity()

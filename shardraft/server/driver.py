@@ -43,7 +43,6 @@ from shardraft.host.turn import (
     Turn,
 )
 from shardraft.requests import ClientReply
-from shardraft.server.arrivals import LogCommitted
 from shardraft.server.disk import STOP_SECONDS_MAX, DiskThread
 from shardraft.server.inbox import Inbox
 from shardraft.server.turns import Network, Turns
@@ -112,7 +111,7 @@ class Driver:
         self._writer = make_writer()
         linger_us = LEARNER_LINGER_US if host.tier else 0
         self._log = LogCommits(
-            store, self._writer, self._log_thread.submit, self._log_committed, on_failure, linger_us=linger_us
+            store, self._writer, self._log_thread.submit, inbox.arrivals.put_committed, on_failure, linger_us=linger_us
         )
         inbox.add(self._writer.fileno(), self._log.poll_writer)
         self._state = DiskThread(
@@ -133,14 +132,14 @@ class Driver:
     async def run(self, until: Callable[[], bool]) -> None:
         """Take turns until ``until()`` returns True.
 
-        ``until`` is checked after each turn, and ``Inbox.wake`` forces a turn. This method may be cancelled between
-        turns and called again.
+        ``until`` is checked whenever the loop is about to yield to the other tasks, and ``Inbox.wake`` forces a turn.
+        This method may be cancelled between turns and called again.
         """
         self._log.advance()  # Delete any unneeded log segments that were found at startup.
         self._start_sweep()
         while not until():
             await self._take_turn()
-            self._turns.run_while_busy(until)
+            self._turns.run_while_busy()
 
     async def flush(self) -> None:
         """Take turns until all applied state is flushed."""
@@ -202,9 +201,6 @@ class Driver:
         self._encoding_replies += 1
         self._encoder.submit(lambda: partial(send, encode_reply(reply)))
         return True
-
-    def _log_committed(self, numbers: list[int]) -> None:
-        self._inbox.put(LogCommitted(numbers))
 
     def _flush(self, batch: StateBatch) -> None:
         def job() -> Callable[[], None]:

@@ -38,7 +38,7 @@ class Inbox:
         self.add = self.arrivals.poller.add
         self.remove = self.arrivals.poller.remove
         self._short_waits = 0
-        """Number of consecutive waits that were shorter than ``OTHERS_WAIT_US_MAX``."""
+        """Counts the waits that were shorter than ``OTHERS_WAIT_US_MAX``. Two longer waits in a row reset it."""
         self._timer: trio.CancelScope | None = None
         self._timer_due = False
         self._sleep_scope = trio.CancelScope()
@@ -87,7 +87,11 @@ class Inbox:
         ended_us = self._clock()
         if ended_us >= self._sleep_until_us:
             self._sleep_scope.cancel()
-        self._short_waits = self._short_waits + 1 if ended_us - begun_us < OTHERS_WAIT_US_MAX else 0
+        if ended_us - begun_us < OTHERS_WAIT_US_MAX:
+            self._short_waits = min(self._short_waits + 1, 2 * SHORT_WAITS_OF_A_BUSY_LOOP)
+        else:
+            # On a saturated machine a single long wait only means that other processes were running.
+            self._short_waits = max(self._short_waits - SHORT_WAITS_OF_A_BUSY_LOOP, 0)
         is_busy = self._short_waits >= SHORT_WAITS_OF_A_BUSY_LOOP
         arrivals.others_due_us = ended_us + OTHERS_WAIT_US_MAX if is_busy else 0
 

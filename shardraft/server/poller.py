@@ -41,8 +41,8 @@ class Poller:
         self._epoll = new_epoll()
         self._readers: dict[int, Callable[[], None]] = {}
         self._callbacks: deque[Callable[[], None]] = deque()
-        self._ready: deque[int] = deque()
-        """Descriptors that were readable in this pass or the previous one, and have not been read yet."""
+        self._ready: list[int] = []
+        """Descriptors that were readable in an earlier pass, and were skipped for lack of capacity."""
         self._waker = Waker()
         self._epoll.register(self._waker.descriptor, READABLE)
         self._readers[self._waker.descriptor] = self._read_waker
@@ -62,29 +62,32 @@ class Poller:
         if self._readers.pop(fd, None) is not None:
             self._epoll.unregister(fd)
 
-    def read(self, has_capacity: Callable[[], bool], seconds_max: float = 0.0) -> None:
+    def read(self, has_capacity: Callable[[], bool], seconds_max: float = 0.0, is_exact: bool = True) -> None:
         """Run the callbacks from threads, then call the readers of ready sockets while ``has_capacity()`` is true.
 
         The callbacks run regardless of capacity, because other work waits for them. Sockets that are skipped for lack
         of capacity are read first in the next pass; otherwise they could starve, because the kernel reports ready
         sockets in the same order each time. If nothing is ready, this blocks for up to ``seconds_max``, and no trio
-        task runs meanwhile.
+        task runs meanwhile. Without ``is_exact``, the wait is cheaper but may take up to a millisecond longer.
         """
         self._run_callbacks()
-        if self._ready:
+        while self._ready and has_capacity():
             seconds_max = 0.0
-            self._read_ready(has_capacity)
+            self._call_reader(self._ready.pop(0))
         if has_capacity():
             # A thread whose callback ran above has signalled the waker or is about to, so this wait ends promptly.
-            self._ready.extend([fd for fd, _ in self._wait(seconds_max)])
-            self._read_ready(has_capacity)
+            for fd, _ in self._wait(seconds_max, is_exact):
+                if self._ready or not has_capacity():
+                    self._ready.append(fd)
+                else:
+                    self._call_reader(fd)
 
-    def _wait(self, seconds_max: float) -> list[tuple[int, int]]:
+    def _wait(self, seconds_max: float, is_exact: bool) -> list[tuple[int, int]]:
         """Return the (descriptor, events) pairs that become ready within ``seconds_max``.
 
-        Short waits use ``select``, because ``epoll.poll`` rounds the timeout up to whole milliseconds.
+        Short exact waits use ``select``, because ``epoll.poll`` rounds the timeout up to whole milliseconds.
         """
-        if 0.0 < seconds_max < SHORT_SECONDS and self._epoll.fileno() < SELECTED_MAX:
+        if is_exact and 0.0 < seconds_max < SHORT_SECONDS and self._epoll.fileno() < SELECTED_MAX:
             if not select.select((self._epoll,), (), (), seconds_max)[0]:
                 return []
             seconds_max = 0.0
@@ -95,12 +98,10 @@ class Poller:
         while called:
             called.popleft()()
 
-    def _read_ready(self, has_capacity: Callable[[], bool]) -> None:
-        ready, readers = self._ready, self._readers
-        while ready and has_capacity():
-            reader = readers.get(ready.popleft())
-            if reader is not None:
-                reader()
+    def _call_reader(self, fd: int) -> None:
+        reader = self._readers.get(fd)
+        if reader is not None:
+            reader()
 
     def wake(self) -> None:
         """Make ``fileno()`` readable, to wake the main loop."""

@@ -18,7 +18,7 @@ from shardraft.requests.placement import HostReport
 from shardraft.server.arrivals import Arrivals, LogCommitted
 from shardraft.storage.log.clock import now_us
 from shardraft.storage.log.commits import LogCommits
-from shardraft.types import HostId
+from shardraft.types import NEVER_US, HostId
 from shardraft.wire.client import encode_reply
 from shardraft.wire.peer import KEEPALIVE_FRAME, encode_link_frame, encode_peer_frame
 
@@ -131,10 +131,10 @@ class Turns:
         self._execute = execute
         self._execute_levels = execute_levels
 
-    def run_while_busy(self, until: Callable[[], bool]) -> None:
-        """Take turns without yielding, until ``until()`` is true or other tasks are due to run."""
+    def run_while_busy(self) -> None:
+        """Take turns without yielding, until other tasks are due to run."""
         arrivals = self._arrivals
-        while not until() and (arrivals.poll_if_busy() or arrivals.wait_if_busy(self.next_deadline_us)):
+        while arrivals.poll_if_busy() or arrivals.wait_if_busy(self.next_deadline_us):
             self.take()
 
     @property
@@ -173,7 +173,7 @@ class Turns:
             self._network.send_links(turn.link_messages)
         if turn.log_batch is not None:
             self._commits.commit(turn.number, turn.log_batch)
-        elif self._commits.due_us <= now_us():
+        elif self._commits.due_us != NEVER_US:
             self._commits.advance()
         if turn.replies:
             self._network.reply(turn.replies)

@@ -181,6 +181,20 @@ async def test_a_busy_loop_takes_a_turn_at_its_deadline(still: Inbox, clock: Clo
     assert await take(still, 10, clock.now_us) == []
 
 
+async def test_a_loop_stays_busy_after_one_long_wait_but_not_after_two(still: Inbox, clock: Clock) -> None:
+    for _ in range(5 * SHORT_WAITS_OF_A_BUSY_LOOP):
+        clock.now_us += OTHERS_WAIT_US_MAX
+        await take(still, 10, 0)
+    for stays_busy in (True, False):
+        clock.now_us += OTHERS_WAIT_US_MAX
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(take, still, 10, NEVER_US)
+            await wait_all_tasks_blocked()
+            clock.now_us += OTHERS_WAIT_US_MAX
+            still.put(Tick(1))
+        assert (still.arrivals.others_due_us > 0) is stays_busy
+
+
 async def test_a_lightly_loaded_loop_sleeps_in_trio(still: Inbox, clock: Clock) -> None:
     for _ in range(SHORT_WAITS_OF_A_BUSY_LOOP - 1):
         still.put(Tick(1))
