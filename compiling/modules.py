@@ -34,7 +34,9 @@ COMPILED_PATHS: Final = (
     "shardraft/storage/log/segment.py",
     "shardraft/storage/log/segments.py",
     "shardraft/storage/log/shard_logs.py",
+    "shardraft/tls/session.py",
     "shardraft/transport/flow.py",
+    "shardraft_router/blocking/fast_path.py",
     "shardraft_router/core",
     "shardraft_router/runtime/wait_slots.py",
     "shardraft_router/runtime/dispatcher.py",
@@ -49,11 +51,11 @@ a host runs between two waits; and the non-waiting code on the path of each rout
 WRITTEN_IN_C: Final = (
     "shardraft/octets/native.c",
     "shardraft/storage/log/block_writer.c",
-    "shardraft/transport/socket_calls.c",
+    "shardraft/platform/socket_calls.c",
 )
 """Hand-written C modules.
 
-A source tree uses Python equivalents instead (``octets.functions``, ``storage.log.writers``, ``transport.at_once``).
+A source tree uses Python equivalents instead (``octets.functions``, ``storage.log.writers``, ``platform.at_once``).
 """
 
 NOT_COMPILED: Final = {

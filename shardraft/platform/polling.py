@@ -8,7 +8,7 @@ import select
 import selectors
 import socket
 import sys
-from types import ModuleType
+from types import BuiltinFunctionType, ModuleType
 from typing import Any, Final, Protocol
 
 READABLE: Final[int] = getattr(select, "POLLIN", 1)
@@ -110,6 +110,11 @@ def new_poll() -> Poll:
     """
     poll: Poll = getattr(select, "poll", _SelectPoll)()
     return poll
+
+
+def is_poll_native() -> bool:
+    """Returns whether ``new_poll`` returns the system's poll, and not a substitute such as gevent's."""
+    return isinstance(getattr(select, "poll", None), BuiltinFunctionType)
 
 
 def unpatched(module: ModuleType, name: str) -> Any:

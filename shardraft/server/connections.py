@@ -266,9 +266,13 @@ class Connections:
             return self._permits_early_client(connection, hello, request, refuse)
 
         guard: Callable[[ClientRequest], bool] | None = permits_early
+        permitted: frozenset[type] = frozenset()
         if not self._guard.is_pending:
-            guard = None if connection.tls is None else partial(permits, connection.tls.principal)
-        intake = ClientIntake(self._inbox.put, number, self.gate, refuse, check, guard)
+            guard = None
+            if connection.tls is not None:
+                principal = connection.tls.principal
+                guard, permitted = partial(permits, principal), principal.always_permitted()
+        intake = ClientIntake(self._inbox.put, number, self.gate, refuse, check, guard, permitted)
         await connection.serve_frames(intake.take, self._inbox)
 
     def fence(self, command: FenceHosts) -> None:

@@ -132,6 +132,7 @@ class ClientIntake:
     - ``refuse`` sends an error reply for a request that is not passed to the host.
     - ``check`` receives each ``AddressRequest`` with an endpoint, and passes it on only once the address is verified.
     - ``permits``, if given, authorizes each request first, and itself replies to those that it rejects.
+    - ``permitted`` are the classes of the requests that need no call of ``permits``.
     """
 
     def __init__(
@@ -142,6 +143,7 @@ class ClientIntake:
         refuse: Callable[[int, ShardraftError], None],
         check: Callable[[AddressRequest], None],
         permits: Callable[[ClientRequest], bool] | None,
+        permitted: frozenset[type] = frozenset(),
     ) -> None:
         self._put = put
         self._number = number
@@ -149,6 +151,7 @@ class ClientIntake:
         self._refuse = refuse
         self._check = check
         self._permits = permits
+        self._permitted = permitted
 
     def take(self, frames: list[bytes]) -> None:
         time_us = now_us()
@@ -158,7 +161,7 @@ class ClientIntake:
             except UnknownRequest as unknown:
                 self._refuse(unknown.request_id, refusal_of(unknown))
                 continue
-            if self._permits is not None and not self._permits(request):
+            if self._permits is not None and type(request) not in self._permitted and not self._permits(request):
                 continue
             if self._gate.is_closed:
                 self._refuse(request.request_id, Unavailable("this host is stopping"))

@@ -103,6 +103,11 @@ class Principal:
             right = Right.VOTE
         self.check(right, _keys_of(request, slot_bytes) if self.prefix else ())
 
+    def always_permitted(self) -> frozenset[type]:
+        """Return the classes of the reads and writes that ``check_request`` accepts whatever their keys."""
+        kinds = () if self.prefix else (requests.ReadRequest, requests.WriteRequest)
+        return frozenset(kind for kind in kinds if NEEDED[kind] in RIGHTS[self.role])
+
     def check_hello(self, hello: Hello) -> None:
         """Raise ``ProtocolError`` unless this principal may connect with the role and host id in ``hello``."""
         try:

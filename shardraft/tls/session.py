@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import ssl
 import time
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from shardraft.errors import ErrorCode, InvalidArgument, ProtocolError
 from shardraft.requests.error_texts import ANOTHER_CLUSTER
@@ -59,6 +60,11 @@ class TlsSession:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         context = credentials.accepting if accepts else credentials.dialing
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side=accepts)
+        # The methods of ``SSLObject`` only call those of this private object, and cost an interpreted frame each.
+        records: Any = getattr(self._ssl, "_sslobj", self._ssl)
+        self._encrypt: Callable[[bytes], int] = records.write
+        self._decrypt: Callable[[int], bytes] = records.read
+        self._take_output: Callable[[], bytes] = self._outgoing.read
         self._held = b""
         self._handshake_bytes = 0
         if not accepts:
@@ -81,14 +87,15 @@ class TlsSession:
     def output(self) -> bytes:
         return self._outgoing.read()
 
-    def seal(self, data: bytes) -> bytes:
+    def seal(self, data: Any) -> bytes:
+        """Encrypt ``data``, which may be any bytes-like object, as an asyncio protocol may write one."""
         if len(data) > _PIECE_BYTES:
             return b"".join([self.seal(data[at : at + _PIECE_BYTES]) for at in range(0, len(data), _PIECE_BYTES)])
         if not self.is_established:
             self._held += data
         elif data and not self.is_over:
-            self._ssl.write(data)
-        return self._outgoing.read()
+            self._encrypt(data)
+        return self._take_output()
 
     def open(self, data: bytes) -> bytes:
         """Return the plaintext that ``data`` completes, possibly none. Raises ``ProtocolError`` with the cause."""
@@ -101,7 +108,7 @@ class TlsSession:
             if not self.is_established:
                 self._shake_hands(data)
             while incoming.pending and not self.is_over:
-                pieces.append(self._ssl.read(_RECORD_BYTES))
+                pieces.append(self._decrypt(_RECORD_BYTES))
                 self.is_over = not pieces[-1]
         except ssl.SSLWantReadError:
             if not self.is_established and self._handshake_bytes > HANDSHAKE_BYTES_MAX:

@@ -13,6 +13,5 @@ Start reading at ``connection``.
 - ``dialer``: maintains an outbound connection, with backoff.
 - ``via``: opens a stream directly or through a proxy.
 - ``sockets``: TCP listening, connecting and dead connection detection.
-- ``at_once``, ``socket_calls``: non-blocking socket reads and writes, in Python and in C.
 - ``log_events``: the events that the caller logs.
 """

@@ -13,10 +13,10 @@ from trio.abc import HalfCloseableStream, Stream
 
 from shardraft.config import TransportConfig
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.platform.at_once import read_at_once
 from shardraft.platform.tcp import unsent_bytes
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import TlsSession, begins_tls
-from shardraft.transport.at_once import read_at_once
 from shardraft.transport.flow import NO_SOCKET, RECEIVE_BYTES, Flow, Reading, nothing
 from shardraft.transport.sockets import is_cut_off, shorten_keepalive
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from shardraft.platform.at_once import read_at_once, write_at_once
 from shardraft.tls.session import TlsSession
-from shardraft.transport.at_once import read_at_once, write_at_once
 from shardraft.wire.framing import FrameDecoder
 
 if TYPE_CHECKING:

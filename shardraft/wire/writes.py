@@ -111,7 +111,7 @@ def encode_write_reply(reply: WriteReply) -> bytes:
 def decode_write_reply(message: bytes) -> WriteReply | None:
     """Decode a framed write reply.
 
-    Returns None for another reply, for a reply with found revisions, or for a layout that requires the library.
+    Returns None for another reply, or for a layout that requires the library.
     """
     if len(message) < _REPLY_BYTES:
         return None
@@ -130,15 +130,21 @@ def decode_write_reply(message: bytes) -> WriteReply | None:
     if which != _WRITE or more or zero or near or root != _REPLY_ROOT or write != _REPLY_WRITE or offset != 9:
         return None
     end = _REPLY_BYTES + (kind >> 3)
-    if found or kind & 7 != IN_BYTES or len(message) != 8 + 8 * words:
+    if kind & 7 != IN_BYTES or len(message) != 8 + 8 * words:
         return None
-    if revisions:
+    if found or revisions:
         count, start = kind >> 3, (end + 7) & ~7
-        pointer = (count << 6 | IN_BYTES) << 32 | ((count + 7) >> 3) << 2 | 1
-        if revisions != pointer or len(message) != start + 8 * count:
+        outcome_words = (count + 7) >> 3
+        found_count: int = found >> 38
+        middle = start + 8 * found_count
+        if found and found != (found_count << 6 | IN_BYTES) << 32 | (1 + outcome_words) << 2 | 1:
             return None
-        result = BatchResult(first, message[_REPLY_BYTES:end], (), unpack_numbers(message[start:]))
-        return WriteReply(request_id, result, index)
+        if revisions and revisions != (count << 6 | IN_BYTES) << 32 | (outcome_words + found_count) << 2 | 1:
+            return None
+        if found_count > count or len(message) != middle + (8 * count if revisions else 0):
+            return None
+        found_revisions, numbers = unpack_numbers(message[start:middle]), unpack_numbers(message[middle:])
+        return WriteReply(request_id, BatchResult(first, message[_REPLY_BYTES:end], found_revisions, numbers), index)
     if (end + 7) >> 3 != words + 1:
         return None
     return WriteReply(request_id, BatchResult(first, message[_REPLY_BYTES:end]), index)

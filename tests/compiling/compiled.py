@@ -21,7 +21,7 @@ import pytest
 
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
-from tests.compiling import public_classes
+from tests.compiling import atomicity, public_classes
 from tests.compiling.borrowed import functions_that_use_released_objects
 from tests.rules import ROOT
 
@@ -90,7 +90,7 @@ def run(make: Callable[[], object], numbers: list[int]) -> None:
 """
 UNIT_TESTS = (
     *("octets", "raft", "kv", "shards", "learner", "host", "conformance", "wire"),
-    *("storage", "formats", "transport", "server", "router"),
+    *("storage", "formats", "transport", "platform/test_at_once.py", "server", "router"),
 )
 
 
@@ -149,6 +149,17 @@ def test_the_compiled_packages_pass_their_tests() -> None:
         run(["-m", "pytest", *options[:-2], "tests/host/test_replica_hosts.py"]).returncode
         == pytest.ExitCode.TESTS_FAILED
     )
+
+
+@pytest.mark.slow
+def test_the_blocking_client_passes_its_tests_with_the_fast_path() -> None:
+    """tests/blocking/test_fast_path.py is skipped unless the fast path is compiled."""
+    assert run(["-c", "from shardraft_router.blocking.handover import IS_ATOMIC; print(IS_ATOMIC)"]).stdout == "True\n"
+    tests = ["tests/blocking", "tests/tls/test_handshakes.py"]
+    ran = run(
+        ["-m", "pytest", "-n", "2", "-q", "-o", "pythonpath=", "-p", "no:cacheprovider", "-m", "not slow", *tests]
+    )
+    assert ran.returncode == 0, ran.stdout[-4000:]
 
 
 def test_frozen_values_stay_frozen() -> None:
@@ -230,7 +241,18 @@ def test_the_library_exports_no_internal_function():
 
 
 def test_the_generated_code_uses_no_object_after_releasing_it() -> None:
+    assert functions_that_use_released_objects(_generated_lines()) == set()
+
+
+def test_the_atomic_methods_of_the_fast_path_can_run_no_other_code() -> None:
+    functions, methods = atomicity.functions_in(_generated_lines()), atomicity.atomic_methods()
+    assert len(methods) >= 8
+    assert atomicity.unsafe_calls(functions, methods) == set()
+    assert atomicity.unsafe_calls(functions, ["CPyDef_fast_path___FastPath____perform"]), "the check finds nothing"
+
+
+def _generated_lines() -> list[str]:
     newest = max((ROOT / "build" / "compiling").glob("*/c"), key=lambda path: path.stat().st_mtime)
     lines = [line for path in newest.glob("*.c") for line in path.read_text().splitlines()]
     assert lines
-    assert functions_that_use_released_objects(lines) == set()
+    return lines

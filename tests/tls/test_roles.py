@@ -165,3 +165,10 @@ def test_a_malformed_role_uri_grants_nothing(tails: str) -> None:
 def test_any_prefix_round_trips_through_the_uri() -> None:
     principal = Principal("c", "read", prefix=bytes(range(256)))
     assert Principal.named([str(principal)]) == principal
+
+
+def test_only_the_reads_and_writes_of_a_role_without_a_prefix_skip_the_check() -> None:
+    reads, both = {r.ReadRequest}, {r.ReadRequest, r.WriteRequest}
+    found = {role: Principal("prod", role).always_permitted() for role in ("host", "learner", "read", "write", "admin")}
+    assert found == {"host": set(), "learner": set(), "read": reads, "write": both, "admin": both}
+    assert Principal("prod", "admin", prefix=b"shop/").always_permitted() == set()

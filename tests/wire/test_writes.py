@@ -23,7 +23,7 @@ from shardraft.wire import peer
 from shardraft.wire.client import CapnpBatchCodec, decode_reply, decode_request, encode_reply, encode_request
 from shardraft.wire.columns import FrameContents, read_frame
 from shardraft.wire.peer import decode_peer_frame, encode_peer_frame
-from shardraft.wire.schema import MALFORMED, load, open_message, pack_numbers, pack_positions
+from shardraft.wire.schema import MALFORMED, load, open_message, pack_numbers, pack_positions, unpack_numbers
 from shardraft.wire.words import (
     Layout,
     LibraryReader,
@@ -42,6 +42,7 @@ CODEC = CapnpBatchCodec()
 BATCH = Batch(b"s" * 16, 3, 2, True, False, 9, bytes((PUT, DELETE)), [b"key", b"12345678"], [b"value", b""], (5, 6))
 REQUEST = WriteRequest(7, 3, 9, 500, CODEC.encode_batch(BATCH))
 REPLY = WriteReply(7, BatchResult(12, b"\1\2\3"))
+REPLY_WITH_NUMBERS = WriteReply(7, BatchResult(12, b"\1\10", (5,), (12, 40)))
 MESSAGES = (
     AppendEntries(7, 1, 1, 2, 0, 0, 0, (encode_entry(7, 1, 1, EntryKind.BATCH, 5, b"payload"),)),
     AppendEntriesReply(7, 1, 1, 2, True, 4, 0, 0),
@@ -104,9 +105,12 @@ def slow_reply(frame: bytes) -> Any:
     if str(message.which()) != "write":
         return None
     write = message.write
-    if write.foundRevisions or write.revisions:
+    found, revisions = unpack_numbers(write.foundRevisions), unpack_numbers(write.revisions)
+    if len(found) > len(write.outcomes) or (revisions and len(revisions) != len(write.outcomes)):
         return None
-    return WriteReply(message.requestId, BatchResult(write.firstRevision, write.outcomes), write.index)
+    return WriteReply(
+        message.requestId, BatchResult(write.firstRevision, write.outcomes, found, revisions), write.index
+    )
 
 
 def validated(batch: Batch | None) -> Batch | None:
@@ -142,8 +146,7 @@ def test_a_request_is_written_as_the_library_writes_it(request: WriteRequest) ->
 def test_a_reply_is_written_as_the_library_writes_it(reply: WriteReply) -> None:
     assert encode_reply(reply) == reply_of(reply)
     assert decode_reply(encode_reply(reply)) == reply
-    plain = not reply.result.found_revisions
-    assert (decode_write_reply(encode_reply(reply)) == reply) is plain
+    assert decode_write_reply(encode_reply(reply)) == reply
 
 
 @given(strategies.batches())
@@ -245,6 +248,7 @@ def test_layout_of_rejects_a_struct_with_a_data_section() -> None:
 FORMS: list[tuple[bytes, Callable[[bytes], Any], Callable[[bytes], Any], Callable[[bytes], Any]]] = [
     (encode_request(REQUEST), decode_write_request, slow_request, decode_request),
     (encode_reply(REPLY), decode_write_reply, slow_reply, decode_reply),
+    (encode_reply(REPLY_WITH_NUMBERS), decode_write_reply, slow_reply, decode_reply),
     (CODEC.encode_batch(BATCH), quick_batch, slow_batch, CODEC.decode_batch),
     (encode_peer_frame(MESSAGES), quick_messages, slow_messages, decode_peer_frame),
 ]

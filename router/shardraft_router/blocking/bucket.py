@@ -65,10 +65,12 @@ class _AwaitableRouter:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
+        router = self._router  # A closure over ``self`` would be a reference cycle, which keeps the router open.
 
         async def call(*arguments: Any, **named: Any) -> Any:
-            return getattr(self._router, name)(*arguments, **named)
+            return getattr(router, name)(*arguments, **named)
 
+        setattr(self, name, call)  # Later calls skip this method.
         return call
 
 

@@ -1,6 +1,6 @@
 """The connection to one endpoint, on a non-blocking socket. The thread that is driving the core performs its I/O.
 
-All bytes go through ``_write`` and ``_read``.
+All bytes go through ``_write`` and ``_read``, except while the fast path uses the connection's ``Channel``.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ from shardraft.errors import ProtocolError
 from shardraft.platform.names import SLOW_LOOKUP_SECONDS
 from shardraft.platform.polling import READABLE, WRITABLE, unpatched
 from shardraft.platform.tcp import CONNECT_STARTED, NO_SIGPIPE, unsent_bytes
+from shardraft.tls.session import TlsSession
 from shardraft.types import NEVER_US, Endpoint
 from shardraft.wire.client import decode_reply
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
+from shardraft_router.blocking.fast_path import Channel, Transfer
 from shardraft_router.runtime.dialing import Destination, Session
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import CONNECT_SECONDS_MAX, RECEIVE_BYTES, why_failed
@@ -91,6 +93,8 @@ class PolledConnection:
         self._queue = SendQueue()
         self._decoder = FrameDecoder(HELLO_BYTES_MAX)
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
+        self._channel: Channel | None = None
+        """Set while the connection is established, unless it passes through a tunnel."""
 
     @property
     def events(self) -> int:
@@ -112,6 +116,32 @@ class PolledConnection:
         except OSError:
             pass  # The driver is in the middle of handling the core's output. The next poll detects a broken socket.
 
+    def idle_channel(self) -> Channel | None:
+        """Return the channel for the fast path; None if there is none, or a frame is partly sent or received."""
+        return None if self._unsent or self._decoder.pending_bytes else self._channel
+
+    def continue_sending(self, transfer: Transfer, sent_us: int) -> None:
+        """Send what the fast path has not sent of ``transfer``."""
+        if transfer.unsealed:
+            self.send(transfer.unsealed, sent_us)
+        else:
+            self._unsent += transfer.outgoing[transfer.sent_bytes :]
+            self._queue.sent(len(transfer.outgoing), sent_us)
+
+    def continue_receiving(self, transfer: Transfer) -> None:
+        """Handle the bytes that the fast path has read."""
+        if transfer.received and transfer.channel is self._channel:
+            try:
+                self._plaintext_received(b"".join(transfer.received))
+            except ProtocolError as error:
+                self._fail(why_failed(error))
+
+    def reconnect(self, reason: str) -> None:
+        """Replace a connection that is unusable through no fault of the host, without a backoff or a warning."""
+        self.close()
+        self.due_us = 0
+        self._driver.core.host_disconnected(self.endpoint, now_us(), reason)
+
     def poll_send_queue(self, now_us: int) -> tuple[int, int] | None:
         if self.socket is None or self._progress is not _Progress.UP:
             return None
@@ -126,6 +156,7 @@ class PolledConnection:
         if self.socket is not None:
             self.socket.close()
         self.socket, self._progress, self.due_us = None, _Progress.DOWN, NEVER_US
+        self._channel = None
         # Replace the buffer instead of clearing it. If the process forked while another thread was sending, the old
         # buffer stays locked forever in the child.
         self._unsent = bytearray()
@@ -205,7 +236,10 @@ class PolledConnection:
                     self._write()
 
     def _data_received(self, data: bytes) -> None:
-        frames = self._decoder.feed(data if self._layers is None else self._open(self._layers, data))
+        self._plaintext_received(data if self._layers is None else self._open(self._layers, data))
+
+    def _plaintext_received(self, data: bytes) -> None:
+        frames = self._decoder.feed(data)
         if self._progress is _Progress.UP:
             if frames:
                 self._driver.received(self, [decode_reply(frame) for frame in frames])
@@ -215,6 +249,8 @@ class PolledConnection:
             host, tier = self._driver.check_hello_reply(self.endpoint, frames[0], self._layers)
             self._progress, self.due_us, self._failures = _Progress.UP, NEVER_US, 0
             self._decoder, self._queue = FrameDecoder(CLIENT_FRAME_BYTES_MAX), SendQueue()
+            if self.socket is not None and isinstance(self._layers, TlsSession | None):
+                self._channel = Channel(self.endpoint, self.socket.fileno(), self._layers)
             self._driver.connected(self, host, tier)
 
     def _greet(self, connected: socket.socket) -> None:

@@ -5,6 +5,8 @@ two awaits is as atomic as in an event loop, and the coroutine never yields. The
 sockets for all threads ("drives"). The others sleep until their call is done, or until the polling thread leaves and
 wakes one of them to take over. A single-threaded program therefore needs no thread switch.
 
+While no thread waits, simple calls bypass the mutex (``fast_path``). Taking the mutex closes that path.
+
 Under gevent nothing may switch greenlets while the mutex is held, or a timeout would be raised inside the core. So
 logging and starting threads are deferred until the mutex is released.
 """
@@ -25,8 +27,10 @@ from shardraft.platform.polling import READABLE, Poll, Waker, new_immediate_poll
 from shardraft.platform.processes import after_fork_in_child
 from shardraft.types import NEVER_US
 from shardraft_router.blocking.connection import PolledConnection
+from shardraft_router.blocking.fast_path import IDLE_US, FastPath, Flight
+from shardraft_router.blocking.handover import Handover
 from shardraft_router.blocking.signals import SIGNALS
-from shardraft_router.core import HostCall
+from shardraft_router.core import Call, HostCall
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import LOGGER, Driver, Settings
 from shardraft_router.runtime.waiting import Awaited, Child, Signal
@@ -35,8 +39,6 @@ Result = TypeVar("Result")
 _Polled = dict[int, tuple[PolledConnection, object]]
 """Connections by descriptor, each with the socket that it had when the poll began."""
 
-_IDLE_US: Final = 5_000
-"""If no thread has polled the sockets for this long, the next call reads them before it sends anything."""
 _WAIT_US_MAX: Final = 1_000_000
 """The longest single wait. OS timeouts pause while the machine is suspended, but the router's clock keeps running."""
 _THREADS_INSIDE: Final[set[int]] = set()
@@ -127,6 +129,8 @@ class BlockingDriver(Driver):
         self._background: _Sleeper | None = None
         self._background_due_us = NEVER_US
         self._driven_us = self._queues_polled_us = now_us()
+        self.fast_path = FastPath(self.dispatcher, partial(self.call, self._await_flight))
+        self._handover = Handover(self.fast_path, self.dispatcher, self._connections, _Sleeper())
 
     # --- entering and leaving the driver
 
@@ -187,7 +191,7 @@ class BlockingDriver(Driver):
         SIGNALS.hold()
         _THREADS_INSIDE.add(threading.get_ident())
         self._lock()
-        if self._polling is None and now_us() > self._driven_us + _IDLE_US:
+        if self._polling is None and now_us() > self._driven_us + IDLE_US:
             self._work(self._catch_up)
 
     def _leave(self) -> None:
@@ -199,8 +203,11 @@ class BlockingDriver(Driver):
                     if self._polling is None:
                         if self._sleeping:
                             self.wake(next(iter(self._sleeping)))
-                        elif self.dispatcher.flush_scheduled:
-                            self._work(self._flush)
+                        else:
+                            if self.dispatcher.flush_scheduled:
+                                self._work(self._flush)
+                            if self.fast_path.openings > 0 and not self.is_closing:
+                                self._work(self._open_fast_path)
                 finally:
                     self._unlock()
         finally:
@@ -228,10 +235,32 @@ class BlockingDriver(Driver):
     def _lock(self) -> None:
         self._mutex.acquire()
         self._holder = threading.get_ident()
+        if self.fast_path.is_active:
+            self._work(self._close_fast_path)
 
     def _unlock(self) -> None:
         self._holder = 0
         self._mutex.release()
+
+    # --- the fast path
+
+    def _open_fast_path(self) -> None:
+        self._handover.open(self._driven_us)
+        if self._callbacks:  # ``call_soon`` needs no mutex, and may have stopped the fast path just before it opened.
+            self.fast_path.stop()
+
+    def _close_fast_path(self) -> None:
+        self._handover.close()
+        self._driven_us = max(self._driven_us, self.fast_path.polled_us)
+
+    def _await_flight(self, flight: Flight) -> Call:
+        """Wait until the call of ``flight`` is done. Taking the mutex has made the core take it over."""
+        call = flight.call
+        if call is None:
+            raise self._ended("unknown")
+        if call.waiter is not None:
+            self.block(call, NEVER_US, self.dispatcher.abandon)
+        return call
 
     # --- waiting
 
@@ -424,6 +453,7 @@ class BlockingDriver(Driver):
         waker, background = self._waker, self._background
         if waker is not None:
             self._callbacks.append(callback)
+            self.fast_path.stop()
             waker.wake()
             if background is not None:
                 background.wake()
@@ -504,7 +534,7 @@ class BlockingDriver(Driver):
     @property
     def is_in_use(self) -> bool:
         is_needed = not all(each.is_set for each in self._needed_us.copy())
-        return is_needed or bool(self._holder or self._polling or self._sleeping)
+        return is_needed or bool(self._holder or self._polling or self._sleeping or self.fast_path.is_busy)
 
     async def close(self) -> None:
         """Close all connections. Calls in flight fail."""
@@ -537,6 +567,7 @@ class BlockingDriver(Driver):
 
     def _close_connections(self) -> None:
         self._waker = None
+        self._handover.disown()
         while self._connections:
             self._connections.popitem()[1].close()
 

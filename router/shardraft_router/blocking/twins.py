@@ -25,8 +25,10 @@ import shardraft_router as original
 from shardraft.platform.processes import after_fork_in_child
 from shardraft.tunnel.headers import GivenHeaders, find_headers
 from shardraft_router import environment
+from shardraft_router.blocking import fast_calls
 from shardraft_router.blocking.bucket import BlockingItems, Bucket, check_plain_function, check_plain_result
 from shardraft_router.blocking.driver import BlockingDriver
+from shardraft_router.blocking.fast_path import FastPath
 from shardraft_router.blocking.replica import Replica
 from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
@@ -82,6 +84,8 @@ class _Opened:
         self.settings = settings
         self.preferred: str | None = None
         self.is_closed = False
+        self.fast_path: FastPath | None = None
+        """The fast path of the latest driver. It declines all calls once that driver is closed or inherited."""
         self._pid = os.getpid()
         self._lock = threading.RLock()
         self._current: tuple[BlockingDriver, original.Router] | None = None
@@ -98,7 +102,7 @@ class _Opened:
             if self._current is None or self._current[0].dispatcher.closed:
                 self.settings = environment.with_endpoints(self.settings)
                 driver = BlockingDriver(self.settings)
-                self._current = driver, original.Router(driver)
+                self._current, self.fast_path = (driver, original.Router(driver)), driver.fast_path
                 if self.preferred is not None:
                     self._current[1].prefer(self.preferred)
                 weakref.finalize(self, _close_if_unused, driver)
@@ -485,10 +489,10 @@ class BlockingRouter(_Twin[original.Router]):
     An exception that interrupts a call (Ctrl-C, a time limit) cancels only that call.
     """
 
-    get = _blocking(original.Router.get)
-    read = _blocking(original.Router.read)
-    put = _blocking(original.Router.put)
-    delete = _blocking(original.Router.delete)
+    get = fast_calls.get
+    read = fast_calls.read
+    put = fast_calls.put
+    delete = fast_calls.delete
     keep = _blocking(original.Router.keep)
     put_many = _blocking(original.Router.put_many)
     batch = _blocking(original.Router.batch)
@@ -497,7 +501,7 @@ class BlockingRouter(_Twin[original.Router]):
     count = _blocking(original.Router.count)
     delete_prefix = _blocking(original.Router.delete_prefix)
     delete_many = _blocking(original.Router.delete_many)
-    add = _blocking(original.Router.add)
+    add = fast_calls.add
     watch = _wrapping_result(BlockingWatch, original.Router.watch)
     follow = _wrapping_result(BlockingWatch, original.Router.follow)
     open_replica = _wrapping_result(_replica_twin, original.Router.open_replica)

@@ -55,6 +55,7 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``core``: ``RouterCore``, the entry point for all inputs and outputs.
 - ``calls``: the objects that callers wait for.
 - ``call_slots``: the limit on concurrent calls.
+- ``speculation``: predicts the requests of a call, for the fast path of the blocking client.
 - ``exchange``: the state that all parts share, and the completion of calls.
 - ``lanes``: the queues of all shards, and routing calls to them.
 - ``writes``: one shard's write queue, with retries.

@@ -57,6 +57,11 @@ def calls_started() -> int:
     return _PROCESS.calls
 
 
+def count_call() -> None:
+    """Count a call that starts without ``Dispatcher.deadline_us``."""
+    _PROCESS.calls += 1
+
+
 class Dispatcher:
     """Limits the calls in flight, suspends their callers, and wakes the callers when the calls complete.
 
@@ -116,8 +121,11 @@ class Dispatcher:
         if self.check_leases is not None:
             self.check_leases()
         _PROCESS.calls += 1
-        timeout_us = self._timeout_us if timeout_seconds is None else self.check_timeout(timeout_seconds)
-        return now_us() + timeout_us
+        return now_us() + self.timeout_us(timeout_seconds)
+
+    def timeout_us(self, timeout_seconds: Given) -> int:
+        """Return a call's timeout, which is the router's if ``timeout_seconds`` is None."""
+        return self._timeout_us if timeout_seconds is None else self.check_timeout(timeout_seconds)
 
     def check_timeout(self, timeout_seconds: Given) -> int:
         """Convert a timeout to microseconds. Raises ``InvalidArgument`` unless it is in (0, ``timeout_ms_max``]."""

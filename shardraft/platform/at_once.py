@@ -35,7 +35,7 @@ def write_in_python(fd: int, data: bytes) -> int:
 
 
 try:
-    from shardraft.transport.socket_calls import read_at_once, write_at_once
+    from shardraft.platform.socket_calls import read_at_once, write_at_once
 except ModuleNotFoundError:  # A source checkout has no extension module. Any other import failure is an error.
     read_at_once, write_at_once = read_in_python, write_in_python
 

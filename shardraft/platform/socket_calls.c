@@ -63,7 +63,7 @@ static PyMethodDef functions[] = {
 
 static struct PyModuleDef module = {
     PyModuleDef_HEAD_INIT,
-    .m_name = "shardraft.transport.socket_calls",
+    .m_name = "shardraft.platform.socket_calls",
     .m_size = 0,
     .m_methods = functions,
 };

@@ -12,9 +12,9 @@ from typing import Any
 import attrs
 import pytest
 
-from shardraft.transport import at_once
+from shardraft.platform import at_once
 
-COMPILED = "shardraft.transport.socket_calls"
+COMPILED = "shardraft.platform.socket_calls"
 
 
 @attrs.frozen

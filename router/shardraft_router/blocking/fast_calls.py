@@ -1,0 +1,124 @@
+"""The methods of the blocking router that try the fast path first, and otherwise run the async method in the driver.
+
+They spell out their parameters, because passing on ``**named`` would cost a fifth of a call on the fast path.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import update_wrapper
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from shardraft_router.blocking.fast_path import DECLINED
+from shardraft_router.conditions import UNCONDITIONAL, HasRevision
+from shardraft_router.core.keys import Key
+from shardraft_router.readings import Reading
+from shardraft_router.router import Router
+from shardraft_router.values import LINEARIZABLE, Causal, ReadPolicy
+
+if TYPE_CHECKING:
+    from shardraft_router.blocking.twins import BlockingRouter
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+
+def _twin_of(original: Callable[..., Any]) -> Callable[[Method], Method]:
+    """Return a decorator that gives a method the name and docstring of ``original``."""
+
+    def decorate(method: Method) -> Method:
+        update_wrapper(method, original)
+        return method
+
+    return decorate
+
+
+@_twin_of(Router.get)
+def get(self: BlockingRouter, key: Key, *, timeout_seconds: float | None = None) -> bytes | None:
+    fast_path = self._opened.fast_path
+    result: bytes | None = DECLINED if fast_path is None else fast_path.get(key, timeout_seconds)
+    if result is not DECLINED:
+        return result
+    driver, router = self._find()
+    return driver.run(router.get, key, timeout_seconds=timeout_seconds)
+
+
+@_twin_of(Router.read)
+def read(
+    self: BlockingRouter, key: Key, policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: float | None = None
+) -> Reading:
+    if isinstance(policy, Causal) and (follow := getattr(policy, "follow", None)) is not None:
+        follow()  # A blocking router's policy switches to the new core after a fork.
+    fast_path = self._opened.fast_path
+    result: Reading = DECLINED if fast_path is None else fast_path.read(key, policy, timeout_seconds)
+    if result is not DECLINED:
+        return result
+    driver, router = self._find()
+    return driver.run(router.read, key, policy, timeout_seconds=timeout_seconds)
+
+
+@_twin_of(Router.put)
+def put(
+    self: BlockingRouter,
+    key: Key,
+    value: bytes,
+    *,
+    if_unchanged: HasRevision = UNCONDITIONAL,
+    if_revision: int | None = UNCONDITIONAL,
+    if_absent: bool = False,
+    ttl_seconds: float | None = None,
+    timeout_seconds: float | None = None,
+) -> int:
+    if (fast_path := self._opened.fast_path) is not None:
+        result: int = fast_path.put(key, value, if_unchanged, if_revision, if_absent, ttl_seconds, timeout_seconds)
+        if result is not DECLINED:
+            return result
+    driver, router = self._find()
+    return driver.run(
+        router.put,
+        key,
+        value,
+        if_unchanged=if_unchanged,
+        if_revision=if_revision,
+        if_absent=if_absent,
+        ttl_seconds=ttl_seconds,
+        timeout_seconds=timeout_seconds,
+    )
+
+
+@_twin_of(Router.delete)
+def delete(
+    self: BlockingRouter,
+    key: Key,
+    *,
+    if_unchanged: HasRevision = UNCONDITIONAL,
+    if_revision: int | None = UNCONDITIONAL,
+    timeout_seconds: float | None = None,
+) -> int | None:
+    if (fast_path := self._opened.fast_path) is not None:
+        result: int | None = fast_path.delete(key, if_unchanged, if_revision, timeout_seconds)
+        if result is not DECLINED:
+            return result
+    driver, router = self._find()
+    return driver.run(
+        router.delete, key, if_unchanged=if_unchanged, if_revision=if_revision, timeout_seconds=timeout_seconds
+    )
+
+
+@_twin_of(Router.add)
+def add(
+    self: BlockingRouter,
+    key: Key,
+    amount: int = 1,
+    *,
+    if_present: bool = False,
+    ttl_seconds: float | None = None,
+    timeout_seconds: float | None = None,
+) -> int:
+    if (fast_path := self._opened.fast_path) is not None:
+        result: int = fast_path.add(key, amount, if_present, ttl_seconds, timeout_seconds)
+        if result is not DECLINED:
+            return result
+    driver, router = self._find()
+    return driver.run(
+        router.add, key, amount, if_present=if_present, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds
+    )
