@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-partitions test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-shards bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest clean
+.PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-partitions test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-shards bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest test-dependencies clean
 
 help:
 	@echo "Everyday"
@@ -35,6 +35,7 @@ help:
 	@echo "  make test-slow       real clusters that are killed, damaged and upgraded, and the manual's examples"
 	@echo "  make test-compiled   the tests of the compiled core; needs a C compiler and five minutes"
 	@echo "  make test-newest     version-sensitive tests on the newest installed Python"
+	@echo "  make test-dependencies  the gateway and the commands with the oldest and the newest accepted uvicorn and click"
 	@echo "  make test-install    the README's steps in fresh environments: checkout, git URL, sdist, wheels, no compiler"
 	@echo "  make upgrade         rolling upgrades from each earlier version, and back; ROUNDS=N"
 	@echo "  make test-bank       1,000 accounts keep their total in audits and backups while processes are killed; ROUNDS=N"
@@ -161,6 +162,16 @@ test-adapters: $(VENV)/developing
 # INSTALL_PYTHON=PATH makes the environments with another interpreter.
 test-install: $(VENV)/developing
 	$(BIN)/python -m pytest tests/installing.py
+
+# Each end of the accepted ranges is installed beside .venv, and comes before it on the import path.
+ENDS ?= oldest newest
+test-dependencies: $(VENV)/developing
+	set -e; for end in $(ENDS); do \
+		target=$(CURDIR)/build/dependencies/$$end; rm -rf $$target; \
+		$(BIN)/python -m pip install --quiet --no-deps --target $$target $$($(BIN)/python -m tests.dependencies $$end); \
+		PYTHONPATH=$$target $(BIN)/python -m pytest -n 2 -m "not slow" \
+			$(or $(TESTS),tests/gateway tests/tunnel/test_gateway.py tests/cli); \
+	done
 
 test-newest:
 	.ci/newest-python

@@ -92,6 +92,10 @@ POSIX_MODULES: Final = ("dev", "serve", "gateway", "certificates", "backup", "re
 """Command modules that run servers or write a server's data files, and so cannot be imported on Windows."""
 
 
+class _MissingCommand(Exception):
+    """A group was invoked without a command. Holds the group's help, which click 8.1 would print with exit code 0."""
+
+
 class LazyGroup(click.Group):
     """A group that imports a command's module only when that command is invoked."""
 
@@ -115,7 +119,15 @@ class LazyGroup(click.Group):
             known = SYNONYMS.get(args[0].lower())
             near = [known] if known else difflib.get_close_matches(args[0], COMMANDS, n=1)
             ctx.fail(f"no such command: {args[0]}" + (f"; did you mean {near[0]}?" if near else ""))
-        return super().resolve_command(ctx, args)
+        name, command, rest = super().resolve_command(ctx, args)
+        if isinstance(command, click.Group) and not rest and not ctx.resilient_parsing:
+            raise _MissingCommand(command.get_help(click.Context(command, ctx, name)))
+        return name, command, rest
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not args and not ctx.resilient_parsing:
+            raise _MissingCommand(ctx.get_help())
+        return super().parse_args(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for title, commands in SECTIONS.items():
@@ -151,8 +163,8 @@ def run(arguments: Sequence[str] | None = None, data_dir: os.PathLike[str] | Non
         result = group.main(arguments, prog_name="shardraft", standalone_mode=False, obj=data_dir)
         if sys.stdout is not None:  # It is None if the shell closed it (">&-").
             sys.stdout.flush()
-    except click.exceptions.NoArgsIsHelpError as error:
-        print(error.format_message(), file=sys.stderr)
+    except _MissingCommand as error:
+        print(error, file=sys.stderr)
         return EXIT_USAGE
     except click.ClickException as error:
         return _fail(_usage_line(error), EXIT_USAGE if isinstance(error, click.UsageError) else error.exit_code)

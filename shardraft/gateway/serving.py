@@ -2,7 +2,7 @@
 
 Plain uvicorn accepts unlimited headers and pipelined requests, waits forever for an incomplete request, and does not
 stop while a stream is open. ``BoundedProtocol`` depends on uvicorn's internals, so the range of uvicorn versions is
-restricted.
+restricted, and ``make test-dependencies`` tests both of its ends.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 STOP_SECONDS_MAX: Final = 3
 """How long a stopping gateway waits for requests in flight."""
+_EXIT_STARTUP_FAILED: Final = 3
 _LINGER_SECONDS: Final = 1.0
 _TICKS_PER_POLL: Final = 50
 """The interval at which certificates are reloaded and checked, in uvicorn ticks (ten per second)."""
@@ -180,7 +181,7 @@ class BoundedProtocol(HttpToolsProtocol):
     def on_header(self, name: bytes, value: bytes) -> None:
         self._head_bytes += len(name) + len(value) + _HEADER_OVERHEAD_BYTES
         self._check_head(self._head_bytes)
-        super().on_header(name, value)
+        super().on_header(name, value.rstrip(b" \t"))  # Older versions of uvicorn keep trailing whitespace.
         # A proxy that strips its path prefix also normalizes the path, which changes keys such as "a//b". Instead, the
         # proxy can pass the path unchanged and name its prefix in the Shardraft-Root header.
         if self.headers[-1][0] == b"shardraft-root" and self.scope.get("raw_path") is None:
@@ -202,7 +203,10 @@ class BoundedProtocol(HttpToolsProtocol):
         self.cycle.transport = cast("asyncio.Transport", _Lingering(self.transport, self._close))
         # Disable keep-alive until the request body is complete. If the response is sent before that, reusing the
         # connection would require reading the rest of the body.
-        self._wants_keep_alive, self.cycle.keep_alive = self.cycle.keep_alive, False
+        self._wants_keep_alive = self.cycle.keep_alive and self.parser.should_keep_alive()
+        self._set_keep_alive(False)
+        if not self.pipeline:
+            self._activate(self.cycle)
 
     def on_body(self, body: bytes) -> None:
         self._unparsed_bytes = 0
@@ -210,17 +214,25 @@ class BoundedProtocol(HttpToolsProtocol):
 
     def on_message_complete(self) -> None:
         if not self.parser.should_upgrade():
-            self.cycle.keep_alive = self._wants_keep_alive
+            self._set_keep_alive(self._wants_keep_alive)
             super().on_message_complete()
 
-    def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
+    def _set_keep_alive(self, keeps_alive: bool) -> None:
+        """Decide whether the connection outlives the latest request. Older versions of uvicorn omit the header."""
+        headers = self.server_state.default_headers
+        self.cycle.keep_alive = keeps_alive
+        self.cycle.default_headers = headers if keeps_alive else [*headers, (b"connection", b"close")]
+
+    def _activate(self, cycle: RequestResponseCycle) -> None:
+        """Record the request whose task uvicorn starts. Older versions of uvicorn have no hook for that."""
         self._active = cycle
         self._idle.pop(self, None)
-        super()._start_asgi_task(cycle, app)
 
     def on_response_complete(self) -> None:
         self._active = None
         self._idle[self] = None
+        if self.pipeline and not self.transport.is_closing():
+            self._activate(self.pipeline[-1][0])
         super().on_response_complete()
         if self._active is None and self.scope is not self.cycle.scope and not self._ignores_input:
             self._start_head_timer()  # Part of the next request has already arrived.
@@ -264,7 +276,7 @@ class BoundedProtocol(HttpToolsProtocol):
         self._ignores_input = True
         active = self._active
         if active is not None and (active.response_started or not active.more_body):
-            self.cycle.keep_alive = False
+            self._set_keep_alive(False)
             return
         self._abandon_request()
         response = problem.response
@@ -351,6 +363,8 @@ class GatewayServer(uvicorn.Server):
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
+        if not self.started:  # Older versions of uvicorn would end with exit code 0.
+            raise SystemExit(_EXIT_STARTUP_FAILED)
         for listener in sockets or ():
             # asyncio uses ``backlog`` both as the length of the listen queue and as the number of connections to accept
             # at once. Enlarge only the queue.

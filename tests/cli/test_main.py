@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -166,6 +167,7 @@ def test_an_expected_error_is_one_line(
     assert capsys.readouterr().err == said
 
 
+@pytest.mark.skipif(version("click") in ("8.1.0", "8.1.1", "8.1.2", "8.1.3"), reason="click.echo needs the stream")
 def test_a_closed_standard_output_does_not_cause_a_crash() -> None:
     command = f"{sys.executable} -m shardraft --version >&-"
     ran = subprocess.run(["bash", "-c", command], capture_output=True, check=False)
@@ -185,6 +187,14 @@ def test_an_unexpected_error_propagates_with_its_traceback(monkeypatch: pytest.M
     monkeypatch.setattr(main.group, "main", fail)
     with pytest.raises(KeyError):
         main.run([])
+
+
+@pytest.mark.parametrize("arguments", [[], ["member"], ["certificates"]])
+def test_a_group_without_a_command_prints_its_help_as_a_usage_error(arguments: list[str], capsys: Captured) -> None:
+    main.run([*arguments, "--help"])
+    help_text = capsys.readouterr().out
+    assert main.run(arguments) == 2
+    assert capsys.readouterr() == ("", help_text)
 
 
 def test_help_is_a_command(capsys):

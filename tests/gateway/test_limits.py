@@ -80,6 +80,13 @@ def test_pipelined_requests_are_limited(call: Caller) -> None:
     assert answers.count(b"HTTP/1.1 200") == answers.count(b"HTTP/1.1 ") == GatewayLimits().pipelined_max + 1
 
 
+@pytest.mark.parametrize("line", ["Connection: Close ", "Content-Length: 1"])
+def test_a_response_says_when_its_connection_will_close(call: Caller, line: str) -> None:
+    """The second request is answered before its body has arrived."""
+    assert call.raw(head("GET", "/healthz", line)).headers.get_all("connection") == ["close"]
+    assert call.raw(head("GET", "/healthz")).headers.get_all("connection") is None
+
+
 def test_an_idle_connection_is_closed(cluster: BlockingCluster) -> None:
     with served(limited(cluster, idle_ms_max=1000)) as call, call.connect() as connection:
         assert rest_of(connection) == b""
