@@ -133,14 +133,15 @@ async def fill(router: Router, megabytes: int) -> None:
 
 async def spread(router: Router, count: int, load: Load) -> ClusterState:
     """Wait until ``count`` hosts hold replicas and the planner is idle. ``load`` is reset until the first move."""
+    state = state_of(await router.admin.survey())
     with trio.move_on_after(MOVE_SECONDS_MAX):
         while True:
-            state = state_of(await router.admin.survey())
             if len({host for shard in state.shards for host in shard.hosts}) < count:
                 load.begin()
             elif len(state.shards) >= SHARDS_MIN and not plan(state) and not any(each.heir for each in state.shards):
                 return state
             await trio.sleep(0.5)
+            state = state_of(await router.admin.survey())
     raise SystemExit(f"error: the shards did not spread: {[step.reason for step in plan(state)]}")
 
 

@@ -89,7 +89,8 @@ def keys(router: Router) -> None:
     assert_type(router.delete_many(["key"]), int)
     assert_type(router.delete_prefix("prefix/"), int)
     assert_type(router.batch([Put("a", b""), Delete(b"b"), Keep(b"c", if_absent=True)]), tuple[int, ...])
-    assert_type(router.scan_page(prefix="prefix/"), ScanPage)
+    assert_type(router.scan_page(prefix="prefix/", reverse=True, keys_only=True), ScanPage)
+    assert_type(router.count(prefix="prefix/"), int)
     assert_type(router.transact(count), int)
     router.put("key", "text")  # type: ignore[arg-type]
     router.get("key", timeout=1)  # type: ignore[call-arg]
@@ -97,6 +98,7 @@ def keys(router: Router) -> None:
 
 def objects(router: Router) -> None:
     assert_type(router.scan(prefix="prefix/"), Scan)
+    assert_type(router.scan(reverse=True, keys_only=True), Scan)
     assert_type(router.watch(prefix="prefix/"), Watch)
     assert_type(router.follow(key="key"), Watch)
     assert_type(router.bucket("prefix/"), Bucket[Any])
@@ -220,9 +222,11 @@ def buckets(bucket: Bucket[str]) -> None:
     assert_type(bucket.delete_prefix(""), int)
     assert_type(bucket.keep("key", 10), None)
     assert_type(bucket.add("key"), int)
-    assert_type(bucket.scan_page(), BucketPage[str])
+    assert_type(bucket.scan_page(reverse=True), BucketPage[str])
+    assert_type(bucket.count(), int)
     assert_type(bucket.transact(rename), int)
     assert_type(bucket.scan(), BucketScan[str])
+    assert_type(bucket.scan(reverse=True, keys_only=True), BucketScan[str])
     assert_type(bucket.watch(), BucketWatch[str])
     assert_type(bucket.follow(), BucketWatch[str])
     assert_type(bucket.open_replica(), BucketReplica[str])
