@@ -15,6 +15,7 @@ The other modules are separate programs (``python -m bench.NAME``):
 - ``gateway``: the cost of idle and stalled connections to the HTTP gateway.
 - ``large_tree``: the cost of large read trees to the voters, in the simulator.
 - ``local_replica``: read latency of ``router.open_replica``.
+- ``local_store``: puts and gets of ``open_local``, compared with sqlite3.
 - ``machines``: throughput of ``router.machine``.
 - ``profile_puts``: a CPU profile of puts.
 - ``read_tree``: replication delay at each tier of learners.

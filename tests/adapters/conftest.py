@@ -1,5 +1,6 @@
 """A cluster, a Redis server and web servers for the adapters' tests."""
 
+import os
 import socket
 import subprocess
 import sys
@@ -59,7 +60,8 @@ def gunicorn(directory, application, *options):
     with socket.create_server((LOOPBACK, 0)) as listener:
         command = [sys.executable, "-Bm", "gunicorn", application, "--preload", "--workers=2", "--threads=4", *options]
         command += [f"--bind=fd://{listener.fileno()}", "--keep-alive=0"]
-        with running(command, directory, pass_fds=[listener.fileno()], env={"HOME": str(directory)}):
+        environment = {"HOME": str(directory), "PYTHONPATH": os.environ.get("PYTHONPATH", "")}  # The build under test.
+        with running(command, directory, pass_fds=[listener.fileno()], env=environment):
             yield f"http://{LOOPBACK}:{listener.getsockname()[1]}"
 
 
