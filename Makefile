@@ -15,7 +15,7 @@ help:
 	@echo "Everyday"
 	@echo "  make demo            start a cluster, import files, kill -9 a host halfway, and compare every byte"
 	@echo "  make test            the everyday tests, in under eight minutes; TESTS=PATH runs a part, including its slow tests"
-	@echo "  make check           ruff, the formatter and mypy --strict"
+	@echo "  make check           ruff, the formatter, mypy --strict, and pyright on the examples and tests/typed"
 	@echo "  make docs            build the manual in build/docs"
 	@echo "  make wheel           build a wheel with the compiled core in dist"
 	@echo
@@ -109,10 +109,12 @@ test-nginx: $(VENV)/developing
 	test -e /usr/lib/nginx/modules/ngx_stream_module.so || { apt-get update && apt-get install --yes --no-install-recommends nginx libnginx-mod-stream; }
 	$(BIN)/python -m pytest tests/tunnel/with_nginx.py
 
+# The variable stops pyright's launcher from asking the network for a newer version.
 check: $(VENV)/developing
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
+	PYRIGHT_PYTHON_IGNORE_WARNINGS=1 $(BIN)/pyright --pythonpath $(BIN)/python
 
 # A fresh environment each time, because Sphinx cannot tell when a generated page is out of date.
 docs: $(VENV)/documenting

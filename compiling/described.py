@@ -135,7 +135,7 @@ def publish(kind: Any, doc: str, properties: dict[str, str], annotations: dict[s
 
 
 def _equals(value: Any, other: object) -> Any:
+    names = [field.name for field in value.__attrs_attrs__ if field.eq]
     if type(other) is not type(value):
         return NotImplemented
-    names = [field.name for field in value.__attrs_attrs__ if field.eq]
     return all(getattr(value, name) == getattr(other, name) for name in names)

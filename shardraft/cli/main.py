@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import gc
 import importlib
 import os
 import sys
@@ -188,7 +189,9 @@ def main() -> NoReturn:
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # Escape characters that the terminal's encoding lacks.
     sys.stdout, sys.stderr = escape_if_terminal(sys.stdout), escape_if_terminal(sys.stderr)
-    sys.exit(run())
+    code = run()
+    gc.freeze()  # Otherwise the collections at exit would take a tenth of a short command's time.
+    sys.exit(code)
 
 
 def _usage_line(error: click.ClickException) -> str:

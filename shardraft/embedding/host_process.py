@@ -6,6 +6,7 @@ supervisor starts this module of another version.
 
 from __future__ import annotations
 
+import gc
 import os
 import select
 import sys
@@ -22,8 +23,12 @@ def main() -> None:
     announce("info", f"starting version={__version__}")
     directory = Directory.open_locked(Path(path), int(alive))
     if kind == "local":
+        # Imports create many objects and little garbage, so collections would only delay the opening of the store.
+        gc.disable()
         from shardraft.embedding.local_host import serve
 
+        gc.freeze()
+        gc.enable()
         code = serve(directory, arguments)
     else:
         # This process stands in for the command, which is a layer above this package.

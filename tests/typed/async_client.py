@@ -134,7 +134,7 @@ async def count(transaction: Transaction) -> int:
 
 
 async def cannot_scan(transaction: Transaction) -> None:
-    print(transaction.scan)
+    transaction.scan.unsupported()  # type: ignore
 
 
 async def scanning(scan: Scan) -> None:

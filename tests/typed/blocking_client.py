@@ -135,7 +135,7 @@ def count(transaction: Transaction) -> int:
 
 
 def cannot_scan(transaction: Transaction) -> None:
-    print(transaction.scan)  # type: ignore[misc]
+    transaction.scan.unsupported()  # type: ignore
 
 
 def scanning(scan: Scan) -> None:

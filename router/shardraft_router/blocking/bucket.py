@@ -37,7 +37,7 @@ def check_plain_function(function: Callable[..., object]) -> None:
 
 def check_plain_result(result: Result) -> Result:
     """Return the result of a transaction's function, unless it is a coroutine, as from a lambda around an async def."""
-    if type(result) is CoroutineType:
+    if isinstance(result, CoroutineType):
         result.close()
         raise TypeError(_NEEDS_PLAIN_FUNCTION)
     return result
@@ -83,9 +83,12 @@ def _run(coroutine: Coroutine[Any, Any, Result]) -> Result:
 
 
 def _blocking(
-    method: Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Result]],
-) -> Callable[Concatenate[Any, Arguments], Result]:
-    """Return a blocking wrapper for an async method of ``Bucket``."""
+    method: Callable[Concatenate[original.Bucket[Value], Arguments], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[Bucket[Value], Arguments], Result]:
+    """Return a blocking wrapper for an async method of ``Bucket``.
+
+    With ``Any`` as the type of ``self``, pyright would lose the type of the bucket's values.
+    """
 
     @wraps(method)
     def twin(self: Bucket[Any], /, *arguments: Any, **named: Any) -> Result:
@@ -95,8 +98,9 @@ def _blocking(
 
 
 def _streaming(
-    kind: Callable[[Any, Any], Result], method: Callable[Concatenate[Any, Arguments], Any]
-) -> Callable[Concatenate[Any, Arguments], Result]:
+    kind: Callable[[Any, BucketEncoding[Value]], Result],
+    method: Callable[Concatenate[original.Bucket[Value], Arguments], Any],
+) -> Callable[Concatenate[Bucket[Value], Arguments], Result]:
     """Wrap a ``Bucket`` method that returns a scan, watch or replica, to return the blocking class ``kind``."""
 
     @wraps(method)
@@ -227,10 +231,10 @@ class Bucket(Generic[Value]):
     put_many = _blocking(original.Bucket[Value].put_many)
     scan_page = _blocking(original.Bucket[Value].scan_page)
     count = _blocking(original.Bucket.count)
-    scan = _streaming(BucketScan[Value], original.Bucket.scan)
-    watch = _streaming(BucketWatch[Value], original.Bucket.watch)
-    follow = _streaming(BucketWatch[Value], original.Bucket.follow)
-    open_replica = _streaming(BucketReplica[Value], original.Bucket.open_replica)
+    scan = _streaming(BucketScan[Value], original.Bucket[Value].scan)
+    watch = _streaming(BucketWatch[Value], original.Bucket[Value].watch)
+    follow = _streaming(BucketWatch[Value], original.Bucket[Value].follow)
+    open_replica = _streaming(BucketReplica[Value], original.Bucket[Value].open_replica)
     delete = _blocking(original.Bucket.delete)
     keep = _blocking(original.Bucket.keep)
     delete_many = _blocking(original.Bucket.delete_many)
