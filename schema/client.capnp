@@ -36,7 +36,8 @@ struct Batch {
   #       Needs feature level 2 and flag 2.
   #
   # Kinds: 1 put, 2 delete, 3 put with expiry, 4 keep, 5 add. Kinds 3 and 4 need feature level 1. Kind 5 needs level 2,
-  # and cannot be atomic.
+  # and cannot be atomic. Kind 6 is a range check, and needs level 4. Range checks are the first operations of a batch
+  # with flag 2. The key is the start of a range of routing keys, and the condition the number of keys that it must have.
   keys @1 :List(Data);
   # One routing key per operation.
   values @2 :List(Data);
@@ -47,6 +48,9 @@ struct Batch {
   #   keep             Only such a TTL, which renews the key, or empty, which only checks the condition.
   #                    The outcome is 7 (kept) or a conflict.
   #   add              A u64 TTL, used only if the add creates the key (0 for none), followed by an i64 amount.
+  #   range check      flags u8 | limit u16 | length of end u16 | length of withinStart u16 | end | withinStart |
+  #                    withinEnd, as in `ScanRequest`. Flags: 1 `within` is used, 2 reverse, 4 keys only. The limit and
+  #                    the last two flags are only for `rangeSnapshot`.
   conditions @3 :Data;
   # One u64 per operation: the revision that the key must have, 0 for a key that must be absent,
   # 2^64-1 for no condition.
@@ -74,6 +78,11 @@ enum Consistency {
   atLeastInEpoch @5;
   # The replica has applied at least `indexMin`. The client has checked that its causal token has the same epoch as its
   # shard map.
+  rangeSnapshot @6;
+  # Like `snapshot`, with ranges. Each item of `keys` is a u16 length, a routing key and, for a range, the value of a
+  # range check (see `Batch.values`); ranges come first. The reply's value for a range has the keys and then the values
+  # of its rows (each as a u32 count, u32 lengths and the bytes), a u32 count and u64 revisions. Its revision is 1, or 0
+  # if the range is no longer in one shard. Needs feature level 4.
 }
 
 struct ReadRequest {
@@ -178,6 +187,8 @@ struct ReserveRequest {
   # Reserve nothing if no conflicting transaction is queued.
   blocksWrites @7 :Bool;
   # While granted, refuse writes to the keys, except conditional atomic batches of this connection.
+  bounds @8 :List(Data);
+  # With `blocksWrites`: further ranges in which writes are refused, as user keys that alternate between start and end.
 }
 
 struct ChangesRequest {

@@ -11,7 +11,7 @@ from shardraft_router.bucket_values import BucketChange, BucketEncoding, BucketI
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision
 from shardraft_router.core.watches.local_replica import REPLICA_BYTES_MAX
 from shardraft_router.scan import Scan, ScanItems
-from shardraft_router.transaction import Result, Transaction
+from shardraft_router.transaction import Other, Result, Transaction, TransactionScan, foreign_bucket
 from shardraft_router.values import LINEARIZABLE, ReadPolicy
 from shardraft_router.watch import Watch
 from shardraft_router.wrong_client import async_only
@@ -258,6 +258,11 @@ class Bucket(Generic[Value]):
             lambda raw: function(BucketTransaction(raw, self._encoding)), timeout_seconds=timeout_seconds
         )
 
+    def _in_transaction(self, transaction: Transaction) -> BucketTransaction[Value]:
+        if self._router._driver is not transaction._driver:
+            raise foreign_bucket(self)
+        return BucketTransaction(transaction, self._encoding)
+
 
 class BucketTransaction(Generic[Value]):
     """A ``Transaction`` with a bucket's keys and values."""
@@ -285,6 +290,28 @@ class BucketTransaction(Generic[Value]):
     def delete(self, key: str) -> None:
         """Delete ``key`` at the commit."""
         self._raw.delete(self._encoding.raw_key(key))
+
+    def scan(
+        self,
+        *,
+        prefix: str = "",
+        start: str | None = None,
+        end: str | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> TransactionScan[tuple[str, Value]]:
+        """Read ``(key, value)`` pairs in order. See ``Transaction.scan``."""
+        keys = self._encoding.selection(prefix, start, end)
+        raw = self._raw.scan(**keys, limit=limit, reverse=reverse)
+
+        async def fetch() -> list[tuple[str, Value]]:
+            return [self._encoding.pair(pair) for pair in await raw]
+
+        return TransactionScan(fetch)
+
+    def bucket(self, other: Bucket[Other]) -> BucketTransaction[Other]:
+        """Return this transaction with the keys and values of ``other``, a bucket of the same router."""
+        return self._raw.bucket(other)
 
 
 @async_only

@@ -2,28 +2,56 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Iterator
 from contextvars import ContextVar
 from inspect import isawaitable
-from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from shardraft.errors import DeadlineExceeded, InvalidArgument, ShardraftError, Unavailable
 from shardraft.reporting import counted
-from shardraft_router.core.keys import Key, encode_key, encode_keys
-from shardraft_router.core.limits import check_key, check_value, ttl_ms_of
+from shardraft.shards.keyspace import KeyRange
+from shardraft_router.core.keys import Key, encode_key, encode_keys, encode_range
+from shardraft_router.core.limits import check_key, check_scan, check_value, ttl_ms_of
+from shardraft_router.core.scans import wanted_range
 from shardraft_router.core.tasks import Steps
+from shardraft_router.core.transactions.ranges import ALL_KEYS
 from shardraft_router.core.transactions.runs import Pause, TransactionRun
 from shardraft_router.runtime.dispatcher import calls_started, now_us
 from shardraft_router.runtime.waiting import Signal
-from shardraft_router.wrong_client import not_async_error
+from shardraft_router.wrong_client import async_only, not_async_error
 
 if TYPE_CHECKING:
+    from shardraft_router.bucket import Bucket, BucketTransaction
     from shardraft_router.runtime.driver import Driver
 
 Result = TypeVar("Result")
+Pair = TypeVar("Pair")
+Other = TypeVar("Other")
 
 _ENCLOSING: Final[ContextVar[Transaction | None]] = ContextVar("shardraft_transaction", default=None)
 """The attempt whose function is running in this task or thread, or started this task."""
+
+
+@async_only
+class TransactionScan(Generic[Pair]):
+    """A scan in a transaction. Iterate over it with ``async for``, or ``await`` it to get a list."""
+
+    def __init__(self, fetch: Callable[[], Awaitable[list[Pair]]]) -> None:
+        self._fetch = fetch
+        self._pairs: Iterator[Pair] | None = None
+
+    def __await__(self) -> Generator[Any, Any, list[Pair]]:
+        return self._fetch().__await__()
+
+    def __aiter__(self) -> AsyncIterator[Pair]:
+        return self
+
+    async def __anext__(self) -> Pair:
+        if self._pairs is None:
+            self._pairs = iter(await self._fetch())
+        for pair in self._pairs:
+            return pair
+        raise StopAsyncIteration
 
 
 class Transaction:
@@ -70,12 +98,46 @@ class Transaction:
         self._check(key)
         self._workspace.delete(key)
 
-    def scan(self, *_: object, **__: object) -> NoReturn:
-        """Not supported, because the commit could not detect a key that was added to the range."""
-        raise InvalidArgument(
-            "a transaction cannot scan, since keys that appear later would go unnoticed: keep a guard key that "
-            "every writer of the range also writes, get it here, and then use router.scan"
-        )
+    def scan(
+        self,
+        *,
+        prefix: Key = b"",
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> TransactionScan[tuple[bytes, bytes]]:
+        """Read up to ``limit`` keys that begin with ``prefix`` and are in [``start``, ``end``), in order, with values.
+
+        The result includes the transaction's own writes. The commit fails if a key appears, changes or disappears in
+        the range meanwhile. If the limit is reached, that range ends at the last key returned. Every key returned
+        counts towards the transaction's limit of 4,096 keys, above which ``TooLarge`` is raised.
+        """
+        self._check_open()
+        prefix, start, end = encode_range(prefix, start, end)
+        check_scan(prefix, start, end, limit)
+        wanted, bytes_max = wanted_range(prefix, start, end).overlap(ALL_KEYS), self._driver.limits.key_bytes_max
+        # One more byte is allowed, so that a scan can continue after the longest key.
+        if max(len(wanted.start), len(wanted.end)) > bytes_max + 1:
+            raise InvalidArgument(f"the prefix, start or end of a scan is longer than a key of {bytes_max} bytes")
+        return TransactionScan(lambda: self._scan(wanted, limit, bool(reverse)))
+
+    async def _scan(self, wanted: KeyRange, limit: int | None, reverse: bool) -> list[tuple[bytes, bytes]]:
+        self._check_open()
+        if limit == 0 or wanted.is_empty():
+            return []
+        workspace, keys_max = self._workspace, self._driver.limits.batch_operations_max
+        scan = workspace.begin_scan(wanted, reverse, limit, keys_max)
+        if not workspace.fetch_from_snapshot(scan):
+            await self._perform(self._run.fetch(scan))
+        return workspace.finish_scan(scan, keys_max)
+
+    def bucket(self, other: Bucket[Other]) -> BucketTransaction[Other]:
+        """Return this transaction with the keys and values of ``other``, a bucket of the same router."""
+        if not hasattr(other, "_in_transaction"):
+            raise not_a_bucket(other)
+        self._check_open()
+        return other._in_transaction(self)
 
     async def _require(self, key: bytes, revision: int) -> bool:
         """Make the commit conditional on ``key`` being at ``revision``. Returns False if it is known not to be.
@@ -88,9 +150,12 @@ class Transaction:
         return self._workspace.reads[key][1] == revision
 
     def _check(self, key: bytes) -> None:
+        self._check_open()
+        check_key(key, self._driver.limits)
+
+    def _check_open(self) -> None:
         if self._is_over:
             raise RuntimeError("this Transaction is over: use it only inside the function given to transact")
-        check_key(key, self._driver.limits)
 
     async def _perform(self, steps: Steps) -> None:
         driver, left_seconds = self._driver, (self._run.deadline_us - now_us()) / 1e6
@@ -111,8 +176,8 @@ class Transaction:
 
     async def _commit(self) -> bool:
         """Try to commit. Returns False after a conflict, in which case the function must run again."""
-        guards = self._may_guard_other_reads()
-        if not self._workspace.writes and len(self._workspace.reads) <= 1 and not guards:
+        workspace, guards = self._workspace, self._may_guard_other_reads()
+        if not workspace.writes and not workspace.scans and len(workspace.reads) <= 1 and not guards:
             return True  # A single read is consistent by itself.
         await self._perform(self._run.commit(guards))
         return self._run.committed
@@ -131,6 +196,16 @@ class Transaction:
             return not await self._commit()
         except ShardraftError:
             return False
+
+
+def not_a_bucket(other: object) -> TypeError:
+    """Return the error for an argument of ``Transaction.bucket`` that is not a bucket of the same client."""
+    return TypeError(f"transaction.bucket takes the result of this router's bucket method, not {other!r}")
+
+
+def foreign_bucket(other: object) -> InvalidArgument:
+    """Return the error for a bucket of another router, which may belong to another cluster."""
+    return InvalidArgument(f"{other!r} belongs to another router: make the bucket with the transaction's router")
 
 
 async def transact(

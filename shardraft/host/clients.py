@@ -18,7 +18,14 @@ from shardraft.host.replica import Replica
 from shardraft.host.transactions.service import Transactions
 from shardraft.host.transactions.status import stuck_transactions, transaction_counters
 from shardraft.host.voter import Voter, followers_of
-from shardraft.kv.commands import TRANSACTIONS_LEVEL, TRANSACTIONS_NOT_IN_USE, Batch, level_of
+from shardraft.kv.commands import (
+    RANGES_LEVEL,
+    RANGES_NOT_IN_USE,
+    TRANSACTIONS_LEVEL,
+    TRANSACTIONS_NOT_IN_USE,
+    Batch,
+    level_of,
+)
 from shardraft.requests import (
     UNKNOWN_MEMBERSHIP,
     AddressRequest,
@@ -165,7 +172,9 @@ class Clients:
 
     def _level_refusal(self, batch: Batch, now_us: int) -> ShardraftError:
         needed = level_of(batch)
-        if batch.cross_shard:
+        if needed == RANGES_LEVEL:
+            text = RANGES_NOT_IN_USE
+        elif batch.cross_shard:
             text = TRANSACTIONS_NOT_IN_USE
         elif needed > 1:
             text = f"this write needs feature level {needed}, which is not in use yet: see `shardraft level`"
@@ -233,7 +242,7 @@ class Clients:
 
     def _begin_read(self, replica: Replica, pending: Pending, request: ReadRequest | ScanRequest, now_us: int) -> None:
         """Make an admitted read wait until the replica satisfies its consistency."""
-        if request.consistency is Consistency.SNAPSHOT:
+        if request.consistency is Consistency.SNAPSHOT or request.consistency is Consistency.RANGE_SNAPSHOT:
             self._read_snapshot(replica, pending, now_us)
             return
         if request.consistency is not Consistency.LINEARIZABLE:
@@ -258,10 +267,12 @@ class Clients:
         assert isinstance(pending.request, ReadRequest), "a scan with snapshot consistency must be rejected earlier"
         if not isinstance(replica, Voter):
             self._pending.fail(pending, NotLeader("a learner coordinates no transactions", shard=replica.shard))
+        elif pending.request.consistency is Consistency.RANGE_SNAPSHOT and self._levels.in_use < RANGES_LEVEL:
+            self._pending.fail(pending, self._level_error(RANGES_LEVEL, RANGES_NOT_IN_USE, now_us))
         elif self._levels.in_use < TRANSACTIONS_LEVEL:
             self._pending.fail(pending, self._level_error(TRANSACTIONS_LEVEL, TRANSACTIONS_NOT_IN_USE, now_us))
         else:
-            replica.read_snapshot(pending, pending.request.keys)
+            replica.read_snapshot(pending, pending.request)
             self._touch(replica)
 
     def _read_refusal(self, replica: Replica | None, request: ReadRequest | ScanRequest) -> ShardraftError | None:

@@ -331,9 +331,11 @@ class Replica:
     def check_read(self, request: ReadRequest | ScanRequest) -> None:
         """Validate a read on arrival. Raises ``InvalidArgument`` or ``WrongShard``."""
         if isinstance(request, ReadRequest):
-            if not 0 < len(request.keys) <= self._limits.read_keys_max:
+            # ``Voter.read_snapshot`` checks the size of a read with ranges, which do not count as keys.
+            has_ranges = request.consistency is Consistency.RANGE_SNAPSHOT
+            if not request.keys or (len(request.keys) > self._limits.read_keys_max and not has_ranges):
                 raise InvalidArgument(f"a read names 1 to {self._limits.read_keys_max} keys", shard=self.shard)
-        elif request.consistency is Consistency.SNAPSHOT:
+        elif request.consistency in (Consistency.SNAPSHOT, Consistency.RANGE_SNAPSHOT):
             raise InvalidArgument("a scan cannot be a snapshot: name the keys in a read", shard=self.shard)
         elif request.epoch > FIRST_EPOCH and request.end and request.end <= request.start:
             # After a split, routers of 0.1.0 and earlier retry a page at the parent shard, and truncate the page's

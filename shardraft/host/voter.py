@@ -7,7 +7,7 @@ from collections.abc import Callable, Container, Sequence
 from itertools import chain
 from typing import Final, TypeAlias
 
-from shardraft.errors import InvalidArgument, NotLeader, Overloaded, SessionExpired, ShardraftError, TooLarge
+from shardraft.errors import NotLeader, Overloaded, SessionExpired, ShardraftError, TooLarge
 from shardraft.host.context import HostContext
 from shardraft.host.expiry import ExpiryTimer
 from shardraft.host.messages import DelegatedChunk, HashCheck, SnapshotChunkReply, SnapshotDelegationReply
@@ -16,7 +16,7 @@ from shardraft.host.replica import AnswerableReads, HashChecker, Replica
 from shardraft.host.splits.durations import TransactionDurations
 from shardraft.host.splits.load import Load
 from shardraft.host.turn import ReplicaStopped
-from shardraft.kv.commands import DELETE, KEEP, ApplyResult, Batch, Refusal, level_of
+from shardraft.kv.commands import CHECK_RANGE, DELETE, KEEP, ApplyResult, Batch, Refusal, level_of
 from shardraft.kv.machine import MachineImage, ShardStateMachine
 from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWALS_LEVEL, RENEWED_BYTES_MAX
 from shardraft.kv.transactions.steps import Step, StepResult
@@ -33,7 +33,7 @@ from shardraft.raft.messages import (
 from shardraft.raft.progress import Progress, ProgressState
 from shardraft.raft.ready import RaftLogEvent, Ready, Reconfigured, Role, StateLost
 from shardraft.requests import Consistency, FollowerStatus, ReadRequest, ScanRequest, WriteReply, WriteRequest
-from shardraft.shards.keyspace import SLOT_BYTES
+from shardraft.requests.snapshot_reads import batch_of_read, check_snapshot_read
 from shardraft.types import FEATURE_LEVEL, NEVER_US, NO_HOST, TERM_MAX, HostId, Index, ReplicaId, ShardId, Term
 
 _ANSWERS: Final = (
@@ -245,7 +245,7 @@ class Voter(Replica):
                 self.load.record_transaction(batch.keys, self.machine.key_range)
             else:
                 self.load.record_batch(batch)
-            if batch.cross_shard or (self.machine.transactions.holders and self._must_wait(batch)):
+            if batch.cross_shard or (self.machine.transactions.holds and self._must_wait(batch)):
                 self.deferred.append((pending, batch))
             else:
                 self._append(pending, batch, request.payload, now_us)
@@ -290,7 +290,7 @@ class Voter(Replica):
             )
 
     def only_deletes(self, request: WriteRequest) -> bool:
-        """Returns whether a write has only deletes and TTL renewals (``keep``), and so is allowed on low disk space.
+        """Returns whether a write has only deletes, checks and TTL renewals, and so is allowed on low disk space.
 
         Also True for a malformed write, which ``write`` refuses.
         """
@@ -298,7 +298,7 @@ class Voter(Replica):
             kinds = self._codec.decode_batch(request.payload).kinds
         except ShardraftError:
             return True
-        return kinds.count(DELETE) + kinds.count(KEEP) == len(kinds)
+        return kinds.count(DELETE) + kinds.count(KEEP) + kinds.count(CHECK_RANGE) == len(kinds)
 
     def _is_in_flight(self, pending: Pending, payload: bytes) -> bool:
         """Attach ``pending`` to an unapplied entry of this term with the same payload. Returns whether there is one.
@@ -330,15 +330,18 @@ class Voter(Replica):
         if request.consistency is Consistency.LINEARIZABLE:
             self.load.sample(last_key, last_key, 1)
 
-    def read_snapshot(self, pending: Pending, keys: Sequence[bytes]) -> None:
-        """Pass a snapshot read to ``host.transactions``. Its keys enter the log, so their length is checked first."""
-        if max([len(key) for key in keys]) > self._limits.key_bytes_max + SLOT_BYTES:
-            error = InvalidArgument(f"a key is longer than {self._limits.key_bytes_max} bytes", shard=self.shard)
+    def read_snapshot(self, pending: Pending, request: ReadRequest) -> None:
+        """Pass a snapshot read to ``host.transactions``. Its keys and ranges enter the log, so they are validated."""
+        try:
+            batch = batch_of_read(request)
+            check_snapshot_read(batch, self._limits.read_keys_max, self._limits.key_bytes_max, self._slot_bytes)
+        except ShardraftError as error:
+            error.shard = self.shard
             self._pending.fail(pending, error)
-        else:
-            if self.raft.leading is not None:
-                self.load.record_transaction(keys, self.machine.key_range)
-            self.deferred.append((pending, None))
+            return
+        if self.raft.leading is not None:
+            self.load.record_transaction(batch.keys, self.machine.key_range)
+        self.deferred.append((pending, None))
 
     def confirm(self, number: int) -> None:
         """Add the proof request ``number`` to the next ReadIndex round. If the round fails, ``Proofs`` retries."""

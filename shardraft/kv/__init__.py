@@ -13,7 +13,8 @@ has no consensus, disk, network or clock, and its only time is the timestamp of 
 - ``size``: estimates the size of a shard from its write buffer.
 - ``scan``: merges the write buffer and the store into pages of sorted keys.
 - ``walk``: reads and counts the keys of several shards in the order of user keys.
-- ``prefetch``: reads the keys of a large batch over several turns.
+- ``prefetch``: reads the keys of a large batch, and counts its ranges, over several turns.
+- ``ranges``: the ranges of keys that transactions check, hold and read.
 - ``expiries``: the queue of keys by expiry time.
 - ``renewals``: new expiry times for large values.
 - ``counters``: the encoding of ``ADD`` operations.

@@ -23,6 +23,7 @@ import attrs
 from shardraft.config import CLIENT_OPERATIONS_MAX, EXPIRING_KEY_BYTES_MAX, Limits
 from shardraft.errors import InvalidArgument, TooLarge, WrongShard
 from shardraft.kv.counters import ADD_VALUE
+from shardraft.kv.ranges import RangeQuery, check_query, decode_query
 from shardraft.octets.functions import is_all, measure
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.types import INTEGER_MAX, Revision, SessionId, ShardId
@@ -40,7 +41,18 @@ ADD: Final = 5
 """Adds to the decimal integer stored under the key (``kv.counters``). Not allowed in an atomic batch."""
 ADD_LEVEL: Final = 2
 """The feature level that ``ADD`` needs."""
-KINDS: Final = bytes((PUT, DELETE, PUT_EXPIRING, KEEP, ADD))
+CHECK_RANGE: Final = 6
+"""Checks that a range has exactly as many keys as the operation's condition, before the batch writes any.
+
+Its key and value are an encoded ``kv.ranges.RangeQuery``. Range checks are the first operations of an atomic batch.
+"""
+RANGES_LEVEL: Final = 4
+"""The feature level that ``CHECK_RANGE`` and snapshot reads of ranges need."""
+RANGE_CHECKS_MAX: Final = 4096
+"""The most range checks in a batch or snapshot read. They do not count towards ``batch_operations_max``."""
+COUNTED_KEYS_MAX: Final = 65_536
+"""The most keys that the range checks of a batch may expect in total. Ranges may overlap, and each is counted."""
+KINDS: Final = bytes((PUT, DELETE, PUT_EXPIRING, KEEP, ADD, CHECK_RANGE))
 """The kinds of operations, one byte each in ``Batch.kinds``. Numbers are never reused."""
 GROUPS_LEVEL: Final = 2
 """The feature level that ``Batch.groups`` needs."""
@@ -91,7 +103,7 @@ class Outcome(IntEnum):
     ABORTED = 6
     """Another operation of the same atomic batch failed, so this one was not applied."""
     KEPT = 7
-    """A ``KEEP`` succeeded. The key's revision is unchanged."""
+    """A ``KEEP`` or ``CHECK_RANGE`` succeeded. No key's revision has changed."""
     ADDED = 8
     """An ``ADD`` wrote the key; the new total is in ``BatchResult.found_revisions``."""
     NOT_ADDED = 9
@@ -146,6 +158,12 @@ class Batch:
     """
 
 
+def ranges_of(batch: Batch) -> list[RangeQuery]:
+    """Return the ranges of the batch's ``CHECK_RANGE`` operations, in order."""
+    count = batch.kinds.count(CHECK_RANGE)
+    return [decode_query(batch.keys[index], batch.values[index]) for index in range(count)]
+
+
 def group_ranges(groups: Sequence[int]) -> list[range]:
     """Return the range of operation indexes for each group size in ``Batch.groups``."""
     return [range(end - size, end) for size, end in zip(groups, accumulate(groups), strict=True)]
@@ -165,7 +183,7 @@ class BatchResult:
     found_revisions: tuple[Revision, ...] = ()
     """One number for each CONFLICT or ADDED outcome, in order.
 
-    For CONFLICT it is the key's revision, or 0 if the key was absent. For ADDED it is the new total
+    For CONFLICT it is the key's revision, or 0 for an absent key or a range check. For ADDED it is the new total
     (``kv.counters.encode_total``).
     """
     revisions: tuple[Revision, ...] = ()
@@ -247,9 +265,17 @@ TRANSACTIONS_NOT_IN_USE: Final = (
 )
 
 
+RANGES_NOT_IN_USE: Final = (
+    f"a transaction that scans needs feature level {RANGES_LEVEL}, which is not in use yet: finish the upgrade (see "
+    "`shardraft level`)"
+)
+
+
 def level_of(batch: Batch) -> int:
     """Return the feature level that must be in use before ``batch`` may be appended."""
     kinds = batch.kinds
+    if CHECK_RANGE in kinds:
+        return RANGES_LEVEL
     if ADD in kinds and PRESENT in batch.conditions:
         return PRESENT_LEVEL
     if batch.cross_shard:
@@ -280,7 +306,8 @@ def check_batch(
         _check_identity(batch, limits)
         if not batch.kinds:
             return
-        _check_operations(batch, limits, slot_bytes)
+        keyed = _check_ranges(batch, limits, slot_bytes) if CHECK_RANGE in batch.kinds else batch
+        _check_operations(keyed, limits, slot_bytes)
     except (InvalidArgument, TooLarge) as refusal:
         refusal.shard = shard
         raise
@@ -293,7 +320,9 @@ def _check_shape(batch: Batch, limits: Limits) -> None:
     if count == 0 and batch.opens_session:
         raise InvalidArgument("a batch without operations cannot open a session")
     if count > limits.batch_operations_max:
-        raise TooLarge(f"a batch of {count} operations is above the limit of {limits.batch_operations_max}")
+        keyed = count - batch.kinds.count(CHECK_RANGE)
+        if keyed > limits.batch_operations_max:
+            raise TooLarge(f"a batch of {keyed} operations is above the limit of {limits.batch_operations_max}")
     if len(batch.keys) != count or len(batch.values) != count:
         raise InvalidArgument(f"{count} operations have {len(batch.keys)} keys and {len(batch.values)} values")
     if len(batch.conditions) not in (0, count):
@@ -323,6 +352,21 @@ def _check_identity(batch: Batch, limits: Limits) -> None:
     position_max = max(limits.batch_operations_max, CLIENT_OPERATIONS_MAX) - 1
     if batch.positions[0] < 0 or batch.positions[-1] > position_max:
         raise InvalidArgument(f"positions in a batch are 0 to {position_max}")
+
+
+def _check_ranges(batch: Batch, limits: Limits, slot_bytes: int) -> Batch:
+    """Validate the range checks of ``batch``, and return a batch of its other operations."""
+    count = batch.kinds.count(CHECK_RANGE)
+    if not batch.atomic or not batch.conditions or count == len(batch.kinds) or CHECK_RANGE in batch.kinds[count:]:
+        raise InvalidArgument("range checks need conditions, and must precede the other operations of an atomic batch")
+    if count > RANGE_CHECKS_MAX:
+        raise TooLarge(f"a batch of {count} range checks is above the limit of {RANGE_CHECKS_MAX}")
+    if min(batch.conditions[:count]) < 0 or sum(batch.conditions[:count]) > COUNTED_KEYS_MAX:
+        raise TooLarge(f"the ranges of a transaction have more than {COUNTED_KEYS_MAX} keys in total: scan less often")
+    for index in range(count):
+        check_query(batch.keys[index], batch.values[index], limits.key_bytes_max, slot_bytes)
+    kinds, keys, values = batch.kinds[count:], batch.keys[count:], batch.values[count:]
+    return attrs.evolve(batch, kinds=kinds, keys=keys, values=values, conditions=batch.conditions[count:])
 
 
 def _check_operations(batch: Batch, limits: Limits, slot_bytes: int) -> None:

@@ -8,6 +8,7 @@ from typing import TypeAlias
 from shardraft.kv.commands import (
     ADD,
     ANY_REVISION,
+    CHECK_RANGE,
     DELETE,
     KEEP,
     PRESENT,
@@ -46,7 +47,7 @@ class Effects:
 
 
 def evaluate(
-    batch: Batch, first_revision: Revision, key_range: KeyRange, read: Read, time_us: int
+    batch: Batch, first_revision: Revision, key_range: KeyRange, read: Read, time_us: int, failed_range: int = -1
 ) -> tuple[BatchResult, Effects]:
     """Return the result of ``batch`` at the log's time ``time_us``, and the changes that the caller must install.
 
@@ -55,12 +56,16 @@ def evaluate(
 
     An operation whose key is outside of ``key_range`` gets WRONG_SHARD (docs/protocol.md, "Keys and shards"). For an
     atomic batch this is checked before any condition, so that the result does not depend on this shard's values.
+
+    The caller evaluates range checks. ``failed_range`` is the index of the first one that failed, or -1 if none did.
     """
     keys = batch.keys
     is_inside = key_range.holds_all(keys)
     if batch.atomic and not is_inside:
         outcomes = bytes(Outcome.ABORTED if key_range.holds(key) else Outcome.WRONG_SHARD for key in keys)
         return BatchResult(first_revision, outcomes), Effects()
+    if failed_range >= 0:
+        return conflict_at(len(keys), failed_range, 0, first_revision), Effects()
     evaluation = Evaluation(read, time_us)
     for index, key in enumerate(keys):
         if is_inside or key_range.holds(key):
@@ -68,7 +73,7 @@ def evaluate(
         else:
             evaluation.outcomes.append(Outcome.WRONG_SHARD)
         if batch.atomic and evaluation.found_revisions:
-            return _aborted(len(keys), index, first_revision, evaluation), Effects()
+            return conflict_at(len(keys), index, evaluation.found_revisions[0], first_revision), Effects()
     result = BatchResult(first_revision, bytes(evaluation.outcomes), tuple(evaluation.found_revisions))
     return result, evaluation
 
@@ -87,6 +92,9 @@ class Evaluation(Effects):
 
     def add_operation(self, batch: Batch, index: int, key: bytes, revision: Revision) -> None:
         kind, value = batch.kinds[index], batch.values[index]
+        if kind == CHECK_RANGE:
+            self.outcomes.append(Outcome.KEPT)
+            return
         condition = batch.conditions[index] if batch.conditions else ANY_REVISION
         found = None if kind == PUT and condition == ANY_REVISION else self._find(key)
         found_revision = 0 if found is None else found.revision
@@ -163,7 +171,8 @@ class Evaluation(Effects):
         return found
 
 
-def _aborted(count: int, failed: int, first_revision: Revision, evaluation: Evaluation) -> BatchResult:
+def conflict_at(count: int, failed: int, found: Revision, first_revision: Revision = 0) -> BatchResult:
+    """Return the result of an atomic batch of ``count`` operations whose condition at index ``failed`` did not hold."""
     outcomes = bytearray([Outcome.ABORTED]) * count
     outcomes[failed] = Outcome.CONFLICT
-    return BatchResult(first_revision, bytes(outcomes), tuple(evaluation.found_revisions))
+    return BatchResult(first_revision, bytes(outcomes), (found,))

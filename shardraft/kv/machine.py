@@ -17,6 +17,7 @@ from shardraft.errors import Overloaded
 from shardraft.kv.batches import all_written, only_puts, select
 from shardraft.kv.buffer import MISSING, WriteBuffer
 from shardraft.kv.commands import (
+    CHECK_RANGE,
     KEEP,
     PUT,
     ApplyResult,
@@ -32,10 +33,10 @@ from shardraft.kv.commands import (
 )
 from shardraft.kv.evaluation import Effects, Evaluation, evaluate
 from shardraft.kv.expiries import EXPIRY_BUDGET, ExpiredKeys, Expiries, ExpiryReader
-from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN, Prefetch
+from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN, Prefetch, RangeCounts
 from shardraft.kv.records import Record, row_bytes, stored_in
 from shardraft.kv.renewals import RENEWALS_LEVEL, REWRITTEN_VALUE_BYTES_MAX, Renewal, RenewalBuffer
-from shardraft.kv.scan import IndexedKeys, Page, Scan, read_page
+from shardraft.kv.scan import ROW_BYTES, SORT_BYTES, IndexedKeys, Page, Scan, read_page
 from shardraft.kv.sessions import OperationResult, Session, SessionRecord, SessionTable, join_results, split_result
 from shardraft.kv.size import SizeEstimate
 from shardraft.kv.splits import DIVIDE, FLUSH, RECORD, SplitState, SplitStep, decode_split_state, encode_split_state
@@ -46,8 +47,6 @@ from shardraft.types import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Ter
 
 __all__ = ["ShardStateMachine", "MachineImage", "MachineState", "SessionRecord", "StateReader"]
 
-SORT_BYTES: Final = 128
-"""The cost of sorting one buffered key, as the number of bytes that can be copied in the same time."""
 LOOKUP_BYTES: Final = 8192
 """Reading this many bytes of a value takes about as long as looking up a key."""
 HASH_CHECKS_MAX: Final = 8
@@ -180,6 +179,8 @@ class ShardStateMachine:
         self.size = SizeEstimate(None if state.revision else 0)
         """The shard's size. It is valid only if ``update_size`` is called before each ``begin_flush``."""
         self._prefetch: Prefetch | None = None
+        self._counts: RangeCounts | None = None
+        """The ranges that were counted for the next entry. They are dropped as soon as a key changes."""
         self._renewals = RenewalBuffer()
         self.expiries = Expiries(state.shard, self._reader)
         self._sessions = SessionTable(state.sessions, self._limits)
@@ -289,17 +290,38 @@ class ShardStateMachine:
 
         Returns whether it can be applied. If not, the caller must call this again in a later turn.
         """
+        if CHECK_RANGE in batch.kinds and not self.prefetch_ranges([batch]):
+            return False
         if len(batch.kinds) < PREFETCH_OPERATIONS_MIN or (not batch.conditions and is_all(batch.kinds, PUT)):
             return True
         if self._prefetch is None:
             self._prefetch = Prefetch()
         return self._prefetch.advance(batch, self._buffer, self.get)
 
+    def prefetch_ranges(self, batches: list[Batch]) -> bool:
+        """Count the ranges that ``batches`` of the next entry check. Returns whether it is done, like ``prefetch``."""
+        counts = self._counts = self._counts or RangeCounts()
+        before = counts.spent_bytes
+        is_done = counts.advance(self, batches)
+        self.lookups += (counts.spent_bytes - before) // ROW_BYTES
+        return is_done
+
+    def failed_range(self, batch: Batch) -> int:
+        """Return the index of the first range check of ``batch`` that fails in the current state, or -1.
+
+        The result enters the rolling hash, so that a replica with a faulty index stops instead of diverging silently.
+        """
+        failed = (self._counts or RangeCounts()).first_failed(self, batch)
+        self.applied_hash = mix(self.applied_hash, failed + 1)
+        if self.last_applied == self.checked_index:
+            self._record_hash(self.last_applied)
+        return failed
+
     def apply_batch(self, index: Index, term: Term, time_us: int, checksum: int, batch: Batch) -> ApplyResult:
         """Apply a committed batch. Operations that were applied before get their results from the session table."""
         self._advance(index, term, time_us, checksum)
         result = self._apply_in_session(batch, time_us)
-        self._prefetch = None
+        self._prefetch, self._counts = None, None
         return result
 
     def _apply_in_session(self, batch: Batch, time_us: int) -> ApplyResult:
@@ -311,7 +333,7 @@ class ShardStateMachine:
             return session
         if batch.sequence in session.results:
             return self._apply_again(session, batch)
-        if self.transactions.holders and self.transactions.blocks(batch):
+        if self.transactions.holds and self.transactions.blocks(batch):
             return Refusal.KEY_HELD
         return self._apply_fresh(session, batch)
 
@@ -412,7 +434,7 @@ class ShardStateMachine:
             rows_left -= 1
             bytes_left -= 0 if found is None else len(found.value)
             if isinstance(found, Expiring) and found.expires_ms == expires_ms:
-                if key in self.transactions.holders:
+                if self.transactions.is_held(key):
                     self._delay_expiry(key, found)
                 else:
                     deleted[key] = None
@@ -453,7 +475,7 @@ class ShardStateMachine:
 
         The entry's checksum alone would not reveal a replica that lacks a hold.
         """
-        self._prefetch = None
+        self._prefetch, self._counts = None, None
         self.applied_hash = mix(mix(self.applied_hash, crc32(statuses)), self.revision)
         if self.last_applied == self.checked_index:
             self._record_hash(self.last_applied)
@@ -485,20 +507,21 @@ class ShardStateMachine:
         elif batch.groups:
             result = self._apply_groups(batch, first_revision)
         else:
-            result, effects = evaluate(batch, first_revision, self.key_range, self._get_for_write, self.time_us)
-            self._install(effects)
+            result = self._apply_operations(batch, first_revision)
         session.add_result(batch.sequence, batch.positions, result)
+        return result
+
+    def _apply_operations(self, batch: Batch, first_revision: Revision) -> BatchResult:
+        failed = self.failed_range(batch) if CHECK_RANGE in batch.kinds else -1
+        result, effects = evaluate(batch, first_revision, self.key_range, self._get_for_write, self.time_us, failed)
+        self._install(effects)
         return result
 
     def _apply_groups(self, batch: Batch, first_revision: Revision) -> BatchResult:
         outcomes: list[bytes] = []
         found_revisions: list[Revision] = []
         for group in group_ranges(batch.groups):
-            alone = select(batch, group, atomic=True)
-            result, effects = evaluate(
-                alone, first_revision + group.start, self.key_range, self._get_for_write, self.time_us
-            )
-            self._install(effects)
+            result = self._apply_operations(select(batch, group, atomic=True), first_revision + group.start)
             outcomes.append(result.outcomes)
             found_revisions += result.found_revisions
         return BatchResult(first_revision, b"".join(outcomes), tuple(found_revisions))
@@ -513,6 +536,7 @@ class ShardStateMachine:
     def _install(self, effects: Effects) -> None:
         if effects.changes:
             self._buffer.install(effects.changes)
+            self._counts = None
         self.expiries.change(effects.expiries)
         for key, (renewal, value_bytes) in effects.renewals.items():
             self._renewals.add(key, renewal, value_bytes if self._reader.level < RENEWALS_LEVEL else 0)

@@ -19,6 +19,8 @@ Scan: TypeAlias = Generator[tuple[bytes, Record | None], None, None]
 KEY_INDEX_LEVEL: Final = 4
 """The feature level from which a store has the key index. Earlier versions would not maintain it."""
 
+SORT_BYTES: Final = 128
+"""The cost of sorting one buffered key, as the number of bytes that can be copied in the same time."""
 ROW_BYTES: Final = 1024
 """The cost of visiting one row, as the number of bytes that can be copied in the same time."""
 KEY_BYTES: Final = 128

@@ -6,17 +6,19 @@ the store's key index if that is complete, and otherwise searches each slot. Bot
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import attrs
 
 from shardraft.kv.buffer import BufferedKeys
 from shardraft.kv.commands import Stored
-from shardraft.kv.machine import SORT_BYTES, ShardStateMachine
 from shardraft.kv.records import HEADER_BYTES, Record, decode_record
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX
-from shardraft.kv.scan import KEY_BYTES, ROW_BYTES, IndexedKeys, keys_after, keys_through, user_key_in
+from shardraft.kv.scan import KEY_BYTES, ROW_BYTES, SORT_BYTES, IndexedKeys, keys_after, keys_through, user_key_in
 from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange, slot_range
+
+if TYPE_CHECKING:
+    from shardraft.kv.machine import ShardStateMachine
 
 COUNT_KEYS_MAX: Final = 16_384
 """The most keys that one step of a count reads. With the index, that takes about 2 ms."""

@@ -7,6 +7,7 @@ remaining milliseconds, never as a time of day. Keys are routing keys unless sta
 - ``scans``: scanning several shards of one host in key order.
 - ``locks``: waiting in the queue of a lock.
 - ``reservations``: queueing conflicting transactions at a leader.
+- ``snapshot_reads``: the encoding of a snapshot read with ranges.
 - ``admin``: the shard map, status, leadership transfers, compaction, membership and feature levels.
 - ``placement``: host reports, and the steps of the placement coordinator.
 - ``splits``: measuring and splitting shards.

@@ -34,6 +34,8 @@ class Consistency(IntEnum):
 
     The client has checked that its causal token has the same epoch as its shard map, so splits do not matter.
     """
+    RANGE_SNAPSHOT = 6
+    """Like ``SNAPSHOT``, but of ranges as well as keys. ``requests.snapshot_reads`` has the encoding."""
 
 
 @attrs.frozen(slots=True)

@@ -32,6 +32,8 @@ class ReserveRequest:
     duration_ms: int = 0
     only_if_contended: bool = False
     blocks_writes: bool = False
+    bounds: tuple[bytes, ...] = ()
+    """Further ranges in which ``blocks_writes`` applies, as user keys that alternate between start and end."""
 
 
 @attrs.frozen(slots=True)

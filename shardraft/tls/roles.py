@@ -11,7 +11,10 @@ import attrs
 
 from shardraft import requests
 from shardraft.errors import ErrorCode, InvalidArgument, PermissionDenied, ProtocolError, Unavailable
+from shardraft.kv.commands import CHECK_RANGE, Batch
+from shardraft.kv.ranges import decode_query
 from shardraft.requests.kinds import Right
+from shardraft.requests.snapshot_reads import batch_of_read
 from shardraft.requests.table import REQUEST_KINDS
 from shardraft.shards.keyspace import LOCKS, KeyRange, prefix_range
 from shardraft.types import NO_HOST, HostId
@@ -154,7 +157,9 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int | None) -> Iterato
     if slot_bytes is None:
         raise Unavailable("this learner has not received the shard map yet")
     if isinstance(request, requests.WriteRequest):
-        yield from (only(key[slot_bytes:]) for key in _CODEC.decode_batch(request.payload).keys)
+        yield from _operated_on(_CODEC.decode_batch(request.payload), slot_bytes)
+    elif isinstance(request, requests.ReadRequest) and request.consistency is requests.Consistency.RANGE_SNAPSHOT:
+        yield from _operated_on(batch_of_read(request), slot_bytes)
     elif isinstance(request, requests.ReadRequest):
         yield from (only(key[slot_bytes:]) for key in request.keys)
     elif isinstance(request, requests.ScanRequest):
@@ -164,6 +169,7 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int | None) -> Iterato
         yield KeyRange(request.start, request.end)
     elif isinstance(request, requests.ReserveRequest):
         yield from (only(key[slot_bytes:]) for key in (*request.read_keys, *request.written_keys))
+        yield from (KeyRange(*request.bounds[start : start + 2]) for start in range(0, len(request.bounds), 2))
     elif isinstance(request, requests.LockRequest):
         yield prefix_range(request.prefix[slot_bytes:])
     elif isinstance(request, requests.ChangesRequest) and request.slot_bytes == slot_bytes:
@@ -171,6 +177,11 @@ def _keys_of(request: requests.ClientRequest, slot_bytes: int | None) -> Iterato
         yield from (KeyRange(*request.bounds[start : start + 2]) for start in range(0, len(request.bounds), 2))
     else:
         yield KeyRange()
+
+
+def _operated_on(batch: Batch, slot_bytes: int) -> Iterator[KeyRange]:
+    for kind, key, value in zip(batch.kinds, batch.keys, batch.values, strict=True):
+        yield decode_query(key, value).user_keys(slot_bytes) if kind == CHECK_RANGE else only(key[slot_bytes:])
 
 
 def _scanned(request: requests.ScanRequest, slot_bytes: int) -> KeyRange:

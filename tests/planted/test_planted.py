@@ -179,6 +179,8 @@ KNOWN = {
         "held-key-expires",
         "held-key-never-expires",
         "checked-keys-not-held",
+        "range-check-misses-an-insert",
+        "range-not-held",
         "condition-checked-before-hold",
         "held-key-refusal-is-certain",
         "apply-sent-before-commit",

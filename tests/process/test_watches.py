@@ -234,16 +234,11 @@ async def test_a_transaction_raises_its_error_only_if_its_reads_were_consistent(
     assert await router.get(b"{y}a") == b"1"
 
 
-async def test_a_transaction_cannot_scan_and_times_out_if_it_always_conflicts(router: Router) -> None:
-    async def scan(transaction: Transaction) -> None:
-        transaction.scan(prefix=b"a")
-
+async def test_a_transaction_times_out_if_it_always_conflicts(router: Router) -> None:
     async def lose(transaction: Transaction) -> None:
         transaction.put(b"lost", await transaction.get(b"lost") or b"")
         await router.put(b"lost", b"rival")
 
-    with pytest.raises(InvalidArgument, match="guard key"):
-        await router.transact(scan)
     with pytest.raises(DeadlineExceeded):
         await router.transact(lose, timeout_seconds=0.1)
 

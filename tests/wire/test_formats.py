@@ -52,6 +52,12 @@ def test_a_status_from_before_memberships_were_reported_is_decoded() -> None:
     assert decoded == attrs.evolve(sample, shards=sample.shards[:1], level=LevelStatus(), room=DiskStatus())
 
 
+def test_a_reservation_from_before_ranges_has_none() -> None:
+    form = FORMATS["request_reserve"]
+    older = (GOLDEN / "older" / "request_reserve_0_2_0.bin").read_bytes()
+    assert form.decode(older) == attrs.evolve(form.sample, bounds=())
+
+
 def test_the_links_of_version_0_2_0_are_unknown() -> None:
     decoded = decode_reply((GOLDEN / "older" / "reply_status_0_2_0.bin").read_bytes())
     assert decoded == samples.REPLIES["status"]

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, S
 from shardraft_router import bucket as original
 from shardraft_router.blocking.replica import BucketReplica
 from shardraft_router.bucket_values import BucketChange, BucketEncoding, BucketItem, Value
-from shardraft_router.transaction import Result
+from shardraft_router.transaction import Other, Result
 from shardraft_router.wrong_client import blocking_only
 
 if TYPE_CHECKING:
@@ -137,6 +137,23 @@ class BucketTransaction(Generic[Value]):
     def delete(self, key: str) -> None:
         """Delete ``key`` at the commit."""
         self._raw.delete(self._encoding.raw_key(key))
+
+    def scan(
+        self,
+        *,
+        prefix: str = "",
+        start: str | None = None,
+        end: str | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> list[tuple[str, Value]]:
+        """Read ``(key, value)`` pairs in order. See ``Transaction.scan``."""
+        keys = self._encoding.selection(prefix, start, end)
+        return [self._encoding.pair(pair) for pair in self._raw.scan(**keys, limit=limit, reverse=reverse)]
+
+    def bucket(self, other: Bucket[Other]) -> BucketTransaction[Other]:
+        """Return this transaction with the keys and values of ``other``, a bucket of the same router."""
+        return self._raw.bucket(other)
 
 
 @blocking_only

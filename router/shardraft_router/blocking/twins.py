@@ -26,7 +26,13 @@ from shardraft.platform.processes import after_fork_in_child
 from shardraft.tunnel.headers import GivenHeaders, find_headers
 from shardraft_router import environment
 from shardraft_router.blocking import fast_calls
-from shardraft_router.blocking.bucket import BlockingItems, Bucket, check_plain_function, check_plain_result
+from shardraft_router.blocking.bucket import (
+    BlockingItems,
+    Bucket,
+    BucketTransaction,
+    check_plain_function,
+    check_plain_result,
+)
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.fast_path import FastPath
 from shardraft_router.blocking.replica import Replica
@@ -37,6 +43,7 @@ from shardraft_router.core.limits import STATE_BYTES_MAX
 from shardraft_router.endpoints import Certificates, find_credentials
 from shardraft_router.runtime.driver import Settings
 from shardraft_router.runtime.waiting import Signal
+from shardraft_router.transaction import foreign_bucket, not_a_bucket
 from shardraft_router.wrong_client import blocking_only
 
 if TYPE_CHECKING:
@@ -345,7 +352,33 @@ class BlockingTransaction(_Twin[original.Transaction]):
     get_many = _blocking(original.Transaction.get_many)
     put = _locked(original.Transaction.put)
     delete = _locked(original.Transaction.delete)
-    scan = original.Transaction.scan  # This only raises an error, so it needs no wrapper.
+
+    def scan(
+        self,
+        *,
+        prefix: Key = b"",
+        start: Key | None = None,
+        end: Key | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> list[tuple[bytes, bytes]]:
+        """Return the keys and values of a range as a list. See ``shardraft_router.Transaction.scan``."""
+        driver, inner = self._find()
+
+        async def read() -> list[tuple[bytes, bytes]]:
+            return await inner.scan(prefix=prefix, start=start, end=end, limit=limit, reverse=reverse)
+
+        return driver.run(read)
+
+    def bucket(self, other: Bucket[Value]) -> BucketTransaction[Value]:
+        """Return this transaction with the keys and values of ``other``, a bucket of the same router."""
+        given: object = other
+        if not isinstance(given, Bucket):
+            raise not_a_bucket(other)
+        self._find()[1]._check_open()
+        if other._router._opened is not self._opened:
+            raise foreign_bucket(other)
+        return BucketTransaction(self, other._encoding)
 
 
 def _transact(

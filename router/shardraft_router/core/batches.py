@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Final, Protocol, TypeAlias
 
 from shardraft.errors import ShardraftError
-from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, Batch, BatchCodec
+from shardraft.kv.commands import ANY_REVISION, CHECK_RANGE, DELETE, PUT, Batch, BatchCodec
 from shardraft.requests import ClientReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import SessionId, ShardId
@@ -355,6 +355,7 @@ def take_atomic_calls(pending: list[WriteCall | PutsCall | AtomicCall], limits: 
     """Remove and return the atomic calls in ``pending`` that can share a request. The first call must be atomic.
 
     Atomic calls overtake plain writes of other keys. Otherwise a mixed workload would need a request for each call.
+    A call with range checks shares no request, because a shard counts its ranges before it applies the entry.
     """
     taken: list[AtomicCall] = []
     passed: list[WriteCall | PutsCall | AtomicCall] = []
@@ -371,6 +372,8 @@ def take_atomic_calls(pending: list[WriteCall | PutsCall | AtomicCall], limits: 
             if not isinstance(call, AtomicCall):
                 passed.append(call)
                 passed_keys.update(keys)
+            elif taken and (CHECK_RANGE in call.kinds or CHECK_RANGE in taken[0].kinds):
+                break
             elif passed_keys.isdisjoint(keys):
                 taken.append(call)
             else:

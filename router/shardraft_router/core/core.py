@@ -164,8 +164,16 @@ class RouterCore:
         self._start(group)
         return group
 
-    def write_atomic(self, writes: Sequence[tuple[int, Given, Given, int]], deadline_us: int) -> AtomicCall:
-        """Start an atomic batch of one or more (kind, key, value, condition) operations, which may span shards."""
+    def write_atomic(
+        self,
+        writes: Sequence[tuple[int, Given, Given, int]],
+        deadline_us: int,
+        checks: Sequence[tuple[int, bytes, bytes, int]] = (),
+    ) -> AtomicCall:
+        """Start an atomic batch of one or more (kind, key, value, condition) operations, which may span shards.
+
+        The range ``checks`` precede them in the batch. They have routing keys, so they need a known shard map.
+        """
         limits = self.limits
         for kind, key, value, _ in writes:
             check_key(key, limits)
@@ -177,10 +185,24 @@ class RouterCore:
         size = sum(len(key) + len(value) for _, key, value, _ in writes)
         if size > limits.batch_bytes_max:
             raise TooLarge(f"a batch of {size} bytes is above the limit of {limits.batch_bytes_max}")
+        if checks:
+            shard_map = self.shard_map
+            assert shard_map is not None
+            routed = [(kind, shard_map.routing_key(key), value, condition) for kind, key, value, condition in writes]
+            writes = [*checks, *routed]
         kinds, keys, values, conditions = zip(*writes, strict=True)
         call = AtomicCall(bytes(kinds), keys, values, conditions, deadline_us)
-        self._start(call)
+        if checks:
+            self.submit_routed(call)
+        else:
+            self._start(call)
         return call
+
+    def submit_routed(self, call: Call) -> None:
+        """Start a call that already has routing keys. The shard map must be known."""
+        assert self._lanes is not None
+        self._track_deadline(call.deadline_us)
+        self._lanes.route(call)
 
     def read(self, key: Given, consistency: Freshness, deadline_us: int) -> ReadCall:
         """Read one key. Raises TypeError or InvalidArgument for an invalid key."""

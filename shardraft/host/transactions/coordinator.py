@@ -10,9 +10,9 @@ from shardraft.host.pending import Pending
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.held_keys import HELD_RETRY_MS
 from shardraft.host.transactions.messages import OpenListRequest, Receipt, Vote
-from shardraft.host.transactions.participant import read_part
 from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.restarts import Restarts
+from shardraft.host.transactions.snapshot_reads import SnapshotReads
 from shardraft.host.turn import TransactionOutcomeLost
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import BatchResult
@@ -129,7 +129,9 @@ class _Progress:
 class Coordinator:
     """Drives every open transaction that one shard coordinates, including those that an earlier leader began."""
 
-    def __init__(self, context: TransactionContext, voter: Voter, proposals: Proposals, now_us: int) -> None:
+    def __init__(
+        self, context: TransactionContext, voter: Voter, proposals: Proposals, reads: SnapshotReads, now_us: int
+    ) -> None:
         self.open: dict[int, _Progress] = {}
         self.restarts = Restarts(context, voter.shard)
         self._context = context
@@ -137,6 +139,7 @@ class Coordinator:
         self._shard = voter.shard
         self._machine = voter.machine
         self._proposals = proposals
+        self._reads = reads
         self._silence_us_max = SILENCE_ELECTIONS_MAX * 1000 * context.config.raft.election_timeout_ms
         self._to_notify: dict[ShardId, None] = {}
         """The participants that are sent the list of open transactions at the next tick, so that they can drop their
@@ -241,11 +244,15 @@ class Coordinator:
             return
         self.restarts.settled(progress.batch)
         own = part_to_apply(progress.batch, progress.positions[self._shard])
-        if not progress.is_read:
+        if progress.is_read:
+            self._reads.start((self._shard, progress.number), own)
+        else:
             self._proposals.add(Commit(progress.number, own))
-            return
-        vote = read_part(self._machine, progress.number, own, self._context.config.limits.page_bytes_max)
-        if self._collect_values(progress, self._shard, vote):
+
+    def own_part_read(self, vote: Vote) -> None:
+        """Finish a snapshot read, whose last values are those of the coordinator's own part."""
+        progress = self.open.get(vote.number)
+        if progress is not None and vote.status is Status.OK and self._collect_values(progress, self._shard, vote):
             self._proposals.add(End(progress.number))
 
     def _send_prepare(self, progress: _Progress, now_us: int, *, is_retry: bool) -> None:

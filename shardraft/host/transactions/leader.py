@@ -10,9 +10,10 @@ from shardraft.host.transactions.held_keys import key_held_error
 from shardraft.host.transactions.messages import DelaySplits, Item, Receipt, Vote
 from shardraft.host.transactions.participant import Participant, lacks_disk_space
 from shardraft.host.transactions.proposals import Proposals
+from shardraft.host.transactions.snapshot_reads import SnapshotReads
 from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
 from shardraft.host.voter import Voter, session_error
-from shardraft.kv.commands import KEEP, SESSION_BYTES, Batch, Refusal
+from shardraft.kv.commands import Batch, Refusal
 from shardraft.kv.transactions.steps import (
     Abort,
     Apply,
@@ -29,6 +30,7 @@ from shardraft.kv.transactions.steps import (
 )
 from shardraft.kv.transactions.table import Hold
 from shardraft.requests import ReadRequest
+from shardraft.requests.snapshot_reads import batch_of_read
 from shardraft.types import ShardId
 
 
@@ -44,8 +46,9 @@ class TransactionLeader:
         self._context = context
         self._queue = WaitQueue(voter.machine)
         self.proposals = Proposals(voter)
-        self.coordinator = Coordinator(context, voter, self.proposals, now_us)
-        self._participant = Participant(context, voter, self._queue, self.proposals)
+        self.reads = SnapshotReads(voter.machine, context.config.limits.page_bytes_max)
+        self.coordinator = Coordinator(context, voter, self.proposals, self.reads, now_us)
+        self._participant = Participant(context, voter, self._queue, self.proposals, self.reads)
 
     @property
     def is_current(self) -> bool:
@@ -55,7 +58,7 @@ class TransactionLeader:
     @property
     def is_idle(self) -> bool:
         has_work = not (self._queue.is_idle and self.proposals.is_idle and self.coordinator.restarts.is_idle)
-        return not has_work and not self.voter.machine.transactions.is_active
+        return not has_work and self.reads.is_idle and not self.voter.machine.transactions.is_active
 
     def step_down(self) -> None:
         """Fail all waiting clients with ``NotLeader``, so that they retry at the next leader."""
@@ -85,11 +88,7 @@ class TransactionLeader:
         """
         if batch is None:
             assert isinstance(client.request, ReadRequest)
-            keys = client.request.keys
-            checks = Batch(
-                bytes(SESSION_BYTES), 0, 0, False, True, 0, bytes([KEEP]) * len(keys), keys, [b""] * len(keys)
-            )
-            self._begin(client, checks, now_us, is_read=True)
+            self._begin(client, batch_of_read(client.request), now_us, is_read=True)
         elif not batch.cross_shard:
             self._enqueue(Waiter(None, batch, client, now_us))
         elif not self.coordinator.attach(self.voter.machine.transactions.number_of(batch), client):
@@ -176,6 +175,8 @@ class TransactionLeader:
 
     def propose(self, now_us: int, is_paused: bool) -> bool:
         """Propose the waiting steps and writes that can proceed. Returns whether the voter has new entries to send."""
+        if not self.reads.is_idle:
+            self._read_parts()
         ready, refused = self._queue.select(now_us, is_paused, self.voter.is_draining)
         for waiter, hold in refused:
             self._queue.remove(waiter)
@@ -191,6 +192,13 @@ class TransactionLeader:
                 self._queue.remove(waiter)
                 self.voter.append_deferred(client, waiter.part, now_us)
         return (self.proposals.is_urgent and self.proposals.propose(now_us)) or bool(ready)
+
+    def _read_parts(self) -> None:
+        for coordinator, vote in self.reads.advance():
+            if coordinator == self.voter.shard:
+                self.coordinator.own_part_read(vote)
+            else:
+                self._participant.send_vote(coordinator, vote)
 
     def _refuse(self, waiter: Waiter, hold: Hold | None) -> None:
         if waiter.pending is None:

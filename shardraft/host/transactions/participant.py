@@ -7,28 +7,19 @@ from typing import Final
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.messages import OpenListRequest, Receipt, Vote
 from shardraft.host.transactions.proposals import Proposals
+from shardraft.host.transactions.snapshot_reads import SnapshotReads
 from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
 from shardraft.host.voter import Voter
 from shardraft.kv.commands import PUT, PUT_EXPIRING, Batch
-from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.transactions.steps import LOST_RESULT, Apply, OpenList, Prepare, Status, StepResult, TransactionId
 from shardraft.requests import Refused
+from shardraft.types import ShardId
 
 INQUIRY_US: Final = 250_000
 """The interval at which a participant asks coordinators which transactions are still open.
 
 It asks only about holds and stored results (*receipts*) that are at least this old.
 """
-
-
-def read_part(machine: ShardStateMachine, number: int, part: Batch, bytes_max: int) -> Vote:
-    """Return a vote with the values of a snapshot read's held keys.
-
-    Stops after the value that exceeds ``bytes_max``.
-    """
-    found = machine.get_many(part.keys, bytes_max)
-    values = [b"" if stored is None else stored.value for stored in found]
-    return Vote(number, Status.OK, None, values, [0 if stored is None else stored.revision for stored in found])
 
 
 def lacks_disk_space(context: TransactionContext, voter: Voter, part: Batch) -> bool:
@@ -45,12 +36,15 @@ def lacks_disk_space(context: TransactionContext, voter: Voter, part: Batch) -> 
 class Participant:
     """Proposes the steps that coordinators send, and replies from the applied state."""
 
-    def __init__(self, context: TransactionContext, voter: Voter, queue: WaitQueue, proposals: Proposals) -> None:
+    def __init__(
+        self, context: TransactionContext, voter: Voter, queue: WaitQueue, proposals: Proposals, reads: SnapshotReads
+    ) -> None:
         self._context = context
         self._voter = voter
         self._machine = voter.machine
         self._queue = queue
         self._proposals = proposals
+        self._reads = reads
         self._preparing: dict[TransactionId, None] = {}
         self._applying: dict[TransactionId, None] = {}
         self._seen: dict[TransactionId, None] = {}
@@ -74,14 +68,16 @@ class Participant:
             self.vote(step, StepResult(Status.FULL))
 
     def vote(self, step: Prepare, outcome: StepResult) -> None:
-        self._preparing.pop((step.coordinator, step.number), None)
+        transaction = step.coordinator, step.number
         if step.is_read and outcome.status is Status.OK:
-            # The hold may have ended since the step was applied. But then the transaction has ended at the coordinator
-            # too, so these values are not used.
-            vote = read_part(self._machine, step.number, step.batch, self._context.config.limits.page_bytes_max)
+            self._preparing[transaction] = None
+            self._reads.start(transaction, step.batch)
         else:
-            vote = Vote(step.number, outcome.status, outcome.result)
-        self._context.messenger.send(self._voter.shard, step.coordinator, vote)
+            self.send_vote(step.coordinator, Vote(step.number, outcome.status, outcome.result))
+
+    def send_vote(self, coordinator: ShardId, vote: Vote) -> None:
+        self._preparing.pop((coordinator, vote.number), None)
+        self._context.messenger.send(self._voter.shard, coordinator, vote)
 
     def apply(self, step: Apply) -> None:
         transaction = step.coordinator, step.number

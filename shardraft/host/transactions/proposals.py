@@ -7,7 +7,8 @@ from typing import Final
 from shardraft.errors import Overloaded
 from shardraft.host.transactions.wait_queue import Waiter
 from shardraft.host.voter import Voter
-from shardraft.kv.transactions.steps import ENTRY_STEPS_MAX, Step, encode_step
+from shardraft.kv.transactions.apply import checks_ranges
+from shardraft.kv.transactions.steps import ENTRY_STEPS_MAX, Apply, Commit, Step, encode_step
 from shardraft.raft.entry import EntryKind
 from shardraft.types import Index
 
@@ -56,11 +57,17 @@ class Proposals:
         return has_proposed
 
     def _next_count(self) -> int:
-        size = 0
+        size, has_written = 0, False
         for count, encoded in enumerate(self._encoded):
             size += len(encoded)
             if count == ENTRY_STEPS_MAX or (count and size > ENTRY_BYTES_MAX):
                 return count
+            step = self._steps[count]
+            # Ranges are counted over several turns before their entry is applied. A write earlier in the same entry
+            # would invalidate the counts, and force the replicas to count again in one turn.
+            if has_written and checks_ranges(step):
+                return count
+            has_written = has_written or isinstance(step, (Commit, Apply))
         return len(self._encoded)
 
     def take_waiters(self, index: Index) -> list[Waiter | None]:

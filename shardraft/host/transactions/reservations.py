@@ -11,13 +11,14 @@ from collections.abc import Sequence
 from heapq import heappop, heappush
 from typing import Final, TypeAlias
 
-from shardraft.errors import NotLeader, Overloaded, ShardraftError, TooLarge
+from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, TooLarge
 from shardraft.host.context import HostContext
-from shardraft.kv.commands import KEEP
+from shardraft.kv.commands import CHECK_RANGE, KEEP, RANGE_CHECKS_MAX, Batch
+from shardraft.kv.ranges import RangeQuery, SortedKeys
 from shardraft.requests import ErrorReply, WriteRequest
 from shardraft.requests.error_texts import KEY_HELD
 from shardraft.requests.reservations import RESERVATION_MS_MAX, ReserveReply, ReserveRequest
-from shardraft.shards.keyspace import SLOT_BYTES
+from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.types import NEVER_US, ShardId
 
 QUEUED_KEYS_MAX: Final = 100_000
@@ -42,7 +43,10 @@ class _Ticket:
         self.rank: _Rank = (now_us - 1000 * request.age_ms, serial)
         self.writes = dict.fromkeys(request.read_keys, False) | dict.fromkeys(request.written_keys, True)
         """For each key, whether the transaction writes it."""
+        self.key_count = len(self.writes) + len(request.bounds)
         self.deadline_us = 0
+        self.ranges: list[RangeQuery] = []
+        """The ranges in which writes are refused while the reservation is granted."""
 
     @property
     def is_granted(self) -> bool:
@@ -84,6 +88,7 @@ class Reservations:
         self._outbox = context.outbox
         self._codec = context.codec
         self._limits = context.config.limits
+        self._context = context
         self.queues: dict[bytes, _KeyQueue] = {}
         self.blocking: dict[int, _Ticket] = {}
         """The granted reservations that block writes, by serial number."""
@@ -113,13 +118,24 @@ class Reservations:
             return None  # The voter reports the malformed batch.
         may_be_commit = bool(batch.conditions) and (batch.atomic or bool(batch.groups))
         for kind, key in zip(batch.kinds, batch.keys, strict=False):
-            if kind == KEEP or key not in self.queues:
+            if kind in (KEEP, CHECK_RANGE) or key not in self.queues:
                 continue
             for _, serial in self.queues[key].front(True):
                 holder = self.blocking.get(serial)
                 if holder is not None and not (may_be_commit and holder.connection == connection):
                     return Overloaded(f"{KEY_HELD}, which reserved it after repeated conflicts", shard=request.shard)
+        if self._writes_reserved_range(connection, batch):
+            return Overloaded(f"{KEY_HELD}, which reserved its range after repeated conflicts", shard=request.shard)
         return None
+
+    def _writes_reserved_range(self, connection: int, batch: Batch) -> bool:
+        kinds = batch.kinds
+        may_be_commit = CHECK_RANGE in kinds
+        holders = [each for each in self.blocking.values() if each.ranges]
+        if not holders or (may_be_commit and any(holder.connection == connection for holder in holders)):
+            return False
+        written = SortedKeys([key for index, key in enumerate(batch.keys) if kinds[index] not in (KEEP, CHECK_RANGE)])
+        return any(written.any_in(holder.ranges) for holder in holders)
 
     def requested(self, connection: int, request: ReserveRequest, now_us: int) -> None:
         self._outbox.counters.read_requests += 1
@@ -127,7 +143,7 @@ class Reservations:
         ticket = _Ticket(self._serial, connection, request, now_us)
         former = self._by_shard.get(request.shard, {}).get((connection, request.ticket))
         if former is not None:
-            if former.is_granted and former.writes == ticket.writes:
+            if former.is_granted and former.writes == ticket.writes and former.request.bounds == request.bounds:
                 former.request = request
                 self._grant(former, False, now_us)
                 return
@@ -139,11 +155,19 @@ class Reservations:
         elif not ticket.writes or (is_free and request.only_if_contended and not self._has_rivals(ticket)):
             self._outbox.reply(connection, ReserveReply(request.request_id, False, False))
         else:
+            ticket.ranges = self._ranges_of(request)
             self._add(ticket)
             if is_free:
                 self._grant(ticket, False, now_us)
             else:
                 self._set_deadline(ticket, now_us + 1000 * min(request.hold_ms, self._limits.deadline_ms_max))
+
+    def _ranges_of(self, request: ReserveRequest) -> list[RangeQuery]:
+        """Return the request's ranges in all shards, because a batch across shards arrives only at its coordinator."""
+        shard_map, bounds = self._context.addresses.shard_map, request.bounds
+        is_hashed = shard_map is not None and shard_map.partitioning.slot_bytes > 0
+        ranges = [KeyRange(bounds[index], bounds[index + 1]) for index in range(0, len(bounds), 2)]
+        return [RangeQuery(KeyRange(), each) if is_hashed else RangeQuery(each) for each in ranges]
 
     def connection_closed(self, connection: int, now_us: int) -> None:
         self._end([ticket for ticket in self._tickets.values() if ticket.connection == connection], now_us)
@@ -175,7 +199,12 @@ class Reservations:
         is_too_long = any(len(key) > limits.key_bytes_max + SLOT_BYTES for key in ticket.writes)
         if is_too_long or len(request.read_keys) + len(request.written_keys) > limits.batch_operations_max:
             return TooLarge("a reservation has more keys, or longer ones, than a batch may have", shard=shard)
-        if self._key_count + len(ticket.writes) > QUEUED_KEYS_MAX:
+        bounds = request.bounds
+        if len(bounds) % 2 or any(len(bound) > limits.key_bytes_max + 1 for bound in bounds):
+            return InvalidArgument("the ranges of a reservation need a start and an end of valid length", shard=shard)
+        if len(bounds) > 2 * RANGE_CHECKS_MAX:
+            return TooLarge(f"a reservation has more than {RANGE_CHECKS_MAX} ranges", shard=shard)
+        if self._key_count + ticket.key_count > QUEUED_KEYS_MAX:
             return Overloaded(f"transactions are queued for {QUEUED_KEYS_MAX} keys on this host", shard=shard)
         return None
 
@@ -225,7 +254,7 @@ class Reservations:
     def _add(self, ticket: _Ticket) -> None:
         self._tickets[ticket.serial] = ticket
         self._by_shard.setdefault(ticket.request.shard, {})[ticket.connection, ticket.request.ticket] = ticket
-        self._key_count += len(ticket.writes)
+        self._key_count += ticket.key_count
         for key, writes in ticket.writes.items():
             if key not in self.queues:
                 self.queues[key] = _KeyQueue()
@@ -238,7 +267,7 @@ class Reservations:
         if not self._by_shard[shard]:
             del self._by_shard[shard]
         self.blocking.pop(ticket.serial, None)
-        self._key_count -= len(ticket.writes)
+        self._key_count -= ticket.key_count
         for key, writes in ticket.writes.items():
             queue = self.queues[key]
             ranks = queue.writers if writes else queue.readers

@@ -101,8 +101,12 @@ class Transactions:
         voters: list[Voter] = []
         for shard, leader in changed.items():
             is_paused = now_us < self._paused_until_us.get(shard, 0)
-            if self._leader(shard, now_us) is leader and leader.propose(now_us, is_paused):
+            if self._leader(shard, now_us) is not leader:
+                continue
+            if leader.propose(now_us, is_paused):
                 voters.append(leader.voter)
+            if not leader.reads.is_idle:
+                self._mark_changed(leader)
         self._messenger.flush(now_us)
         self.deadline_us = 0 if self._messenger.inbox or self._changed else self._tick_us
         return voters

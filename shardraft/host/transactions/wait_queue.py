@@ -9,12 +9,21 @@ from typing import Final
 
 from shardraft.host.pending import Pending
 from shardraft.host.transactions.held_keys import HOLD_WAIT_US_MAX
-from shardraft.kv.commands import Batch
+from shardraft.kv.commands import Batch, ranges_of
 from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN
+from shardraft.kv.ranges import RangeQuery, SortedKeys
 from shardraft.kv.transactions.apply import find_conflict
 from shardraft.kv.transactions.steps import Begin, Prepare
-from shardraft.kv.transactions.table import EXPIRY_DELAY_MS, Hold, KeyModes, batch_bytes, key_modes, records_fit
+from shardraft.kv.transactions.table import (
+    EXPIRY_DELAY_MS,
+    Hold,
+    KeyModes,
+    batch_bytes,
+    exclusive_keys,
+    key_modes,
+    records_fit,
+)
 
 WAITERS_MAX: Final = 1024
 WAITING_KEYS_MAX: Final = 65_536
@@ -33,6 +42,8 @@ class Waiter:
         self.part = part
         self.pending = pending
         self.keys = key_modes(part)
+        self.ranges = ranges_of(part)
+        self._written: SortedKeys | None = None
         self.size_bytes = batch_bytes(part if step is None else step.batch)
         self.arrived_us = now_us
         self.has_waited = False
@@ -44,24 +55,39 @@ class Waiter:
         duplicate's result or a conflict.
         """
 
+    def writes_into(self, ranges: list[RangeQuery]) -> bool:
+        """Returns whether the waiter writes a key in one of ``ranges``."""
+        if self._written is None:
+            self._written = exclusive_keys(self.keys)
+        return self._written.any_in(ranges)
+
 
 class _Claims:
-    """The keys and records that earlier waiters are about to take, during one pass over the queue."""
+    """The keys, ranges and records that earlier waiters are about to take, during one pass over the queue."""
 
     def __init__(self, machine: ShardStateMachine, keys: KeyModes) -> None:
         table = machine.transactions
         self._keys = keys
+        self._initial_keys = SortedKeys(list(keys))
+        self._waiters: list[Waiter] = []
+        self._ranges: list[RangeQuery] = []
         self._records = len(table.records)
         self._records_bytes = table.records_bytes
         self._reads = len(table.records) - table.open_writes
 
     def add_keys(self, waiter: Waiter) -> None:
+        self._waiters.append(waiter)
+        self._ranges += waiter.ranges
         for key, is_exclusive in waiter.keys.items():
             if is_exclusive or key not in self._keys:
                 self._keys[key] = is_exclusive
 
     def overlaps(self, waiter: Waiter) -> bool:
-        claimed = self._keys
+        claimed, ranges = self._keys, waiter.ranges
+        if self._ranges and waiter.writes_into(self._ranges):
+            return True
+        if ranges and (self._initial_keys.any_in(ranges) or any(each.writes_into(ranges) for each in self._waiters)):
+            return True
         return any(key in claimed and (is_exclusive or claimed[key]) for key, is_exclusive in waiter.keys.items())
 
     def add_record(self, waiter: Waiter) -> bool:
@@ -131,7 +157,7 @@ class WaitQueue:
             return ready, refused
         in_flight, waiting = self._claims_in_flight(), _Claims(machine, overdue)
         for waiter in candidates:
-            hold = machine.transactions.blocker(waiter.keys)
+            hold = machine.transactions.blocker(waiter.keys, waiter.ranges)
             # A plain write takes no hold, so it may overtake earlier waiters without delaying them.
             is_behind = in_flight.overlaps(waiter) or (waiter.step is not None and waiting.overlaps(waiter))
             if self._is_duplicate(waiter):

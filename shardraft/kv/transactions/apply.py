@@ -5,7 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from shardraft.kv.commands import ANY_REVISION, DELETE, KEEP, PUT, Batch, BatchResult, Outcome, Refusal
+from shardraft.kv.commands import (
+    ANY_REVISION,
+    CHECK_RANGE,
+    DELETE,
+    KEEP,
+    PUT,
+    Batch,
+    BatchResult,
+    Outcome,
+    Refusal,
+    ranges_of,
+)
+from shardraft.kv.evaluation import conflict_at
 from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.transactions.encoding import POSITION_BITS
 from shardraft.kv.transactions.steps import (
@@ -36,14 +48,25 @@ def prefetch_steps(machine: ShardStateMachine, steps: Sequence[Step]) -> bool:
     Returns whether the steps can be applied now. If not, the caller must call this again in a later turn.
     """
     keys: list[bytes] = []
+    checked: list[Batch] = []
     for step in steps:
         if isinstance(step, (End, Abort, OpenList)) or (isinstance(step, (Begin, Prepare)) and step.is_read):
             continue
         batch = step.batch
-        for position, key in enumerate(batch.keys):
+        if checks_ranges(step):
+            checked.append(batch)
+        for position in range(batch.kinds.count(CHECK_RANGE), len(batch.keys)):
+            key = batch.keys[position]
             if (batch.kinds[position] != PUT or _is_conditional(batch, position)) and machine.key_range.holds(key):
                 keys.append(key)
+    if checked and not machine.prefetch_ranges(checked):
+        return False
     return machine.prefetch(Batch(b"", 0, 0, False, False, 0, bytes([KEEP]) * len(keys), keys, ()))
+
+
+def checks_ranges(step: Step) -> bool:
+    """Returns whether applying ``step`` counts the keys of a range."""
+    return isinstance(step, (Begin, Prepare)) and not step.is_read and CHECK_RANGE in step.batch.kinds
 
 
 def apply_steps(
@@ -108,16 +131,18 @@ def _prepare(machine: ShardStateMachine, step: Prepare) -> StepResult:
 
 
 def _hold(machine: ShardStateMachine, transaction: TransactionId, part: Batch) -> StepResult:
-    table, keys = machine.transactions, key_modes(part)
+    table, keys, ranges = machine.transactions, key_modes(part), ranges_of(part)
     if not machine.key_range.holds_all(part.keys):
         return StepResult(Status.WRONG_SHARD)
     # Check holds before conditions: a held key may have a committed write that is not applied here yet.
-    if table.blocker(keys) is not None:
+    if table.blocker(keys, ranges) is not None:
         return StepResult(Status.KEY_HELD)
-    conflict = find_conflict(machine, part)
+    # The ranges of a snapshot read have no conditions.
+    failed = machine.failed_range(part) if ranges and part.conditions else -1
+    conflict = find_conflict(machine, part) if failed < 0 else conflict_at(len(part.keys), failed, 0)
     if conflict is not None:
         return StepResult(Status.CONFLICT, 0, conflict)
-    hold = Hold(transaction, keys, machine.last_applied, machine.time_us)
+    hold = Hold(transaction, keys, machine.last_applied, machine.time_us, ranges)
     if not table.can_add_hold(hold):
         return StepResult(Status.FULL)
     table.add_hold(hold)
@@ -166,16 +191,16 @@ def _is_conditional(batch: Batch, position: int) -> bool:
 def find_conflict(machine: ShardStateMachine, part: Batch) -> BatchResult | None:
     """Check the conditions of ``part``. Returns a result with CONFLICT for the first that fails, or None if none fails.
 
-    Each condition is checked as if the earlier operations of the part had been applied.
+    Each condition is checked as if the earlier operations of the part had been applied. Range checks are skipped.
     """
     written: dict[bytes, Revision] = {}
-    for position, key in enumerate(part.keys):
-        kind = part.kinds[position]
+    for position in range(part.kinds.count(CHECK_RANGE), len(part.keys)):
+        key, kind = part.keys[position], part.kinds[position]
         if _is_conditional(part, position):
             found = written[key] if key in written else machine.revision_of(key)
             condition = part.conditions[position] if part.conditions else ANY_REVISION
             if condition not in (ANY_REVISION, found) or (kind == KEEP and part.values[position] and not found):
-                return _conflict(len(part.keys), position, found)
+                return conflict_at(len(part.keys), position, found)
         if kind != KEEP:
             written[key] = 0 if kind == DELETE else machine.revision + 1 + position
     return None
@@ -187,10 +212,4 @@ def batch_conflict(of_part: BatchResult, positions: Sequence[int], count: int) -
     The transaction has ``count`` operations, and ``positions`` gives the index among them of each operation of the
     part. The operation whose condition failed gets CONFLICT, and all others get ABORTED.
     """
-    return _conflict(count, positions[of_part.outcomes.index(Outcome.CONFLICT)], of_part.found_revisions[0])
-
-
-def _conflict(count: int, position: int, found: Revision) -> BatchResult:
-    outcomes = [Outcome.ABORTED] * count
-    outcomes[position] = Outcome.CONFLICT
-    return BatchResult(0, bytes(outcomes), (found,))
+    return conflict_at(count, positions[of_part.outcomes.index(Outcome.CONFLICT)], of_part.found_revisions[0])

@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 
 import attrs
 
-from shardraft.kv.commands import KEEP, Batch, BatchResult
+from shardraft.kv.commands import CHECK_RANGE, KEEP, Batch, BatchResult
 from shardraft.kv.transactions.encoding import POSITION_BITS, Reader, Writer
 from shardraft.types import Index, ShardId
 
@@ -39,7 +39,7 @@ class Begin:
 
 @attrs.frozen(slots=True)
 class Prepare:
-    """The step in which a participant checks the conditions of its part, and takes a hold on the part's keys.
+    """The step in which a participant checks the conditions of its part, and takes a hold on its keys and ranges.
 
     ``batch`` is the part without the values to write, which arrive with ``Apply``.
     """
@@ -161,8 +161,10 @@ def part_to_prepare(batch: Batch, positions: Sequence[int]) -> Batch:
     """Return the operations of ``batch`` at the indexes ``positions``, without the values to write.
 
     A ``KEEP`` retains its value, because a TTL there means that the key must exist, which preparing has to check.
+    So does a ``CHECK_RANGE``, whose value is its range.
     """
-    values = [batch.values[each] if batch.kinds[each] == KEEP else b"" for each in positions]
+    kinds = batch.kinds
+    values = [batch.values[each] if kinds[each] == KEEP or kinds[each] == CHECK_RANGE else b"" for each in positions]
     return _part(batch, positions, values, [batch.conditions[each] for each in positions] if batch.conditions else ())
 
 

@@ -6,9 +6,11 @@ A coordinator stores a *record* of each open transaction. A participant stores a
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, TypeAlias
 
-from shardraft.kv.commands import KEEP, Batch, BatchResult
+from shardraft.kv.commands import CHECK_RANGE, KEEP, Batch, BatchResult, ranges_of
+from shardraft.kv.ranges import RangeQuery, SortedKeys, decode_query, encode_query
 from shardraft.kv.transactions.encoding import POSITION_BITS, Reader, Writer
 from shardraft.kv.transactions.steps import Begin, OpenList, TransactionId, encode_step, read_step
 from shardraft.octets.functions import measure
@@ -37,13 +39,20 @@ _LAST_STEP: Final = 16
 _RECORD: Final = 17
 _HOLD: Final = 18
 _RECEIPT: Final = 19
+_HOLD_WITH_RANGES: Final = 20
 
 
 def key_modes(batch: Batch) -> KeyModes:
     modes: KeyModes = {}
     for position, key in enumerate(batch.keys):
-        modes[key] = batch.kinds[position] != KEEP or modes.get(key, False)
+        kind = batch.kinds[position]
+        if kind != CHECK_RANGE:
+            modes[key] = kind != KEEP or modes.get(key, False)
     return modes
+
+
+def exclusive_keys(modes: KeyModes) -> SortedKeys:
+    return SortedKeys([key for key, is_exclusive in modes.items() if is_exclusive])
 
 
 def batch_bytes(batch: Batch) -> int:
@@ -70,15 +79,30 @@ class TransactionRecord:
 
 
 class Hold:
-    """One transaction's lock on keys of this shard. ``index`` and ``time_us`` are those of the entry that took it."""
+    """One transaction's lock on keys of this shard. ``index`` and ``time_us`` are those of the entry that took it.
 
-    def __init__(self, transaction: TransactionId, keys: KeyModes, index: Index, time_us: int) -> None:
+    The hold on ``ranges`` is shared, and covers every key in them, including those that do not exist.
+    """
+
+    def __init__(
+        self, transaction: TransactionId, keys: KeyModes, index: Index, time_us: int, ranges: Sequence[RangeQuery] = ()
+    ) -> None:
         self.transaction = transaction
         self.keys = keys
         self.index = index
         self.time_us = time_us
         self.size_bytes = sum([_ITEM_BYTES + len(key) for key in keys])
+        self.ranges = ranges
+        for query in ranges:
+            self.size_bytes += _ITEM_BYTES + len(query.span.start) + len(encode_query(query))
+        self._written: SortedKeys | None = None
         self._local_start_us: int | None = None
+
+    def writes_into(self, ranges: Sequence[RangeQuery]) -> bool:
+        """Returns whether a key in one of ``ranges`` is held exclusively."""
+        if self._written is None:
+            self._written = exclusive_keys(self.keys)
+        return self._written.any_in(ranges)
 
     def age_us(self, now_us: int, log_time_us: int) -> int:
         """Return a lower bound of the hold's age, for timeouts and reports only.
@@ -123,6 +147,8 @@ class TransactionTable:
         """
         self.holders: dict[bytes, list[Hold]] = {}
         """The holds on each key, oldest first: one exclusive hold, or any number of shared ones."""
+        self._range_holds: list[Hold] = []
+        """The holds that have ranges, oldest first."""
         self.overdue_keys: dict[bytes, None] = {}
         """The set of keys whose expiry was postponed because a transaction holds them. It is not replicated.
 
@@ -171,9 +197,9 @@ class TransactionTable:
 
     # Holds.
 
-    def blocker(self, keys: KeyModes) -> Hold | None:
-        """Return the oldest hold that conflicts with holding ``keys`` in the given modes, or None if there is none."""
-        oldest: Hold | None = None
+    def blocker(self, keys: KeyModes, ranges: Sequence[RangeQuery] = ()) -> Hold | None:
+        """Return the oldest hold that conflicts with holding ``ranges``, and ``keys`` in the given modes, or None."""
+        oldest = self._range_blocker(keys, ranges) if ranges or self._range_holds else None
         for key, is_exclusive in keys.items():
             holders = self.holders.get(key)
             if holders is None or not (is_exclusive or holders[0].keys[key]):
@@ -182,9 +208,23 @@ class TransactionTable:
                 oldest = holders[0]
         return oldest
 
+    def _range_blocker(self, keys: KeyModes, ranges: Sequence[RangeQuery]) -> Hold | None:
+        """Return the oldest hold that writes into ``ranges``, or has a range with one of the exclusive ``keys``."""
+        written = exclusive_keys(keys)
+        for hold in list(self.holds.values()) if ranges else self._range_holds:
+            if written.any_in(hold.ranges) or (ranges and hold.writes_into(ranges)):
+                return hold
+        return None
+
     def blocks(self, batch: Batch) -> bool:
-        """Returns whether ``batch`` must wait because a transaction has a conflicting hold on one of its keys."""
-        return not self.holders.keys().isdisjoint(batch.keys) and self.blocker(key_modes(batch)) is not None
+        """Returns whether ``batch`` must wait because a transaction has a conflicting hold on a key or a range."""
+        if not self._range_holds and CHECK_RANGE not in batch.kinds and self.holders.keys().isdisjoint(batch.keys):
+            return False
+        return self.blocker(key_modes(batch), ranges_of(batch)) is not None
+
+    def is_held(self, key: bytes) -> bool:
+        """Returns whether any transaction holds ``key``, or a range that contains it."""
+        return key in self.holders or (bool(self._range_holds) and self.blocker({key: True}) is not None)
 
     def can_add_hold(self, hold: Hold) -> bool:
         return not self.holds or self._holds_bytes + hold.size_bytes <= HOLDS_BYTES_MAX
@@ -194,6 +234,8 @@ class TransactionTable:
         self._holds_bytes += hold.size_bytes
         for key in hold.keys:
             self.holders.setdefault(key, []).append(hold)
+        if hold.ranges:
+            self._range_holds.append(hold)
 
     def forget(self, transaction: TransactionId) -> None:
         """Release the transaction's hold on its keys, or delete the stored result of its applied part."""
@@ -202,6 +244,8 @@ class TransactionTable:
         if hold is None:
             return
         self._holds_bytes -= hold.size_bytes
+        if hold.ranges:
+            self._range_holds.remove(hold)
         for key in hold.keys:
             holders = self.holders[key]
             if len(holders) == 1:
@@ -268,9 +312,12 @@ class TransactionTable:
             writer.numbers([record.time_us, int(record.begin.is_read), *record.begin.shards])
             writer.batch(record.begin.batch)
         for (coordinator, number), hold in self.holds.items():
-            writer.header(_HOLD, 0, coordinator, number)
+            writer.header(_HOLD_WITH_RANGES if hold.ranges else _HOLD, 0, coordinator, number)
             writer.numbers([hold.index, hold.time_us])
             writer.strings([bytes(hold.keys.values()), *hold.keys])
+            if hold.ranges:
+                writer.strings([query.span.start for query in hold.ranges])
+                writer.strings([encode_query(query) for query in hold.ranges])
         for (coordinator, number), receipt in self.receipts.items():
             writer.header(_RECEIPT, 0, coordinator, number)
             writer.result(receipt)
@@ -289,10 +336,14 @@ class TransactionTable:
                 numbers = reader.numbers()
                 begin = Begin(reader.batch(), numbers[2:], numbers[1] != 0)
                 self.add_record(number, TransactionRecord(begin, numbers[0], flag != 0))
-            elif kind == _HOLD:
+            elif kind in (_HOLD, _HOLD_WITH_RANGES):
                 numbers, strings = reader.numbers(), reader.strings()
                 keys = {key: mode != 0 for key, mode in zip(strings[1:], strings[0], strict=True)}
-                self.add_hold(Hold((coordinator, number), keys, numbers[0], numbers[1]))
+                ranges: list[RangeQuery] = []
+                if kind == _HOLD_WITH_RANGES:
+                    starts, values = reader.strings(), reader.strings()
+                    ranges = [decode_query(start, values[index]) for index, start in enumerate(starts)]
+                self.add_hold(Hold((coordinator, number), keys, numbers[0], numbers[1], ranges))
             elif kind == _RECEIPT:
                 self.receipts[coordinator, number] = reader.result()
             else:

@@ -17,6 +17,7 @@ from shardraft.config import Limits
 from shardraft.kv.commands import (
     ADD,
     ANY_REVISION,
+    CHECK_RANGE,
     DELETE,
     KEEP,
     PUT,
@@ -30,6 +31,7 @@ from shardraft.kv.commands import (
 )
 from shardraft.kv.counters import ADD_VALUE, parse_counter
 from shardraft.kv.expiries import EXPIRY_BUDGET
+from shardraft.kv.ranges import decode_query
 from shardraft.kv.splits import CANCEL, DIVIDE, decode_split_step
 from shardraft.kv.transactions.steps import TransactionId
 from shardraft.kv.transactions.table import EXPIRY_DELAY_MS
@@ -240,7 +242,7 @@ class ShardOracle:
 
     def _apply_operation(self, batch: Batch, offset: int, revision: Revision) -> None:
         key, found = batch.keys[offset], self.items.get(batch.keys[offset])
-        if not _holds(batch, offset, found[0] if found else 0):
+        if batch.kinds[offset] == CHECK_RANGE or not _holds(batch, offset, found[0] if found else 0):
             return
         kind, value = batch.kinds[offset], batch.values[offset]
         if kind == ADD:
@@ -271,11 +273,19 @@ class ShardOracle:
         revisions: dict[bytes, Revision] = {}
         for revision, offset in enumerate(offsets, first):
             key = batch.keys[offset]
+            if batch.kinds[offset] == CHECK_RANGE:
+                if batch.conditions and not self._range_holds(batch, offset):
+                    return False
+                continue
             if not _holds(batch, offset, revisions.get(key, self.items.get(key, _ABSENT)[0])):
                 return False
             if batch.kinds[offset] != KEEP:
                 revisions[key] = 0 if batch.kinds[offset] == DELETE else revision
         return True
+
+    def _range_holds(self, batch: Batch, offset: int) -> bool:
+        query = decode_query(batch.keys[offset], batch.values[offset])
+        return query.is_inside(self.key_range) and sum(map(query.holds, self.items)) == batch.conditions[offset]
 
     def _remember(self, key: bytes, revision: Revision, value: bytes | None) -> None:
         indexes, versions = self._versions.setdefault(key, ([], []))

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from shardraft.kv.commands import KEEP, Batch
+from shardraft.kv.commands import CHECK_RANGE, KEEP, Batch
+from shardraft.kv.ranges import RangeQuery, decode_query
 from shardraft.kv.transactions.steps import (
     ENTRY_STEPS_MAX,
     Abort,
@@ -52,6 +53,8 @@ class StepOracle:
         self._records: dict[TransactionId, Begin] = {}
         self._holds: dict[TransactionId, dict[bytes, bool]] = {}
         """The keys that each transaction holds, and for each key whether the transaction writes it."""
+        self._ranges: dict[TransactionId, list[RangeQuery]] = {}
+        """The ranges of each transaction. They are held only while the transaction is in ``_holds``."""
         self._applied: set[TransactionId] = set()
         self._open_lists: dict[ShardId, list[OpenList]] = {}
 
@@ -60,10 +63,18 @@ class StepOracle:
         return not self._records and not self._holds
 
     def is_held(self, key: bytes, to_write: bool) -> bool:
+        if to_write and any(query.holds(key) for name in self._holds for query in self._ranges[name]):
+            return True
         return any(key in keys and (to_write or keys[key]) for keys in self._holds.values())
 
     def blocks(self, batch: Batch, positions: list[int]) -> bool:
-        return bool(self._holds) and any(self.is_held(batch.keys[at], batch.kinds[at] != KEEP) for at in positions)
+        return bool(self._holds) and any(self._blocks_operation(batch, at) for at in positions)
+
+    def _blocks_operation(self, batch: Batch, at: int) -> bool:
+        if batch.kinds[at] != CHECK_RANGE:
+            return self.is_held(batch.keys[at], batch.kinds[at] != KEEP)
+        query = decode_query(batch.keys[at], batch.values[at])
+        return any(keys[key] and query.holds(key) for keys in self._holds.values() for key in keys)
 
     def apply(self, entry: Entry) -> None:
         for number, step in enumerate(decode_steps(entry.payload), entry.index * ENTRY_STEPS_MAX):
@@ -105,6 +116,9 @@ class StepOracle:
             self._hold(transaction, part, positions)
 
     def _hold(self, transaction: TransactionId, batch: Batch, positions: list[int]) -> None:
+        checks = [at for at in positions if batch.kinds[at] == CHECK_RANGE]
+        self._ranges[transaction] = [decode_query(batch.keys[at], batch.values[at]) for at in checks]
+        positions = [at for at in positions if at not in checks]
         written = {batch.keys[at] for at in positions if batch.kinds[at] != KEEP}
         self._holds[transaction] = {batch.keys[at]: batch.keys[at] in written for at in positions}
 

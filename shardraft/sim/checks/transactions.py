@@ -12,7 +12,7 @@ from typing import Final
 import attrs
 
 from shardraft.kv.commands import ABSENT
-from shardraft.shards.keyspace import user_key
+from shardraft.shards.keyspace import KeyRange, user_key
 from shardraft.shards.shard_map import ShardMap
 from shardraft.sim.checks.oracle import Origin, ShardOracle
 from shardraft.sim.checks.serializable import Transaction, find_cycle
@@ -38,6 +38,8 @@ class Attempt:
     puts: list[bytes] = attrs.field(factory=list)
     deletes: list[bytes] = attrs.field(factory=list)
     origin: Origin | None = None
+    ranges: list[KeyRange] = attrs.field(factory=list)
+    """The ranges that the attempt scanned. It saw every key in them as absent that is not in ``reads``."""
 
 
 @attrs.frozen(slots=True)
@@ -172,7 +174,8 @@ class TransactionHistory:
         # A delete that changed nothing has found its key absent.
         seen = {key: ABSENT for key in attempt.deletes if key not in writes and is_complete}
         reads: dict[bytes, list[int]] = {}
-        for key, revision in attempt.reads.items():
+        unlisted = [key for key in self._versions if any(each.holds(key) for each in attempt.ranges)]
+        for key, revision in (dict.fromkeys(unlisted, ABSENT) | attempt.reads).items():
             if seen.setdefault(key, revision) != revision:
                 raise SimulationFailure(f"atomicity: {attempt.name} was applied without its delete of {key!r}")
         for key, revision in seen.items():

@@ -18,7 +18,7 @@ from shardraft.host.transactions.routes import ROUTES_LEVEL
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, TRANSACTIONS_LEVEL, with_ttl
 from shardraft.requests import Consistency
 from shardraft.requests.error_texts import OUTCOME_LOST
-from shardraft.shards.keyspace import prefix_range
+from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.sim.checks.transactions import Attempt, TransactionHistory
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
@@ -27,7 +27,7 @@ from shardraft.sim.faults.schedule import Faults
 from shardraft.sim.network import both_ways, show_directions
 from shardraft.sim.operators.backups import BackupOperator
 from shardraft.sim.options import vary_router
-from shardraft.sim.workloads.transactions import SimTransaction, simulated_work
+from shardraft.sim.workloads.transactions import SimTransaction, scan_into, simulated_work
 from shardraft.types import Revision, ShardId
 from shardraft_router.core.calls import AtomicCall, PageCall
 from shardraft_router.core.freshness import Demand, Freshness
@@ -36,6 +36,8 @@ from shardraft_router.core.transactions.runs import TransactionRun
 from shardraft_router.core.transactions.workspace import Operation
 
 _PREFIX: Final = b"txn-"
+_RANGES: Final = (_PREFIX + b"range/", _PREFIX + b"range/", _PREFIX + b"{range}/")
+"""The prefixes under which keys keep appearing and disappearing. The last one is in a single shard."""
 _ROUTERS: Final = 3
 _TASKS: Final = 3
 _WAVE_US: Final = 250_000
@@ -69,6 +71,7 @@ class CrossShardWorkload:
         self._reads: list[Callable[[SimClient], Steps]] = [self._get, self._get, self._scan, self._audit]
         self._writes: list[Callable[[SimClient], Steps]] = [self._write, self._write, self._add, self._write_guarded]
         self._writes += [self._batch, self._batch, self._batch, self._batch, self._transact, self._transact]
+        self._range_operations: list[Callable[[SimClient], Steps]] = [self._insert, self._list, self._book, self._book]
         world.split_listeners.append(self._was_split)
 
     def _was_split(self, parent: ShardId, child: ShardId) -> None:
@@ -100,6 +103,7 @@ class CrossShardWorkload:
         self._tasks[client] = 0
         for number in range(_TASKS):
             self._spawn(client, self._work(client, self._writes if number else self._reads))
+        self._spawn(client, self._work(client, self._range_operations))
 
     def _replace_client(self, client: SimClient) -> None:
         if client in self._tasks and self._world.workload.running and not self._is_stopped:
@@ -289,9 +293,24 @@ class CrossShardWorkload:
         yield from self._run(client, "read_only_transactions", keys, [], self._random.choice((0, 0, 5_000)))
 
     def _run(self, client: SimClient, kind: str, read: list[bytes], written: list[bytes], work_us: int) -> Steps:
-        transaction = SimTransaction(client, self._timeout_us())
         attempts: list[Attempt] = []
-        yield from transaction.perform(partial(self._attempt, client, attempts, read, written, work_us))
+        yield from self._perform(
+            client, kind, attempts, partial(self._attempt, client, attempts, read, written, work_us)
+        )
+
+    def _next_attempt(self, name: str, attempts: list[Attempt]) -> Attempt:
+        attempt = self._history.begin(name)
+        if attempts:
+            self._history.end(attempts[-1], "no")
+            attempt.began = attempts[0].began
+        attempts.append(attempt)
+        return attempt
+
+    def _perform(
+        self, client: SimClient, kind: str, attempts: list[Attempt], function: Callable[[TransactionRun], Steps]
+    ) -> Steps:
+        transaction = SimTransaction(client, self._timeout_us())
+        yield from transaction.perform(function)
         applied = self._outcome(kind, transaction.error)
         if attempts:
             self._history.end(attempts[-1], applied)
@@ -305,11 +324,7 @@ class CrossShardWorkload:
         work_us: int,
         run: TransactionRun,
     ) -> Steps:
-        workspace, attempt = run.workspace, self._history.begin("transact")
-        if attempts:
-            self._history.end(attempts[-1], "no")
-            attempt.began = attempts[0].began
-        attempts.append(attempt)
+        workspace, attempt = run.workspace, self._next_attempt("transact", attempts)
         yield from run.read(workspace, read)
         if work_us:
             yield simulated_work(client, work_us)
@@ -322,6 +337,55 @@ class CrossShardWorkload:
             else:
                 attempt.puts.append(key)
                 workspace.put(key, attempt.value, 0)
+
+    # Ranges.
+
+    def _new_key(self, prefix: bytes, attempt: Attempt) -> bytes:
+        """Return a key that has never existed, so that a scan which lacks it has seen exactly one version of it."""
+        return prefix + b"%d.%s" % (self._random.randrange(10), attempt.value)
+
+    def _insert(self, client: SimClient) -> Steps:
+        attempt = self._history.begin("insert")
+        key = self._new_key(self._random.choice(_RANGES), attempt)
+        attempt.puts = [key]
+        value = with_ttl(self._random.choice(_TTLS_MS), attempt.value)
+        call = client.core.write(PUT_EXPIRING, key, value, ANY_REVISION, self._deadline_us(client))
+        yield call
+        self._end_write("plain_writes", attempt, call.error, key, {key: call.revision})
+
+    def _list(self, client: SimClient) -> Steps:
+        attempts: list[Attempt] = []
+        function = partial(self._scan_attempt, attempts, self._random.choice((_PREFIX, *_RANGES)), False)
+        yield from self._perform(client, "read_only_range_transactions", attempts, function)
+
+    def _book(self, client: SimClient) -> Steps:
+        attempts: list[Attempt] = []
+        function = partial(self._scan_attempt, attempts, self._random.choice(_RANGES), True)
+        yield from self._perform(client, "range_transactions", attempts, function)
+
+    def _scan_attempt(self, attempts: list[Attempt], prefix: bytes, writes: bool, run: TransactionRun) -> Steps:
+        """Scan ``prefix``. If the attempt ``writes``, it inserts a key, and deletes up to two that it has found."""
+        workspace, attempt = run.workspace, self._next_attempt("scanning transact", attempts)
+        # The options depend only on the first attempt, because a snapshot helps only a function that repeats its scan.
+        options = Random(attempts[0].value)
+        wanted, reverse = prefix_range(prefix), options.random() < 0.5
+        limit = options.choice((None, None, 1, 2))
+        pairs: list[tuple[bytes, bytes]] = []
+        yield from scan_into(pairs, run, wanted, limit, reverse)
+        if pairs != sorted(pairs, reverse=reverse):
+            raise SimulationFailure(f"{attempt.name} returned keys out of order")
+        for key, value in pairs:
+            self._history.read(attempt, key, workspace.reads[key][1], value)
+        if limit is not None and len(pairs) == limit:
+            last = pairs[-1][0]
+            wanted = KeyRange(last, wanted.end) if reverse else KeyRange(wanted.start, last + b"\0")
+        attempt.ranges = [wanted]
+        if writes:
+            attempt.puts = [self._new_key(prefix, attempt)]
+            workspace.put(attempt.puts[0], attempt.value, self._random.choice((0, _TTLS_MS[-1])))
+            attempt.deletes = [key for key, _ in pairs[:2]]
+            for key in attempt.deletes:
+                workspace.delete(key)
 
     # Linearizable reads.
 

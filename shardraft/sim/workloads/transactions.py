@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from shardraft.errors import ShardraftError
+from shardraft.shards.keyspace import KeyRange
 from shardraft.sim.client import SimClient
+from shardraft_router.core import RouterLimits
 from shardraft_router.core.calls import Call
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.transactions.runs import Pause, TransactionRun
+
+_KEYS_MAX: Final = RouterLimits().batch_operations_max
 
 
 class SimTransaction:
@@ -52,6 +57,21 @@ class SimTransaction:
     def _wake(self) -> None:
         if self._sleep is not None:
             self._core.transactions.exchange.complete(self._sleep)
+
+
+def scan_into(
+    pairs: list[tuple[bytes, bytes]],
+    run: TransactionRun,
+    wanted: KeyRange,
+    limit: int | None = None,
+    reverse: bool = False,
+) -> Steps:
+    """Scan as ``Transaction.scan`` does, and append the result to ``pairs``."""
+    workspace = run.workspace
+    scan = workspace.begin_scan(wanted, reverse, limit, _KEYS_MAX)
+    if not workspace.fetch_from_snapshot(scan):
+        yield from run.fetch(scan)
+    pairs.extend(workspace.finish_scan(scan, _KEYS_MAX))
 
 
 def simulated_work(client: SimClient, duration_us: int) -> Call:

@@ -1,7 +1,7 @@
 """The client side of transactions (docs/protocol.md, "Transactions" and "Transactions across shards").
 
 Transactions are optimistic. An attempt reads keys, and commits an atomic batch with a condition on each key that it
-read. After a conflict the transaction is retried.
+read, and on the number of keys in each range that it scanned. After a conflict the transaction is retried.
 
 A contended transaction can pass four queues, in this order:
 
@@ -21,6 +21,9 @@ on any of them, only on the conditions and holds that a shard checks when it app
 
 - ``runs``: the attempts of one transaction, and when it queues. Start here.
 - ``workspace``: the reads and writes of one attempt.
+- ``ranges``: the scans of one attempt, and the operations that check them at the commit.
+- ``range_snapshots``: snapshot reads of those ranges, for read-only transactions.
+- ``snapshot_fetch``: fetches a snapshot for the next attempt, also of ranges that exceed one reply.
 - ``key_queues``: the queues for the transactions of one router.
 - ``reservations``: queueing for keys at the leaders.
 - ``cross_shard``: the lanes for atomic batches and snapshot reads across shards.

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 from shardraft.errors import InvalidArgument, Overloaded, ShardraftError, Unavailable, Unimplemented
 from shardraft.kv.commands import TRANSACTIONS_NOT_IN_USE
-from shardraft.requests import ClientReply, Consistency, ReadReply, WriteReply
+from shardraft.requests import ClientReply, Consistency, ReadReply, ReadRequest, WriteReply
 from shardraft.requests.error_texts import OUTCOME_LOST, UNKNOWN_FLAG
 from shardraft_router.core.batches import FrozenBatch, SessionSource
 from shardraft_router.core.calls import AtomicCall, PageCall, ReadCall, SnapshotReadCall
@@ -18,6 +18,7 @@ from shardraft_router.core.pacing import Pace, Pacing
 from shardraft_router.core.reads import PageAttempt, ReadLane, ReadWave
 from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.route import LONG_WAIT_MS, LeaderTarget, ShardRoute
+from shardraft_router.core.transactions.range_snapshots import RangeSnapshotCall
 from shardraft_router.core.writes import WriteLane
 
 
@@ -90,6 +91,21 @@ class SnapshotReadLane(ReadLane):
 
     def _may_send_wave(self) -> bool:
         return bool(self.pending) and len(self.in_flight) < self._exchange.limits.transactions_in_flight_max
+
+    def _send_wave(self, calls: list[ReadCall], link: Link, now_us: int) -> None:
+        call = calls[0] if calls else None
+        if not isinstance(call, RangeSnapshotCall):
+            super()._send_wave(calls, link, now_us)
+            return
+        call.sent = True
+        wave, exchange, route = ReadWave(self, calls), self._exchange, self.route
+        self.in_flight[wave] = None
+        self.pace.sent(1, now_us)
+        request_id, timeout_ms = exchange.take_request_id(), exchange.remaining_ms(call.deadline_us, now_us)
+        shard = route.shard.shard
+        request = ReadRequest(request_id, shard, route.epoch, timeout_ms, Consistency.RANGE_SNAPSHOT, call.items)
+        exchange.send(link, wave, request, now_us)
+        wave.timeout_from_us += call.extra_us
 
     def extra_us(self, wave: ReadWave) -> int:
         call = wave.calls[0]

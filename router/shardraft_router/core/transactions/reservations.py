@@ -5,19 +5,21 @@ Reservations are advisory: one that is refused, lost or expired costs only anoth
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from shardraft.errors import DeadlineExceeded, ShardraftError
 from shardraft.requests import ClientReply
 from shardraft.requests.reservations import ReserveReply, ReserveRequest
+from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import ShardId
 from shardraft_router.core.calls import Call
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.routing.links import Link
 from shardraft_router.core.tasks import Steps
-from shardraft_router.core.transactions.key_queues import WRITES
+from shardraft_router.core.transactions.key_queues import READS, WRITES
+from shardraft_router.core.transactions.ranges import parts_of
 from shardraft_router.core.writes import WriteLane
 
 _HOLD_US_MAX: Final = 10_000_000
@@ -86,24 +88,34 @@ class Reservation:
         self._ticket = 0
         self._epoch = 0
         self._accesses: dict[bytes, int] = {}
+        self._ranges: Sequence[KeyRange] = ()
         self._links: dict[ShardId, Link] = {}
         """For each shard, the link to the leader at which this reservation may be queued or granted."""
         self.is_granted = False
         """Whether every leader that had to grant the reservation has done so."""
 
-    def acquire(self, accesses: dict[bytes, int], duration_us: int, only_if_contended: bool, blocks: bool) -> Steps:
+    def acquire(
+        self,
+        accesses: dict[bytes, int],
+        duration_us: int,
+        only_if_contended: bool,
+        blocks: bool,
+        ranges: Sequence[KeyRange] = (),
+    ) -> Steps:
         """Acquire or renew the reservation of the keys in ``accesses``. Raises ``DeadlineExceeded``.
 
+        With ``blocks``, the leaders refuse other writes to these keys, and to the user keys in ``ranges``.
         Shards are reserved one at a time in order of shard id, to avoid deadlock.
         """
         shard_map = self._core.shard_map
         assert shard_map is not None
-        if accesses != self._accesses or shard_map.epoch != self._epoch:
+        ranges = tuple(ranges) if blocks else ()
+        if accesses != self._accesses or ranges != self._ranges or shard_map.epoch != self._epoch:
             # Start again if the keys or the shard map have changed. After a split, this reservation would otherwise
             # wait in the child shard behind its own earlier request to the parent.
             self.release()
         self._epoch = shard_map.epoch
-        self._accesses, self.is_granted = accesses, False
+        self._accesses, self._ranges, self.is_granted = accesses, ranges, False
         self._ticket = self._ticket or self._exchange.take_request_id()
         for keys in self._keys_by_shard(shard_map):
             while True:
@@ -137,6 +149,11 @@ class Reservation:
         for key, access in self._accesses.items():
             owner, routing_key = shard_map.locate(key)
             by_shard.setdefault(owner.shard, {})[routing_key] = access
+        for keys in self._ranges:
+            # A request needs a key. Every shard of the range gets one, even if it has no rows.
+            for part in parts_of(shard_map, keys):
+                start = part.span.start
+                by_shard.setdefault(shard_map.shard_of(start).shard, {}).setdefault(start, READS)
         return [by_shard[shard] for shard in sorted(by_shard)]
 
     def _hold_ms(self) -> int:
@@ -169,6 +186,7 @@ class Reservation:
             duration_us // 1000,
             only_if_contended,
             blocks,
+            tuple([bound for keys in self._ranges for bound in (keys.start, keys.end)]),
         )
         self._links[request.shard] = link
         self._exchange.send(link, attempt, request, now_us)

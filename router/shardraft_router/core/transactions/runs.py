@@ -4,7 +4,7 @@ The caller runs the user's function. Everything else is here, as steps that yiel
 
     while True:
         run.begin()
-        ...  # the function: run.read(run.workspace, keys), and writes to run.workspace
+        ...  # the function: run.read(run.workspace, keys), run.fetch(scan), and writes to run.workspace
         yield from run.commit()
         if run.committed:
             break
@@ -17,18 +17,27 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from shardraft.errors import Conflict, DeadlineExceeded, TooLarge
-from shardraft.kv.commands import ABSENT, TRANSACTIONS_LEVEL
+from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError, TooLarge, Unimplemented
+from shardraft.kv.commands import ABSENT, RANGES_LEVEL, RANGES_NOT_IN_USE, TRANSACTIONS_LEVEL
 from shardraft.requests import Consistency
 from shardraft.requests.reservations import RESERVATION_MS_MAX
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US
-from shardraft_router.core.calls import AtomicCall, ReadCall, ReadGroup
+from shardraft_router.core.calls import AtomicCall, ReadCall
 from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.scans import plan_scan
 from shardraft_router.core.tasks import CoreTasks, Steps
 from shardraft_router.core.transactions.key_queues import KeyQueues, KeyTicket
+from shardraft_router.core.transactions.range_snapshots import (
+    KnownRange,
+    RangeSnapshot,
+    check_range_count,
+    is_unchanged,
+)
+from shardraft_router.core.transactions.ranges import ScannedRange, range_checks
 from shardraft_router.core.transactions.reservations import LeaderAccess, Reservation
 from shardraft_router.core.transactions.reservations import Pause as Pause
+from shardraft_router.core.transactions.snapshot_fetch import SnapshotFetch, SnapshotReader
 from shardraft_router.core.transactions.workspace import Operation, Workspace
 
 TURN_US_MIN: Final = 100_000
@@ -38,7 +47,10 @@ TURN_US_MAX: Final = 1000 * RESERVATION_MS_MAX
 Within these bounds, the time is four times the duration of the transaction's previous attempt.
 """
 SNAPSHOT_AFTER_LOSSES: Final = 2
-"""After this many conflicts, a read-only transaction fetches its keys with a snapshot read."""
+"""After this many conflicts, a read-only transaction fetches its keys with a snapshot read.
+
+One that scans does so after the first conflict, because validating it takes a snapshot read anyway.
+"""
 BLOCKING_AFTER_LOSSES: Final = 2
 """After this many conflicts despite a reservation, the transaction requests that the leader block other writes.
 
@@ -49,16 +61,16 @@ TURN_LOSSES_MAX: Final = 8
 """After this many conflicts, a transaction moves to the back of its queues, because being first does not help it."""
 
 
-class TransactionCore(LeaderAccess, Protocol):
+class TransactionCore(LeaderAccess, SnapshotReader, Protocol):
     """The part of ``RouterCore`` that transactions use."""
 
     def level_in_use(self, level: int, now_us: int) -> bool: ...
 
     def read_snapshot(self, keys: Sequence[bytes], deadline_us: int) -> ReadCall: ...
 
-    def read_many(self, keys: Sequence[bytes], consistency: Consistency, deadline_us: int) -> ReadGroup: ...
-
-    def write_atomic(self, writes: Sequence[Operation], deadline_us: int) -> AtomicCall: ...
+    def write_atomic(
+        self, writes: Sequence[Operation], deadline_us: int, checks: Sequence[Operation] = ()
+    ) -> AtomicCall: ...
 
 
 class Transactions:
@@ -107,7 +119,10 @@ class TransactionRun:
         self._began_us = 0
         self._attempt_us = 0
         self._lost_key = b""
-        """The key on which this attempt conflicted with another writer; empty if there was no conflict."""
+        """The key on which this attempt conflicted with another writer, or the start of the range in which it did.
+
+        It is empty if there was no conflict.
+        """
         self._losses = 0
         self._reserved_losses = 0
         self._reservation = Reservation(shared.core, shared.exchange, deadline_us, clock, wake)
@@ -115,6 +130,7 @@ class TransactionRun:
         self._is_contended = False
         """Whether a leader reported that transactions are queued for a key that this attempt read."""
         self._snapshot: dict[bytes, tuple[bytes | None, int]] = {}
+        self._snapshot_ranges: list[KnownRange] = []
         self._has_tried_snapshot = False
 
     def begin(self) -> None:
@@ -122,6 +138,7 @@ class TransactionRun:
         self.attempts += 1
         self.workspace, self._lost_key, self._began_us = Workspace(), b"", self._clock()
         self.workspace.snapshot, self._snapshot = self._snapshot, {}
+        self.workspace.snapshot_ranges, self._snapshot_ranges = self._snapshot_ranges, []
         self._began_reserved, self._is_contended = self._reservation.is_granted, False
         if self._ticket is not None:
             shared, end_us = self._shared, self._began_us + self._turn_us
@@ -142,6 +159,30 @@ class TransactionRun:
         for key, revision in zip(keys, group.revisions(), strict=True):
             workspace.record_read(key, found.get(key), revision)
 
+    def fetch(self, scan: ScannedRange) -> Steps:
+        """Fetch the rows of ``scan`` from the shards, between ``Workspace.begin_scan`` and ``finish_scan``."""
+        core, consistency = self._shared.core, Consistency.LINEARIZABLE
+        pages = plan_scan(core, self._shard_map, scan.wanted, True, scan.fetch_limit, consistency, reverse=scan.reverse)
+        try:
+            while not pages.finished:
+                call = pages.step(self.deadline_us)
+                if call is not None:
+                    yield call
+                else:
+                    scan.rows += [(row[0], row[1], row[2]) for row in pages.take_rows()]
+        except ShardraftError as error:
+            raise self._explained(error) from error.__cause__
+        finally:
+            pages.close()
+
+    def _explained(self, error: ShardraftError) -> ShardraftError:
+        """Return ``error``, or a more helpful error if the hosts do not support ranges in transactions."""
+        if isinstance(error, (InvalidArgument, Unimplemented)) and not self._shared.core.level_in_use(
+            RANGES_LEVEL, self._clock()
+        ):
+            return InvalidArgument(RANGES_NOT_IN_USE, applied=error.applied, shard=error.shard)
+        return error
+
     def commit(self, guards_other_reads: bool = False) -> Steps:
         """Try to commit the attempt.
 
@@ -154,12 +195,17 @@ class TransactionRun:
         shared, workspace = self._shared, self.workspace
         shared.turn_ends_us.pop(self, None)
         self._measure_attempt()
+        if workspace.changed_key:
+            self._lost_key = workspace.changed_key
+            return
         if not workspace.writes:
-            if guards_other_reads or not workspace.is_within_snapshot:
-                yield from self._validate()
+            if not workspace.is_within_snapshot:
+                yield from self._validate(workspace.scans)
+            elif guards_other_reads:
+                yield from self._validate([])  # Only a key can be a guard, so busy ranges need not be checked again.
             self.committed = not self._lost_key
             return
-        if workspace.reads and not self._is_nested:
+        if (workspace.reads or workspace.scans) and not self._is_nested:
             # A later attempt commits without queueing again, even if it ran for so long that it was removed from the
             # key queues. Otherwise slow transactions would displace each other forever.
             if self.attempts == 1:
@@ -170,13 +216,19 @@ class TransactionRun:
                 yield from self._reserve(only_if_contended=True)
                 if self._reservation.is_granted:
                     return  # The transactions that were ahead have probably changed the keys that were read.
-        operations = workspace.operations()
-        call = shared.core.write_atomic(operations, self.deadline_us)
+        yield from self._write()
+
+    def _write(self) -> Steps:
+        scans, operations = self.workspace.scans, self.workspace.operations()
+        checks = range_checks(self._shard_map, scans)
+        check_range_count(len(checks))
+        call = self._shared.core.write_atomic(operations, self.deadline_us, list(checks))
         yield call
         if isinstance(call.error, Conflict):
-            self._lost_key = operations[call.conflict_at][1]
+            position = call.conflict_at - len(checks)
+            self._lost_key = operations[position][1] if position >= 0 else list(checks.values())[position].wanted.start
         elif call.error is not None:
-            raise call.error
+            raise self._explained(call.error) if scans else call.error
         self.committed = call.error is None
 
     def _measure_attempt(self) -> None:
@@ -186,26 +238,33 @@ class TransactionRun:
     def _turn_us(self) -> int:
         return min(max(4 * self._attempt_us, TURN_US_MIN), TURN_US_MAX)
 
-    def _validate(self) -> Steps:
-        """Validate a read-only attempt by reading its keys again, and set ``_lost_key`` if any has changed.
+    def _validate(self, scans: Sequence[ScannedRange]) -> Steps:
+        """Validate a read-only attempt by reading its keys and ``scans`` again. Sets ``_lost_key`` after a change.
 
         Even a single key needs this, because the function may have relied on it staying unchanged while it read outside
         the transaction. If a key has the same revision in both reads, it had that value for the whole time between
-        them. A key that is absent in both may have existed in between, so all absent keys are checked together, at one
-        moment within that time.
+        them. A key that is absent in both may have existed in between, so all absent keys and all ranges are checked
+        together, at one moment within that time.
         """
-        core, reads = self._shared.core, self.workspace.reads
+        reads, keys = self.workspace.reads, self.workspace.single_keys()
         keys_max = self._shared.exchange.limits.batch_operations_max
         if len(reads) > keys_max:
             raise TooLarge(f"a transaction of {len(reads)} keys is above the limit of {keys_max}")
-        absent = [key for key in reads if reads[key][1] == ABSENT]
+        absent = [key for key in keys if reads[key][1] == ABSENT]
+        if scans:
+            yield from self._validate_ranges(scans, absent)
+        else:
+            yield from self._validate_absent(absent)
+        yield from self._read_again([key for key in keys if reads[key][1] != ABSENT])
+
+    def _validate_absent(self, absent: list[bytes]) -> Steps:
         epoch, needs_snapshot = self._shard_map.epoch, self._needs_snapshot(absent)
         if not needs_snapshot:
             yield from self._read_again(absent)
             # If a shard split meanwhile, the absent keys may have been read from two shards at different moments.
             needs_snapshot = self._shard_map.epoch != epoch and self._needs_snapshot(absent)
         if needs_snapshot and not self._lost_key:
-            call = core.read_snapshot(absent, self.deadline_us)
+            call = self._shared.core.read_snapshot(absent, self.deadline_us)
             yield call
             if isinstance(call.error, TooLarge):
                 self._lost_key = absent[0]  # The reply is too large, so some of the keys now have values.
@@ -213,7 +272,22 @@ class TransactionRun:
                 raise call.error
             else:
                 self._compare(absent, call.revisions)
-        yield from self._read_again([key for key in reads if reads[key][1] != ABSENT])
+
+    def _validate_ranges(self, scans: Sequence[ScannedRange], absent: list[bytes]) -> Steps:
+        snapshot = RangeSnapshot(self._shard_map, absent)
+        snapshot.add_checks(scans)
+        call = snapshot.call(self.deadline_us)
+        self._shared.core.submit_routed(call)
+        yield call
+        if isinstance(call.error, TooLarge) and absent:
+            self._lost_key = absent[0]  # The reply is too large, so some of the keys probably have values now.
+        elif call.error is not None:
+            raise self._explained(call.error)
+        else:
+            self._compare(absent, [revision for _, revision in snapshot.values(call).values()])
+            for scan, known in zip(scans, snapshot.ranges(call), strict=True):
+                if not is_unchanged(scan, known):
+                    self._lost_key = scan.wanted.start
 
     @property
     def _shard_map(self) -> ShardMap:
@@ -258,7 +332,9 @@ class TransactionRun:
             self._reserved_losses += int(self._began_reserved)
         elif self._reservation.is_granted:
             return
-        may_fetch = not workspace.writes and len(workspace.reads) > 1 and self._has_snapshots()
+        may_fetch = not workspace.writes and (
+            bool(workspace.scans) or (len(workspace.reads) > 1 and self._has_snapshots())
+        )
         # A read-only transaction first tries a snapshot read instead of queueing. If it still conflicts after that, it
         # queues too. A snapshot read does not help a function that reads different keys in each attempt, or whose keys
         # must stay unchanged while it reads outside the transaction.
@@ -266,7 +342,9 @@ class TransactionRun:
             yield from self._queue()
         if self._lost_key and not self._reservation.is_granted:
             yield self._back_off(self._losses)
-            if may_fetch and self._losses >= SNAPSHOT_AFTER_LOSSES:
+            if may_fetch and workspace.scans:
+                yield from self._fetch_range_snapshot()
+            elif may_fetch and self._losses >= SNAPSHOT_AFTER_LOSSES:
                 yield from self._fetch_snapshot(list(workspace.reads))
 
     def _queue(self) -> Steps:
@@ -294,7 +372,11 @@ class TransactionRun:
     def _reserve(self, only_if_contended: bool) -> Steps:
         # If the function outlasts even the longest reservation, blocking writers would not help.
         blocks = self._reserved_losses >= BLOCKING_AFTER_LOSSES and self._attempt_us < TURN_US_MAX
-        yield from self._reservation.acquire(self.workspace.accesses(), self._turn_us, only_if_contended, blocks)
+        accesses, ranges = (
+            self.workspace.accesses(),
+            list(dict.fromkeys([each.wanted for each in self.workspace.scans])),
+        )
+        yield from self._reservation.acquire(accesses, self._turn_us, only_if_contended, blocks, ranges)
 
     def _fetch_snapshot(self, keys: list[bytes]) -> Steps:
         self._has_tried_snapshot = True
@@ -304,6 +386,17 @@ class TransactionRun:
             self._snapshot = {key: (call.values[offset], call.revisions[offset]) for offset, key in enumerate(keys)}
         elif not isinstance(call.error, TooLarge):
             raise call.error
+
+    def _fetch_range_snapshot(self) -> Steps:
+        self._has_tried_snapshot = True
+        fetch = SnapshotFetch(self._shared.core, self.workspace, self.deadline_us)
+        try:
+            yield from fetch.run()
+        except TooLarge:
+            return
+        except ShardraftError as error:
+            raise self._explained(error) from error.__cause__
+        self._snapshot, self._snapshot_ranges = fetch.values, fetch.ranges
 
     def _wait_for_turn(self, ticket: KeyTicket) -> Steps:
         while ticket.blocked and self._clock() < self.deadline_us:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeAlias
 
+from shardraft.errors import TooLarge
 from shardraft.kv.commands import (
+    ABSENT,
     ANY_REVISION,
     DELETE,
     KEEP,
@@ -15,11 +16,12 @@ from shardraft.kv.commands import (
     with_ttl,
     written_value,
 )
+from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Revision
 from shardraft_router.core.transactions.key_queues import READS, WRITES
-
-Operation: TypeAlias = tuple[int, bytes, bytes, int]
-"""Kind, key, value and condition."""
+from shardraft_router.core.transactions.range_snapshots import KnownRange
+from shardraft_router.core.transactions.ranges import Operation as Operation
+from shardraft_router.core.transactions.ranges import ScannedRange
 
 
 class Workspace:
@@ -28,8 +30,18 @@ class Workspace:
     def __init__(self) -> None:
         self.snapshot: dict[bytes, tuple[bytes | None, Revision]] = {}
         """The values and revisions from a snapshot read that was made before the attempt began."""
+        self.snapshot_ranges: list[KnownRange] = []
+        """The ranges from the same snapshot read. Their rows are also in ``snapshot``."""
         self.reads: dict[bytes, tuple[bytes | None, Revision]] = {}
+        """The first version that the attempt saw of each key, including the rows of ``scans``."""
         self.writes: dict[bytes, tuple[int, bytes]] = {}
+        self.scans: list[ScannedRange] = []
+        self.changed_key = b""
+        """A key of which the attempt has seen two versions, so that it must not commit; empty if there is none."""
+        self._listed: set[bytes] = set()
+        """The keys in ``reads`` that a scan saw first."""
+        self._has_scanned_shards = False
+        """Whether a scan fetched its rows from the shards, and not from ``snapshot_ranges``."""
 
     def has(self, key: bytes) -> bool:
         return key in self.writes or key in self.reads
@@ -43,16 +55,56 @@ class Workspace:
     def read_from_snapshot(self, keys: Sequence[bytes]) -> list[bytes]:
         """Record the ``keys`` that are in ``snapshot`` as read, and return the other keys."""
         for key in keys:
+            if self.snapshot_ranges and any(known.keys.holds(key) for known in self.snapshot_ranges):
+                self.snapshot.setdefault(key, (None, ABSENT))
             if key in self.snapshot:
                 self.reads.setdefault(key, self.snapshot[key])
         return [key for key in keys if key not in self.snapshot]
 
     @property
     def is_within_snapshot(self) -> bool:
-        return all(key in self.snapshot for key in self.reads)
+        return not self._has_scanned_shards and all(key in self.snapshot for key in self.reads)
+
+    def single_keys(self) -> list[bytes]:
+        """Return the keys that were read by name. The other keys in ``reads`` are rows of ``scans``."""
+        return [key for key in self.reads if key not in self._listed]
 
     def record_read(self, key: bytes, value: bytes | None, revision: Revision) -> None:
         self.reads.setdefault(key, (value, revision))
+
+    def begin_scan(self, wanted: KeyRange, reverse: bool, limit: int | None, keys_max: int) -> ScannedRange:
+        """Return a scan whose ``rows`` are not fetched yet. ``wanted`` must not be empty, and ``limit`` not 0."""
+        own_writes = {key: self.value_of(key) for key in self.writes if wanted.holds(key)}
+        return ScannedRange(wanted, reverse, limit, own_writes, keys_max)
+
+    def fetch_from_snapshot(self, scan: ScannedRange) -> bool:
+        """Set the rows of ``scan`` from ``snapshot_ranges``. Returns False if the caller must fetch them instead."""
+        for known in self.snapshot_ranges:
+            rows = known.fetch(scan)
+            if rows is not None:
+                scan.rows = rows
+                return True
+        self._has_scanned_shards = True
+        return False
+
+    def finish_scan(self, scan: ScannedRange, keys_max: int) -> list[tuple[bytes, bytes]]:
+        """Record the fetched rows of ``scan`` as read, and return its result. Raises ``TooLarge``."""
+        pairs, reads = scan.merge(), self.reads
+        unread = [row for row in scan.rows if row[0] not in reads]
+        if len(reads) + len(unread) > keys_max:
+            raise TooLarge(
+                f"the scan from {scan.wanted.start!r} takes the transaction above the limit of {keys_max} keys: "
+                "pass a limit, or scan a smaller range"
+            )
+        for key, value, revision in unread:
+            reads[key] = value, revision
+            self._listed.add(key)
+        for key, _, revision in scan.rows:
+            # The commit has only one condition for each key, so it could not detect this change.
+            if reads[key][1] != revision:
+                self.changed_key = key
+        self.scans.append(scan)
+        return pairs
 
     def put(self, key: bytes, value: bytes, ttl_ms: int) -> None:
         """Buffer a put. With a ``ttl_ms`` of 0, the key keeps its expiry, including one set earlier in this attempt."""
@@ -68,14 +120,21 @@ class Workspace:
         self.writes[key] = (DELETE, b"")
 
     def accesses(self) -> dict[bytes, int]:
-        """Return the ``READS`` and ``WRITES`` bits of each key, for ``KeyQueues.join``."""
+        """Return the ``READS`` and ``WRITES`` bits of each key, for ``KeyQueues.join``.
+
+        A scanned range is represented by its first possible key. So transactions that scan the same range and write
+        into it take turns, even if they insert different keys.
+        """
         accesses = dict.fromkeys(self.reads, READS)
         for key in self.writes:
             accesses[key] = accesses.get(key, 0) | WRITES
+        for wanted in dict.fromkeys([scan.wanted for scan in self.scans]):
+            access = READS | WRITES if any(wanted.holds(key) for key in self.writes) else READS
+            accesses[wanted.start] = accesses.get(wanted.start, 0) | access
         return accesses
 
     def operations(self) -> list[Operation]:
-        """Return the operations of the atomic batch that commits this attempt."""
+        """Return the operations of the atomic batch that commits this attempt, except its range checks."""
         reads, writes = self.reads, self.writes
         operations = [(KEEP, key, b"", revision) for key, (_, revision) in reads.items() if key not in writes]
         for key, (kind, value) in writes.items():

@@ -1,0 +1,95 @@
+"""Fetches the keys and ranges of a read-only attempt as of one moment, so that the next attempt cannot conflict."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+from shardraft.errors import TooLarge
+from shardraft.requests import Consistency
+from shardraft.types import Revision
+from shardraft_router.core.calls import Call, ReadGroup
+from shardraft_router.core.scans import PageReader
+from shardraft_router.core.tasks import Steps
+from shardraft_router.core.transactions.range_snapshots import KnownRange, RangeSnapshot
+from shardraft_router.core.transactions.workspace import Workspace
+
+KEYS_ONLY_READS_MAX: Final = 4
+"""The most snapshot reads of keys alone that one fetch makes. If none yields all values, the fetch has no result."""
+
+
+class SnapshotReader(PageReader, Protocol):
+    """The part of ``RouterCore`` that snapshot reads of ranges use."""
+
+    def submit_routed(self, call: Call) -> None: ...
+
+    def read_many(self, keys: Sequence[bytes], consistency: Consistency, deadline_us: int) -> ReadGroup: ...
+
+
+class SnapshotFetch:
+    """One fetch. After ``run``, ``values`` and ``ranges`` are from one moment, or both are empty."""
+
+    def __init__(self, core: SnapshotReader, workspace: Workspace, deadline_us: int) -> None:
+        self.values: dict[bytes, tuple[bytes | None, Revision]] = {}
+        """The value and revision of each single key, and of each row of ``ranges``."""
+        self.ranges: list[KnownRange] = []
+        self._core = core
+        self._workspace = workspace
+        self._deadline_us = deadline_us
+
+    def run(self) -> Steps:
+        """Raises ``TooLarge`` if the single keys alone exceed one reply, and the error of any failed read."""
+        fits = True
+        try:
+            yield from self._read(self._workspace.single_keys(), False)
+        except TooLarge:
+            fits = False
+        if not fits:
+            yield from self._read_without_values()
+        for known in self.ranges:
+            self.values.update({key: (value, revision) for key, value, revision in known.rows})
+
+    def _read(self, keys: list[bytes], keys_only: bool) -> Steps:
+        core = self._core
+        shard_map = core.shard_map
+        assert shard_map is not None
+        snapshot = RangeSnapshot(shard_map, keys)
+        snapshot.add_rows(self._workspace.scans, core.limits.batch_operations_max, keys_only)
+        call = snapshot.call(self._deadline_us)
+        core.submit_routed(call)
+        yield call
+        if call.error is not None:
+            raise call.error
+        self.values = snapshot.values(call)
+        self.ranges = [known for known in snapshot.ranges(call) if known is not None]
+
+    def _read_without_values(self) -> Steps:
+        """Fetch ranges whose values exceed one reply.
+
+        A key and a revision identify a value, so the values may come from earlier or later plain reads. A key that
+        changes too often for that is named in the next snapshot read, which then returns its value.
+        """
+        seen, named = dict(self._workspace.reads), self._workspace.single_keys()
+        for _ in range(KEYS_ONLY_READS_MAX):
+            yield from self._read(named, True)
+            seen.update(self.values)
+            missing = self._missing(seen)
+            if missing:
+                group = self._core.read_many(missing, Consistency.LINEARIZABLE, self._deadline_us)
+                yield group
+                if group.error is not None:
+                    raise group.error
+                found, revisions = group.found(), group.revisions()
+                seen.update({key: (found.get(key), revisions[index]) for index, key in enumerate(missing)})
+                missing = self._missing(seen)
+            if not missing:
+                for known in self.ranges:
+                    known.rows = [(key, seen[key][0] or b"", revision) for key, _, revision in known.rows]
+                return
+            named = named + missing
+        self.values, self.ranges = {}, []
+
+    def _missing(self, seen: dict[bytes, tuple[bytes | None, Revision]]) -> list[bytes]:
+        """Return the keys of ``ranges`` whose revision is not the one in ``seen``."""
+        rows = [row for known in self.ranges for row in known.rows]
+        return list(dict.fromkeys([row[0] for row in rows if row[0] not in seen or seen[row[0]][1] != row[2]]))

@@ -1,0 +1,188 @@
+"""``transaction.scan`` and ``transaction.bucket`` in both clients, on a real host."""
+
+from random import Random
+
+import pytest
+
+import shardraft_router
+from shardraft import testing
+from shardraft.tls.authority import Authority
+from shardraft_router.blocking import TEXT, InvalidArgument, PermissionDenied, TooLarge, open_router
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with testing.cluster(hosts=1, shards=4) as started:
+        yield started
+
+
+@pytest.mark.parametrize("partitioning", ["hash", "range"])
+def test_a_certificate_must_cover_the_range_and_need_not_allow_writes(partitioning):
+    with testing.cluster(hosts=1, shards=4, partitioning=partitioning, tls=True) as cluster:
+        authority, seen = Authority(cluster.data_dir / "certificates"), []
+        reading, writing = (authority.issue(role, role, prefix=b"shop/") for role in ("read", "write"))
+
+        def disturbed(transaction):
+            seen.append(transaction.scan(prefix="shop/"))
+            writer.transact(lambda inner: inner.put(b"shop/%d" % len(inner.scan(prefix="shop/")), b""))
+
+        with (
+            open_router(cluster.endpoints, timeout_seconds=60, certificates=reading) as reader,
+            open_router(cluster.endpoints, timeout_seconds=60, certificates=writing) as writer,
+        ):
+            reader.transact(disturbed)
+            assert seen == [[], [(b"shop/0", b"")]]
+            with pytest.raises(PermissionDenied):
+                reader.transact(lambda transaction: transaction.scan(prefix="shop"))
+
+
+@pytest.mark.parametrize("prefix", [b"model/", b"{model}/"])
+def test_a_scan_agrees_with_a_sorted_dictionary_and_sees_its_own_writes(router, prefix):
+    random, names = Random(prefix), [prefix + b"%02d" % number for number in range(20)]
+    model = dict.fromkeys(names[::2], b"stored")
+    router.put_many({**model, prefix[:-1]: b"below", prefix[:-1] + b"0": b"above"})
+
+    def change_and_scan(transaction):
+        for _ in range(4):
+            written, deleted, start, end = (random.choice(names) for _ in range(4))
+            transaction.put(written, start)
+            transaction.delete(deleted)
+            model[written] = start
+            model.pop(deleted, None)
+            start, end = random.choice((None, start)), random.choice((None, end))
+            limit, reverse = random.choice((None, 0, 1, 3)), random.random() < 0.5
+            inside = [pair for pair in model.items() if (start or b"") <= pair[0] < (end or b"~")]
+            found = transaction.scan(prefix=prefix, start=start, end=end, limit=limit, reverse=reverse)
+            assert found == sorted(inside, reverse=reverse)[:limit]
+
+    for _ in range(8):
+        router.transact(change_and_scan)
+    assert router.transact(lambda transaction: transaction.scan(prefix=prefix)) == sorted(model.items())
+
+
+CHANGES = {
+    "insert": lambda router, prefix: router.put(prefix + "3", b""),
+    "update": lambda router, prefix: router.put(prefix + "4", b"new"),
+    "delete": lambda router, prefix: router.delete(prefix + "4"),
+    "replace": lambda router, prefix: (router.delete(prefix + "4"), router.put(prefix + "3", b"")),
+}
+
+
+def attempts_with(router, prefix, change, writes, **options):
+    """Return the number of attempts of a transaction that scans ``prefix``, if ``change`` follows its first scan."""
+    router.put_many({prefix + name: b"" for name in "246"})
+    seen = []
+
+    def function(transaction):
+        seen.append(transaction.scan(prefix=prefix, **options))
+        if len(seen) == 1:
+            change(router, prefix)
+        if writes:
+            transaction.put(prefix[:-1], b"")
+
+    router.transact(function)
+    assert seen[-1] == list(router.scan(prefix=prefix, **options))
+    return len(seen)
+
+
+@pytest.mark.parametrize("writes", [False, True])
+@pytest.mark.parametrize("form", ["%s/", "{%s}/"])
+def test_a_transaction_runs_again_only_if_the_range_up_to_its_limit_changes(router, form, writes):
+    for name, change in CHANGES.items():
+        prefixes = [form % f"{name} {writes} {number}" for number in range(5)]
+        assert attempts_with(router, prefixes[0], change, writes) == 2
+        assert attempts_with(router, prefixes[1], change, writes, limit=2) == 2
+        assert attempts_with(router, prefixes[2], change, writes, limit=1) == 1
+        assert attempts_with(router, prefixes[3], change, writes, limit=3, reverse=True) == 2
+        assert attempts_with(router, prefixes[4], change, writes, limit=1, reverse=True) == 1
+
+
+def test_an_attempt_that_saw_two_versions_of_a_key_runs_again(router):
+    seen = []
+
+    def function(transaction):
+        value = transaction.get("twice/key")
+        if not seen:
+            router.put("twice/key", b"briefly")
+        seen.append((value, transaction.scan(prefix="twice/")))
+        if len(seen) == 1:
+            router.delete("twice/key")
+
+    router.transact(function)
+    assert seen[1:] == [(None, [])]
+
+
+def test_a_range_may_have_as_many_keys_as_a_transaction(router):
+    router.put_many({b"full/%04d" % number: b"" for number in range(4096)})
+
+    def count(transaction, writes=False, **options):
+        if writes:
+            transaction.put(b"full/0000", b"updated")
+        return len(transaction.scan(prefix="full/", **options))
+
+    assert router.transact(count) == router.transact(lambda transaction: count(transaction, True)) == 4096
+    router.put("full/more", b"")
+    with pytest.raises(TooLarge, match="limit of 4096 keys: pass a limit"):
+        router.transact(count)
+    assert router.transact(lambda transaction: count(transaction, True, limit=5)) == 5
+
+
+def test_invalid_arguments_and_a_finished_transaction_are_refused(router):
+    longest = b"z" * 480
+    assert router.transact(lambda transaction: transaction.scan(start=longest + b"\0", end="{")) == []
+    for error, options in (
+        (InvalidArgument, {"prefix": 2 * longest}),
+        (InvalidArgument, {"limit": -1}),
+        (TypeError, {"start": 1}),
+    ):
+        with pytest.raises(error):
+            router.transact(lambda transaction, options=options: transaction.scan(**options))
+    with pytest.raises(RuntimeError, match="is over"):
+        router.transact(lambda transaction: transaction).scan()
+
+
+def test_one_transaction_uses_several_buckets_of_its_router(cluster, router):
+    users, mail = router.bucket("users/"), router.bucket("mail/", TEXT)
+
+    def register(transaction, fails):
+        transaction.put("ann", {"age": 40})
+        transaction.bucket(mail).put("ann@example.org", "ann")
+        if fails:
+            raise LookupError
+        return transaction.scan(), transaction.bucket(mail).scan(prefix="a", reverse=True)
+
+    with pytest.raises(LookupError):
+        users.transact(lambda transaction: register(transaction, True))
+    assert mail.get("ann@example.org") is None
+    expected = [("ann", {"age": 40})], [("ann@example.org", "ann")]
+    assert users.transact(lambda transaction: register(transaction, False)) == expected
+    assert router.transact(lambda transaction: transaction.bucket(mail).get("ann@example.org")) == "ann"
+    with pytest.raises(TypeError, match="bucket method"):
+        router.transact(lambda transaction: transaction.bucket("mail/"))
+    with open_router(cluster.endpoints) as other, pytest.raises(InvalidArgument, match="another router"):
+        other.transact(lambda transaction: transaction.bucket(mail))
+
+
+@pytest.mark.anyio
+async def test_the_async_client_awaits_a_scan_or_iterates_over_it(cluster):
+    async with shardraft_router.open_router(cluster.endpoints, timeout_seconds=60) as router:
+        todo, done = router.bucket("todo/"), router.bucket("done/")
+        await todo.put_many({"a": 1, "b": 2, "c": 3})
+
+        async def move(transaction):
+            async for key, value in transaction.scan(limit=2, reverse=True):
+                transaction.delete(key)
+                transaction.bucket(done).put(key, value)
+            return await transaction.bucket(done).scan()
+
+        async def remaining(transaction):
+            return await transaction.scan(prefix="todo/")
+
+        async def use_foreign(transaction):
+            transaction.bucket(todo)
+
+        assert await todo.transact(move) == [("b", 2), ("c", 3)]
+        assert await router.transact(remaining) == [(b"todo/a", b"1")]
+        async with shardraft_router.open_router(cluster.endpoints) as other:
+            with pytest.raises(InvalidArgument, match="another router"):
+                await other.transact(use_foreign)
