@@ -67,7 +67,7 @@ def main(arguments: list[str] | None = None) -> int:
 
 def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench", description="shardraft and its peers, side by side.")
-    parser.add_argument("--quick", action="store_true", help="fewer and shorter rows: seven minutes instead of 50")
+    parser.add_argument("--quick", action="store_true", help="fewer and shorter rows: eight minutes instead of 50")
     parser.add_argument("--systems", help="only these, by name and comma: " + ", ".join(all_systems()))
     parser.add_argument("--only", help="only rows whose names begin so: puts, gets, workers, contenders, ycsb, ...")
     parser.add_argument("--out", type=Path, default=DEFAULT_OUT, help="where picture, JSON and data go")

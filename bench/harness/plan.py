@@ -70,10 +70,11 @@ QUICK = Scale(
     idlers=("shardraft", "etcd"),
     memory_systems=("shardraft", "etcd"),
     simulated_seeds=4,
-    minutes_max=7.0,
+    minutes_max=8.0,
 )
 MEMORY_RECORDS = 100_000
 WORKERS = 32
+LISTED_KEYS = 20_000
 CONTENTION_SECONDS_MAX = 2.0
 IDLE_SHARDS = 1_000
 SYNC_DELAY_MS = 5.0
@@ -175,7 +176,13 @@ def _workers(scale: Scale) -> list[LayoutOptions]:
     mixes = ("put", "get", "counter", "lock", "bank", "hot-bank")
     rows = [attrs.evolve(one, key=f"workers-{mix}", mix=mix, in_flight=WORKERS) for mix in mixes]
     rows.append(attrs.evolve(one, key="workers-free-lock", mix="lock"))
-    rows.append(attrs.evolve(one, key="workers-first-keys", mix="first-keys", records=scale.records // 2))
+    rows += [attrs.evolve(one, key=f"workers-{mix}-alone", mix=mix) for mix in ("put", "get", "bank")]
+    rows += [attrs.evolve(one, key=f"workers-{mix}", mix=mix, in_flight=4) for mix in ("large-put", "large-get")]
+    # Lists come last, so that they read a store that has been written to, not one that was just loaded.
+    sizes = (3, 1_000, LISTED_KEYS)
+    rows += [attrs.evolve(one, key=f"workers-list-{size}", mix="list", records=size) for size in sizes]
+    rows.append(attrs.evolve(one, key="workers-first-keys", mix="first-keys", records=LISTED_KEYS, batch=10))
+    rows.append(attrs.evolve(one, key="workers-page", mix="page", records=LISTED_KEYS, batch=100))
     return [(name, Cluster(), rows) for name in _interleave(scale, ("shardraft", "etcd"))]
 
 

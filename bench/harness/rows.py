@@ -41,7 +41,11 @@ CONTENTION_MIXES = {
     "cross-shard": "transfers between two accounts in different shards",
     "bank": "transfers among 1,000 accounts",
     "hot-bank": "transfers among 3 accounts",
-    "first-keys": "the first 10 keys of a large prefix",
+    "large-put": "puts of 100 kB",
+    "large-get": "linearizable gets of 100 kB",
+    "list": "a list of {records:,} keys with their values",
+    "first-keys": "the first {batch} of {records:,} keys",
+    "page": "a page of {batch} of {records:,} keys",
 }
 
 YCSB_MIXES = {
@@ -102,7 +106,7 @@ class Row:
     def workload(self) -> str:
         """A description of the workload. ``System.subject`` describes the cluster."""
         many = f"{self.in_flight} in flight"
-        work = CONTENTION_MIXES.get(self.mix)
+        work = CONTENTION_MIXES.get(self.mix, "").format(records=self.records, batch=self.batch)
         return {
             Kind.PUTS: f"puts, {many}",
             Kind.BATCHES: f"puts in batches of {self.batch:,}, {many}",

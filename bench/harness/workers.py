@@ -23,8 +23,8 @@ from bench.harness.process import Meter, Usage
 from bench.harness.rows import Row
 from bench.harness.stage import Stage
 
-FIRST_KEYS = 10
-PREFIX = b"list/"
+LIST_MIXES = ("list", "first-keys", "page")
+_LARGE_VALUE = Random(1).randbytes(100_000)
 _KEYS_PER_WORKER = 40
 _ACCOUNTS = {"bank": 1_000, "hot-bank": 3}
 
@@ -48,7 +48,8 @@ class BlockingClient(Protocol):
     def lock(self, name: bytes, /) -> Tenure:
         """Acquire and release the lock ``name``."""
 
-    def first_keys(self, prefix: bytes, count: int, /) -> list[bytes]: ...
+    def scan(self, start: bytes, end: bytes, limit: int | None, /) -> list[tuple[bytes, bytes]]:
+        """Return the first ``limit`` keys in [``start``, ``end``) with their values, or all of them for None."""
 
 
 @runtime_checkable
@@ -68,8 +69,7 @@ class _Report:
 async def run_workers(stage: Stage, row: Row) -> tuple[Load, Usage, int, int]:
     """Run a row with workers. Returns the load, its resource usage, and the numbers of checked and wrong results."""
     assert isinstance(stage.system, WorkerSystem)
-    listed = [PREFIX + key_of(number) for number in range(row.records)]
-    await stage.write((key, value_of(key)) for key in listed)
+    await stage.write(listed_entries(row))
     with _workers(await stage.system.blocking_client(stage.servers), row) as pipes:
         await _run_all(pipes, 0)  # Returns when all are connected.
         await _run_all(pipes, time.monotonic_ns() + int(row.warm_up_seconds * 1e9))
@@ -83,22 +83,29 @@ async def run_workers(stage: Stage, row: Row) -> tuple[Load, Usage, int, int]:
     cpu_seconds = sum(report.cpu_seconds for report in reports)
     others_share = max(0.0, usage.others_share - cpu_seconds / usage.seconds / multiprocessing.cpu_count())
     usage = attrs.evolve(usage, client_cpu_seconds=cpu_seconds, others_share=others_share)
-    if row.mix == "put":
+    if row.mix in ("put", "large-put"):
         latest = dict(results)
-        results = [value == await stage.client.get(key) for key, value in latest.items()]
+        results = [_value(row, number) == await stage.client.get(key) for key, number in latest.items()]
     elif row.mix in _ACCOUNTS:
         balances = Counter(target for _, target in results)
         balances.subtract(source for source, _ in results)
         results = [int(await stage.client.get(key) or 0) == balances[key] for key in _accounts(row)]
-    elif row.mix == "first-keys":
-        expected = sorted(listed)[:FIRST_KEYS]
-        results = [keys == expected for keys in results]
     return Load(len(latencies), usage.seconds, latencies), usage, len(results), count_wrong(row.mix, results)
+
+
+def listed_entries(row: Row) -> list[tuple[bytes, bytes]]:
+    """Return the keys and values that ``row`` lists, in key order. Rows of the same size share them."""
+    return sorted((b"list-%d/%b" % (row.records, key), value_of(key)) for key in map(key_of, range(row.records)))
+
+
+def _value(row: Row, number: int) -> bytes:
+    key = key_of(number)
+    return key + _LARGE_VALUE[len(key) :] if row.mix.startswith("large") else value_of(key)
 
 
 def _accounts(row: Row) -> list[bytes]:
     # The number comes first, because keys that differ only in their last digit hash to the same shard.
-    return [b"%d/%s" % (number, row.mix.encode()) for number in range(_ACCOUNTS.get(row.mix, 0))]
+    return [b"%d/%s" % (number, row.key.encode()) for number in range(_ACCOUNTS.get(row.mix, 0))]
 
 
 def count_wrong(mix: str, results: list[Any]) -> int:
@@ -165,20 +172,36 @@ def _work(connect: Callable[[], BlockingClient], row: Row, number: int, pipe: Co
         pipe.send(repr(error))
 
 
+def list_call(client: BlockingClient, row: Row) -> Callable[[int], bool]:
+    """Return the call of a row that lists keys. It returns whether the list was correct."""
+    entries, end = listed_entries(row), b"list-%d0" % row.records
+    limit = None if row.mix == "list" else row.batch
+
+    def call(number: int) -> bool:
+        first = number * row.batch % len(entries) if row.mix == "page" else 0
+        expected = entries if limit is None else entries[first : first + limit]
+        return client.scan(entries[first][0], end, limit) == expected
+
+    return call
+
+
 def _call_of(client: BlockingClient, row: Row, worker: int) -> Callable[[int], object]:
-    keys = [b"key-%04d-%07d" % (worker, number) for number in range(_KEYS_PER_WORKER)]
-    for key in keys if row.mix in ("put", "get") else keys[:1]:
-        client.put(key, value_of(key))
+    if row.mix in LIST_MIXES:
+        return list_call(client, row)
+    count = _KEYS_PER_WORKER if row.mix in ("put", "get") else 1
+    keys = [b"key-%04d-%07d" % (worker, number) for number in range(count)]
+    values = [_value(row, number) for number in range(count)]
+    for key, value in zip(keys, values, strict=True):
+        client.put(key, value)
     shared, accounts, random = row.key.encode(), _accounts(row), Random(worker)
 
-    def put(number: int) -> tuple[bytes, bytes]:
-        item = keys[number % len(keys)], value_of(key_of(number))
-        client.put(*item)
-        return item
+    def put(number: int) -> tuple[bytes, int]:
+        key = keys[number % count]
+        client.put(key, _value(row, number))
+        return key, number
 
     def get(number: int) -> bool:
-        key = keys[number % len(keys)]
-        return client.get(key) == value_of(key)
+        return client.get(keys[number % count]) == values[number % count]
 
     def transfer(_: int) -> tuple[bytes, bytes]:
         source, target = random.sample(accounts, 2)
@@ -188,10 +211,11 @@ def _call_of(client: BlockingClient, row: Row, worker: int) -> Callable[[int], o
     calls: dict[str, Callable[[int], object]] = {
         "put": put,
         "get": get,
+        "large-put": put,
+        "large-get": get,
         "bank": transfer,
         "hot-bank": transfer,
         "counter": lambda _: client.increment(shared),
         "lock": lambda _: client.lock(shared),
-        "first-keys": lambda _: client.first_keys(PREFIX, FIRST_KEYS),
     }
     return calls[row.mix]

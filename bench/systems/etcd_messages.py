@@ -7,6 +7,8 @@ generated classes, and so gives etcd the cheapest possible Python gRPC client.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from importlib import import_module
+from typing import Any
 
 import attrs
 
@@ -52,9 +54,23 @@ def range_request(start: bytes, limit: int) -> bytes:
     return _field(1, start or b"\0") + _field(2, b"\0") + b"\x18" + _varint(limit)
 
 
-def prefix_request(prefix: bytes, limit: int) -> bytes:
-    """Encode a RangeRequest for the first keys of a prefix, which must not end with 0xff."""
-    return _field(1, prefix) + _field(2, prefix[:-1] + bytes([prefix[-1] + 1])) + b"\x18" + _varint(limit)
+def bounded_request(start: bytes, end: bytes, limit: int) -> bytes:
+    """Encode a RangeRequest for the first keys in [``start``, ``end``). A ``limit`` of 0 requests all of them."""
+    return _field(1, start) + _field(2, end) + b"\x18" + _varint(limit)
+
+
+def range_response_class() -> Any:
+    """Return a protobuf class for the keys and values of a RangeResponse.
+
+    Its decoder is compiled, as in etcd's usual Python clients. ``read_entries`` would dominate the time of a long list.
+    """
+    descriptors = import_module("google.protobuf.descriptor_pb2")
+    file, field = descriptors.FileDescriptorProto(name="range.proto"), descriptors.FieldDescriptorProto
+    entry, response = file.message_type.add(name="KeyValue"), file.message_type.add(name="RangeResponse")
+    for name, number in (("key", 1), ("value", 5)):
+        entry.field.add(name=name, number=number, type=field.TYPE_BYTES, label=field.LABEL_OPTIONAL)
+    response.field.add(name="kvs", number=2, type=field.TYPE_MESSAGE, label=field.LABEL_REPEATED, type_name="KeyValue")
+    return import_module("google.protobuf.message_factory").GetMessages([file])["RangeResponse"]
 
 
 def put_if_request(key: bytes, value: bytes, revision: int) -> bytes:

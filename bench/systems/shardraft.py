@@ -161,8 +161,8 @@ class ShardraftWorker:
         with self._router.lock(name) as lease:
             return time.monotonic_ns(), time.monotonic_ns(), lease.fencing
 
-    def first_keys(self, prefix: bytes, count: int) -> list[bytes]:
-        return [key for key, _ in self._router.scan(prefix=prefix, limit=count)]
+    def scan(self, start: bytes, end: bytes, limit: int | None) -> list[tuple[bytes, bytes]]:
+        return list(self._router.scan(start=start, end=end, limit=limit))
 
 
 class Shardraft:
