@@ -267,7 +267,9 @@ def _delete_prefix(prefix: bytes, target: Target, *, asks: bool, as_json: bool) 
 @click.option("--end", metavar="KEY", help="The end of the range (exclusive).")
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="The maximum number of keys.")
 @click.option("--keys-only", is_flag=True, help="List keys without their values.")
-@click.option("--unordered", is_flag=True, help="Do not sort the keys, which is faster.")
+@click.option("--reverse", is_flag=True, help="List in descending order. --start remains the lower bound.")
+@click.option("--count", "only_count", is_flag=True, help="Print only the number of keys.")
+@click.option("--unordered", is_flag=True, help="List in any order, which is faster for all keys.")
 @base64_option
 @stale_option
 @max_age_option
@@ -281,6 +283,8 @@ def scan_command(
     end: str | None,
     limit: int | None,
     keys_only: bool,
+    reverse: bool,
+    only_count: bool,
     unordered: bool,
     is_base64: bool,
     stale: bool,
@@ -296,24 +300,38 @@ def scan_command(
     """
     if prefix and named_prefix:
         raise click.UsageError("give either a PREFIX or --prefix")
+    if reverse and unordered:
+        raise click.UsageError("give either --reverse or --unordered")
+    if only_count and limit is not None:
+        raise click.UsageError("--count counts all keys of the range, and takes no --limit")
+    head = bytes_of(prefix or named_prefix, is_base64=is_base64)
     bounds = [None if each is None else bytes_of(each, is_base64=is_base64) for each in (start, end)]
     policy = _policy_of(stale, max_age, at_least)
+
+    async def count(router: Router) -> None:
+        total = await router.count(prefix=head, start=bounds[0], end=bounds[1], policy=policy)
+        if as_json:
+            print_json({"count": total})
+        else:
+            print(total)
 
     async def scan(router: Router) -> None:
         output = standard_output()
         pages = router.scan(
-            prefix=bytes_of(prefix or named_prefix, is_base64=is_base64),
+            prefix=head,
             start=bounds[0],
             end=bounds[1],
             limit=limit,
             ordered=not unordered,
+            reverse=reverse,
+            keys_only=keys_only,
             policy=policy,
         )
         async with pages:
             async for key, value in pages:
                 output.write(_line(key, None if keys_only else value, as_json=as_json, is_base64=is_base64))
 
-    with_router(target_of(endpoints, timeout_seconds), scan)
+    with_router(target_of(endpoints, timeout_seconds), count if only_count else scan)
     return 0
 
 

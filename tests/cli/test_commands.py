@@ -133,6 +133,10 @@ def test_a_scan_lists_in_order_within_bounds(cluster: DevCluster) -> None:
     assert out(cluster.shardraft("scan", "scan/", "--keys-only", "--limit", "2")) == "scan/a\nscan/b\n"
     bounded = cluster.shardraft("scan", "scan/", "--start", "scan/b", "--end", "scan/d", "--keys-only")
     assert out(bounded) == "scan/b\nscan/c\n"
+    assert out(cluster.shardraft("scan", "scan/", "--reverse", "--limit", "2")) == "scan/d\tD\nscan/c\tC\n"
+    assert out(cluster.shardraft("scan", "scan/", "--count", "--start", "scan/b")) == "3\n"
+    assert json.loads(out(cluster.shardraft("scan", "scan/", "--count", "--json", "--max-age", "0"))) == {"count": 4}
+    assert cluster.shardraft("scan", "--count", "--limit", "1").returncode == 2
     unordered = out(cluster.shardraft("scan", "scan/", "--unordered", "--keys-only"))
     assert sorted(unordered.split()) == ["scan/a", "scan/b", "scan/c", "scan/d"]
 

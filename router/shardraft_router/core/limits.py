@@ -62,8 +62,6 @@ class RouterLimits:
     """The number of pages that one scan requests ahead of its consumer."""
     page_entries_max: int = 1024
     """Entries per page of a scan."""
-    page_keys_max: int = 128
-    """Has no effect. Programs that set it keep working."""
     timeout_ms_max: int = CLIENT_TIMEOUT_MS_MAX
     """The longest timeout of a call. A longer timeout raises InvalidArgument."""
     silence_ms_max: int = 1_500
