@@ -405,18 +405,12 @@ class Host:
             return 0
         if self._context.touched or self.tree.busy or self.reads.waiting or self.addresses.has_changed:
             return 0
-        return min(
-            self._timing.next_deadline_us(),
-            self.proofs.deadline_us,
-            self.polls.deadline_us,
-            self.reads.deadline_us,
-            self.transactions.deadline_us,
-            self.lock_queues.deadline_us,
-            self.reservations.deadline_us,
-            self.splits.deadline_us,
-            self.split_leader.deadline_us,
-            self.measuring.deadline_us,
-        )
+        # Compiled code evaluates ``min`` without allocating only if it has two arguments.
+        due_us = min(self._timing.next_deadline_us(), self.transactions.deadline_us)
+        due_us = min(due_us, min(self.proofs.deadline_us, self.reads.deadline_us))
+        due_us = min(due_us, min(self.polls.deadline_us, self.measuring.deadline_us))
+        due_us = min(due_us, min(self.lock_queues.deadline_us, self.reservations.deadline_us))
+        return min(due_us, min(self.splits.deadline_us, self.split_leader.deadline_us))
 
     def begin_turn(self, now_us: int) -> Turn:
         """Process the due timers and all touched voters, and return the output for the driver to carry out."""

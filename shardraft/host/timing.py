@@ -151,14 +151,14 @@ class Piggybacking:
 
         Those messages are sent in the next turn's frames, so ``turn`` can add commit indexes to the same frames.
         """
-        self._released_to.update(self._outbox.peer_messages)
+        for host in self._outbox.peer_messages:
+            self._released_to.add(host)
 
     def turn(self) -> None:
         """Add the unsent commit indexes to this turn's frames. Called after the other peer messages are collected."""
-        if self._voters:
+        if self._voters and (self._released_to or self._outbox.peer_messages):
             hosts = self._released_to.union(self._outbox.peer_messages)
-            if hosts:
-                self._voters = {shard: voter for shard, voter in self._voters.items() if voter.push_commit(hosts)}
+            self._voters = {shard: voter for shard, voter in self._voters.items() if voter.push_commit(hosts)}
         if self._released_to:
             self._released_to.clear()
 

@@ -100,14 +100,19 @@ class Layer:
         self.by_user_key = _Order(user_key_in)
         """Used only with hash partitioning."""
 
-    def install(self, changes: Mapping[bytes, Record | None]) -> None:
+    def install(self, changes: dict[bytes, Record | None]) -> None:
         """Add ``changes``, replacing any earlier records of the same keys."""
         held = self.changes
-        if not held.keys().isdisjoint(changes):
-            self.size_bytes -= _bytes_of({key: held[key] for key in changes if key in held})
-        held.update(changes)
-        self._has_deletes = self._has_deletes or None in changes.values()
-        self.size_bytes += _bytes_of(changes)
+        for key, record in changes.items():
+            if key not in held:
+                self.size_bytes += ENTRY_BYTES + len(key)
+            elif (former := held[key]) is not None:
+                self.size_bytes -= len(former)
+            held[key] = record
+            if record is None:
+                self._has_deletes = True
+            else:
+                self.size_bytes += len(record)
 
     def put(self, keys: Sequence[bytes], values: Sequence[bytes], first_revision: Revision) -> None:
         """Add the puts of a batch, with consecutive revisions from ``first_revision``."""
@@ -179,7 +184,7 @@ class WriteBuffer:
             return self._flushing.changes.get(key, MISSING)
         return found
 
-    def install(self, changes: Mapping[bytes, Record | None]) -> None:
+    def install(self, changes: dict[bytes, Record | None]) -> None:
         """Make applied ``changes`` visible to reads."""
         self._active.install(changes)
 
@@ -300,8 +305,3 @@ class BufferedKeys:
         keys += live
         if with_records:
             records += [rows[key] or b"" for key in live]
-
-
-def _bytes_of(changes: Mapping[bytes, Record | None]) -> int:
-    records = filter(None, changes.values())  # A record is never empty; None is a deletion.
-    return ENTRY_BYTES * len(changes) + sum(map(len, changes)) + sum(map(len, records))

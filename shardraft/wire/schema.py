@@ -43,6 +43,7 @@ shardraft sends one segment. Other implementations, which allocate growing segme
 
 _NAMES: Final = ("client", "common", "peer", "rescue", "stored")
 _SINGLE_TABLE: Final = struct.Struct("<II")
+_NUMBER: Final = struct.Struct("<Q")
 _WORDS_SLACK: Final = 128
 
 
@@ -123,6 +124,8 @@ def data_list(reader: Any, items_max: int = ITEMS_MAX) -> list[bytes]:
 
 def pack_numbers(numbers: Sequence[int]) -> bytes:
     """Pack numbers into a column of little-endian u64."""
+    if len(numbers) == 1:  # The usual case needs no format string to be built and looked up.
+        return _NUMBER.pack(numbers[0])
     return struct.pack(f"<{len(numbers)}Q", *numbers)
 
 

@@ -73,6 +73,8 @@ _RECEIPT: Final = 33
 _OPEN_LIST_REQUEST: Final = 34
 _DELAY_SPLITS: Final = 35
 _ROUTE_SIGNAL: Final = 36
+_STATUSES: Final = {int(status): status for status in Status}
+"""Calling ``Status`` runs interpreted code, so decoding does that only to raise the error for an unknown value."""
 
 
 def encode_item(item: Item) -> bytes:
@@ -111,7 +113,7 @@ def _read_item(reader: Reader) -> Item:
     kind, flag, _, number = header
     if kind == _VOTE:
         conflict = reader.result() if flag == Status.CONFLICT else None
-        return Vote(number, Status(flag), conflict, reader.strings(), reader.numbers())
+        return Vote(number, _STATUSES.get(flag) or Status(flag), conflict, reader.strings(), reader.numbers())
     if kind == _RECEIPT:
         return Receipt(number, reader.result())
     if kind == _OPEN_LIST_REQUEST:

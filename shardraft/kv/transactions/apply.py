@@ -19,6 +19,7 @@ from shardraft.kv.commands import (
 )
 from shardraft.kv.evaluation import conflict_at
 from shardraft.kv.machine import ShardStateMachine
+from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN
 from shardraft.kv.transactions.encoding import POSITION_BITS
 from shardraft.kv.transactions.steps import (
     Abort,
@@ -47,20 +48,26 @@ def prefetch_steps(machine: ShardStateMachine, steps: Sequence[Step]) -> bool:
 
     Returns whether the steps can be applied now. If not, the caller must call this again in a later turn.
     """
-    keys: list[bytes] = []
+    batches: list[Batch] = []
     checked: list[Batch] = []
+    operations = 0
     for step in steps:
         if isinstance(step, (End, Abort, OpenList)) or (isinstance(step, (Begin, Prepare)) and step.is_read):
             continue
-        batch = step.batch
+        batches.append(step.batch)
+        operations += len(step.batch.kinds)
         if checks_ranges(step):
-            checked.append(batch)
+            checked.append(step.batch)
+    if checked and not machine.prefetch_ranges(checked):
+        return False
+    if operations < PREFETCH_OPERATIONS_MIN:
+        return True
+    keys: list[bytes] = []
+    for batch in batches:
         for position in range(batch.kinds.count(CHECK_RANGE), len(batch.keys)):
             key = batch.keys[position]
             if (batch.kinds[position] != PUT or _is_conditional(batch, position)) and machine.key_range.holds(key):
                 keys.append(key)
-    if checked and not machine.prefetch_ranges(checked):
-        return False
     return machine.prefetch(Batch(b"", 0, 0, False, False, 0, bytes([KEEP]) * len(keys), keys, ()))
 
 

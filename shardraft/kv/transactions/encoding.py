@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from shardraft.kv.commands import Batch, BatchResult
 
@@ -14,7 +14,6 @@ POSITION_BITS: Final = 8
 The higher bits are the index of that entry.
 """
 
-_COUNT: Final = struct.Struct("<I")
 _HEADER: Final = struct.Struct("<BBIQB")
 """The header of a step, message or stored item: kind | flag | shard id | log index | position in the log entry.
 
@@ -36,13 +35,21 @@ class Writer:
     def header(self, kind: int, flag: int, shard: int, number: int) -> None:
         self._pieces.append(_HEADER.pack(kind, flag, shard, number >> POSITION_BITS, number % (1 << POSITION_BITS)))
 
+    def _u32(self, number: int) -> None:
+        # Most columns have a few items. Packing them one by one is cheaper than building a format for ``struct``.
+        self._pieces.append(number.to_bytes(4, "little"))
+
     def numbers(self, numbers: Sequence[int]) -> None:
         """Write a u32 count, then each number as a u64."""
-        self._pieces.append(struct.pack(f"<I{len(numbers)}Q", len(numbers), *numbers))
+        self._u32(len(numbers))
+        for number in numbers:
+            self._pieces.append(number.to_bytes(8, "little"))
 
     def strings(self, strings: Sequence[bytes]) -> None:
         """Write a u32 count, a u32 length for each string, then the strings."""
-        self._pieces.append(struct.pack(f"<{len(strings) + 1}I", len(strings), *[len(each) for each in strings]))
+        self._u32(len(strings))
+        for string in strings:
+            self._u32(len(string))
         self._pieces.extend(strings)
 
     def batch(self, batch: Batch) -> None:
@@ -73,9 +80,9 @@ class Reader:
             raise ValueError("a transaction field is truncated")
         return start
 
-    def _column(self, code: str, width: int) -> tuple[Any, ...]:
-        count: int = _COUNT.unpack_from(self._encoded, self._advance(4))[0]
-        return struct.unpack_from(f"<{count}{code}", self._encoded, self._advance(count * width)) if count else ()
+    def _u32_at(self, offset: int) -> int:
+        encoded = self._encoded
+        return encoded[offset] | encoded[offset + 1] << 8 | encoded[offset + 2] << 16 | encoded[offset + 3] << 24
 
     def header(self) -> tuple[int, int, int, int]:
         """Read the header of a step, message or stored item, and return (kind, flag, shard id, transaction number)."""
@@ -83,12 +90,15 @@ class Reader:
         return kind, flag, shard, index << POSITION_BITS | position
 
     def numbers(self) -> tuple[int, ...]:
-        return self._column("Q", 8)
+        count = self._u32_at(self._advance(4))
+        return struct.unpack_from(f"<{count}Q", self._encoded, self._advance(8 * count)) if count else ()
 
     def strings(self) -> list[bytes]:
         strings: list[bytes] = []
-        for length in self._column("I", 4):
-            start = self._advance(length)
+        count = self._u32_at(self._advance(4))
+        lengths_start = self._advance(4 * count)
+        for position in range(count):
+            start = self._advance(self._u32_at(lengths_start + 4 * position))
             strings.append(self._encoded[start : self._offset])
         return strings
 
