@@ -17,6 +17,7 @@ others are:
 - ``explaining``, ``outages``: saying why a command is still waiting, and diagnosing the cause.
 - ``failures``: a closed standard output, and exception groups.
 - ``terminal``: tables and progress bars.
+- ``colour``: colour for reports on terminals.
 - ``escaping``: escaping control characters for terminals.
 - ``output_files``: replacing an output file atomically.
 - ``layout``: re-exports from ``shardraft.local.layout``, for compatibility.

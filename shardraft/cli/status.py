@@ -14,7 +14,7 @@ from shardraft.admin.view import ClusterView, ShardView, change_of, level_in_wor
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
 from shardraft.cli.outages import why_unavailable
 from shardraft.cli.tree import tree_as_value
-from shardraft.reporting import EXIT_UNAVAILABLE
+from shardraft.reporting import EXIT_UNAVAILABLE, size_in_words
 from shardraft.requests import StatusReply
 from shardraft.shards.lineage import NUMBERS_GAP
 from shardraft.types import NO_HOST
@@ -122,7 +122,7 @@ def _shard_cells(shard: ShardView) -> tuple[str, ...]:
         if lag != 0 or host in shard.missing
     ]
     numbers = [_shortened(number) for number in (shard.term, shard.commit_index, shard.applied_index, shard.revision)]
-    log = f"{shard.log_bytes / 1e6:.1f} MB"
+    log = size_in_words(shard.log_bytes)
     return str(shard.shard), str(shard.leader), voters, *numbers, log, ", ".join(behind) or "none"
 
 
@@ -197,7 +197,7 @@ def _print_tls(hosts: Sequence[dict[str, int]], replies: Sequence[StatusReply]) 
 
 
 def _free(host: StatusReply) -> str:
-    return "unknown" if host.room.free_bytes is None else f"{host.room.free_bytes / 1e9:,.1f} GB"
+    return "unknown" if host.room.free_bytes is None else size_in_words(host.room.free_bytes)
 
 
 def _duration(milliseconds: int) -> str:

@@ -153,6 +153,14 @@ async def lifespan(gateway):
         yield
 
 
+def check_indented_json(page, router):
+    router.put("a&b/a.json", b'{"id":12345678901234567890,"a, \\"b":[{}]}')
+    page.get_by_role("button", name="a&b/a.json").press("Enter")
+    indented = '{\n  "id": 12345678901234567890,\n  "a, \\"b": [\n    {}\n  ]\n}'
+    assert page.locator("dialog pre").text_content() == indented
+    page.keyboard.press("Escape")
+
+
 def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
     gateway = Gateway(cluster.endpoints)
     with blocking.open_router(cluster.endpoints) as router, mounted(gateway) as base, page_of(browser, base) as page:
@@ -209,11 +217,7 @@ def test_keys_and_locks_work_by_keyboard_under_a_sub_path(browser, cluster):
         router.put("a&b/meanwhile", b"")
         page.go_back()
         expect(page.locator("#changes li").first).to_contain_text("meanwhile")
-        router.put("a&b/a.json", b'{"id":12345678901234567890,"a, \\"b":[{}]}')
-        page.get_by_role("button", name="a&b/a.json").press("Enter")
-        indented = '{\n  "id": 12345678901234567890,\n  "a, \\"b": [\n    {}\n  ]\n}'
-        assert page.locator("dialog pre").text_content() == indented
-        page.keyboard.press("Escape")
+        check_indented_json(page, router)
         page.get_by_role("button", name="Dark theme").press("Space")
         page.reload()
         expect(page.locator("html")).to_have_attribute("data-theme", "dark")
@@ -253,6 +257,7 @@ def test_the_page_handles_1000_shards_and_200_learners(browser, call):
         expect(page.locator(".tiles .tile")).to_have_count(1000)
         expect(page.locator('.edge[data-child="333"]')).to_have_text("lag 48K · age ≤ 95 s")
         assert page.evaluate("document.body.scrollHeight") < 3 * VIEWPORT["height"]
+        assert page.locator("#hosts").evaluate("hosts => hosts.scrollWidth <= hosts.clientWidth")
         audit(page, "large")
         page.get_by_label("Go to shard").fill("777")
         expect(page.locator("#grid .found")).to_have_text("#777")

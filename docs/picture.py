@@ -1,4 +1,4 @@
-"""Takes the picture of the status page for the README: ``python -m tests.gateway.picture [PATH]``.
+"""Takes the picture of the status page for the README: ``python -m docs.picture [PATH]``.
 
 It needs the packages of ``make test-ui``, and takes about 80 seconds. The picture shows real figures, so use the
 compiled build on an otherwise idle machine.
@@ -28,7 +28,7 @@ PAUSE_SECONDS = 0.01
 """The pause between requests. It leaves CPU time for the learners, also on a machine with two cores."""
 
 
-def write_and_read(endpoints, stop):
+def write_and_read(endpoints: list[str], stop: threading.Event) -> None:
     with blocking.open_router(endpoints) as router:
         while not stop.wait(PAUSE_SECONDS):
             router.put_many(dict.fromkeys(random.sample(KEYS, BATCH_KEYS), bytes(100)))
@@ -36,7 +36,7 @@ def write_and_read(endpoints, stop):
                 router.get(key)
 
 
-def survey(base, seconds):
+def survey(base: str, seconds: float) -> None:
     """Poll as an open page does, so that the charts have a history without a browser competing for the CPU."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
@@ -44,7 +44,7 @@ def survey(base, seconds):
         time.sleep(1)
 
 
-def main():
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("path", nargs="?", type=Path, default=ROOT / "docs/status-page.png")
     parser.add_argument("--seconds", type=float, default=55, help="the length of the charts (default: 55)")
