@@ -4,6 +4,7 @@ Each function does in one call what would otherwise take many Python calls for e
 never interpret keys or values, keep no state, and use no clock, file or socket.
 
 - ``plain``: the Python implementation, which is also the specification. Start reading here.
+- ``blocks``: the same for the functions that pack, merge and list the blocks of the key index.
 - ``native``: the C implementation, in compiled builds only.
 - ``functions``: exports the C functions if they are available, and otherwise the Python ones. Import from here.
 """

@@ -1,4 +1,4 @@
-/* The C implementation of plain.py, which specifies each function: records, messages, leaves and digests.
+/* The C implementation of plain.py and blocks.py, which specify each function.
 
    While a mutable sequence is read, no object is allocated that could trigger the garbage collector. So no Python code
    runs, and nothing can change the sequence. Functions that allocate such objects while they read use tuples instead.
@@ -1016,7 +1016,7 @@ static PyObject *octets_merge_leaves(PyObject *module, PyObject *args) {
     return rows != NULL || PyErr_Occurred() ? rows : PyErr_NoMemory();
 }
 
-/* KEY INDEX: keys in the order of user keys. */
+/* KEY INDEX: sorting keys by user key, packing them into blocks, and merging blocks. blocks.py specifies these. */
 
 #define SLOT_BYTES 2
 
@@ -1041,6 +1041,392 @@ static PyObject *octets_seek_user_key(PyObject *module, PyObject *const *args, P
             high = middle;
     }
     return PyLong_FromSsize_t(low);
+}
+
+#define PREFIX_BYTES 4
+#define END_BYTES 4
+#define IS_DELETED (1u << 31)
+/* Sorting this many entries takes a few hundred microseconds. Sorting more releases the GIL. */
+#define ALONE_ENTRIES_MAX 4096
+
+typedef struct {
+    uint64_t word;   /* The part of the entry by which it is currently being sorted. */
+    const char *key; /* The routing key. In a block, the prefix is stored just before it. */
+    char prefix[PREFIX_BYTES];
+    uint16_t size;
+    uint8_t origin, is_deleted;
+} Entry;
+
+typedef struct {
+    Entry *all; /* The entries, followed by as much spare room for sorting. */
+    size_t count;
+} Entries;
+
+static int reserve_entries(Entries *entries, size_t count) {
+    entries->count = 0;
+    entries->all = PyMem_RawMalloc(2 * count * sizeof(Entry) + 1);
+    return entries->all != NULL ? 0 : (PyErr_NoMemory(), -1);
+}
+
+/* A stable merge sort, which takes linear time for entries that are already in order. */
+static void sort_by_word(Entry *entries, Entry *spare, size_t count) {
+    if (count <= 8) {
+        for (size_t next = 1; next < count; next++) {
+            Entry moved = entries[next];
+            size_t at = next;
+            for (; at > 0 && entries[at - 1].word > moved.word; at--)
+                entries[at] = entries[at - 1];
+            entries[at] = moved;
+        }
+        return;
+    }
+    size_t half = count / 2;
+    sort_by_word(entries, spare, half);
+    sort_by_word(entries + half, spare, count - half);
+    if (entries[half - 1].word <= entries[half].word)
+        return;
+    memcpy(spare, entries, half * sizeof(Entry));
+    const Entry *left = spare, *right = entries + half;
+    Entry *to = entries;
+    while (left < spare + half && right < entries + count) {
+        int is_right = right->word < left->word;
+        *to++ = *(is_right ? right : left);
+        right += is_right;
+        left += !is_right;
+    }
+    memcpy(to, left, (size_t)(spare + half - left) * sizeof(Entry));
+}
+
+static uint64_t append_bytes(uint64_t word, const char *bytes, size_t count) {
+    for (size_t at = 0; at < count; at++)
+        word = word << 8 | (unsigned char)bytes[at];
+    return word;
+}
+
+/* Sorts entries whose routing keys are equal from the slot up to byte `depth`. Each pass compares seven more bytes as
+   one integer, whose lowest byte is the number of bytes left, up to 8. Keys often share a long prefix, and this reads
+   it once per key instead of once per comparison. */
+static void sort_entries(Entry *entries, Entry *spare, size_t count, size_t depth) {
+    for (Entry *entry = entries; entry < entries + count; entry++) {
+        size_t left = entry->size - depth;
+        if (left >= 8)
+            entry->word = append_bytes(0, entry->key + depth, 7) << 8 | 8;
+        else
+            entry->word = append_bytes(0, entry->key + depth, left) << 8 * (7 - left) << 8 | left;
+    }
+    sort_by_word(entries, spare, count);
+    for (size_t first = 0, end; first < count; first = end) {
+        for (end = first + 1; end < count && entries[end].word == entries[first].word; end++)
+            ;
+        if (end - first == 1)
+            continue;
+        if ((entries[first].word & 0xFF) == 8) {
+            sort_entries(entries + first, spare, end - first, depth + 7);
+            continue;
+        }
+        for (Entry *entry = entries + first; entry < entries + end; entry++)
+            entry->word = append_bytes(append_bytes(0, entry->prefix, PREFIX_BYTES), entry->key, SLOT_BYTES);
+        sort_by_word(entries + first, spare, end - first);
+    }
+}
+
+static void sort_all(Entries *entries) {
+    PyThreadState *others = entries->count > ALONE_ENTRIES_MAX ? PyEval_SaveThread() : NULL;
+    sort_entries(entries->all, entries->all + entries->count, entries->count, SLOT_BYTES);
+    if (others != NULL)
+        PyEval_RestoreThread(others);
+}
+
+static int have_one_user_key(const Entry *one, const Entry *other) {
+    return one->size == other->size && !memcmp(one->key + SLOT_BYTES, other->key + SLOT_BYTES, one->size - SLOT_BYTES);
+}
+
+static size_t packed_bytes(const Entry *entry) { return END_BYTES + PREFIX_BYTES + (size_t)entry->size; }
+
+/* Builds the block of `count` entries that take `size` bytes, and returns the tuple (last user key, block). */
+static PyObject *make_block(const Entry *entries, size_t count, size_t size) {
+    if (size >= IS_DELETED) {
+        PyErr_SetString(PyExc_OverflowError, "too many entries for a block");
+        return NULL;
+    }
+    PyObject *block = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(COUNT_BYTES + size));
+    if (block == NULL)
+        return NULL;
+    char *ends = PyBytes_AS_STRING(block) + COUNT_BYTES, *content = ends + END_BYTES * count, *at = content;
+    write_u32(PyBytes_AS_STRING(block), count);
+    for (const Entry *entry = entries; entry < entries + count; entry++, ends += END_BYTES) {
+        memcpy(at, entry->prefix, PREFIX_BYTES);
+        memcpy(at + PREFIX_BYTES, entry->key, entry->size);
+        at += PREFIX_BYTES + entry->size;
+        write_u32(ends, (size_t)(at - content) | (entry->is_deleted ? IS_DELETED : 0));
+    }
+    const Entry *last = entries + count - 1;
+    return Py_BuildValue("y#N", last->key + SLOT_BYTES, (Py_ssize_t)last->size - SLOT_BYTES, block);
+}
+
+static PyObject *make_blocks(const Entries *entries, Py_ssize_t block_bytes_max, int evenly) {
+    const Entry *all = entries->all;
+    size_t room = block_bytes_max > COUNT_BYTES ? (size_t)block_bytes_max - COUNT_BYTES : 1, left = 0;
+    for (size_t number = 0; number < entries->count; number++)
+        left += packed_bytes(all + number);
+    PyObject *blocks = PyList_New(0);
+    for (size_t first = 0, end; blocks != NULL && first < entries->count; first = end) {
+        size_t share = evenly ? left / ((left + room - 1) / room) : room, size = packed_bytes(all + first);
+        for (end = first + 1; end < entries->count; size += packed_bytes(all + end++))
+            if ((size >= share || size + packed_bytes(all + end) > room) && !have_one_user_key(all + end - 1, all + end))
+                break;
+        PyObject *block = make_block(all + first, end - first, size);
+        if (block == NULL || PyList_Append(blocks, block) < 0)
+            Py_CLEAR(blocks);
+        Py_XDECREF(block);
+        left -= size;
+    }
+    return blocks;
+}
+
+/* Adds the entries of one (prefix, keys, records) part that `count_keys` has checked. Returns -1 on an error. */
+static int add_keys(Entries *entries, PyObject *part) {
+    PyObject *keys = PyTuple_GET_ITEM(part, 1), *records = PyTuple_GET_ITEM(part, 2);
+    for (Py_ssize_t number = 0; number < PyTuple_GET_SIZE(keys); number++) {
+        PyObject *key = PyTuple_GET_ITEM(keys, number), *record = PyTuple_GET_ITEM(records, number);
+        if (!PyBytes_CheckExact(key) || !(record == Py_None || PyBytes_CheckExact(record))) {
+            PyErr_SetString(PyExc_TypeError, "keys and records are bytes");
+            return -1;
+        }
+        if (PyBytes_GET_SIZE(key) > UINT16_MAX) {
+            PyErr_SetString(PyExc_OverflowError, "a key that is too long for a block");
+            return -1;
+        }
+        if (PyBytes_GET_SIZE(key) < SLOT_BYTES)
+            continue;
+        Entry *entry = entries->all + entries->count++;
+        *entry = (Entry){.key = PyBytes_AS_STRING(key), .size = (uint16_t)PyBytes_GET_SIZE(key)};
+        entry->is_deleted = record == Py_None || PyBytes_GET_SIZE(record) == 0;
+        memcpy(entry->prefix, PyBytes_AS_STRING(PyTuple_GET_ITEM(part, 0)), PREFIX_BYTES);
+    }
+    return 0;
+}
+
+/* Returns the number of keys in `parts`, or -1 with an exception set if a part is not (prefix, keys, records). */
+static Py_ssize_t count_keys(PyObject *parts) {
+    Py_ssize_t count = 0;
+    for (Py_ssize_t number = 0; number < PyTuple_GET_SIZE(parts); number++) {
+        PyObject *part = PyTuple_GET_ITEM(parts, number), *prefix, *keys, *records;
+        if (!PyTuple_CheckExact(part)) {
+            PyErr_SetString(PyExc_TypeError, "a part is a tuple");
+            return -1;
+        }
+        if (!PyArg_ParseTuple(part, "SO!O!:pack_index", &prefix, &PyTuple_Type, &keys, &PyTuple_Type, &records))
+            return -1;
+        if (PyBytes_GET_SIZE(prefix) != PREFIX_BYTES || PyTuple_GET_SIZE(keys) != PyTuple_GET_SIZE(records)) {
+            PyErr_SetString(PyExc_ValueError, "a part has a prefix of four bytes, and a record for each key");
+            return -1;
+        }
+        count += PyTuple_GET_SIZE(keys);
+    }
+    return count;
+}
+
+static PyObject *octets_pack_index(PyObject *module, PyObject *args) {
+    PyObject *parts, *blocks = NULL;
+    Py_ssize_t block_bytes_max, count;
+    Entries entries;
+    if (!PyArg_ParseTuple(args, "O!n:pack_index", &PyTuple_Type, &parts, &block_bytes_max) ||
+        (count = count_keys(parts)) < 0 || reserve_entries(&entries, (size_t)count) < 0)
+        return NULL;
+    int error = 0;
+    for (Py_ssize_t number = 0; number < PyTuple_GET_SIZE(parts) && !error; number++)
+        error = add_keys(&entries, PyTuple_GET_ITEM(parts, number)) < 0;
+    if (!error) {
+        sort_all(&entries);
+        blocks = make_blocks(&entries, block_bytes_max, 0);
+    }
+    PyMem_RawFree(entries.all);
+    return blocks;
+}
+
+/* The entries of a block from `low` up to `high`. */
+typedef struct {
+    const char *ends, *content;
+    size_t content_size;
+    uint32_t low, high;
+} Block;
+
+static int refuse_block(void) {
+    PyErr_SetString(PyExc_ValueError, "these bytes are no block");
+    return -1;
+}
+
+/* Reads entry `number` of a block. Returns -1 with an exception set if its offsets are invalid. */
+static int read_entry(const Block *block, uint32_t number, Entry *entry) {
+    const char *ends = block->ends + END_BYTES * (size_t)number;
+    size_t begin = number == 0 ? 0 : read_u32(ends - END_BYTES) & ~IS_DELETED, end = read_u32(ends) & ~IS_DELETED;
+    if (end > block->content_size || end < begin + PREFIX_BYTES + SLOT_BYTES || end - begin - PREFIX_BYTES > UINT16_MAX)
+        return refuse_block();
+    *entry = (Entry){.key = block->content + begin + PREFIX_BYTES, .size = (uint16_t)(end - begin - PREFIX_BYTES)};
+    entry->is_deleted = (read_u32(ends) & IS_DELETED) != 0;
+    memcpy(entry->prefix, block->content + begin, PREFIX_BYTES);
+    return 0;
+}
+
+/* Finds the block's first entry with a user key of at least `key`. Returns -1 with an exception set on an error. */
+static int seek_entry(const Block *block, PyObject *key, uint32_t *found) {
+    uint32_t low = block->low, high = block->high;
+    while (low < high) {
+        uint32_t middle = low + (high - low) / 2;
+        Entry entry;
+        if (read_entry(block, middle, &entry) < 0)
+            return -1;
+        if (compare(entry.key + SLOT_BYTES, entry.size - SLOT_BYTES, PyBytes_AS_STRING(key),
+                    (size_t)PyBytes_GET_SIZE(key)) < 0)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    *found = low;
+    return 0;
+}
+
+/* Selects the entries of a block with user keys in [start, end). `end` may be NULL. Returns -1 on an error. */
+static int open_block(Block *block, PyObject *bytes, PyObject *start, PyObject *end) {
+    if (!PyBytes_CheckExact(bytes)) {
+        PyErr_SetString(PyExc_TypeError, "a block is bytes");
+        return -1;
+    }
+    size_t size = (size_t)PyBytes_GET_SIZE(bytes);
+    uint32_t count = size >= COUNT_BYTES ? read_u32(PyBytes_AS_STRING(bytes)) : 0;
+    if (count == 0 || count > (size - COUNT_BYTES) / END_BYTES)
+        return refuse_block();
+    const char *ends = PyBytes_AS_STRING(bytes) + COUNT_BYTES;
+    *block = (Block){ends, ends + END_BYTES * (size_t)count, size - COUNT_BYTES - END_BYTES * (size_t)count, 0, count};
+    if (seek_entry(block, start, &block->low) < 0)
+        return -1;
+    return end != NULL && PyBytes_GET_SIZE(end) > 0 ? seek_entry(block, end, &block->high) : 0;
+}
+
+static PyObject *octets_first_index_key(PyObject *module, PyObject *args) {
+    PyObject *bytes, *start;
+    Block block;
+    Entry entry;
+    if (!PyArg_ParseTuple(args, "SS:first_index_key", &bytes, &start) || open_block(&block, bytes, start, NULL) < 0)
+        return NULL;
+    if (block.low == block.high)
+        Py_RETURN_NONE;
+    if (read_entry(&block, block.low, &entry) < 0)
+        return NULL;
+    return PyBytes_FromStringAndSize(entry.key + SLOT_BYTES, entry.size - SLOT_BYTES);
+}
+
+/* Returns whether an odd number of `bounds` is at most the database key of an entry that is in a block. */
+static int is_inside(const Entry *entry, PyObject *bounds) {
+    Py_ssize_t low = 0, high = PyTuple_GET_SIZE(bounds);
+    while (low < high) {
+        Py_ssize_t middle = low + (high - low) / 2;
+        PyObject *bound = PyTuple_GET_ITEM(bounds, middle);
+        if (compare(PyBytes_AS_STRING(bound), (size_t)PyBytes_GET_SIZE(bound), entry->key - PREFIX_BYTES,
+                    PREFIX_BYTES + (size_t)entry->size) <= 0)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low % 2;
+}
+
+static int check_bounds(PyObject *bounds) {
+    int are_bytes = PyTuple_CheckExact(bounds);
+    for (Py_ssize_t number = 0; are_bytes && number < PyTuple_GET_SIZE(bounds); number++)
+        are_bytes = PyBytes_CheckExact(PyTuple_GET_ITEM(bounds, number));
+    if (!are_bytes)
+        PyErr_SetString(PyExc_TypeError, "the bounds are a tuple of byte strings");
+    return are_bytes ? 0 : -1;
+}
+
+/* Keeps the first of each group of equal entries. Unless `bounds` is None, it must also be live and inside them. */
+static void keep_newest(Entries *entries, PyObject *bounds) {
+    size_t kept = 0;
+    Entry previous = {0};
+    for (size_t number = 0; number < entries->count; number++) {
+        Entry entry = entries->all[number];
+        int is_older = entry.word == previous.word && entry.size == previous.size &&
+                       !memcmp(entry.key - PREFIX_BYTES, previous.key - PREFIX_BYTES, PREFIX_BYTES + entry.size);
+        if (!is_older && (bounds == Py_None || (!entry.is_deleted && is_inside(&entry, bounds))))
+            entries->all[kept++] = entry;
+        previous = entry;
+    }
+    entries->count = kept;
+}
+
+/* Collects the newest entries of `blocks` in order. Returns -1 on an error. The caller must free `entries->all`. */
+static int merge_entries(Entries *entries, PyObject *blocks, PyObject *start, PyObject *end, PyObject *bounds) {
+    Py_ssize_t count = PyTuple_GET_SIZE(blocks), used = 0;
+    Block *opened = PyMem_Calloc((size_t)count + 1, sizeof *opened);
+    if (opened == NULL)
+        return PyErr_NoMemory(), -1;
+    int error = bounds != Py_None && check_bounds(bounds) < 0;
+    size_t total = 0;
+    for (Py_ssize_t number = 0; number < count && !error; number++) {
+        error = open_block(opened + number, PyTuple_GET_ITEM(blocks, number), start, end) < 0;
+        total += opened[number].high - opened[number].low;
+        used += opened[number].high > opened[number].low;
+    }
+    error = error || reserve_entries(entries, total) < 0;
+    for (Py_ssize_t number = 0; number < count && !error; number++)
+        for (uint32_t at = opened[number].low; at < opened[number].high && !error; at++) {
+            error = read_entry(opened + number, at, entries->all + entries->count) < 0;
+            entries->all[entries->count++].origin = (uint8_t)number;
+        }
+    PyMem_Free(opened);
+    if (error)
+        return -1;
+    if (used > 1)
+        sort_all(entries);
+    keep_newest(entries, bounds);
+    return 0;
+}
+
+static PyObject *octets_merge_index(PyObject *module, PyObject *args) {
+    PyObject *blocks, *start, *end, *bounds;
+    Py_ssize_t block_bytes_max;
+    int evenly;
+    Entries entries = {NULL, 0};
+    if (!PyArg_ParseTuple(args, "O!SSOnp:merge_index", &PyTuple_Type, &blocks, &start, &end, &bounds, &block_bytes_max,
+                          &evenly))
+        return NULL;
+    int error = merge_entries(&entries, blocks, start, end, bounds) < 0;
+    PyObject *merged = error ? NULL : make_blocks(&entries, block_bytes_max, evenly);
+    PyMem_RawFree(entries.all);
+    return merged;
+}
+
+static PyObject *make_listing(const Entries *entries) {
+    PyObject *keys = PyList_New((Py_ssize_t)entries->count);
+    PyObject *origins = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)entries->count);
+    for (size_t number = 0; keys != NULL && origins != NULL && number < entries->count; number++) {
+        const Entry *entry = entries->all + number;
+        PyObject *key = PyBytes_FromStringAndSize(entry->key - PREFIX_BYTES, PREFIX_BYTES + entry->size);
+        PyList_SET_ITEM(keys, number, key);
+        PyBytes_AS_STRING(origins)[number] = (char)entry->origin;
+        if (key == NULL)
+            Py_CLEAR(keys);
+    }
+    PyObject *listing = keys != NULL && origins != NULL ? PyTuple_Pack(2, keys, origins) : NULL;
+    Py_XDECREF(keys);
+    Py_XDECREF(origins);
+    return listing;
+}
+
+static PyObject *octets_list_index(PyObject *module, PyObject *args) {
+    PyObject *blocks, *start, *end, *bounds;
+    Entries entries = {NULL, 0};
+    if (!PyArg_ParseTuple(args, "O!SSO!:list_index", &PyTuple_Type, &blocks, &start, &end, &PyTuple_Type, &bounds))
+        return NULL;
+    if (PyTuple_GET_SIZE(blocks) > UINT8_MAX + 1) {
+        PyErr_SetString(PyExc_ValueError, "at most 256 blocks can be listed");
+        return NULL;
+    }
+    PyObject *listing = merge_entries(&entries, blocks, start, end, bounds) < 0 ? NULL : make_listing(&entries);
+    PyMem_RawFree(entries.all);
+    return listing;
 }
 
 /* DIGESTS of rows, in memory or in an LMDB page. A page is read from disk and may be corrupt, so every offset and size
@@ -1134,6 +1520,10 @@ static PyMethodDef functions[] = {
     {"find_row", (PyCFunction)(void (*)(void))octets_find_row, METH_FASTCALL, NULL},
     {"merge_leaves", octets_merge_leaves, METH_VARARGS, NULL},
     {"seek_user_key", (PyCFunction)(void (*)(void))octets_seek_user_key, METH_FASTCALL, NULL},
+    {"pack_index", octets_pack_index, METH_VARARGS, NULL},
+    {"merge_index", octets_merge_index, METH_VARARGS, NULL},
+    {"list_index", octets_list_index, METH_VARARGS, NULL},
+    {"first_index_key", octets_first_index_key, METH_VARARGS, NULL},
     {"digest_rows", octets_digest_rows, METH_O, NULL},
     {"digest_page", octets_digest_page, METH_O, NULL},
     {NULL, NULL, 0, NULL},

@@ -1,4 +1,4 @@
-"""The functions of ``plain``, implemented in C. Only compiled builds have them; ``functions`` chooses."""
+"""The functions of ``plain`` and ``blocks``, in C. Only compiled builds have them; ``functions`` chooses."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -33,5 +33,21 @@ def merge_leaves(
     runs: tuple[tuple[bytes | memoryview, ...], ...], after: bytes, end: bytes, rows_max: int, bytes_max: int, /
 ) -> list[tuple[bytes, bytes]]: ...
 def seek_user_key(keys: list[bytes], user_key: bytes, /) -> int: ...
+def pack_index(
+    parts: tuple[tuple[bytes, tuple[bytes, ...], tuple[bytes | None, ...]], ...], block_bytes_max: int, /
+) -> list[tuple[bytes, bytes]]: ...
+def merge_index(
+    blocks: tuple[bytes, ...],
+    start: bytes,
+    end: bytes,
+    bounds: tuple[bytes, ...] | None,
+    block_bytes_max: int,
+    evenly: bool,
+    /,
+) -> list[tuple[bytes, bytes]]: ...
+def list_index(
+    blocks: tuple[bytes, ...], start: bytes, end: bytes, bounds: tuple[bytes, ...], /
+) -> tuple[list[bytes], bytes]: ...
+def first_index_key(block: bytes, start: bytes, /) -> bytes | None: ...
 def digest_rows(rows: Sequence[tuple[bytes, bytes | memoryview]], /) -> int: ...
 def digest_page(page: bytes, /) -> tuple[bytes, int] | None: ...

@@ -12,7 +12,6 @@ import heapq
 import struct
 import zlib
 from array import array
-from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from operator import add, itemgetter
 from typing import Any, Final
@@ -50,7 +49,6 @@ _ROW: Final = struct.Struct("<3I")
 _PAGE: Final = struct.Struct("<12xHH")
 _PAGE_ROW: Final = struct.Struct("<IHH4s")
 _LEAF_BYTES_MAX: Final = (1 << 31) - 1
-_after_slot: Final = itemgetter(slice(2, None))
 _MIX_PRIME: Final = 0x100000001B3
 """The prime of the 64-bit FNV hash."""
 assert _RECORD.size == RECORD_HEADER_BYTES
@@ -406,14 +404,6 @@ def _rows_in(leaf: bytes) -> Iterator[tuple[bytes, bytes]]:
             raise ValueError("these bytes are no leaf")
         yield leaf[begin : content + key_end], leaf[content + key_end : content + end]
         begin = content + end
-
-
-def seek_user_key(keys: list[bytes], user_key: bytes, /) -> int:
-    """Return the position of the first of ``keys`` whose user key is at least ``user_key``.
-
-    ``keys`` must be sorted by their user keys: the bytes after the two of the slot.
-    """
-    return bisect_left(keys, user_key, key=_after_slot)
 
 
 def digest_rows(rows: Sequence[tuple[bytes, bytes | memoryview]], /) -> int:

@@ -6,11 +6,14 @@ The databases of the state environment, where *ns* is the number of a key namesp
                  b"replica" | shard u32 BE                -> this host's replica id for the shard, or its tombstone
     machines     shard u32 BE                             -> machine state (``wire.stored``)
     keys         ns u32 BE | routing key                  -> the key's record (``kv.records``); the *main tree*
+                 0 u32 BE | 0 u8                          -> a record with the marker of the key index
+                 0 u32 BE | 1 u8 | last user key          -> a record with a block of that index (``state.key_index``)
     expiries     ns u32 BE | expires u64 BE | routing key -> checksum u32 of this row's key; the expiry index
                  ns u32 BE | 8 bytes 0xff | routing key   -> a renewal of a large value (``state.renewals``)
                  0 u32 BE                                 -> the list of separate expiry indexes (``state.expiries``)
     run0 ..      the last database key in the leaf        -> a leaf of flushed rows that are not yet merged into
                                                              ``keys`` (``state.runs``, ``octets.pack_leaves``)
+                 0 u32 BE | 1 u8 | last user key          -> a record with a block of the run's keys
 
 A shard's namespace is either its shard id or a number from the counter ``next_home``. In a leaf, an empty record is a
 deletion.
@@ -63,6 +66,10 @@ EXPIRY_INDEXES_KEY: Final = SHARD_KEY.pack(0)
 
 The list is a row of the expiries database, and not of ``meta``, so that the digests cover it.
 """
+INDEX_MARKER_KEY: Final = SHARD_KEY.pack(0) + b"\0"
+INDEX_BLOCK_PREFIX: Final = SHARD_KEY.pack(0) + b"\1"
+INDEX_END: Final = SHARD_KEY.pack(0) + b"\2"
+"""In the main tree and in a run, the key index sorts before this key, and the rows of all shards after it."""
 
 _CHECKSUM: Final = struct.Struct("<I")
 _VERSION_MAX: Final = 255
@@ -80,6 +87,7 @@ _LEVEL_HOLD_KIND: Final = 20
 _NEXT_NAMESPACE_KIND: Final = 21
 _DIGESTS_KIND: Final = 22
 _EXPIRY_INDEXES_KIND: Final = 23
+_INDEX_MARKER_KIND: Final = 24
 _BASE_BODY: Final = struct.Struct("<BBHQQ")
 _BASE: Final = struct.Struct("<IBBHQQ")
 _FORMAT_BODY: Final = struct.Struct("<BBH8s")
@@ -115,6 +123,8 @@ _DIGESTED_NAMESPACE: Final = struct.Struct("<4s16s")
 _EXPIRY_INDEXES_HEAD: Final = struct.Struct("<BBH")
 _EXPIRY_INDEX: Final = struct.Struct("<IHH")
 """One separate expiry index: its number, and the lengths of the two database keys that follow."""
+_INDEX_MARKER_HEAD: Final = struct.Struct("<BBHI")
+"""The format, the kind, a reserved field and the number of tracked bounds. Each bound follows as length u16 | key."""
 
 ExpiryIndex: TypeAlias = tuple[int, bytes, bytes]
 """A separate expiry index: the number that prefixes its rows, and the range [start, end) of the keys that it covers.
@@ -317,6 +327,26 @@ def decode_expiry_indexes(record: bytes) -> list[ExpiryIndex]:
         offset = middle + end_bytes
         indexes.append((number, record[middle - start_bytes : middle], record[middle:offset]))
     return indexes
+
+
+def encode_index_marker(tracked: tuple[bytes, ...], complete: tuple[bytes, ...]) -> bytes:
+    """Encode the bounds of the keys that the key index tracks, and of those for which it is complete."""
+    items = [len(bound).to_bytes(2, "little") + bound for bound in tracked + complete]
+    body = _INDEX_MARKER_HEAD.pack(FORMAT_VERSION, _INDEX_MARKER_KIND, 0, len(tracked)) + b"".join(items)
+    return _CHECKSUM.pack(crc32(body)) + body
+
+
+def decode_index_marker(record: bytes) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+    """Return the tracked and the complete bounds in a record of ``encode_index_marker``. Raises ``StorageError``."""
+    _check(record, len(record), _INDEX_MARKER_KIND, "marker of the key index")
+    tracked: int = _INDEX_MARKER_HEAD.unpack_from(record, _CHECKSUM.size)[3]
+    bounds: list[bytes] = []
+    end = _CHECKSUM.size + _INDEX_MARKER_HEAD.size
+    while end < len(record):
+        start = end + 2
+        end = start + int.from_bytes(record[end:start], "little")
+        bounds.append(record[start:end])
+    return tuple(bounds[:tracked]), tuple(bounds[tracked:])
 
 
 def _check(record: bytes, size: int, kind: int, name: str, version_max: int = FORMAT_VERSION) -> None:

@@ -20,7 +20,7 @@ from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone
 from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.kv.machine import MachineState
-from shardraft.kv.scan import IndexedKeys, Scan
+from shardraft.kv.scan import Scan
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
@@ -203,6 +203,7 @@ class DiskStore:
         # Bind the hot paths directly, which saves a method call each.
         self.get = state.get
         self.get_many = state.get_many
+        self.read_index = state.read_index
         self.read_entries = log.read_entries
         self.begin_commit = log.begin_commit
         self.end_commit = log.end_commit
@@ -254,6 +255,7 @@ class DiskStore:
 
     def raise_level(self, level: int) -> None:
         self._state.raise_level(level)
+        self._build_index()
 
     def hold_level(self, level: int) -> None:
         self._state.hold_level(level)
@@ -268,9 +270,11 @@ class DiskStore:
                 f"{shard_map.cluster_id.hex()}: give this host the endpoints of its own cluster"
             )
         self._state.save_shard_map(shard_map, self.identity.host)
+        self._build_index()
 
     def create_replica(self, replica: ReplicaId, state: MachineState) -> None:
         self._state.create_replica(replica, state)
+        self._build_index()
 
     def remove_replica(self, shard: ShardId, replica: ReplicaId) -> None:
         self._incoming.discard(shard)
@@ -284,6 +288,7 @@ class DiskStore:
 
     def commit_state(self, batch: StateBatch) -> None:
         self._state.commit(batch)
+        self._build_index()  # A build that ran out of disk space resumes here, if the host never becomes idle.
         if self._is_low_on_space() and _mostly_deletes(batch):
             # A deletion frees no space until its run is merged, and a host that keeps receiving deletes never becomes
             # idle. So merge immediately.
@@ -297,20 +302,30 @@ class DiskStore:
         return left_bytes < limits.disk_regained_bytes
 
     def sweep(self) -> bool:
-        """Delete a batch of rows that no shard owns. Returns whether there may be more. Call on the state thread."""
-        return self._state.sweep()
+        """Do one step of deleting rows that no shard owns, or of building the key index.
+
+        Returns whether more work may remain. Call on the state thread.
+        """
+        return self._state.sweep() or self._build_index() or self._state.sweep_index()
+
+    def _build_index(self) -> bool:
+        """Do one step of building the key index, if the disk has room. One step completes it for empty shards."""
+        return self._state.is_indexing and self._has_space_to_merge() and self._state.build_index()
+
+    def _has_space_to_merge(self) -> bool:
+        return self.free_bytes() >= self._disk_free_bytes_min + 2 * self._state.runs_bytes()
 
     def merge_when_idle(self) -> bool:
-        """Do one step of idle work: delete rows that no shard owns, merge runs, or check rows for corruption.
+        """Do one step of idle work: ``sweep``, merge runs, or check rows for corruption.
 
         Returns whether more work remains. Call on the state thread.
 
         Merging and checking are skipped unless the free space exceeds the reserve (``_disk_free_bytes_min``) by twice
         the size of the runs: until a merge ends its rows are stored twice, at worst in half-full pages.
         """
-        if self._state.sweep():
+        if self.sweep():
             return True
-        if self.free_bytes() < self._disk_free_bytes_min + 2 * self._state.runs_bytes():
+        if not self._has_space_to_merge():
             return False
         return self._state.merge_when_idle() or self._state.scrub()
 
@@ -318,18 +333,6 @@ class DiskStore:
         self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
     ) -> Scan:
         return self._state.scan(shard, start, end, within, reverse)
-
-    def read_index(
-        self,
-        shards: list[ShardId],
-        spans: list[KeyRange],
-        within: KeyRange,
-        reverse: bool,
-        with_records: bool,
-        rows_max: int,
-        bytes_max: int,
-    ) -> IndexedKeys | None:
-        return None
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         return self._state.due(shard, until_ms, rows_max, after)

@@ -18,7 +18,7 @@ from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineState
 from shardraft.kv.records import decode_record
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, renewed
-from shardraft.kv.scan import Scan, skip_scan, skip_scan_back
+from shardraft.kv.scan import IndexedKeys, Scan, skip_scan, skip_scan_back
 from shardraft.octets.functions import find_row
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
@@ -26,22 +26,25 @@ from shardraft.storage.environment import META, Cursor, Database, Environment, T
 from shardraft.storage.layout import (
     DIGESTS_KEY,
     EXPIRY_INDEXES_KEY,
+    INDEX_MARKER_KEY,
     RUNS_KEY,
     SHARD_KEY,
     SHARD_MAP_KEY,
     decode_digests,
+    decode_index_marker,
     decode_runs,
     shard_key,
 )
 from shardraft.storage.state.digests import check_namespace
 from shardraft.storage.state.expiries import ExpiryIndexes
+from shardraft.storage.state.key_index import Bounds, IndexRead, bounds_of, covers, damaged_index, ranges_in
 from shardraft.storage.state.namespaces import (
     KeyNamespace,
     KeyNamespaces,
     ReplicaRecord,
     read_replicas,
 )
-from shardraft.storage.state.renewals import StoredRenewals
+from shardraft.storage.state.renewals import StoredRenewals, renewed_record
 from shardraft.storage.state.runs import (
     CACHED_SECONDS,
     RUN_NAMES,
@@ -97,6 +100,10 @@ class StateReader(Environment):
         """
         self.namespaces = KeyNamespaces(self._read_namespace)
         self._decoded_indexes = ExpiryIndexes()
+        self.indexed: Bounds = ()
+        """The database keys for which the key index is complete. ``Indexer`` assigns it after each commit."""
+        self._selection: tuple[object, Bounds | None] = (None, None)
+        """The arguments and the result of the last ``_select``. Most reads of a host name the same shards."""
 
     def _expiry_indexes(self, transaction: Transaction) -> ExpiryIndexes:
         """Return the list of expiry indexes as of ``transaction``. It is decoded again only if it has changed."""
@@ -194,6 +201,64 @@ class StateReader(Environment):
             skip, edge = (skip_scan_back, end) if reverse else (skip_scan, start)
             scans = [source(edge) if within is None else skip(source, edge, within) for source in sources]
             yield from heapq.merge(*scans, key=_key_of, reverse=reverse)
+
+    def read_index(
+        self,
+        shards: list[ShardId],
+        spans: list[KeyRange],
+        within: KeyRange,
+        reverse: bool,
+        with_records: bool,
+        rows_max: int,
+        bytes_max: int,
+    ) -> IndexedKeys | None:
+        """Return the flushed keys at one end of a range of user keys; see ``host.ports.Store.read_index``."""
+        bounds = self._select(list(map(self.namespaces.__getitem__, shards)), spans)
+        if bounds is None:
+            return None
+        try:
+            transaction, runs = self._begin_get()
+            try:
+                reading = IndexRead(transaction, reverse, with_records, rows_max, bytes_max)
+                found = reading.read(runs, bounds, within)
+                if self._renewed_prefixes:
+                    self._renew_records(transaction, reading.db_keys, found.records)
+            finally:
+                transaction.abort()
+        except lmdb.Error as error:
+            raise self.read_error(error) from error
+        except ValueError as error:
+            raise damaged_index(within.start) from error
+        return found
+
+    def _select(self, namespaces: list[KeyNamespace], spans: list[KeyRange]) -> Bounds | None:
+        """Return the database keys of each namespace in its span, or None if the key index is incomplete for any."""
+        indexed = self.indexed
+        known, bounds = self._selection
+        if known != (indexed, namespaces, spans):
+            parts = [
+                (whole, KeyNamespace.of(whole.number, span)) for whole, span in zip(namespaces, spans, strict=True)
+            ]
+            bounds = bounds_of((max(whole.start, part.start), min(whole.end, part.end)) for whole, part in parts)
+            if not (indexed and all(covers(indexed, start, end) for start, end in ranges_in(bounds))):
+                bounds = None
+            self._selection = (indexed, namespaces, list(spans)), bounds
+        return bounds
+
+    def _renew_records(self, transaction: Transaction, db_keys: list[bytes], records: list[bytes]) -> None:
+        for position, record in enumerate(records):
+            if len(record) > REWRITTEN_VALUE_BYTES_MAX:
+                prefix, key = db_keys[position][: SHARD_KEY.size], db_keys[position][SHARD_KEY.size :]
+                if prefix in self._renewed_prefixes:
+                    records[position] = renewed_record(key, record, self._renewals(transaction, prefix).find(key))
+
+    def read_index_marker(self) -> tuple[Bounds, Bounds]:
+        """Return the stored bounds of the keys that the key index tracks, and of those for which it is complete."""
+        with self.reading(KEYS) as transaction, self.error_context("key index"):
+            record = transaction.get(INDEX_MARKER_KEY)
+            if record is None:
+                return (), ()
+            return decode_index_marker(decode_record(INDEX_MARKER_KEY[SHARD_KEY.size :], record).value)
 
     def records(
         self, transaction: Transaction, namespace: KeyNamespace, start: bytes = b"", end: bytes = b""

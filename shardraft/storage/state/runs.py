@@ -7,7 +7,7 @@ tree. In a run, an empty record is a deletion; a real record is never empty.
 
 A run consists of *leaves* (``octets.pack_leaves``). A leaf holds as many rows as fit in a page, and is stored under the
 key of its last row. So one LMDB call handles about a dozen rows, and a key can only be in the first leaf whose own key
-is greater than or equal to it.
+is greater than or equal to it. The leaves may be preceded by blocks of the key index (``key_index``).
 
 A run is filled in several transactions, and becomes visible in the transaction that writes the machine states. Merging
 changes where a record is stored, but never the result of a read: a merged run stays visible until it is dropped, and
@@ -31,7 +31,7 @@ from shardraft.kv.records import Record
 from shardraft.octets.functions import crc32, merge_leaves, pack_leaves, sort_places
 from shardraft.octets.plain import first_row
 from shardraft.storage.environment import CORRUPTION_ADVICE, META, PUT_RECORDS_MAX, Cursor, Database, Environment
-from shardraft.storage.layout import EMPTY_SUM, RUNS_KEY, RunSum, encode_runs
+from shardraft.storage.layout import EMPTY_SUM, INDEX_END, RUNS_KEY, RunSum, encode_runs
 
 BufferTransaction: TypeAlias = "lmdb.Transaction[memoryview]"
 """A read transaction opened with ``buffers=True``. Its keys and records are views that are valid only until it ends."""
@@ -126,6 +126,8 @@ def rows_of_run_back(run: Cursor, end: bytes) -> Iterator[Row]:
     """Yield the rows of a run before the database key ``end``, in descending order, including deletions."""
     if run.set_range(end) or run.last():
         for key, leaf in run.iterprev():
+            if key < INDEX_END:
+                return
             for row in reversed(_merged(((leaf,),), b"", key, len(leaf), len(leaf))):
                 if row[0] < end:
                     yield row

@@ -21,8 +21,9 @@ from shardraft.kv.commands import Expiry
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.records import Record, encode_record
 from shardraft.kv.renewals import RENEWALS_LEVEL, renewed
+from shardraft.kv.scan import KEY_INDEX_LEVEL
 from shardraft.octets.functions import crc32
-from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.keyspace import KeyRange, Partitioning
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.storage.environment import META, Transaction
@@ -32,6 +33,7 @@ from shardraft.storage.layout import (
     EXPIRY_INDEXES_KEY,
     FORMAT_KEY,
     IDENTITY_KEY,
+    INDEX_END,
     LEVEL_HOLD_KEY,
     NEXT_NAMESPACE_KEY,
     RUNS_KEY,
@@ -58,6 +60,7 @@ from shardraft.storage.layout import (
 from shardraft.storage.pacing import Pace
 from shardraft.storage.state.digests import DigestedTree, compare_digests, read_rows
 from shardraft.storage.state.expiries import SEPARATE_INDEXES_LEVEL, ExpiryIndexes, expiry_rows
+from shardraft.storage.state.indexing import BLOCK_BYTES_MAX, Indexer, blocks_of, row_of
 from shardraft.storage.state.namespaces import (
     AFTER_ALL_KEYS,
     FIRST_NAMESPACE,
@@ -92,6 +95,7 @@ from shardraft.storage.state.scrubbing import Scrubbing
 from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, HostId, Identity, ReplicaId, ShardId
 from shardraft.wire.stored import (
     decode_namespace,
+    decode_shard_map,
     encode_identity,
     encode_machine_state,
     encode_shard_map,
@@ -118,6 +122,11 @@ SWEPT_ROWS_MAX: Final = 4096
 """The most rows without an owning shard that one transaction deletes. They are adjacent, so they occupy few pages."""
 _SLICE_BYTES: Final = 128 << 10
 """The size of the leaves packed in one call, which takes about 50 us."""
+_BLOCKS_PER_ROW: Final = 8
+"""A flush counts this many merged blocks of the key index as one merged row.
+
+Each row may change a block of its own, and merging must keep up with flushing even then.
+"""
 
 Changes: TypeAlias = Mapping[bytes, Mapping[bytes, Record | None]]
 """The records to write, by namespace prefix and routing key. None or an empty record is a deletion."""
@@ -147,11 +156,15 @@ class StateEnvironment(StateReader):
 
             Maps each namespace number to the database key at which ``sweep`` resumes deleting and moving those rows.
             """
+            self._key_tree = DigestedTree(self, KEYS, self._digests.keys)
+            self._indexer = Indexer(self, self._key_tree, self._changing)
+            with self.reading(META) as transaction, self.error_context("shard map"):
+                stored = transaction.get(SHARD_MAP_KEY)
+                self._is_hashed = stored is not None and decode_shard_map(stored).partitioning is Partitioning.HASH
         except BaseException:
             self.close()
             raise
         self._refresh_runs()
-        self._key_tree = DigestedTree(self, KEYS, self._digests.keys)
         self._expiry_tree = DigestedTree(self, EXPIRIES, self._digests.expiries)
         self._may_be_unowned = True
         """Whether there may be rows that no shard owns, left by a crash, a replica removal, a split or a snapshot."""
@@ -170,6 +183,8 @@ class StateEnvironment(StateReader):
         """The runs in the current merge, newest first. They are always the oldest runs, a suffix of ``_runs``."""
         self._merged_to = b""
         """The last database key that the current merge has written. Not persisted: a merge restarts after a crash."""
+        self._blocks_merged_to: bytes | None = None
+        """The user key at which the current merge continues with the key index, or None if it has merged all of it."""
 
     def _split_namespaces(self) -> dict[int, bytes]:
         """Return the value of ``_narrowed_namespaces`` that sweeps the namespaces of all shards that were split."""
@@ -279,15 +294,20 @@ class StateEnvironment(StateReader):
                 for image in images:
                     self._key_tree.put(transaction, _rows_of(image, self.namespaces[image.state.shard].prefix))
                     self._put_all_but_keys(transaction, image)
+                self._indexer.put(transaction, self._changes_of(images))
         for image in images:
             self._update_range(image.state)
         budget = records + records // 4
         while budget > 0 and self._start_merge_if_due():
             self._pace.begin_transaction()
-            cached_since = time.monotonic() - CACHED_SECONDS
-            if not self._check_next_run(run for run in self._merging if self._filled_at.get(run, 0) < cached_since):
-                budget -= self._merge(MERGED_UNDER_PRESSURE if self._pace.is_saturated else 1)
+            budget -= self._check_or_merge(MERGED_UNDER_PRESSURE if self._pace.is_saturated else 1)
         self.sweep()
+
+    def _check_or_merge(self, times: int) -> int:
+        """Verify a run of the current merge that may have left the page cache, or else continue like ``_merge``."""
+        cached_since = time.monotonic() - CACHED_SECONDS
+        old = (run for run in self._merging if self._filled_at.get(run, cached_since) <= cached_since)
+        return 0 if self._check_next_run(old) else self._merge(times)
 
     def _update_range(self, state: MachineState) -> None:
         """Update the cached key range of a shard after ``state`` is persisted.
@@ -332,6 +352,8 @@ class StateEnvironment(StateReader):
             # still use it.
             others = others[1:]
         leaves = chain.from_iterable(leaves_of(prefix, changes[prefix], _SLICE_BYTES) for prefix in sorted(changes))
+        if self.is_indexing:
+            leaves = chain(_block_rows(changes), leaves)
         self._publish_run(images, run, self._fill(run, leaves), others)
 
     def _add_rewriting_run(self, images: Sequence[MachineImage]) -> None:
@@ -395,7 +417,7 @@ class StateEnvironment(StateReader):
         """Return the rows of ``run``, overlaid with ``changes``."""
         joined: dict[bytes, dict[bytes, Record | None]] = {prefix: {} for prefix in changes}
         with self.reading(META) as transaction:
-            for db_key, record in rows_of_run(transaction.cursor(self._run_databases[run]), b""):
+            for db_key, record in rows_of_run(transaction.cursor(self._run_databases[run]), INDEX_END):
                 joined.setdefault(db_key[: SHARD_KEY.size], {})[db_key[SHARD_KEY.size :]] = record
         for prefix, later in changes.items():
             joined[prefix].update(later)
@@ -438,7 +460,7 @@ class StateEnvironment(StateReader):
         """
         while len(self._runs) == RUNS_MAX:
             self._start_merge_if_due()
-            self._merge()
+            self._check_or_merge(1)
         return min(set(range(RUNS_MAX)) - set(self._runs))
 
     def merge_when_idle(self) -> bool:
@@ -449,14 +471,14 @@ class StateEnvironment(StateReader):
         if not self._merging:
             if self._check_next_run(self._runs):
                 return True
-            self._merging, self._merged_to = self._runs, b""
+            self._start_merge()
         if self._merging:
-            self._merge()
+            self._check_or_merge(1)
         return bool(self._runs)
 
     def purge(self) -> None:
         """Delete every row that no read can return. No reader may be active, because the unused runs are emptied."""
-        while self.merge_when_idle() or self.sweep():
+        while self.merge_when_idle() or self.sweep() or self.sweep_index():
             pass
         with self.writing() as transaction:
             for run in self._run_databases:
@@ -478,13 +500,17 @@ class StateEnvironment(StateReader):
     def _start_merge_if_due(self) -> bool:
         """Start a merge if there are at least ``MERGED_RUNS`` runs. Returns whether a merge is in progress."""
         if not self._merging and len(self._runs) >= MERGED_RUNS:
-            self._merging, self._merged_to = self._runs, b""
+            self._start_merge()
         return bool(self._merging)
+
+    def _start_merge(self) -> None:
+        self._merging, self._merged_to, self._blocks_merged_to = self._runs, INDEX_END, b""
 
     def _merge(self, times: int = 1) -> int:
         """Merge up to ``times`` batches of rows into the main tree in one transaction. Returns the number of rows.
 
-        If all rows are already merged, drops the oldest run of the merge instead and returns 0.
+        Once all rows are merged, it merges blocks of the key index instead, and returns their cost as a number of rows.
+        After those, it drops the oldest run of the merge and returns 0.
         """
         merging = [self._run_databases[number] for number in self._merging]
         merged = 0
@@ -496,6 +522,9 @@ class StateEnvironment(StateReader):
                 self._key_tree.put(transaction, rows)
                 self._merged_to = rows[-1][0]
                 merged += len(rows)
+            if not merged and self.is_indexing and self._blocks_merged_to is not None:
+                self._blocks_merged_to, blocks = self._indexer.merge(transaction, merging, self._blocks_merged_to)
+                merged = 1 + blocks // _BLOCKS_PER_ROW
             if not merged:
                 # Drop one run per transaction, because each drop takes milliseconds. Drop the oldest first: without the
                 # newer runs, its stale rows would shadow the merged values.
@@ -519,6 +548,7 @@ class StateEnvironment(StateReader):
             transaction.put(SHARD_MAP_KEY, encode_shard_map(shard_map), db=self.database(META))
             for shard in shards_created_on(shard_map, host):
                 self._create_shard(transaction, shard, shard.membership.replica_on(host), shard_map)
+        self._is_hashed = shard_map.partitioning is Partitioning.HASH
 
     def _create_shard(self, transaction: Transaction, shard: Shard, replica: ReplicaId, shard_map: ShardMap) -> None:
         """Create an empty state for a shard of the map, unless this host has the shard or a voter's tombstone for it.
@@ -655,6 +685,32 @@ class StateEnvironment(StateReader):
         transaction.put(shard_key(state.shard), record, db=self._machines)
         self._digests.indexes[state.shard] = state.last_applied
 
+    # The key index
+
+    @property
+    def is_indexing(self) -> bool:
+        """Whether this state has a key index, which may still be incomplete."""
+        return self._is_hashed and self.level >= KEY_INDEX_LEVEL
+
+    def build_index(self) -> bool:
+        """Do one step of adding the rows that the key index lacks. Returns False if it is complete or not needed."""
+        if not self.is_indexing:
+            return False
+        with self.reading(META) as transaction:
+            cursors = [transaction.cursor(self._run_databases[run]) for run in self._runs]
+            has_earlier_runs = any(cursor.first() and cursor.key() >= INDEX_END for cursor in cursors)
+        if has_earlier_runs:  # Runs from before ``KEY_INDEX_LEVEL`` have no blocks.
+            self.merge_when_idle()
+            return True
+        return self._indexer.build(self._shard_ranges())
+
+    def sweep_index(self) -> bool:
+        """Do one step of deleting the key index's entries that no shard owns. Returns False if there are none."""
+        return self.is_indexing and self._indexer.sweep(self._shard_ranges())
+
+    def _shard_ranges(self) -> list[tuple[bytes, bytes]]:
+        return [(each.start, each.end) for each in map(self.namespaces.__getitem__, self._digests.indexes)]
+
     # Namespaces
 
     def _namespace_for(self, transaction: Transaction, shard: ShardId) -> int:
@@ -684,7 +740,7 @@ class StateEnvironment(StateReader):
         # ``_sweep_narrowed`` checks the rows of the other indexes one by one.
         used = {0, *(namespace.number for namespace in namespaces), *(index[0] for index in indexes.separate)}
         self._may_be_unowned = (
-            self._sweep(self._key_tree, namespaces)
+            self._sweep(self._key_tree, [KeyNamespace.of(0, KeyRange()), *namespaces])
             or self._sweep(self._expiry_tree, [KeyNamespace.of(number, KeyRange()) for number in used])
             or self._sweep_narrowed(namespaces, indexes)
         )
@@ -774,6 +830,13 @@ class StateEnvironment(StateReader):
 def _rows_of(image: MachineImage, prefix: bytes) -> list[Row]:
     """Return an image's changes as ascending rows of the main tree, with an empty record for each deletion."""
     return [(prefix + key, record or DELETED) for key, record in sorted(image.changes.items(), key=_key_of)]
+
+
+def _block_rows(changes: Changes) -> Iterator[list[Leaf]]:
+    """Yield the blocks of the key index for a run of ``changes``, in slices like those of ``leaves_of``."""
+    rows = map(row_of, blocks_of(changes, BLOCK_BYTES_MAX))
+    while some := list(islice(rows, _SLICE_BYTES // BLOCK_BYTES_MAX + 1)):
+        yield some
 
 
 def _shard_of(image: MachineImage) -> ShardId:

@@ -1,0 +1,245 @@
+"""Writes the key index (``key_index``): with each flush and merge, and in the background for rows that it lacks.
+
+The marker has two sets of database keys. Flushes and merges update the blocks of the main tree for the *tracked* keys.
+A range becomes tracked before it is built, and *complete* once the build has added all rows that the main tree had. A
+merge writes a run's rows before its blocks, so a build in between never adds a key whose deletion was already indexed.
+Builds and sweeps persist no position: they restart after a crash.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from typing import Final
+
+from shardraft.kv.commands import Stored
+from shardraft.kv.records import HEADER_BYTES, Record, check_record, encode_record
+from shardraft.octets.blocks import Block
+from shardraft.octets.functions import first_index_key, merge_index, pack_index
+from shardraft.shards.keyspace import SLOT_BYTES, prefix_range
+from shardraft.storage.environment import Cursor, Database, Transaction
+from shardraft.storage.layout import (
+    INDEX_BLOCK_PREFIX,
+    INDEX_END,
+    INDEX_MARKER_KEY,
+    SHARD_KEY,
+    encode_index_marker,
+)
+from shardraft.storage.state.digests import STEP_BYTES_MAX, DigestedTree, read_rows
+from shardraft.storage.state.key_index import Bounds, block_at, bounds_of, covers, ranges_in
+from shardraft.storage.state.reading import StateReader
+from shardraft.storage.state.runs import DELETED, LEAF_BYTES_MAX, Row
+from shardraft.storage.state.scrubbing import seek
+
+BLOCK_BYTES_MAX: Final = LEAF_BYTES_MAX - HEADER_BYTES
+"""The size of a block whose record fills one page."""
+REPACKED_BLOCKS: Final = 8
+"""A block that overflows or becomes half empty is repacked with its successors, this many blocks in all.
+
+An overflow then leaves nine blocks 89 % full, where dividing the one block would leave two half empty.
+"""
+MERGED_BLOCKS_MAX: Final = 256
+"""The most blocks that one step reads from all runs together, and that one step of a sweep reads."""
+WRITTEN_BLOCKS_MAX: Final = 512
+"""A step of a merge ends once it has written about this many blocks."""
+BUILT_ROWS_MAX: Final = 4096
+"""The most rows that one step of a build reads, which takes about 10 ms."""
+SLOT_ROWS_MAX: Final = 32
+"""The most rows that a build reads from one slot before it turns to the slot with the lowest unread user key."""
+_ONE_BLOCK: Final = 1 << 30
+_HEAD_BYTES: Final = SHARD_KEY.size + SLOT_BYTES
+
+
+def blocks_of(changes: Mapping[bytes, Mapping[bytes, Record | None]], bytes_max: int) -> list[Block]:
+    """Return the blocks for changed records, which are given by namespace prefix and routing key."""
+    return pack_index(
+        tuple([(prefix, tuple(each), tuple(each.values())) for prefix, each in changes.items()]), bytes_max
+    )
+
+
+def row_of(block: Block) -> Row:
+    db_key = INDEX_BLOCK_PREFIX + block[0]
+    return db_key, encode_record(db_key[SHARD_KEY.size :], Stored(0, block[1]))
+
+
+class Indexer:
+    """Maintains the blocks and the marker in the main tree. Used only on the state thread.
+
+    ``changing`` opens a write transaction that also persists the digests.
+    """
+
+    def __init__(
+        self, state: StateReader, tree: DigestedTree, changing: Callable[[], AbstractContextManager[Transaction]]
+    ) -> None:
+        self._state = state
+        self._tree = tree
+        self._changing = changing
+        self._tracked, state.indexed = state.read_index_marker()
+        self._kept = self._tracked
+        """The keys whose entries are written. During a sweep, they are fewer than the tracked keys."""
+        self._swept_to = b""
+        """The user key at which the current sweep continues."""
+        self._building: Bounds = ()
+        self._unbuilt: list[tuple[bytes, bytes, bytes]] = []
+        """A heap of what the current build has yet to read: a lower bound on the user keys, and a range of rows.
+
+        Reading the lowest user keys first concentrates the entries of one step in few blocks.
+        """
+
+    def put(self, transaction: Transaction, changes: Mapping[bytes, Mapping[bytes, Record | None]]) -> None:
+        """Index the changes that ``transaction`` writes directly to the main tree."""
+        for _, block in blocks_of(changes, _ONE_BLOCK) if self._kept else ():
+            self._apply(transaction, block, None)
+
+    def merge(self, transaction: Transaction, runs: Sequence[Database], start: bytes) -> tuple[bytes | None, int]:
+        """Merge some blocks of ``runs``, newest first, into the main tree, from the user key ``start`` on.
+
+        Returns the user key at which to continue or None at the end, and the number of blocks written.
+        """
+        blocks: list[bytes] = []
+        ends: list[bytes] = []
+        count = max(1, MERGED_BLOCKS_MAX // len(runs))
+        for run in runs if self._kept else ():
+            cursor = transaction.cursor(run)
+            found = _blocks_from(cursor, count) if cursor.set_range(INDEX_BLOCK_PREFIX + start) else []
+            blocks += [block for _, block in found]
+            if len(found) == count:
+                ends.append(found[-1][0] + b"\0")
+        end = min(ends, default=b"")
+        for _, changes in merge_index(tuple(blocks), start, end, None, _ONE_BLOCK, False):
+            stopped_at, written = self._apply(transaction, changes, WRITTEN_BLOCKS_MAX)
+            return stopped_at or end or None, written
+        return end or None, 0
+
+    def _apply(self, transaction: Transaction, changes: bytes, written_max: int | None) -> tuple[bytes | None, int]:
+        """Merge the block ``changes`` into the blocks of the main tree, at most once per transaction.
+
+        Returns the first user key that ``written_max`` left unmerged, if any, and the number of blocks written.
+        """
+        cursor = transaction.cursor(self._tree.database)
+        last_block = _last_block(cursor)
+        rows: dict[bytes, Record] = {}
+        key = first_index_key(changes, b"")
+        while key is not None and (written_max is None or len(rows) < written_max):
+            old: list[Block] = []
+            if last_block is not None:
+                seek(cursor, INDEX_BLOCK_PREFIX + min(key, last_block))
+                old = _blocks_from(cursor, 1)
+            new = self._merged(changes, key, old, last_block)
+            is_misfit = len(new) > 1 or any(2 * len(block) < BLOCK_BYTES_MAX for _, block in new)
+            if is_misfit and new != old and old and old[0][0] != last_block:
+                old += _blocks_from(cursor, REPACKED_BLOCKS - 1)
+                new = self._merged(changes, key, old, last_block)
+            _replace(rows, old, new)
+            key = first_index_key(changes, old[-1][0] + b"\0") if old and old[-1][0] != last_block else None
+        self._tree.put(transaction, sorted(rows.items()))
+        return key, len(rows)
+
+    def _merged(self, changes: bytes, key: bytes, old: list[Block], last_block: bytes | None) -> list[Block]:
+        """Return the replacement for the adjacent blocks ``old``, with the changes from ``key`` on that they cover."""
+        is_last = not old or old[-1][0] == last_block
+        start = min(key, first_index_key(old[0][1], b"") or b"") if old else key
+        end = b"" if is_last else old[-1][0] + b"\0"
+        # Fill the blocks at the end completely: if keys ascend, no later key is added to them.
+        blocks = (changes, *[block for _, block in old])
+        return merge_index(blocks, start, end, self._kept, BLOCK_BYTES_MAX, not is_last)
+
+    # Background work
+
+    def build(self, owned: list[tuple[bytes, bytes]]) -> bool:
+        """Do one step of indexing the ``owned`` ranges that are incomplete. Returns False if there are none.
+
+        Every run must have its blocks.
+        """
+        if not self._unbuilt:
+            lacking = bounds_of(each for each in owned if not covers(self._state.indexed, *each))
+            if not lacking:
+                return False
+            self._building, self._unbuilt = lacking, [(b"", start, end) for start, end in ranges_in(lacking)]
+            self._tracked, self._kept = _union(self._tracked, lacking), _union(self._kept, lacking)
+        with self._changing() as transaction:
+            for _, block in blocks_of(self._next_keys(transaction.cursor(self._tree.database)), _ONE_BLOCK):
+                self._apply(transaction, block, None)
+            complete = self._state.indexed if self._unbuilt else _union(self._state.indexed, self._building)
+            self._put_marker(transaction, complete)
+        self._state.indexed = complete
+        return True
+
+    def _next_keys(self, cursor: Cursor) -> dict[bytes, dict[bytes, Record | None]]:
+        """Read the next rows of the build. Each is verified, because its key gets a new checksum in the index."""
+        found: dict[bytes, dict[bytes, Record | None]] = {}
+        unbuilt, rows_left, bytes_left = self._unbuilt, BUILT_ROWS_MAX, STEP_BYTES_MAX
+        while unbuilt and rows_left > 0 and bytes_left > 0:
+            _, start, end = heapq.heappop(unbuilt)
+            if not seek(cursor, start) or cursor.key() >= end:
+                continue
+            slot_end = prefix_range(cursor.key()[:_HEAD_BYTES]).end
+            if slot_end < end:
+                heapq.heappush(unbuilt, (b"", slot_end, end))
+            rows = read_rows(cursor, start, min(end, slot_end), SLOT_ROWS_MAX)
+            keys = found.setdefault(start[: SHARD_KEY.size], {})
+            for db_key, record in rows:
+                check_record(key := db_key[SHARD_KEY.size :], record)
+                keys[key] = record[:HEADER_BYTES]
+                bytes_left -= len(record)
+            rows_left -= len(rows)
+            heapq.heappush(unbuilt, (rows[-1][0][_HEAD_BYTES:], rows[-1][0] + b"\0", min(end, slot_end)))
+        return found
+
+    def sweep(self, owned: list[tuple[bytes, bytes]]) -> bool:
+        """Do one step of deleting the entries outside the ``owned`` ranges. Returns False if there are none.
+
+        The keys of different shards interleave in the index, so a sweep reads all blocks.
+        """
+        kept = bounds_of(each for each in owned if covers(self._tracked, *each))
+        if kept == self._tracked:
+            return False
+        if kept != self._kept:
+            self._kept, self._swept_to, self._unbuilt = kept, b"", []
+        rows: dict[bytes, Record] = {}
+        complete = bounds_of(each for each in owned if covers(self._state.indexed, *each))
+        with self._changing() as transaction:
+            cursor = transaction.cursor(self._tree.database)
+            old = _blocks_from(cursor, MERGED_BLOCKS_MAX) if seek(cursor, INDEX_BLOCK_PREFIX + self._swept_to) else []
+            blocks = tuple([block for _, block in old])
+            new = merge_index(blocks, b"", b"", kept, BLOCK_BYTES_MAX, True)
+            _replace(rows, old, new)
+            self._tree.put(transaction, sorted(rows.items()))
+            if len(old) == MERGED_BLOCKS_MAX:
+                self._swept_to = old[-1][0] + b"\0"
+            else:
+                self._tracked = kept
+            self._put_marker(transaction, complete)
+        self._state.indexed = complete
+        return True
+
+    def _put_marker(self, transaction: Transaction, complete: Bounds) -> None:
+        marker = Stored(0, encode_index_marker(self._tracked, complete))
+        self._tree.put(transaction, [(INDEX_MARKER_KEY, encode_record(INDEX_MARKER_KEY[SHARD_KEY.size :], marker))])
+
+
+def _union(one: Bounds, other: Bounds) -> Bounds:
+    return bounds_of(ranges_in(one) + ranges_in(other))
+
+
+def _blocks_from(cursor: Cursor, count: int) -> list[Block]:
+    """Return up to ``count`` blocks from the cursor's position on, and move the cursor past them."""
+    blocks: list[Block] = []
+    while len(blocks) < count and (block := block_at(cursor)) is not None:
+        blocks.append(block)
+        cursor.next()
+    return blocks
+
+
+def _last_block(cursor: Cursor) -> bytes | None:
+    """Return the last user key in the blocks of the main tree, or None if it has no blocks."""
+    block = block_at(cursor) if (cursor.prev() if seek(cursor, INDEX_END) else cursor.last()) else None
+    return None if block is None else block[0]
+
+
+def _replace(rows: dict[bytes, Record], old: list[Block], new: list[Block]) -> None:
+    """Add the writes that replace the blocks ``old`` with ``new`` to ``rows``. Unchanged blocks are not written."""
+    if new != old:
+        rows.update((INDEX_BLOCK_PREFIX + block[0], DELETED) for block in old if block not in new)
+        rows.update(row_of(block) for block in new if block not in old)

@@ -1,0 +1,198 @@
+"""The format of the key index, and reads from it. ``indexing`` writes it.
+
+With hash partitioning, rows are sorted by slot. The *key index* lists the database keys of all namespaces of the host
+in the order of their user keys, so that a range of user keys takes one seek per run, whatever the number of shards. It
+consists of *blocks* (``octets.blocks``), each stored as a record under its last user key, in the namespace 0.
+
+- Each run has the blocks of exactly its own rows, including deletions. The main tree has the blocks of its rows. So the
+  newest entry of a key also shows where its row is, and no other run is searched.
+- The main tree may also have entries that no shard owns any more, so a read selects the ranges of its shards.
+- The *marker* lists the ranges of database keys for which the index is complete. It is read for no others.
+
+Blocks and the marker are ordinary records, so the checksums, the digests and the daily scrub cover them like rows.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, TypeAlias
+
+from shardraft.errors import StorageError
+from shardraft.kv.records import HEADER_BYTES, Record
+from shardraft.kv.scan import KEY_BYTES, ROW_BYTES, IndexedKeys, keys_after, keys_through
+from shardraft.octets.functions import find_row, first_index_key, list_index, open_record
+from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
+from shardraft.storage.environment import CORRUPTION_ADVICE
+from shardraft.storage.layout import INDEX_BLOCK_PREFIX, INDEX_END, SHARD_KEY
+from shardraft.storage.state.scrubbing import seek
+
+Bounds: TypeAlias = tuple[bytes, ...]
+"""A set of database keys, as the ascending starts and ends of ranges that do not touch."""
+
+_PREFIX_BYTES: Final[int] = SHARD_KEY.size
+_HEAD_BYTES: Final[int] = SHARD_KEY.size + SLOT_BYTES
+_ENTRY_BYTES: Final = 32
+"""The typical size of an entry in a block, from which the work of reading a block is estimated."""
+
+
+def bounds_of(ranges: Iterable[tuple[bytes, bytes]]) -> Bounds:
+    """Return the union of ranges [start, end) of database keys."""
+    bounds: list[bytes] = []
+    for start, end in sorted(ranges):
+        if start >= end:
+            continue
+        if bounds and start <= bounds[-1]:
+            bounds[-1] = max(bounds[-1], end)
+        else:
+            bounds += (start, end)
+    return tuple(bounds)
+
+
+def ranges_in(bounds: Bounds) -> list[tuple[bytes, bytes]]:
+    return list(zip(bounds[::2], bounds[1::2], strict=True))
+
+
+def covers(bounds: Bounds, start: bytes, end: bytes) -> bool:
+    """Returns whether all of the range [``start``, ``end``) is inside ``bounds``."""
+    position = bisect_right(bounds, start)
+    return position % 2 == 1 and end <= bounds[position]
+
+
+def block_at(cursor: Any) -> tuple[bytes, bytes] | None:
+    """Return the last user key and the verified block at a cursor, or None if the cursor is not at a block."""
+    db_key = bytes(cursor.key())
+    if not db_key.startswith(INDEX_BLOCK_PREFIX):
+        return None
+    last = db_key[_PREFIX_BYTES + 1 :]
+    opened = open_record(db_key[_PREFIX_BYTES:], bytes(cursor.value()))
+    if opened is None:
+        raise damaged_index(last)
+    return last, opened[1]
+
+
+def damaged_index(user_key: bytes) -> StorageError:
+    return StorageError(f"the key index is damaged near key {user_key[:64]!r}: {CORRUPTION_ADVICE}")
+
+
+class _Source:
+    """The position of a read in the blocks of one run, or of the main tree."""
+
+    __slots__ = ("_cursor", "_reverse", "block", "database", "edge", "rows")
+
+    def __init__(self, cursor: Any, database: Any, reverse: bool) -> None:
+        self._cursor = cursor
+        self._reverse = reverse
+        self.database = database
+        """The run's database, or None for the main tree."""
+        self.rows: Any = None
+        """A second cursor, for the rows of a run. It is opened when the first row is needed."""
+        self.block = b""
+        self.edge = b""
+        """The block's last user key in the direction of the read."""
+
+    def begin(self, within: KeyRange) -> bool:
+        """Move to the first block that may have keys in ``within``. Returns whether there is one."""
+        cursor = self._cursor
+        db_key = INDEX_BLOCK_PREFIX + within.start
+        if self._reverse:
+            db_key = INDEX_BLOCK_PREFIX + within.end if within.end else INDEX_END
+        is_found = seek(cursor, db_key) if self.database is None else cursor.set_range(db_key)
+        if not self._reverse:
+            return bool(is_found) and self._load()
+        if is_found and self._load() and self.edge < within.end:
+            return True
+        return bool(cursor.prev() if is_found else cursor.last()) and self._load()
+
+    def advance(self) -> bool:
+        """Move to the next block. Returns whether there is one."""
+        return bool(self._cursor.prev() if self._reverse else self._cursor.next()) and self._load()
+
+    def _load(self) -> bool:
+        found = block_at(self._cursor)
+        if found is None:
+            return False
+        self.block = found[1]
+        self.edge = (first_index_key(self.block, b"") or b"") if self._reverse else found[0]
+        return True
+
+
+class IndexRead:
+    """One read of the index, in a read transaction whose default database is the main tree."""
+
+    def __init__(self, transaction: Any, reverse: bool, with_records: bool, rows_max: int, bytes_max: int) -> None:
+        self._transaction = transaction
+        self._reverse = reverse
+        self._with_records = with_records
+        self._rows_max = rows_max
+        self._bytes_max = bytes_max
+        self.db_keys: list[bytes] = []
+        self._records: list[Record] = []
+        self._record_bytes = 0
+
+    def read(self, runs: Sequence[Any], bounds: Bounds, within: KeyRange) -> IndexedKeys:
+        """Read the keys inside ``bounds``; see ``host.ports.Store.read_index``. ``runs`` must be newest first."""
+        transaction, reverse = self._transaction, self._reverse
+        sources = [_Source(transaction.cursor(run), run, reverse) for run in runs]
+        sources.append(_Source(transaction.cursor(), None, reverse))
+        sources = [source for source in sources if source.begin(within)]
+        last: bytes | None = None
+        block_bytes = 0
+        while sources:
+            # All keys up to the nearest edge are in the current blocks.
+            edges = [source.edge for source in sources]
+            edge = max(edges) if reverse else min(edges)
+            rest = keys_after(within, edge, reverse)
+            part = within if rest is None else keys_through(within, edge, reverse)
+            db_keys, origins = list_index(tuple([source.block for source in sources]), part.start, part.end, bounds)
+            if reverse:
+                db_keys.reverse()
+                origins = origins[::-1]
+            if self._take(db_keys, origins, sources) < len(db_keys):
+                last = self.db_keys[-1][_HEAD_BYTES:]
+                break
+            if rest is None:
+                break
+            block_bytes += sum([len(source.block) for source in sources if source.edge == edge])
+            if self._is_full() or block_bytes // _ENTRY_BYTES * KEY_BYTES > self._bytes_max:
+                last = edge
+                break
+            sources = [source for source in sources if source.edge != edge or source.advance()]
+            within = rest
+        keys = [db_key[_PREFIX_BYTES:] for db_key in self.db_keys]
+        spent_bytes = KEY_BYTES * max(len(keys), block_bytes // _ENTRY_BYTES) + ROW_BYTES * len(self._records)
+        return IndexedKeys(keys, self._records, last, spent_bytes + self._record_bytes)
+
+    def _is_full(self) -> bool:
+        return len(self.db_keys) >= self._rows_max or self._record_bytes > self._bytes_max
+
+    def _take(self, db_keys: list[bytes], origins: bytes, sources: list[_Source]) -> int:
+        """Add the first of ``db_keys`` to the result until it is full, and return their number."""
+        count = min(len(db_keys), self._rows_max - len(self.db_keys))
+        if self._with_records:
+            for position in range(count):
+                self._add_record(db_keys[position], sources[origins[position]])
+                if self._record_bytes > self._bytes_max:
+                    count = position + 1
+                    break
+        while count < len(db_keys) and db_keys[count][_HEAD_BYTES:] == db_keys[count - 1][_HEAD_BYTES:]:
+            if self._with_records:
+                self._add_record(db_keys[count], sources[origins[count]])
+            count += 1
+        self.db_keys += db_keys[:count]
+        return count
+
+    def _add_record(self, db_key: bytes, source: _Source) -> None:
+        if source.database is None:
+            found = self._transaction.get(db_key)
+        else:
+            if source.rows is None:
+                source.rows = self._transaction.cursor(source.database)
+            found = find_row(source.rows.value(), db_key) if source.rows.set_range(db_key) else None
+        if not found:
+            raise StorageError(
+                f"the key index has the key {db_key[_HEAD_BYTES:][:64]!r}, but its row is missing: {CORRUPTION_ADVICE}"
+            )
+        record = bytes(found)
+        self._records.append(record)
+        self._record_bytes += len(record) - HEADER_BYTES
