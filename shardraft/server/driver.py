@@ -66,7 +66,7 @@ class LoopStore(Store, LogStore, Protocol):
     """A store whose log is committed from the main loop."""
 
     def sweep(self) -> bool:
-        """Delete some data that no replica owns, on the state thread. Returns whether more may remain."""
+        """Delete some data that no replica owns, or index some keys, on the state thread. Returns whether to go on."""
         ...
 
     def merge_when_idle(self) -> bool:
@@ -246,7 +246,7 @@ class Driver:
         """Sweep the state after the jobs that are queued, one piece at a time, each behind the other jobs.
 
         This does not wait until the thread is idle. A replica may have been removed to free disk space, and the halves
-        of a split read each other's expiry rows until the sweep has moved them.
+        of a split read each other's expiry rows until the sweep has moved them. The sweep also builds the key index.
         """
         # A sweep job that is already queued runs before the caller's job, so it may find nothing to do.
         self._must_sweep_again = self._is_sweeping
@@ -330,8 +330,7 @@ class Driver:
             return lambda: self._log.submit(reset)
 
         self._state.submit(job)
-        if command.split is not None:
-            self._start_sweep()
+        self._start_sweep()
 
     async def close(self) -> bool:
         """Finish the submitted disk jobs and stop the disk threads. Returns False if a thread hangs.

@@ -104,7 +104,7 @@ def test_every_kind_of_walk_agrees_with_a_sorted_dictionary(disk_world, small_st
     assert host.indexed_checks
 
 
-def test_a_build_survives_a_crash_after_any_step_and_writes_between_its_steps(disk_world, small_steps):
+def test_a_build_survives_crashes_and_writes_between_its_steps(disk_world, small_steps):
     host = IndexedHost(disk_world, level=KEY_INDEX_LEVEL - 1, slots=4)
     host.write(150)
     host.settle()
@@ -114,15 +114,18 @@ def test_a_build_survives_a_crash_after_any_step_and_writes_between_its_steps(di
     assert host.store.state.runs_bytes()
     assert not host.tree()[0], "nothing is written below the level"
     host.upgrade()
-    steps = 0
+    crashes = 0
     while not host.is_indexed():
-        steps += 3
+        crashes += 1
+        assert crashes < 12
         host.crash()
-        for _ in range(steps):
+        for _ in range(crashes):
             host.write(5)
-            host.flush()  # Each flush does one step of the build.
+            host.flush()
+            host.store.sweep()
+            host.store.sweep()
         host.check()
-    assert steps > 6
+    assert crashes > 2
     host.crash()
     assert host.is_indexed()
     host.check_exact()

@@ -178,7 +178,7 @@ class Indexer:
             if slot_end < end:
                 heapq.heappush(unbuilt, (b"", slot_end, end))
             rows = read_rows(cursor, start, min(end, slot_end), SLOT_ROWS_MAX)
-            keys = found.setdefault(start[: SHARD_KEY.size], {})
+            keys = found.setdefault(rows[0][0][: SHARD_KEY.size], {})
             for db_key, record in rows:
                 check_record(key := db_key[SHARD_KEY.size :], record)
                 keys[key] = record[:HEADER_BYTES]

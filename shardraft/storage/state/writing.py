@@ -700,7 +700,9 @@ class StateEnvironment(StateReader):
             cursors = [transaction.cursor(self._run_databases[run]) for run in self._runs]
             has_earlier_runs = any(cursor.first() and cursor.key() >= INDEX_END for cursor in cursors)
         if has_earlier_runs:  # Runs from before ``KEY_INDEX_LEVEL`` have no blocks.
-            self.merge_when_idle()
+            if not self._merging:
+                self._start_merge()
+            self._check_or_merge(1)
             return True
         return self._indexer.build(self._shard_ranges())
 
