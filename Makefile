@@ -9,7 +9,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-partitions test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-puts bench-shards bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest test-dependencies clean
+.PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-partitions test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-local bench-puts bench-shards bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest test-dependencies clean
 
 help:
 	@echo "Everyday"
@@ -57,6 +57,7 @@ help:
 	@echo "  make bench-profile   a CPU profile of puts"
 	@echo "  make bench-tree      replication delay at learners compared with etcd and Redis, and failover time"
 	@echo "  make bench-replica   reads of router.open_replica compared with redis-py; needs redis-server"
+	@echo "  make bench-local     puts and gets of open_local compared with sqlite3"
 	@echo "  make bench-machines  commands of router.machine compared with puts and PySyncObj"
 	@echo "  make bench-shards    CPU, memory and the longest turn with 8 to 1,024 shards; QUICK=1, BENCH=--help"
 	@echo "  make bench-splits    how long a split pauses writes, at 100,000 keys and at a million"
@@ -149,16 +150,20 @@ test-splits: $(VENV)/developing
 client-wheel: $(VENV)/developing
 	$(BIN)/python -m compiling.client dist
 
-# The blocking client in Django, gunicorn, Celery and a notebook's kernel.
-test-frameworks: $(VENV)/developing
+# Only a compiled client has the fast path. Frameworks import their projects from the working directory, so these targets
+# cannot set PYTHONSAFEPATH. Unlike "python -m pytest", the pytest command does not put the sources first on the path.
+PYTEST_WITH_FRAMEWORKS := $(if $(COMPILE),PYTHONPATH=$(CURDIR)/$(COMPILED):$(CURDIR)) $(BIN)/pytest $(if $(COMPILE),-o pythonpath=)
+
+# The blocking client in Django, gunicorn, Celery and a notebook's kernel. PLAIN=1 needs no C compiler.
+test-frameworks: $(VENV)/developing $(COMPILE)
 	$(BIN)/python -m pip install --quiet --group frameworks
-	$(BIN)/python -m pytest tests/embedding/scenarios.py tests/blocking/frameworks.py
+	$(PYTEST_WITH_FRAMEWORKS) tests/embedding/scenarios.py tests/blocking/frameworks.py
 
 # Each web application runs on Redis first, to show that only its settings change.
-test-adapters: $(VENV)/developing
+test-adapters: $(VENV)/developing $(COMPILE)
 	command -v redis-server || { apt-get update && apt-get install --yes --no-install-recommends redis-server; }
 	$(BIN)/python -m pip install --quiet --group adapters --editable ".[django,key-value,limits]"
-	$(BIN)/python -m pytest tests/adapters/with_*.py
+	$(PYTEST_WITH_FRAMEWORKS) tests/adapters/with_*.py
 
 # The README's steps in fresh environments. It installs what is committed, and compiles once.
 # INSTALL_PYTHON=PATH makes the environments with another interpreter.
@@ -216,6 +221,9 @@ bench-tree: $(VENV)/benching $(COMPILE)
 bench-replica: $(VENV)/benching $(COMPILE)
 	$(BIN)/python -m pip install --quiet redis hiredis
 	$(AS_COMPILED) $(BIN)/python -m bench.local_replica $(BENCH)
+
+bench-local: $(VENV)/running $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m bench.local_store $(BENCH)
 
 bench-machines: $(VENV)/benching $(COMPILE)
 	$(BIN)/python -m pip install --quiet pysyncobj
