@@ -76,14 +76,24 @@ class Transaction:
     async def get_many(self, keys: Iterable[Key]) -> dict[bytes, bytes]:
         """Return the values of those ``keys`` that exist. Like ``get`` for each, but in one round trip."""
         wanted, workspace = encode_keys(keys), self._workspace
-        for key in wanted:
-            self._check(key)
-        if unread := [key for key in wanted if not workspace.has(key)]:
+        if unread := self._unread(wanted):
             if missing := workspace.read_from_snapshot(unread):
                 await self._perform(self._run.read(workspace, missing))
-            if self._calls_at_first_read is None:
-                self._calls_at_first_read = calls_started()
-        return {key: value for key in wanted if (value := workspace.value_of(key)) is not None}
+            self._mark_read()
+        return self._values_of(wanted)
+
+    def _unread(self, keys: list[bytes]) -> list[bytes]:
+        """Check ``keys``, and return those that this attempt has neither read nor written."""
+        for key in keys:
+            self._check(key)
+        return [key for key in keys if not self._workspace.has(key)]
+
+    def _mark_read(self) -> None:
+        if self._calls_at_first_read is None:
+            self._calls_at_first_read = calls_started()
+
+    def _values_of(self, keys: list[bytes]) -> dict[bytes, bytes]:
+        return {key: value for key in keys if (value := self._workspace.value_of(key)) is not None}
 
     def put(self, key: Key, value: bytes, *, ttl_seconds: float | None = None) -> None:
         """Write ``value`` at the commit. Without ``ttl_seconds``, the key keeps its remaining TTL."""
@@ -176,11 +186,15 @@ class Transaction:
 
     async def _commit(self) -> bool:
         """Try to commit. Returns False after a conflict, in which case the function must run again."""
-        workspace, guards = self._workspace, self._may_guard_other_reads()
-        if not workspace.writes and not workspace.scans and len(workspace.reads) <= 1 and not guards:
-            return True  # A single read is consistent by itself.
-        await self._perform(self._run.commit(guards))
+        if self._is_single_read():
+            return True
+        await self._perform(self._run.commit(self._may_guard_other_reads()))
         return self._run.committed
+
+    def _is_single_read(self) -> bool:
+        """Returns whether the attempt has made at most one read and nothing else, which is consistent by itself."""
+        workspace = self._workspace
+        return not (workspace.writes or workspace.scans or len(workspace.reads) > 1 or self._may_guard_other_reads())
 
     def _may_guard_other_reads(self) -> bool:
         """Returns whether the function may have read outside the transaction, relying on its keys staying unchanged.
@@ -214,13 +228,23 @@ async def transact(
     """See ``Router.transact``."""
     deadline_us = driver.begin(timeout_seconds)
     await driver.await_map(deadline_us)
+    return await run_attempts(first_attempt(driver, deadline_us), function)
+
+
+def first_attempt(driver: Driver, deadline_us: int) -> Transaction:
+    """Begin a transaction. This changes nothing in the core."""
     enclosing, signal = _ENCLOSING.get(), driver.signal()
     is_nested = enclosing is not None and not enclosing._is_over
     run = TransactionRun(driver.core.transactions, deadline_us, now_us, signal.set, is_nested)
+    run.begin()
+    return Transaction(driver, run, signal)
+
+
+async def run_attempts(transaction: Transaction, function: Callable[[Transaction], Awaitable[Result]]) -> Result:
+    """Run ``function`` in the attempt ``transaction``, and in further attempts until one commits."""
+    driver, run, signal = transaction._driver, transaction._run, transaction._signal
     try:
         while True:
-            run.begin()
-            transaction = Transaction(driver, run, signal)
             try:
                 result = await transaction._call(function)
             except Exception:  # Retry if the function read stale values, which may have caused its error.
@@ -233,6 +257,8 @@ async def transact(
             # Flush even if nothing is to be sent, so that the driver sets the timer that limits how long the next
             # attempt may stay first in the key queues.
             driver.dispatcher.flush_soon()
+            run.begin()
+            transaction = Transaction(driver, run, signal)
     finally:
         run.leave_queues()
         if driver.core.transactions.exchange.requests and not driver.dispatcher.closed:

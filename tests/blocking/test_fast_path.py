@@ -19,6 +19,7 @@ from contextlib import contextmanager, nullcontext
 from random import Random
 from typing import Any
 
+import attrs
 import pytest
 
 from shardraft.kv.commands import Expiring
@@ -50,6 +51,7 @@ pytestmark = [
 
 SEED = int(os.environ.get("FAST_PATH_SEED", "1"))
 LARGE = Random(1).randbytes(30_000)
+ELSEWHERE = ("{a}", "{b}", "{c}", "{d}")
 Operation = Callable[[Router, str], Any]
 
 
@@ -64,6 +66,26 @@ def _read(policy_of: Callable[[Router], Any]) -> Operation:
 def _written(write: Operation) -> Operation:
     """Revisions differ between keys, so compare only whether the returned revision is the key's."""
     return lambda router, key: write(router, key) == router.read(key).revision
+
+
+def _increment(transaction: Any, key: str) -> Any:
+    found = transaction.get_many([key, key + "absent"])
+    transaction.put(key, b"%d" % (int(found[key.encode()]) + 1))
+    return list(found.values())
+
+
+def _read_across_shards(transaction: Any, key: str) -> Any:
+    """The fake cluster cannot check conditions across shards, so this leaves before the commit."""
+    raise Read(list(transaction.get_many([key, *ELSEWHERE]).values()))
+
+
+def _write_across_shards(transaction: Any, key: str) -> None:
+    for each in (key, *(name + " written" for name in ELSEWHERE)):
+        transaction.put(each, b"6")
+
+
+class Read(BaseException):
+    """Carries values out of a transaction. Unlike an ``Exception``, it is not followed by a validation."""
 
 
 OPERATIONS: dict[str, Operation] = {
@@ -86,6 +108,12 @@ OPERATIONS: dict[str, Operation] = {
     "add": lambda router, key: router.add(key, -7),
     "add if present": lambda router, key: router.add(key, 2, if_present=True, ttl_seconds=600),
     "add through a bucket": lambda router, key: router.bucket(key[:-1]).add(key[-1]),
+    "transaction": lambda router, key: router.transact(lambda each: _increment(each, key)),
+    "transaction of one read": lambda router, key: router.transact(lambda each: each.get(key)),
+    "transaction that reads across shards": lambda router, key: router.transact(lambda t: _read_across_shards(t, key)),
+    "transaction that writes across shards": lambda router, key: router.transact(
+        lambda t: _write_across_shards(t, key)
+    ),
 }
 NEED_THE_CORE = {"put that conflicts", "delete that conflicts"}
 
@@ -95,6 +123,8 @@ def outcome_of(operation: Callable[[], Any]) -> Any:
         return operation()
     except ShardraftError as error:
         return type(error), error.applied
+    except Read as read:
+        return read.args
 
 
 class Rig:
@@ -105,7 +135,9 @@ class Rig:
         self.router = open_router(server.endpoints, certificates=certificates)
         self.ordinary = open_router(server.endpoints, certificates=certificates)
         self.ordinary.get("connect")
+        self.ordinary.put_many(dict.fromkeys(ELSEWHERE, b"elsewhere"))
         self.ordinary._opened.fast_path = None
+        driver_of(self.ordinary)._open_fast_path = lambda: None
         self.driver = driver_of(self.router)
         self.fast_path = self.driver.fast_path
         self.driver.dispatcher.check_leases = lambda: self.step("planning")
@@ -357,6 +389,7 @@ KINDS = (
     ("stale read", "bounded read", "causal read", "read with a token"),
     tuple(name for name in OPERATIONS if name.startswith(("put", "large", "delete"))),
     tuple(name for name in OPERATIONS if name.startswith("add")),
+    tuple(name for name in OPERATIONS if name.startswith("transaction")),
 )
 
 
@@ -445,6 +478,44 @@ def test_a_request_that_the_socket_accepts_in_part_is_completed_by_the_driver(ri
 
     case.run("large put", on_step)
     assert any(partial)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_first_attempt_that_read_a_stale_value_runs_again(rig: Rig, fails: bool) -> None:
+    rig.warm_up("transaction", "{tag}")
+    rig.ordinary.put("{tag}key", b"1")
+    seen, batches = [], len(rig.server.cluster.batches)
+
+    def double(transaction: Any) -> None:
+        seen.append(int(transaction.get("{tag}key")))
+        if len(seen) == 1:
+            rig.ordinary.put("{tag}key", b"2")
+            if fails:
+                raise ValueError("caused by the stale value")
+        transaction.put("{tag}key", b"%d" % (2 * seen[-1]))
+
+    rig.router.transact(double)
+    assert (seen, rig.router.get("{tag}key")) == ([1, 2], b"4")
+    assert len(rig.server.cluster.batches) - batches == (2 if fails else 3), "a refused commit is not sent again"
+
+
+def test_a_fast_read_outside_a_transaction_makes_it_validate_its_only_key(rig: Rig) -> None:
+    rig.ordinary.put("{tag}guard", b"1")
+    seen = []
+
+    def read(transaction: Any) -> None:
+        seen.append(transaction.get("{tag}guard"))
+        with rig.server.lock:  # A call of another router in this process would also be counted.
+            machine = rig.server.cluster.machines[rig.server.cluster.shard_map.locate(b"{tag}")[0].shard]
+            if len(seen) == 1:
+                batch = attrs.evolve(guard_write, session=bytes(16), opens_session=True, values=[b"2"])
+                rig.server.cluster._apply_batch(machine, batch)
+        rig.router.get("{tag}guarded")
+
+    guard_write = rig.server.cluster.batches[-1]
+    rig.warm_up("transaction", "{tag}")
+    rig.router.transact(read)
+    assert seen == [b"1", b"2"]
 
 
 # --- coverage and limits

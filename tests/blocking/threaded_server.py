@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import attrs
 
-from shardraft.errors import ProtocolError
+from shardraft.errors import ProtocolError, Unimplemented
 from shardraft.requests import ClientReply, Consistency, ReadRequest, WriteReply, WriteRequest
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials
@@ -27,6 +27,8 @@ class _Cluster(FakeCluster):
     """Also answers bounded and causal reads at every host, and reports the log index of a write."""
 
     def _answer(self, host, tier, request) -> ClientReply:
+        if not isinstance(request, ReadRequest | WriteRequest):
+            raise Unimplemented("this cluster has no reservations")
         if isinstance(request, ReadRequest) and request.consistency is not Consistency.LINEARIZABLE:
             request = attrs.evolve(request, consistency=Consistency.STALE)
         reply = super()._answer(host, tier, request)

@@ -16,6 +16,7 @@ processes.
 - ``driver``: drives the core from the threads that wait for it.
 - ``connection``: one connection on a non-blocking socket.
 - ``fast_calls``: the router's methods that try the fast path first.
+- ``fast_transactions``: the first attempt of a transaction, outside the driver.
 - ``fast_path``: sends a call and reads its reply without the driver, while nothing else uses the router.
 - ``handover``: opens the fast path, and takes over its call.
 - ``signals``: defers signal handlers while the main thread is inside the router.

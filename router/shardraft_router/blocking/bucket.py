@@ -8,8 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from functools import wraps
-from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction
-from types import CoroutineType
+from inspect import (
+    CO_ASYNC_GENERATOR,
+    CO_COROUTINE,
+    CO_GENERATOR,
+    isasyncgenfunction,
+    iscoroutinefunction,
+    isgeneratorfunction,
+)
+from types import CoroutineType, FunctionType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, cast
 
 from shardraft_router import bucket as original
@@ -23,6 +30,7 @@ if TYPE_CHECKING:
 
 Arguments = ParamSpec("Arguments")
 
+_NOT_PLAIN: Final = CO_COROUTINE | CO_GENERATOR | CO_ASYNC_GENERATOR
 _NEEDS_PLAIN_FUNCTION: Final = "a blocking transaction takes a plain function: write def, without async or yield"
 
 
@@ -31,6 +39,8 @@ def check_plain_function(function: Callable[..., object]) -> None:
 
     Calling such a function does not run its body, so the transaction would silently do nothing.
     """
+    if type(function) is FunctionType and not function.__code__.co_flags & _NOT_PLAIN:
+        return  # The checks below also unwrap methods and partial functions, which takes a dozen calls.
     if iscoroutinefunction(function) or isgeneratorfunction(function) or isasyncgenfunction(function):
         raise TypeError(_NEEDS_PLAIN_FUNCTION)
 

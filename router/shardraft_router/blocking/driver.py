@@ -136,7 +136,7 @@ class BlockingDriver(Driver):
 
     def run(self, function: Callable[..., Coroutine[Any, Any, Result]], /, *arguments: Any, **named: Any) -> Result:
         """Run one of the router's async functions to completion, under the mutex."""
-        result: Result = self.call(_finish, function, arguments, named)
+        result: Result = self.call(run_to_end, function, arguments, named)
         return result
 
     def call(self, function: Callable[..., Result], /, *arguments: Any, **named: Any) -> Result:
@@ -572,7 +572,8 @@ class BlockingDriver(Driver):
             self._connections.popitem()[1].close()
 
 
-def _finish(function: Callable[..., Coroutine[Any, Any, Result]], arguments: Any, named: Any) -> Result:
+def run_to_end(function: Callable[..., Coroutine[Any, Any, Result]], arguments: Any, named: Any) -> Result:
+    """Run an async function that never suspends, and return its result."""
     try:
         function(*arguments, **named).send(None)
     except StopIteration as end:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 
-def _twin_of(original: Callable[..., Any]) -> Callable[[Method], Method]:
+def twin_of(original: Callable[..., Any]) -> Callable[[Method], Method]:
     """Return a decorator that gives a method the name and docstring of ``original``."""
 
     def decorate(method: Method) -> Method:
@@ -32,7 +32,7 @@ def _twin_of(original: Callable[..., Any]) -> Callable[[Method], Method]:
     return decorate
 
 
-@_twin_of(Router.get)
+@twin_of(Router.get)
 def get(self: BlockingRouter, key: Key, *, timeout_seconds: float | None = None) -> bytes | None:
     fast_path = self._opened.fast_path
     result: bytes | None = DECLINED if fast_path is None else fast_path.get(key, timeout_seconds)
@@ -42,7 +42,7 @@ def get(self: BlockingRouter, key: Key, *, timeout_seconds: float | None = None)
     return driver.run(router.get, key, timeout_seconds=timeout_seconds)
 
 
-@_twin_of(Router.read)
+@twin_of(Router.read)
 def read(
     self: BlockingRouter, key: Key, policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: float | None = None
 ) -> Reading:
@@ -56,7 +56,7 @@ def read(
     return driver.run(router.read, key, policy, timeout_seconds=timeout_seconds)
 
 
-@_twin_of(Router.put)
+@twin_of(Router.put)
 def put(
     self: BlockingRouter,
     key: Key,
@@ -85,7 +85,7 @@ def put(
     )
 
 
-@_twin_of(Router.delete)
+@twin_of(Router.delete)
 def delete(
     self: BlockingRouter,
     key: Key,
@@ -104,7 +104,7 @@ def delete(
     )
 
 
-@_twin_of(Router.add)
+@twin_of(Router.add)
 def add(
     self: BlockingRouter,
     key: Key,

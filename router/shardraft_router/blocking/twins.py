@@ -25,7 +25,7 @@ import shardraft_router as original
 from shardraft.platform.processes import after_fork_in_child
 from shardraft.tunnel.headers import GivenHeaders, find_headers
 from shardraft_router import environment
-from shardraft_router.blocking import fast_calls
+from shardraft_router.blocking import fast_calls, fast_transactions
 from shardraft_router.blocking.bucket import (
     BlockingItems,
     Bucket,
@@ -38,7 +38,7 @@ from shardraft_router.blocking.fast_path import FastPath
 from shardraft_router.blocking.replica import Replica
 from shardraft_router.blocking.signals import SIGNALS
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
-from shardraft_router.core.keys import Key
+from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import STATE_BYTES_MAX
 from shardraft_router.endpoints import Certificates, find_credentials
 from shardraft_router.runtime.driver import Settings
@@ -218,6 +218,23 @@ def _locked(method: Callable[Concatenate[Any, Arguments], Result]) -> Callable[C
     return twin
 
 
+def _buffering(method: Callable[Concatenate[Any, Arguments], None]) -> Callable[Concatenate[Any, Arguments], None]:
+    """Like ``_locked``, for a method that changes only its transaction's workspace.
+
+    While the fast path is open, no other thread is in the driver, so the method skips the mutex, which would close it.
+    """
+
+    @wraps(method)
+    def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> None:
+        driver, inner = self._find()
+        if driver.fast_path.is_active:
+            method(inner, *arguments, **named)
+        else:
+            driver.call(method, inner, *arguments, **named)
+
+    return twin
+
+
 def _wrapping_result(
     kind: Callable[[_Opened, Callable[[], tuple[BlockingDriver, Inner]]], Result],
     method: Callable[Concatenate[Any, Arguments], Inner],
@@ -348,10 +365,16 @@ def _enter(driver: BlockingDriver, enter: Callable[[], Coroutine[Any, Any, objec
 class BlockingTransaction(_Twin[original.Transaction]):
     """One attempt of ``transact``. See ``shardraft_router.Transaction``."""
 
-    get = _blocking(original.Transaction.get)
-    get_many = _blocking(original.Transaction.get_many)
-    put = _locked(original.Transaction.put)
-    delete = _locked(original.Transaction.delete)
+    @fast_calls.twin_of(original.Transaction.get)
+    def get(self, key: Key) -> bytes | None:
+        return self.get_many((key,)).get(encode_key(key))
+
+    @fast_calls.twin_of(original.Transaction.get_many)
+    def get_many(self, keys: Iterable[Key]) -> dict[bytes, bytes]:
+        return fast_transactions.get_many(*self._find(), keys)
+
+    put = _buffering(original.Transaction.put)
+    delete = _buffering(original.Transaction.delete)
 
     def scan(
         self,
@@ -387,10 +410,14 @@ def _transact(
     check_plain_function(function)
     driver, inner = twin._find()
 
+    def call(transaction: original.Transaction) -> Result:
+        return check_plain_result(function(BlockingTransaction(twin._opened, lambda: (driver, transaction))))
+
+    if isinstance(inner, original.Router) and driver.fast_path.is_open():
+        return fast_transactions.transact(driver, call, timeout_seconds)
+
     async def attempt(transaction: original.Transaction) -> Result:
-        return check_plain_result(
-            driver.outside(function, BlockingTransaction(twin._opened, lambda: (driver, transaction)))
-        )
+        return driver.outside(call, transaction)
 
     result: Result = driver.run(inner.transact, attempt, timeout_seconds=timeout_seconds)
     return result

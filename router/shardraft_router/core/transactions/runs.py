@@ -23,7 +23,7 @@ from shardraft.requests import Consistency
 from shardraft.requests.reservations import RESERVATION_MS_MAX
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US
-from shardraft_router.core.calls import AtomicCall, ReadCall
+from shardraft_router.core.calls import AtomicCall, ReadCall, ReadGroup
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.scans import plan_scan
 from shardraft_router.core.tasks import CoreTasks, Steps
@@ -152,11 +152,15 @@ class TransactionRun:
             return
         group = self._shared.core.read_many(keys, Consistency.LINEARIZABLE, self.deadline_us)
         yield group
+        self.record_reads(workspace, group)
+
+    def record_reads(self, workspace: Workspace, group: ReadGroup) -> None:
+        """Add the result of a completed read to ``workspace``, or raise its error."""
         if group.error is not None:
             raise group.error
         self._is_contended |= group.contended
         found = group.found()
-        for key, revision in zip(keys, group.revisions(), strict=True):
+        for key, revision in zip(group.keys, group.revisions(), strict=True):
             workspace.record_read(key, found.get(key), revision)
 
     def fetch(self, scan: ScannedRange) -> Steps:
@@ -217,6 +221,13 @@ class TransactionRun:
                 if self._reservation.is_granted:
                     return  # The transactions that were ahead have probably changed the keys that were read.
         yield from self._write()
+
+    def may_write_at_once(self) -> bool:
+        """Returns whether ``commit`` would only send the workspace's operations, without ranges and without waiting."""
+        workspace = self.workspace
+        if not workspace.writes or workspace.scans or workspace.changed_key:
+            return False
+        return not self._is_contended and not self._shared.queues.by_key
 
     def _write(self) -> Steps:
         scans, operations = self.workspace.scans, self.workspace.operations()
