@@ -13,6 +13,7 @@ has no consensus, disk, network or clock, and its only time is the timestamp of 
 - ``size``: estimates the size of a shard from its write buffer.
 - ``scan``: merges the write buffer and the store into pages of sorted keys.
 - ``walk``: reads and counts the keys of several shards in the order of user keys.
+- ``empty_ranges``: the ranges of deleted keys that walks need not read again.
 - ``prefetch``: reads the keys of a large batch, and counts its ranges, over several turns.
 - ``ranges``: the ranges of keys that transactions check, hold and read.
 - ``expiries``: the queue of keys by expiry time.

@@ -12,7 +12,7 @@ from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import KEEP, PUT_EXPIRING, with_ttl
 from shardraft.kv.expiries import EXPIRY_BUDGET
 from shardraft.kv.machine import MachineState, ShardStateMachine
-from shardraft.kv.scan import KEY_INDEX_LEVEL
+from shardraft.kv.scan import KEY_INDEX_LEVEL, ROW_BYTES
 from shardraft.kv.walk import KeyCount, KeyWalk
 from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range, routing_key, slot_of, slot_range
 from shardraft.shards.shard_map import ShardMap
@@ -74,6 +74,11 @@ class WalkedHost:
             delete,
         )
         self.apply([self.random.choice(kinds)(self.some_key()) for _ in range(count)])
+
+    def delete_prefix(self):
+        prefix = self.random.choice(PREFIXES)
+        self.apply([delete(prefix + b"%d" % number) for number in range(self.random.choice((5, 0)), 60)])
+        self.check(prefix_range(prefix))
 
     def expire(self):
         self._time_us += 10_000
@@ -140,7 +145,7 @@ class WalkedHost:
 
     def steps(self):
         """Return the actions from which a random history is made. Frequent ones are listed repeatedly."""
-        often = [self.write, self.write, self.begin_flush, self.end_flush, self.expire]
+        often = [self.write, self.write, self.begin_flush, self.end_flush, self.expire, self.delete_prefix]
         return [*often, *often, self.split, self.install_snapshot, self.remove_shard, self.crash]
 
     def pages(self, within=EVERYTHING, machines=None, spans=None, *, rows_max=4096, bytes_max=PLENTY_BYTES, **options):
@@ -217,6 +222,23 @@ class StoreWalksContract(StoreFixtures):
     )
     def test_walks_agree_with_a_sorted_dictionary(self, world, partitioning, level, slots):
         WalkedHost(world, partitioning, level=level, slots=slots).run(25)
+
+    @pytest.mark.parametrize("reverse", [False, True])
+    def test_the_head_of_a_queue_stays_cheap_and_shows_keys_that_are_put_before_it(self, world, reverse):
+        host = WalkedHost(world)
+        host.apply([put(b"job/%03d" % number) for number in range(0, 200, 2)])
+        host.flush()
+        host.apply([put(b"job/%03d" % number) for number in range(1, 200, 2)])
+        costs = []
+        for number in range(220):
+            page = next(host.pages(prefix_range(b"job/"), rows_max=1, reverse=reverse))
+            assert page.keys == sorted(host.expected, key=lambda key: key[2:], reverse=reverse)[:1]
+            costs.append(page.spent_bytes)
+            host.apply([delete(key[2:]) for key in page.keys])
+            if number > 150 and number % 10 == 0:
+                host.apply([put(b"job/%03d" % host.random.randrange(200))])
+                host.check(prefix_range(b"job/"))
+        assert max(costs[100:150]) <= 2 * max(costs[:50]) < 100 * ROW_BYTES
 
     def test_a_walk_without_the_index_covers_many_slots_in_several_turns(self, world):
         host = WalkedHost(world, level=KEY_INDEX_LEVEL - 1, shards=2, slots=65_536)
