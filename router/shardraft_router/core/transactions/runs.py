@@ -218,8 +218,11 @@ class TransactionRun:
                     return
             if self._is_contended and not self._began_reserved:
                 yield from self._reserve(only_if_contended=True)
-                if self._reservation.is_granted:
-                    return  # The transactions that were ahead have probably changed the keys that were read.
+            elif workspace.scans and not self._began_reserved:
+                # Unlike a get, a scan does not report that others are queued, so ask before overtaking them.
+                yield from self._reservation.acquire(workspace.range_accesses(), self._turn_us, True, False)
+            if self._reservation.is_granted and not self._began_reserved:
+                return  # The transactions that were ahead have probably changed the keys that were read.
         yield from self._write()
 
     def may_write_at_once(self) -> bool:

@@ -120,14 +120,20 @@ class Workspace:
         self.writes[key] = (DELETE, b"")
 
     def accesses(self) -> dict[bytes, int]:
-        """Return the ``READS`` and ``WRITES`` bits of each key, for ``KeyQueues.join``.
-
-        A scanned range is represented by its first possible key. So transactions that scan the same range and write
-        into it take turns, even if they insert different keys.
-        """
+        """Return the ``READS`` and ``WRITES`` bits of each key, for ``KeyQueues.join``. It includes the ranges."""
         accesses = dict.fromkeys(self.reads, READS)
         for key in self.writes:
             accesses[key] = accesses.get(key, 0) | WRITES
+        for key, access in self.range_accesses().items():
+            accesses[key] = accesses.get(key, 0) | access
+        return accesses
+
+    def range_accesses(self) -> dict[bytes, int]:
+        """Return the ``READS`` and ``WRITES`` bits of each scanned range, which its first possible key represents.
+
+        So transactions that scan the same range and write into it take turns, even if they insert different keys.
+        """
+        accesses: dict[bytes, int] = {}
         for wanted in dict.fromkeys([scan.wanted for scan in self.scans]):
             access = READS | WRITES if any(wanted.holds(key) for key in self.writes) else READS
             accesses[wanted.start] = accesses.get(wanted.start, 0) | access
