@@ -133,8 +133,13 @@ async def count(transaction: Transaction) -> int:
     return 1
 
 
-async def cannot_scan(transaction: Transaction) -> None:
-    transaction.scan.unsupported()  # type: ignore
+async def ranges(transaction: Transaction, names: BucketTransaction[str], numbers: Bucket[int]) -> None:
+    assert_type(await transaction.scan(prefix="prefix/", limit=1, reverse=True), list[tuple[bytes, bytes]])
+    assert_type([pair async for pair in transaction.scan(start="a", end="b")], list[tuple[bytes, bytes]])
+    assert_type(transaction.bucket(numbers), BucketTransaction[int])
+    assert_type(await names.scan(limit=1), list[tuple[str, str]])
+    assert_type([pair async for pair in names.scan(prefix="a")], list[tuple[str, str]])
+    assert_type(names.bucket(numbers), BucketTransaction[int])
 
 
 async def scanning(scan: Scan) -> None:

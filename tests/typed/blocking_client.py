@@ -134,8 +134,11 @@ def count(transaction: Transaction) -> int:
     return 1
 
 
-def cannot_scan(transaction: Transaction) -> None:
-    transaction.scan.unsupported()  # type: ignore
+def ranges(transaction: Transaction, names: BucketTransaction[str], numbers: Bucket[int]) -> None:
+    assert_type(transaction.scan(prefix="prefix/", limit=1, reverse=True), list[tuple[bytes, bytes]])
+    assert_type(transaction.bucket(numbers), BucketTransaction[int])
+    assert_type(names.scan(limit=1), list[tuple[str, str]])
+    assert_type(names.bucket(numbers), BucketTransaction[int])
 
 
 def scanning(scan: Scan) -> None:
