@@ -36,6 +36,29 @@ def test_a_certificate_must_cover_the_range_and_need_not_allow_writes(partitioni
                 reader.transact(lambda transaction: transaction.scan(prefix="shop"))
 
 
+def test_a_range_crosses_the_shards_of_range_partitioning_and_a_split():
+    with (
+        testing.cluster(hosts=1, shards=4, partitioning="range") as cluster,
+        open_router(cluster.endpoints, timeout_seconds=60) as router,
+        open_router(cluster.endpoints, timeout_seconds=60) as other,
+    ):
+        other.admin.reshape(on=True)
+        router.put_many(dict.fromkeys([b"\x10", b"a", b"\xf0"], b""))
+        seen = []
+
+        def pop_last_two(transaction):
+            seen.append([key for key, _ in transaction.scan(limit=2, reverse=True)])
+            if len(seen) == 1:
+                other.admin.split(other.admin.shard_of("a"), "m")
+                other.put("x", b"")
+            for key in seen[-1]:
+                transaction.delete(key)
+
+        router.transact(pop_last_two)
+        assert seen == [[b"\xf0", b"a"], [b"\xf0", b"x"]]
+        assert router.transact(lambda transaction: transaction.scan()) == [(b"\x10", b""), (b"a", b"")]
+
+
 @pytest.mark.parametrize("prefix", [b"model/", b"{model}/"])
 def test_a_scan_agrees_with_a_sorted_dictionary_and_sees_its_own_writes(router, prefix):
     random, names = Random(prefix), [prefix + b"%02d" % number for number in range(20)]
