@@ -430,6 +430,7 @@ def test_a_call_during_any_garbage_collection_changes_no_result(rig: Rig, interr
         name, skipped = random.choice(names), 0
         while strike(Case(rig, random), name, interrupt, "collecting", skipped):
             skipped += 1
+        assert skipped or sys.version_info >= (3, 12), "from Python 3.12 on, an allocation starts no collection"
 
 
 @pytest.mark.parametrize("fault", ["lost", "in two pieces", "cut short", "in two pieces, around a call"])

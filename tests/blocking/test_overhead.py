@@ -5,6 +5,8 @@ import signal
 import threading
 import time
 
+import shardraft
+from tests.blocking.test_router import driver_of
 from tests.eventually import eventually
 
 
@@ -22,6 +24,13 @@ def test_a_signal_handler_written_in_c_survives_calls(router, tmp_path):
             signal.signal(signal.SIGUSR2, former)
     assert seen
     assert "most recent call first" in (tmp_path / "stack").read_text()
+
+
+def test_a_local_store_has_a_fast_path_exactly_if_it_is_compiled(tmp_path):
+    with shardraft.open_local(tmp_path / "store", timeout_seconds=60) as store:
+        counters = store.bucket("counters/")
+        assert [counters.add("visits") for _ in range(30)] == list(range(1, 31))
+        assert (driver_of(store).fast_path.calls_completed > 0) == (shardraft.build() == "compiled")
 
 
 def test_short_locks_start_at_most_one_thread_per_second(router):
