@@ -18,6 +18,7 @@ from pathlib import Path
 import attrs
 import click
 
+import shardraft
 from shardraft.cli.main import group
 from shardraft.config import FORMER_SETTINGS, HostConfig
 from shardraft.gateway.metrics import TLS_GAUGES
@@ -33,7 +34,7 @@ PINNED = Path(__file__).parent / "pinned"
 CLUSTER = ("--shards", "2", "--learners", "1,1")
 
 PUBLIC_MODULES = {
-    "shardraft": ("build", "open_router", "open_local", "open_host", "LocalStore", "EmbeddedHost", "HostFailed"),
+    "shardraft": ("build", *shardraft._ROUTER_NAMES, *shardraft._EMBEDDING_MODULES),
     "shardraft.cli.layout": ("LOOPBACK", "free_ports"),
     "shardraft.errors": None,
     "shardraft.gateway": None,
