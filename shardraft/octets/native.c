@@ -1109,10 +1109,12 @@ static uint64_t append_bytes(uint64_t word, const char *bytes, size_t count) {
 static void sort_entries(Entry *entries, Entry *spare, size_t count, size_t depth) {
     for (Entry *entry = entries; entry < entries + count; entry++) {
         size_t left = entry->size - depth;
-        if (left >= 8)
-            entry->word = append_bytes(0, entry->key + depth, 7) << 8 | 8;
-        else
+        if (left >= 8) {
+            memcpy(&entry->word, entry->key + depth, 8);
+            entry->word = __builtin_bswap64(entry->word) >> 8 << 8 | 8;
+        } else {
             entry->word = append_bytes(0, entry->key + depth, left) << 8 * (7 - left) << 8 | left;
+        }
     }
     sort_by_word(entries, spare, count);
     for (size_t first = 0, end; first < count; first = end) {

@@ -40,7 +40,7 @@ REPACKED_BLOCKS: Final = 8
 An overflow then leaves nine blocks 89 % full, where dividing the one block would leave two half empty.
 """
 MERGED_BLOCKS_MAX: Final = 256
-"""The most blocks that one step reads from all runs together, and that one step of a sweep reads."""
+"""The most blocks that one step of a sweep reads, and one step of a merge after the first block of each run."""
 WRITTEN_BLOCKS_MAX: Final = 512
 """A step of a merge ends once it has written about this many blocks."""
 BUILT_ROWS_MAX: Final = 4096
@@ -97,17 +97,10 @@ class Indexer:
 
         Returns the user key at which to continue or None at the end, and the number of blocks written.
         """
-        blocks: list[bytes] = []
-        ends: list[bytes] = []
-        count = max(1, MERGED_BLOCKS_MAX // len(runs))
-        for run in runs if self._kept else ():
-            cursor = transaction.cursor(run)
-            found = _blocks_from(cursor, count) if cursor.set_range(INDEX_BLOCK_PREFIX + start) else []
-            blocks += [block for _, block in found]
-            if len(found) == count:
-                ends.append(found[-1][0] + b"\0")
-        end = min(ends, default=b"")
-        for _, changes in merge_index(tuple(blocks), start, end, None, _ONE_BLOCK, False):
+        if not self._kept:
+            return None, 0
+        blocks, end = _next_blocks([transaction.cursor(run) for run in runs], start)
+        for _, changes in merge_index(blocks, start, end, None, _ONE_BLOCK, False):
             stopped_at, written = self._apply(transaction, changes, WRITTEN_BLOCKS_MAX)
             return stopped_at or end or None, written
         return end or None, 0
@@ -230,6 +223,24 @@ def _blocks_from(cursor: Cursor, count: int) -> list[Block]:
         blocks.append(block)
         cursor.next()
     return blocks
+
+
+def _next_blocks(runs: list[Cursor], start: bytes) -> tuple[tuple[bytes, ...], bytes]:
+    """Return blocks of ``runs``, in their order, that have all entries from the user key ``start`` up to some end.
+
+    Also returns that end, which is empty if no entries follow. The run that is furthest behind is always read next, so
+    that few blocks are read beyond the end, however the keys are spread over the runs.
+    """
+    found: list[list[bytes]] = [[] for _ in runs]
+    behind = [(start, number) for number, run in enumerate(runs) if run.set_range(INDEX_BLOCK_PREFIX + start)]
+    for _ in range(len(runs) + MERGED_BLOCKS_MAX):
+        if not behind:
+            break
+        number = heapq.heappop(behind)[1]
+        for last, block in _blocks_from(runs[number], 1):
+            found[number].append(block)
+            heapq.heappush(behind, (last + b"\0", number))
+    return tuple([block for blocks in found for block in blocks]), behind[0][0] if behind else b""
 
 
 def _last_block(cursor: Cursor) -> bytes | None:
