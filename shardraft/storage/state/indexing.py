@@ -44,7 +44,7 @@ MERGED_BLOCKS_MAX: Final = 256
 WRITTEN_BLOCKS_MAX: Final = 512
 """A step of a merge ends once it has written about this many blocks."""
 BUILT_ROWS_MAX: Final = 4096
-"""The most rows that one step of a build reads, which takes about 10 ms."""
+"""The most rows that one step of a build reads, which takes about 20 ms."""
 SLOT_ROWS_MAX: Final = 32
 """The most rows that a build reads from one slot before it turns to the slot with the lowest unread user key."""
 _ONE_BLOCK: Final = 1 << 30
