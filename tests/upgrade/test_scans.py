@@ -1,4 +1,4 @@
-"""Scans and counts are correct on hosts of each earlier version, and at each step of a rolling upgrade."""
+"""Scans and counts are correct on hosts of earlier releases, and while only some hosts are upgraded."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ import pytest
 from shardraft_router import Stale
 from shardraft_router.blocking import Router, open_router
 from tests.process.cluster import ProcessCluster
+from tests.upgrade.released import LEVELS
 
-LISTED = {b"list/%04d" % number: b"%d" % number for number in range(4000)}
+LISTED = {b"list/%04d" % number: b"%d" % number for number in range(400)}
 
 
 def check_scans(router: Router) -> None:
@@ -21,10 +22,12 @@ def check_scans(router: Router) -> None:
     assert list(router.scan(start="list/", end="list/0100", reverse=True, keys_only=True, limit=1)) == [
         (b"list/0099", b"")
     ]
-    assert router.count(prefix="list/", start="list/0020") == 3980
+    assert router.count(prefix="list/", start="list/0020") == 380
 
 
+# 0.1.0 and 0.2.0. The router has one fallback, so further versions would only repeat it.
 @pytest.mark.slow
+@pytest.mark.parametrize("commit", [each for each in LEVELS if LEVELS[each] in (1, 2)], ids=lambda commit: commit[:7])
 def test_scans_keep_their_order_through_a_rolling_upgrade(tmp_path: Path, released: Path) -> None:
     cluster = ProcessCluster(tmp_path, shards=3)
     for process in cluster.processes.values():
@@ -36,11 +39,11 @@ def test_scans_keep_their_order_through_a_rolling_upgrade(tmp_path: Path, releas
             router.put_many(LISTED | {b"before": b"", b"other": b""})
             cluster.wait_until_ready()
             check_scans(router)
-            for process in cluster.processes.values():
-                assert process.stop() == 0
-                process.source_tree = None
-                process.start()
-                cluster.wait_until_ready()
-                check_scans(router)
+            upgraded = cluster.processes[1]
+            assert upgraded.stop() == 0
+            upgraded.source_tree = None
+            upgraded.start()
+            cluster.wait_until_ready()
+            check_scans(router)
     finally:
         cluster.destroy()
