@@ -280,19 +280,21 @@ class _Stream(_Twin[Any], Generic[Result]):
 class BlockingScan(_Stream[tuple[bytes, bytes]]):
     """Keys and values, page by page: ``for key, value in router.scan(...)``. See ``shardraft_router.Scan``."""
 
+    def __init__(self, opened: _Opened, find: Callable[[], tuple[BlockingDriver, original.Scan]]) -> None:
+        super().__init__(opened, find)
+        self._scan = find()[1]  # A call of ``find`` for each row would double its cost.
+
     def __next__(self) -> tuple[bytes, bytes]:
-        scan = self._find()[1]
-        for row in scan._rows:  # Neither rows that are already fetched nor the end of the scan need the driver.
+        for row in self._scan._rows:  # Neither rows that are already fetched nor the end of the scan need the driver.
             return row[0], row[1]
-        if scan._closed:
+        if self._scan._closed:
             raise StopIteration
         return super().__next__()
 
     @property
     def age_seconds(self) -> float | None:
         """An upper bound on the age of everything read so far; None before the first page, or if unknown."""
-        scan: original.Scan = self._find()[1]
-        return scan.age_seconds
+        return self._scan.age_seconds
 
     def items(self) -> Iterator[original.ScanItem]:
         """Iterate over ``ScanItem`` objects, which also have the revision and remaining TTL."""
