@@ -64,6 +64,9 @@ class TlsSession:
         records: Any = getattr(self._ssl, "_sslobj", self._ssl)
         self._encrypt: Callable[[bytes], int] = records.write
         self._decrypt: Callable[[int], bytes] = records.read
+        self._put_input: Callable[[bytes], int] = self._incoming.write
+        self._is_within_record = False
+        """Whether OpenSSL may hold the beginning of a record."""
         self._take_output: Callable[[], bytes] = self._outgoing.read
         self._held = b""
         self._handshake_bytes = 0
@@ -102,15 +105,18 @@ class TlsSession:
         if self.is_over:
             return b""
         incoming = self._incoming
-        incoming.write(data)
+        self._put_input(data)
+        # Each read allocates this size. A record that begins in ``data`` has less plaintext than ``data`` has bytes.
+        size = _RECORD_BYTES if self._is_within_record else min(len(data), _RECORD_BYTES)
         pieces = []
         try:
             if not self.is_established:
                 self._shake_hands(data)
             while incoming.pending and not self.is_over:
-                pieces.append(self._decrypt(_RECORD_BYTES))
-                self.is_over = not pieces[-1]
+                pieces.append(self._decrypt(size))
+                self.is_over, self._is_within_record = not pieces[-1], False
         except ssl.SSLWantReadError:
+            self._is_within_record = True
             if not self.is_established and self._handshake_bytes > HANDSHAKE_BYTES_MAX:
                 self.is_over = True
                 raise _denied(f"the TLS handshake is not over after {HANDSHAKE_BYTES_MAX} bytes") from None

@@ -416,7 +416,7 @@ def test_an_interruption_at_any_step_changes_no_result(rig: Rig, interrupt: Call
     random = Random(f"{SEED} {interrupt.__name__}")
     has_tls = rig.router._opened.settings.credentials is not None
     for step in ("planning", "before a poll", "after a poll", *(("encrypting", "decrypting") if has_tls else ())):
-        for names in KINDS:
+        for names in random.sample(KINDS, 2) if interrupt is Case.fork else KINDS:  # Forks are slow.
             # After a fork, an operation of several calls would run partly in both processes.
             name = random.choice([each for each in names if interrupt is not Case.fork or each != "put if unchanged"])
             # On a slow machine, the driver may take over before the step.

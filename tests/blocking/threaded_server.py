@@ -11,7 +11,7 @@ from contextlib import suppress
 import attrs
 
 from shardraft.errors import ProtocolError, Unimplemented
-from shardraft.requests import ClientReply, Consistency, ReadRequest, WriteReply, WriteRequest
+from shardraft.requests import ClientReply, Consistency, ReadRequest, WriteRequest
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import TlsSession
@@ -29,12 +29,12 @@ class _Cluster(FakeCluster):
     def _answer(self, host, tier, request) -> ClientReply:
         if not isinstance(request, ReadRequest | WriteRequest):
             raise Unimplemented("this cluster has no reservations")
-        if isinstance(request, ReadRequest) and request.consistency is not Consistency.LINEARIZABLE:
-            request = attrs.evolve(request, consistency=Consistency.STALE)
-        reply = super()._answer(host, tier, request)
-        if isinstance(reply, WriteReply):
+        if isinstance(request, WriteRequest):
+            reply = super()._answer(host, tier, request)
             return attrs.evolve(reply, index=self.machines[request.shard].last_applied)
-        return reply
+        if request.consistency is not Consistency.LINEARIZABLE:
+            request = attrs.evolve(request, consistency=Consistency.STALE)
+        return attrs.evolve(super()._answer(host, tier, request), age_us=0)  # All hosts share one state machine.
 
 
 class Peer:

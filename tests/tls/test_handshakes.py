@@ -240,3 +240,15 @@ def test_only_overload_is_trusted_in_a_plaintext_rejection(host: Credentials, co
     with pytest.raises(ProtocolError) as refused:
         TlsSession(host).open(encode_hello_reply(HelloReply(error=HelloRefused(code, "no"))))
     assert refused.value.code is (ErrorCode.PERMISSION_DENIED if code is ErrorCode.STALE_DISK else ErrorCode.OVERLOADED)
+
+
+def test_records_are_decrypted_wherever_the_stream_is_cut(ca: Authority) -> None:
+    server, client = pair(Credentials(ca.issue("cut-host", "host", host=1)), ca.issue("cut-client", "read"))
+    for _ in range(3):
+        server.open(client.output())
+        client.open(server.output())
+    messages = [bytes([size]) * size for size in (90, 1, 40)]
+    for cut in range(1, 190):
+        stream = b"".join(map(client.seal, messages))
+        pieces = (stream[:cut], stream[cut : cut + 3], stream[cut + 3 :])
+        assert b"".join(map(server.open, pieces)) == b"".join(messages)

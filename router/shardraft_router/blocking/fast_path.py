@@ -55,7 +55,7 @@ DECLINED: Final[Any] = object()
 """Returned instead of a result if nothing was sent. The caller must then use the ordinary path."""
 IDLE_US: Final = 5_000
 """If no thread has polled the sockets for this long, the next call reads them before it sends anything."""
-REPLY_WAIT_US_MAX: Final = 100_000
+REPLY_WAIT_US_MAX: Final = 300_000
 """The driver takes over a call that has waited this long, well before the core would suspect a silent host."""
 OPEN_US_MAX: Final = 1_000_000
 """A call takes the ordinary path at least this often, which refreshes the shard map and checks a local host."""

@@ -328,7 +328,7 @@ class BatchWrite(Speculation):
         if lane is None or lane.has_unsent or lane.unsettled or lane._blocked.waiting:
             return False
         link, session, exchange = _leader_link(lane._target, self.sent_us), lane.session, self.core._exchange
-        if link is None or not session.opened or session.outstanding:
+        if link is None or session.outstanding:
             return False
         self._lane, self._link = lane, link
         batch = FrozenBatch(session, session.next_sequence, calls, NO_POSITIONS, lane)
@@ -353,6 +353,7 @@ class BatchWrite(Speculation):
         exchange, session = lane._exchange, lane.session
         exchange.take_request_id()
         session.next_sequence = session.next_sequence + 1
+        session.opened = True
         link.last_received_us = now_us
         exchange.frontier.wrote(lane.route.shard.shard, self._index, now_us)
         if participants is not None:
