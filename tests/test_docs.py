@@ -18,6 +18,7 @@ from pathlib import Path
 import attrs
 import pytest
 
+import shardraft_router
 from docs import generate
 from shardraft.config import FORMER_SETTINGS, HostConfig, Limits
 from shardraft.local.layout import LOOPBACK, free_ports
@@ -169,6 +170,20 @@ def test_the_reference_has_every_command_option_and_setting() -> None:
     sections = dict(section.split("\n", 1) for section in commands.split("\n### ")[1:])
     assert set(sections) == {name.split(" -")[0] for name in command_names()} - {"shardraft"}
     assert "--can-stop" in sections["shardraft health"]
+
+
+@pytest.mark.parametrize("page", generate.REFERENCES)
+def test_the_committed_reference_is_current(page: str) -> None:
+    is_current = (ROOT / "docs" / page).read_text(encoding="utf-8") == generate.reference(page)
+    assert is_current, f"docs/{page} is out of date: run `{generate.COMMAND}`, and commit the result"
+
+
+def test_the_api_reference_has_every_public_name_and_method_of_the_client() -> None:
+    headings = set(HEADING.findall(generate.reference("python-api.md")))
+    exports = {name: getattr(shardraft_router, name) for name in shardraft_router.__all__ if name[0] != "_"}
+    former = {name for name, each in exports.items() if isinstance(each, type) and each.__name__ != name}
+    methods = {f"Router.{name}" for name, each in vars(shardraft_router.Router).items() if name[0] != "_" and callable(each)}
+    assert (set(exports) - former | methods) - headings == set()
 
 
 def test_the_guide_is_short() -> None:
