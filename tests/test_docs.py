@@ -115,7 +115,7 @@ def run(block: Block, cluster: DevCluster, directory: Path) -> subprocess.Comple
     text = block.text.replace("127.0.0.1:7400", cluster.endpoints[0]).replace(
         "127.0.0.1:7480", cluster.ready_info["http"]
     )
-    if block.language == "python" and re.search(r"^(async with|(\w+ = )?await) router", text, re.MULTILINE):
+    if block.language == "python" and re.search(r"^(async with|(\w+ = )?await) ", text, re.MULTILINE):
         text = WITH_A_ROUTER.format(endpoint=cluster.endpoints[0], body=textwrap.indent(text, 8 * " "))
     command = [sys.executable, "-c", text] if block.language == "python" else ["bash", "-euc", text]
     ran = subprocess.run(
@@ -182,7 +182,9 @@ def test_the_api_reference_has_every_public_name_and_method_of_the_client() -> N
     headings = set(HEADING.findall(generate.reference("python-api.md")))
     exports = {name: getattr(shardraft_router, name) for name in shardraft_router.__all__ if name[0] != "_"}
     former = {name for name, each in exports.items() if isinstance(each, type) and each.__name__ != name}
-    methods = {f"Router.{name}" for name, each in vars(shardraft_router.Router).items() if name[0] != "_" and callable(each)}
+    methods = {
+        f"Router.{name}" for name, each in vars(shardraft_router.Router).items() if name[0] != "_" and callable(each)
+    }
     assert (set(exports) - former | methods) - headings == set()
 
 
