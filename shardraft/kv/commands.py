@@ -306,8 +306,10 @@ def check_batch(
         _check_identity(batch, limits)
         if not batch.kinds:
             return
-        keyed = _check_ranges(batch, limits, slot_bytes) if CHECK_RANGE in batch.kinds else batch
-        _check_operations(keyed, limits, slot_bytes)
+        if CHECK_RANGE in batch.kinds:
+            _check_with_ranges(batch, limits, slot_bytes)
+        else:
+            _check_operations(batch, limits, slot_bytes, 0)
     except (InvalidArgument, TooLarge) as refusal:
         refusal.shard = shard
         raise
@@ -354,8 +356,8 @@ def _check_identity(batch: Batch, limits: Limits) -> None:
         raise InvalidArgument(f"positions in a batch are 0 to {position_max}")
 
 
-def _check_ranges(batch: Batch, limits: Limits, slot_bytes: int) -> Batch:
-    """Validate the range checks of ``batch``, and return a batch of its other operations."""
+def _check_with_ranges(batch: Batch, limits: Limits, slot_bytes: int) -> None:
+    """Validate the range checks of ``batch``, and then its other operations."""
     count = batch.kinds.count(CHECK_RANGE)
     if not batch.atomic or not batch.conditions or count == len(batch.kinds) or CHECK_RANGE in batch.kinds[count:]:
         raise InvalidArgument("range checks need conditions, and must precede the other operations of an atomic batch")
@@ -363,13 +365,16 @@ def _check_ranges(batch: Batch, limits: Limits, slot_bytes: int) -> Batch:
         raise TooLarge(f"a batch of {count} range checks is above the limit of {RANGE_CHECKS_MAX}")
     if min(batch.conditions[:count]) < 0 or sum(batch.conditions[:count]) > COUNTED_KEYS_MAX:
         raise TooLarge(f"the ranges of a transaction have more than {COUNTED_KEYS_MAX} keys in total: scan less often")
+    ranges_bytes = 0
     for index in range(count):
         check_query(batch.keys[index], batch.values[index], limits.key_bytes_max, slot_bytes)
+        ranges_bytes += len(batch.keys[index]) + len(batch.values[index])
     kinds, keys, values = batch.kinds[count:], batch.keys[count:], batch.values[count:]
-    return attrs.evolve(batch, kinds=kinds, keys=keys, values=values, conditions=batch.conditions[count:])
+    keyed = attrs.evolve(batch, kinds=kinds, keys=keys, values=values, conditions=batch.conditions[count:])
+    _check_operations(keyed, limits, slot_bytes, ranges_bytes)
 
 
-def _check_operations(batch: Batch, limits: Limits, slot_bytes: int) -> None:
+def _check_operations(batch: Batch, limits: Limits, slot_bytes: int, ranges_bytes: int) -> None:
     key_bytes_min, key_bytes_max, keys_bytes = measure(batch.keys)
     if is_all(batch.kinds, PUT):
         _, value_bytes_max, values_bytes = measure(batch.values)
@@ -382,7 +387,7 @@ def _check_operations(batch: Batch, limits: Limits, slot_bytes: int) -> None:
         raise InvalidArgument(f"a key is longer than {limits.key_bytes_max} bytes")
     if value_bytes_max > limits.value_bytes_max:
         raise TooLarge(f"a value of {value_bytes_max} bytes is above the limit of {limits.value_bytes_max}")
-    batch_bytes = keys_bytes + values_bytes - slot_bytes * len(batch.keys)
+    batch_bytes = ranges_bytes + keys_bytes + values_bytes - slot_bytes * len(batch.keys)
     if batch_bytes > limits.batch_bytes_max:
         raise TooLarge(f"a batch of {batch_bytes} bytes is above the limit of {limits.batch_bytes_max}")
     if batch.conditions and not (min(batch.conditions) >= 0 and max(batch.conditions) <= INTEGER_MAX):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeAlias
 
+from shardraft.config import CLIENT_BATCH_BYTES_MAX
 from shardraft.errors import InvalidArgument, TooLarge
 from shardraft.kv.commands import CHECK_RANGE, KEEP, RANGE_CHECKS_MAX, SESSION_BYTES, Batch
 from shardraft.kv.ranges import check_query
@@ -46,12 +47,23 @@ def check_snapshot_read(batch: Batch, keys_max: int, key_bytes_max: int, slot_by
         raise TooLarge(f"a snapshot read has more than {keys_max} keys or {RANGE_CHECKS_MAX} ranges")
     if CHECK_RANGE in batch.kinds[ranges:]:
         raise InvalidArgument("the ranges of a snapshot read must precede its keys")
+    if ranges:
+        check_items_size(sum([len(key) for key in batch.keys]) + sum([len(value) for value in batch.values]))
     for index, key in enumerate(batch.keys):
         if index >= ranges:
             if len(key) > key_bytes_max + SLOT_BYTES:
                 raise InvalidArgument(f"a key is longer than {key_bytes_max} bytes")
         elif not check_query(key, batch.values[index], key_bytes_max, slot_bytes).limit:
             raise InvalidArgument("a range of a snapshot read needs a limit")
+
+
+def check_items_size(size_bytes: int) -> None:
+    """Raise ``TooLarge`` if the ranges and keys of a snapshot read might not fit in a frame, as a request or entry."""
+    if size_bytes > CLIENT_BATCH_BYTES_MAX:
+        raise TooLarge(
+            f"the ranges and keys of a snapshot read have {size_bytes} bytes, above the limit of "
+            f"{CLIENT_BATCH_BYTES_MAX}: scan less often"
+        )
 
 
 def encode_rows(keys: Sequence[bytes], values: Sequence[bytes], revisions: Sequence[Revision]) -> bytes:

@@ -4,11 +4,13 @@ import pytest
 
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import PermissionDenied, TooLarge
+from shardraft.host.transactions.snapshot_reads import SnapshotReads
 from shardraft.kv.commands import CHECK_RANGE, RANGES_LEVEL, RANGES_NOT_IN_USE, Outcome
 from shardraft.kv.ranges import RangeQuery, encode_query
 from shardraft.kv.transactions.steps import Apply
+from shardraft.kv.transactions.table import Hold
 from shardraft.requests import Consistency, ReadRequest, ReserveRequest, WriteRequest
-from shardraft.requests.snapshot_reads import decode_rows, encode_item
+from shardraft.requests.snapshot_reads import batch_of_read, decode_rows, encode_item
 from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.tls.roles import Principal
 from shardraft.wire.client import CapnpBatchCodec
@@ -52,6 +54,20 @@ def test_a_snapshot_reads_a_range_in_several_pages_and_refuses_one_that_exceeds_
     assert [key for key, _, _ in decode_rows(listed().values[0])] == keys[:4:-1]
     assert isinstance(cluster.submit(snapshot_of(RangeQuery(span, None, 15), request_id=901))().error, TooLarge)
     assert not cluster.machine(1).transactions.holds
+
+
+def test_a_snapshot_of_many_empty_ranges_takes_several_turns():
+    cluster = TransactingCluster(1)
+    machine, span = cluster.machine(1), cluster.shard_map.shard_by_id(1).key_range
+    query = RangeQuery(KeyRange(cluster.a, span.end), prefix_range(b"absent/"), 1)
+    items = [encode_item(query.span.start, encode_query(query))] * 1000
+    machine.transactions.add_hold(Hold((2, 256), {}, 1, 0, [query]))
+    reads = SnapshotReads(machine, Limits().page_bytes_max)
+    reads.start((2, 256), batch_of_read(ReadRequest(1, 1, 1, 5000, Consistency.RANGE_SNAPSHOT, items)))
+    assert not reads.advance()
+    while not (votes := reads.advance()):
+        pass
+    assert [decode_rows(value) for value in votes[0][1].values] == [[]] * 1000
 
 
 def test_below_the_feature_level_ranges_are_refused_with_that_reason():

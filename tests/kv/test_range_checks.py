@@ -208,3 +208,17 @@ def test_the_formats_of_feature_level_4_are_still_understood():
 
     (vote,) = decode_items(sample["vote"])
     assert decode_rows(vote.values[0]) == [(b"\0\1{t}b", b"2", 9), (b"\0\1{t}a", b"1", 8)]
+
+
+def test_the_bounds_of_ranges_count_towards_the_size_of_an_entry():
+    """Otherwise the entry could exceed the frame limit, and its followers would never receive it."""
+    limits, start, end = Limits(), b"c" * 480, b"g" * 480
+    largest = [put(b"a", bytes(limits.batch_bytes_max // 8 - 1))] * 8
+    check_batch(batch_of(*largest, atomic=True), limits, 1, KeyRange(), 1)
+    with pytest.raises(TooLarge, match="bytes"):
+        check_batch(batch_of(has(0, start, end), *largest, atomic=True), limits, 1, KeyRange(), 1)
+
+    item = encode_item(start, encode_query(RangeQuery(KeyRange(start, end), KeyRange(start, end), 1)))
+    request = ReadRequest(1, 1, 1, 1, Consistency.RANGE_SNAPSHOT, [item] * RANGE_CHECKS_MAX)
+    with pytest.raises(TooLarge, match="bytes"):
+        check_snapshot_read(batch_of_read(request), 1, 480, 2)

@@ -183,6 +183,7 @@ class RouterCore:
         if len(writes) > limits.batch_operations_max:
             raise TooLarge(f"a batch of {len(writes)} operations is above the limit of {limits.batch_operations_max}")
         size = sum(len(key) + len(value) for _, key, value, _ in writes)
+        size += sum([len(check[1]) + len(check[2]) for check in checks])
         if size > limits.batch_bytes_max:
             raise TooLarge(f"a batch of {size} bytes is above the limit of {limits.batch_bytes_max}")
         if checks:

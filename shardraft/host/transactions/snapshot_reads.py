@@ -5,6 +5,8 @@ A range may take several turns. Its rows are consistent nevertheless, because th
 
 from __future__ import annotations
 
+from typing import Final
+
 from shardraft.host.transactions.messages import Vote
 from shardraft.kv.commands import Batch, ranges_of
 from shardraft.kv.machine import ShardStateMachine
@@ -14,6 +16,9 @@ from shardraft.kv.walk import KeyWalk
 from shardraft.requests.snapshot_reads import encode_rows
 from shardraft.shards.keyspace import SLOT_BYTES
 from shardraft.types import Revision, ShardId
+
+TURN_STEPS_MAX: Final = 256
+"""The most pages that a shard reads in one turn. A page of an empty range has no bytes, but seeks in every run."""
 
 
 class _RangeRows:
@@ -106,13 +111,14 @@ class SnapshotReads:
 
     def advance(self) -> list[tuple[ShardId, Vote]]:
         """Do one turn's work. Returns the coordinator and the vote of each part that is finished."""
-        machine, bytes_left = self._machine, self._bytes_max
+        machine, bytes_left, steps_left = self._machine, self._bytes_max, TURN_STEPS_MAX
         votes: list[tuple[ShardId, Vote]] = []
         for transaction, read in list(self._parts.items()):
             # A hold ends early only if the transaction has ended at the coordinator, which then needs no values.
             is_held = transaction in machine.transactions.holds
-            while is_held and not read.is_done and bytes_left > 0:
+            while is_held and not read.is_done and bytes_left > 0 and steps_left > 0:
                 bytes_left -= read.step(machine, self._bytes_max)
+                steps_left -= 1
             if read.is_done or not is_held:
                 del self._parts[transaction]
                 status = Status.OK if is_held else Status.FINISHED

@@ -69,14 +69,16 @@ class _Claims:
         table = machine.transactions
         self._keys = keys
         self._initial_keys = SortedKeys(list(keys))
-        self._waiters: list[Waiter] = []
+        self._writers: list[Waiter] = []
+        """The waiters that write a key. Comparing ranges with the others would make a queue of readers quadratic."""
         self._ranges: list[RangeQuery] = []
         self._records = len(table.records)
         self._records_bytes = table.records_bytes
         self._reads = len(table.records) - table.open_writes
 
     def add_keys(self, waiter: Waiter) -> None:
-        self._waiters.append(waiter)
+        if True in waiter.keys.values():
+            self._writers.append(waiter)
         self._ranges += waiter.ranges
         for key, is_exclusive in waiter.keys.items():
             if is_exclusive or key not in self._keys:
@@ -86,7 +88,7 @@ class _Claims:
         claimed, ranges = self._keys, waiter.ranges
         if self._ranges and waiter.writes_into(self._ranges):
             return True
-        if ranges and (self._initial_keys.any_in(ranges) or any(each.writes_into(ranges) for each in self._waiters)):
+        if ranges and (self._initial_keys.any_in(ranges) or any(each.writes_into(ranges) for each in self._writers)):
             return True
         return any(key in claimed and (is_exclusive or claimed[key]) for key, is_exclusive in waiter.keys.items())
 

@@ -9,7 +9,7 @@ from shardraft.errors import ErrorCode, ProtocolError, TooLarge
 from shardraft.kv.commands import RANGE_CHECKS_MAX
 from shardraft.kv.ranges import RangeQuery, encode_query
 from shardraft.requests import Consistency
-from shardraft.requests.snapshot_reads import SnapshotRow, decode_rows, encode_item
+from shardraft.requests.snapshot_reads import SnapshotRow, check_items_size, decode_rows, encode_item
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import Revision
@@ -90,6 +90,7 @@ class RangeSnapshot:
         keys = [self._shard_map.routing_key(key) for key in self._keys]
         items = [encode_item(query.span.start, encode_query(query)) for query in self._queries]
         items += [encode_item(key) for key in keys]
+        check_items_size(sum([len(item) for item in items]))
         return RangeSnapshotCall([query.span.start for query in self._queries] + keys, items, deadline_us)
 
     def values(self, call: RangeSnapshotCall) -> dict[bytes, tuple[bytes | None, Revision]]:
