@@ -158,3 +158,12 @@ def test_fencing_refuses_connected_hosts_and_replies_only_when_it_is_durable(clu
     assert ([each.hosts for each in turn.fences], turn.replies) == ([(3,)], ())
     host.step(HostsFenced(cluster.now_us, turn.fences[0]))
     assert host.begin_turn(cluster.now_us).replies == ((1, (RecoveryReply(2),)),)
+
+
+def test_a_refused_fence_suggests_the_clients_network_before_stopping_a_working_host(cluster):
+    host = cluster.processes[1].host
+    host.fencing.is_connected = lambda peer: True
+    host.step(RequestReceived(cluster.now_us, 1, FenceRequest(1, (2,), is_trial=True)))
+    ((_, (reply,)),) = host.begin_turn(cluster.now_us).replies
+    text = str(reply.error)
+    assert text.index("is not lost") < text.index("this client's network") < text.index("permanently")

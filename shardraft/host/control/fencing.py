@@ -33,7 +33,12 @@ class Fencing:
     def requested(self, connection: int, request: FenceRequest, now_us: int) -> None:
         for peer in request.hosts:
             if peer == self._host or self.is_connected(peer):
-                text = f"host {self._host} is still connected to host {peer}: stop host {peer} permanently, then retry"
+                # An operator who merely cannot reach a working host must not be told to destroy it.
+                text = (
+                    f"host {self._host} is still connected to host {peer}, so host {peer} is not lost: check this "
+                    "client's network and run `shardraft health` on one of the hosts; only if you mean to discard "
+                    f"host {peer} and its data, stop it permanently and retry"
+                )
                 self._outbox.reply(connection, ErrorReply(request.request_id, Conflict(text)))
                 return
         if request.is_trial:
