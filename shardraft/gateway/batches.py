@@ -61,8 +61,11 @@ def parse_batch(body: bytes) -> list[Put | Delete | Keep]:
         document = json.loads(body, object_pairs_hook=_unique_fields)
     except InvalidArgument:
         raise
-    except (ValueError, RecursionError) as error:
+    except (json.JSONDecodeError, UnicodeError, RecursionError) as error:
         raise InvalidArgument(f"the body is not valid JSON: {error}") from None
+    except ValueError:
+        # Python's own text tells the caller to change a limit of the gateway's interpreter.
+        raise InvalidArgument("the body has a number with too many digits") from None
     operations = document.get("operations") if isinstance(document, dict) else None
     if not isinstance(operations, list) or not operations:
         raise InvalidArgument('the body must be {"operations": [...]}, with at least one operation')

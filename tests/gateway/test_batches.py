@@ -120,6 +120,11 @@ def test_brackets_and_quotes_in_a_string_are_not_elements(encoding):
     assert parse_batch(body.encode(encoding))[0].value == value.encode()
 
 
+def test_a_number_with_too_many_digits_is_refused_without_advice_about_python():
+    with pytest.raises(InvalidArgument, match=r"^the body has a number with too many digits$"):
+        parse_batch(b'{"operations": [{"op": "delete", "key": "a", "if_revision": %s}]}' % (b"1" * 5000))
+
+
 def test_an_oversized_batch_is_rejected(call):
     checks = [{"op": "check", "key": f"none/{n}", "if_absent": True} for n in range(CLIENT_OPERATIONS_MAX + 1)]
     assert batch(call, *checks[1:]).status == 200
