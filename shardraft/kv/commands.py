@@ -46,6 +46,8 @@ CHECK_RANGE: Final = 6
 
 Its key and value are an encoded ``kv.ranges.RangeQuery``. Range checks are the first operations of an atomic batch.
 """
+RANGE_DIVIDED: Final = 1
+"""The found revision of a ``CHECK_RANGE`` that failed only because a split has divided its range. Otherwise it is 0."""
 RANGES_LEVEL: Final = 4
 """The feature level that ``CHECK_RANGE`` and snapshot reads of ranges need."""
 RANGE_CHECKS_MAX: Final = 4096

@@ -14,6 +14,7 @@ from shardraft.kv.commands import (
     PRESENT,
     PUT,
     PUT_EXPIRING,
+    RANGE_DIVIDED,
     Batch,
     BatchResult,
     Expiring,
@@ -24,6 +25,7 @@ from shardraft.kv.commands import (
     written_value,
 )
 from shardraft.kv.counters import ADD_VALUE, AMOUNT_MAX, encode_total, parse_counter
+from shardraft.kv.ranges import decode_query
 from shardraft.kv.records import Record, encode_record, stored_in
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, Renewal, renewed
 from shardraft.shards.keyspace import KeyRange
@@ -65,7 +67,7 @@ def evaluate(
         outcomes = bytes(Outcome.ABORTED if key_range.holds(key) else Outcome.WRONG_SHARD for key in keys)
         return BatchResult(first_revision, outcomes), Effects()
     if failed_range >= 0:
-        return conflict_at(len(keys), failed_range, 0, first_revision), Effects()
+        return range_conflict(batch, failed_range, key_range, first_revision), Effects()
     evaluation = Evaluation(read, time_us)
     for index, key in enumerate(keys):
         if is_inside or key_range.holds(key):
@@ -169,6 +171,12 @@ class Evaluation(Effects):
         if found is not None and key in self.renewals:
             return renewed(found, self.renewals[key][0])
         return found
+
+
+def range_conflict(batch: Batch, failed: int, key_range: KeyRange, first_revision: Revision = 0) -> BatchResult:
+    """Return the result of ``batch`` in a shard with ``key_range``, whose range check at index ``failed`` failed."""
+    is_inside = decode_query(batch.keys[failed], batch.values[failed]).is_inside(key_range)
+    return conflict_at(len(batch.keys), failed, 0 if is_inside else RANGE_DIVIDED, first_revision)
 
 
 def conflict_at(count: int, failed: int, found: Revision, first_revision: Revision = 0) -> BatchResult:

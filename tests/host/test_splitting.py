@@ -1,5 +1,7 @@
 """How split requests are handled by the leaders of the register (shard 1, which records splits) and of the parent."""
 
+from itertools import pairwise
+
 import attrs
 import pytest
 
@@ -10,10 +12,14 @@ from shardraft.host.splits.leader import FLUSH_US_MAX, SESSION_BYTES_FACTOR_MAX
 from shardraft.host.splits.local import FILL_WAIT_US_MAX
 from shardraft.host.transactions.messages import Vote
 from shardraft.host.transactions.restarts import DELAY_US, RETRY_WAIT_US
+from shardraft.kv.commands import CHECK_RANGE, RANGE_DIVIDED
+from shardraft.kv.ranges import RangeQuery, encode_query
 from shardraft.kv.transactions.steps import Apply, Prepare
-from shardraft.requests import WriteReply
+from shardraft.requests import Consistency, ReadRequest, WriteReply
 from shardraft.requests.placement import PushMapRequest
+from shardraft.requests.snapshot_reads import encode_item
 from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitRequest
+from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.splits import Split, encode_splits
 from tests.host.cluster import write_request
 from tests.host.transacting import TransactingCluster, batch_of, put
@@ -164,6 +170,30 @@ def test_splits_wait_until_the_retry_of_an_aborted_transaction_is_prepared():
     abort_by_a_split(cluster)
     assert not is_next_split_recorded(cluster)
     assert cluster.outcome(cluster.snapshot(cluster.a, UPPER + b"key")).values == [None, None]
+    assert is_next_split_recorded(cluster)
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+def test_splits_wait_for_the_retry_of_a_transaction_whose_range_was_divided(is_read):
+    cluster = SplittingCluster()
+    first, second = (cluster.shard_map.shard_by_id(shard).key_range for shard in (1, 2))
+
+    def send(*bounds):
+        spans = [KeyRange(cluster.a, first.end), *(KeyRange(start + b"k", end) for start, end in pairwise(bounds))]
+        if not is_read:
+            checks = [(CHECK_RANGE, span.start, encode_query(RangeQuery(span)), 0) for span in spans]
+            return cluster.outcome(cluster.transact(*checks, put(cluster.a)))
+        items = [encode_item(span.start, encode_query(RangeQuery(span, None, 1))) for span in spans]
+        return cluster.outcome(
+            cluster.submit(ReadRequest(next(cluster.ids), 1, 1, 5000, Consistency.RANGE_SNAPSHOT, items))
+        )
+
+    assert isinstance(cluster.outcome(cluster.record(FIRST)), SplitReply)
+    assert isinstance(cluster.outcome(cluster.split(FIRST), 1), SplitReply)
+    divided = send(second.start, second.end)
+    assert divided.values[1] is None if is_read else divided.result.found_revisions == (RANGE_DIVIDED,)
+    assert not is_next_split_recorded(cluster)
+    send(second.start, UPPER, second.end)
     assert is_next_split_recorded(cluster)
 
 

@@ -123,8 +123,9 @@ def test_competing_inserts_take_turns_and_never_exceed_their_limit(cluster, pref
     assert sum(each.run.attempts for each in crowd) < 4 * 20
 
 
+@pytest.mark.parametrize("inserts", [False, True])
 @pytest.mark.parametrize("writes", [False, True])
-def test_an_insert_into_the_child_of_a_split_is_not_missed(cluster, writes):
+def test_a_split_runs_the_function_again_only_after_an_insert_into_the_child(cluster, writes, inserts):
     (client,) = routers(cluster, 1)
     shard_map, seen, wait = cluster.world.shard_map, [], []
     last = shard_map.shards[-1]
@@ -145,6 +146,6 @@ def test_an_insert_into_the_child_of_a_split_is_not_missed(cluster, writes):
     (transaction,) = start(client, [function])
     cluster.run(seconds=0.1)
     cluster.split(last.shard, shard_map.routing_key(key)[:2])
-    wait.append(cluster.write(key, b"late"))
+    wait.append(inserts and cluster.write(key, b"late"))
     finish(cluster, [transaction])
-    assert (transaction.error, seen[0], seen[-1]) == (None, [], [(key, b"late")])
+    assert (transaction.error, seen) == (None, [[], [(key, b"late")]] if inserts else [[]])

@@ -105,6 +105,16 @@ class PutsCall(Call):
         """The revision of the first put, once all have succeeded. The other puts have the following revisions."""
 
 
+class MapWait(Call):
+    """A call that completes once the router has a shard map with an epoch above ``epoch``."""
+
+    __slots__ = ("epoch",)
+
+    def __init__(self, epoch: int, deadline_us: int) -> None:
+        super().__init__(deadline_us)
+        self.epoch = epoch
+
+
 class AtomicCall(Call):
     """A caller's atomic batch. Once it has succeeded, ``revisions`` has the revision of each operation."""
 

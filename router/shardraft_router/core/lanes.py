@@ -12,6 +12,7 @@ from shardraft_router.core.batches import FrozenBatch, SessionSource, regroup, s
 from shardraft_router.core.calls import (
     AtomicCall,
     Call,
+    MapWait,
     PageCall,
     PutsCall,
     ReadCall,
@@ -119,6 +120,8 @@ class Lanes:
         elif isinstance(item, PageCall):
             owner = self.shard_map.shard_of(item.start).shard
             self.read_lane(owner, item.consistency).submit_page(item)
+        elif isinstance(item, MapWait) and self.shard_map.epoch <= item.epoch:
+            self._exchange.unrouted.append(item)
         else:
             self._exchange.complete(item)  # A call from ``await_map``, which only waited for the map.
 

@@ -15,7 +15,7 @@ from shardraft.host.transactions.restarts import Restarts
 from shardraft.host.transactions.snapshot_reads import SnapshotReads
 from shardraft.host.turn import TransactionOutcomeLost
 from shardraft.host.voter import Voter
-from shardraft.kv.commands import BatchResult
+from shardraft.kv.commands import CHECK_RANGE, RANGE_DIVIDED, BatchResult, Outcome
 from shardraft.kv.transactions.apply import batch_conflict
 from shardraft.kv.transactions.steps import (
     LOST_RESULT,
@@ -104,6 +104,14 @@ class _Progress:
         if self.is_preparing:
             return self.shards[self.prepared]
         return next((shard for shard in self.shards if shard not in self.receipts), self.shards[0])
+
+    def misses_a_range(self) -> bool:
+        """Returns whether a participant of this snapshot read returned no rows for a range, because it was divided."""
+        for shard, vote in self.votes.items():
+            for offset, position in enumerate(self.positions[shard]):
+                if self.batch.kinds[position] == CHECK_RANGE and not vote.revisions[offset]:
+                    return True
+        return False
 
     def combined_result(self) -> BatchResult:
         outcomes, revisions = [0] * len(self.batch.keys), [0] * len(self.batch.keys)
@@ -242,7 +250,10 @@ class Coordinator:
         if progress.is_preparing:
             self._send_prepare(progress, now_us, is_retry=False)
             return
-        self.restarts.settled(progress.batch)
+        if progress.misses_a_range():
+            self.restarts.aborted(progress.batch, now_us)
+        else:
+            self.restarts.settled(progress.batch)
         own = part_to_apply(progress.batch, progress.positions[self._shard])
         if progress.is_read:
             self._reads.start((self._shard, progress.number), own)
@@ -278,6 +289,9 @@ class Coordinator:
                 self._prepare_next(progress, now_us)
         elif vote.conflict is not None:
             self._abort(progress, batch_conflict(vote.conflict, progress.positions[shard], len(progress.batch.keys)))
+            failed = progress.positions[shard][vote.conflict.outcomes.index(Outcome.CONFLICT)]
+            if progress.batch.kinds[failed] == CHECK_RANGE and vote.conflict.found_revisions[0] == RANGE_DIVIDED:
+                self.restarts.aborted(progress.batch, now_us)
         elif vote.status is Status.FINISHED and not progress.is_read:
             # The participant considers the transaction finished, so a forced recovery must have restored the
             # coordinator's record. The participant may already have applied its part.

@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.messages import DELAY_SPLITS_LEVEL, DelaySplits
-from shardraft.kv.commands import Batch
+from shardraft.kv.commands import CHECK_RANGE, Batch
 from shardraft.kv.transactions.table import RECORDS_MAX
 from shardraft.shards.splits import REGISTER_SHARD
 from shardraft.types import ShardId
@@ -26,8 +26,12 @@ _Signature: TypeAlias = tuple[bytes, bytes, int]
 
 
 def _signature(batch: Batch) -> _Signature:
-    """Return what identifies a retry. A snapshot read has no session, and a retry may have a new sequence number."""
-    return batch.keys[0], batch.keys[-1], len(batch.keys)
+    """Return what identifies a retry. A snapshot read has no session, and a retry may have a new sequence number.
+
+    Ranges are left out, because a retry has one more of them for each split.
+    """
+    keyed = len(batch.keys) - batch.kinds.count(CHECK_RANGE)
+    return batch.keys[0], batch.keys[-1] if keyed else b"", keyed
 
 
 class Restarts:

@@ -17,7 +17,7 @@ from shardraft.kv.commands import (
     Refusal,
     ranges_of,
 )
-from shardraft.kv.evaluation import conflict_at
+from shardraft.kv.evaluation import conflict_at, range_conflict
 from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN
 from shardraft.kv.transactions.encoding import POSITION_BITS
@@ -146,7 +146,7 @@ def _hold(machine: ShardStateMachine, transaction: TransactionId, part: Batch) -
         return StepResult(Status.KEY_HELD)
     # The ranges of a snapshot read have no conditions.
     failed = machine.failed_range(part) if ranges and part.conditions else -1
-    conflict = find_conflict(machine, part) if failed < 0 else conflict_at(len(part.keys), failed, 0)
+    conflict = find_conflict(machine, part) if failed < 0 else range_conflict(part, failed, machine.key_range)
     if conflict is not None:
         return StepResult(Status.CONFLICT, 0, conflict)
     hold = Hold(transaction, keys, machine.last_applied, machine.time_us, ranges)

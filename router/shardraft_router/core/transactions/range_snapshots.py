@@ -8,13 +8,14 @@ from typing import Final
 from shardraft.errors import ErrorCode, ProtocolError, TooLarge
 from shardraft.kv.commands import RANGE_CHECKS_MAX
 from shardraft.kv.ranges import RangeQuery, encode_query
+from shardraft.kv.scan import keys_through
 from shardraft.requests import Consistency
 from shardraft.requests.snapshot_reads import SnapshotRow, check_items_size, decode_rows, encode_item
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import Revision
 from shardraft_router.core.calls import SnapshotReadCall
-from shardraft_router.core.transactions.ranges import ScannedRange, counted_parts, up_to
+from shardraft_router.core.transactions.ranges import ScannedRange, counted_parts
 
 _SPARE_ROWS: Final = 16
 """For a scan that reached its limit, each shard returns this many rows more than twice its earlier share."""
@@ -100,23 +101,26 @@ class RangeSnapshot:
             key: (call.values[first + index], call.revisions[first + index]) for index, key in enumerate(self._keys)
         }
 
-    def ranges(self, call: RangeSnapshotCall) -> list[KnownRange | None]:
-        """Return what the reply shows of each range, or None if a split has divided one of its parts."""
+    def is_divided(self, call: RangeSnapshotCall) -> bool:
+        """Returns whether the reply lacks the rows of a part, because a split has divided it."""
+        return call.error is None and any(call.values[index] is None for index in range(len(self._queries)))
+
+    def ranges(self, call: RangeSnapshotCall) -> list[KnownRange]:
+        """Return what the reply shows of each range. No part may be divided."""
         return [self._known(call, keys, first, end) for keys, first, end in self._ranges]
 
-    def _known(self, call: RangeSnapshotCall, keys: KeyRange, first: int, end: int) -> KnownRange | None:
+    def _known(self, call: RangeSnapshotCall, keys: KeyRange, first: int, end: int) -> KnownRange:
         slot_bytes = self._shard_map.partitioning.slot_bytes
         rows: list[SnapshotRow] = []
         for index in range(first, end):
             query, encoded = self._queries[index], call.values[index]
-            if encoded is None:
-                return None
+            assert encoded is not None
             try:
                 found = [(key[slot_bytes:], value, revision) for key, value, revision in decode_rows(encoded)]
             except ValueError:
                 raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "the rows of a snapshot read are malformed") from None
             if len(found) >= query.limit:
-                keys = keys.overlap(up_to(keys, found[-1][0], query.reverse))
+                keys = keys.overlap(keys_through(keys, found[-1][0], query.reverse))
             rows += found
         return KnownRange(keys, sorted([row for row in rows if keys.holds(row[0])]))
 
@@ -130,9 +134,9 @@ def check_range_count(count: int) -> None:
         )
 
 
-def is_unchanged(scan: ScannedRange, known: KnownRange | None) -> bool:
+def is_unchanged(scan: ScannedRange, known: KnownRange) -> bool:
     """Returns whether the range that ``scan`` covered has the same keys and revisions in ``known``."""
-    if known is None or known.keys != scan.covered:
+    if known.keys != scan.covered:
         return False
     return sorted([(row[0], row[2]) for row in scan.rows]) == [(row[0], row[2]) for row in known.rows]
 

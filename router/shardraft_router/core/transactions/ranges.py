@@ -8,6 +8,7 @@ from typing import Final, TypeAlias
 
 from shardraft.kv.commands import CHECK_RANGE
 from shardraft.kv.ranges import RangeQuery, encode_query
+from shardraft.kv.scan import keys_through
 from shardraft.requests.snapshot_reads import SnapshotRow
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.shards.shard_map import ShardMap
@@ -53,14 +54,9 @@ class ScannedRange:
         limit = self._limit
         if limit is not None and len(pairs) >= limit:
             pairs = pairs[:limit]
-            self.covered = up_to(self.wanted, pairs[-1][0], self.reverse)
+            self.covered = keys_through(self.wanted, pairs[-1][0], self.reverse)
             self.rows = [row for row in self.rows if self.covered.holds(row[0])]
         return pairs
-
-
-def up_to(wanted: KeyRange, last: bytes, reverse: bool) -> KeyRange:
-    """Return the part of ``wanted`` that a scan has passed once it has returned the key ``last``."""
-    return KeyRange(last, wanted.end) if reverse else KeyRange(wanted.start, last + b"\0")
 
 
 def parts_of(shard_map: ShardMap, keys: KeyRange) -> list[RangeQuery]:
@@ -89,7 +85,7 @@ def counted_parts(shard_map: ShardMap, keys: KeyRange, rows: Sequence[SnapshotRo
 def range_checks(shard_map: ShardMap, scans: Sequence[ScannedRange]) -> dict[Operation, ScannedRange]:
     """Return the operations, with routing keys, that check the number of keys in each of ``scans``.
 
-    Any shard map is safe: a shard that no longer owns its whole part reports a conflict.
+    Any shard map is safe: a shard that no longer owns its whole part reports ``RANGE_DIVIDED``.
     """
     checks: dict[Operation, ScannedRange] = {}
     for scan in scans:

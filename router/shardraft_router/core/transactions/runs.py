@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError, TooLarge, Unimplemented
-from shardraft.kv.commands import ABSENT, RANGES_LEVEL, RANGES_NOT_IN_USE, TRANSACTIONS_LEVEL
+from shardraft.kv.commands import ABSENT, RANGE_DIVIDED, RANGES_LEVEL, RANGES_NOT_IN_USE, TRANSACTIONS_LEVEL
 from shardraft.requests import Consistency
 from shardraft.requests.reservations import RESERVATION_MS_MAX
 from shardraft.shards.shard_map import ShardMap
@@ -37,7 +37,7 @@ from shardraft_router.core.transactions.range_snapshots import (
 from shardraft_router.core.transactions.ranges import ScannedRange, range_checks
 from shardraft_router.core.transactions.reservations import LeaderAccess, Reservation
 from shardraft_router.core.transactions.reservations import Pause as Pause
-from shardraft_router.core.transactions.snapshot_fetch import SnapshotFetch, SnapshotReader
+from shardraft_router.core.transactions.snapshot_fetch import SnapshotFetch, SnapshotReader, await_newer_map
 from shardraft_router.core.transactions.workspace import Operation, Workspace
 
 TURN_US_MIN: Final = 100_000
@@ -234,12 +234,16 @@ class TransactionRun:
 
     def _write(self) -> Steps:
         scans, operations = self.workspace.scans, self.workspace.operations()
-        checks = range_checks(self._shard_map, scans)
+        checks, epoch = range_checks(self._shard_map, scans), self._shard_map.epoch
         check_range_count(len(checks))
         call = self._shared.core.write_atomic(operations, self.deadline_us, list(checks))
         yield call
         if isinstance(call.error, Conflict):
             position = call.conflict_at - len(checks)
+            if position < 0 and call.error.found_revision == RANGE_DIVIDED:
+                yield from await_newer_map(self._shared.core, epoch, self.deadline_us)
+                yield from self._write()
+                return
             self._lost_key = operations[position][1] if position >= 0 else list(checks.values())[position].wanted.start
         elif call.error is not None:
             raise self._explained(call.error) if scans else call.error
@@ -288,7 +292,7 @@ class TransactionRun:
                 self._compare(absent, call.revisions)
 
     def _validate_ranges(self, scans: Sequence[ScannedRange], absent: list[bytes]) -> Steps:
-        snapshot = RangeSnapshot(self._shard_map, absent)
+        snapshot, epoch = RangeSnapshot(self._shard_map, absent), self._shard_map.epoch
         snapshot.add_checks(scans)
         call = snapshot.call(self.deadline_us)
         self._shared.core.submit_routed(call)
@@ -297,6 +301,9 @@ class TransactionRun:
             self._lost_key = absent[0]  # The reply is too large, so some of the keys probably have values now.
         elif call.error is not None:
             raise self._explained(call.error)
+        elif snapshot.is_divided(call):
+            yield from await_newer_map(self._shared.core, epoch, self.deadline_us)
+            yield from self._validate_ranges(scans, absent)
         else:
             self._compare(absent, [revision for _, revision in snapshot.values(call).values()])
             for scan, known in zip(scans, snapshot.ranges(call), strict=True):

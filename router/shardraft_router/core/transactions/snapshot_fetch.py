@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from shardraft.errors import TooLarge
 from shardraft.requests import Consistency
 from shardraft.types import Revision
-from shardraft_router.core.calls import Call, ReadGroup
+from shardraft_router.core.calls import Call, MapWait, ReadGroup
 from shardraft_router.core.scans import PageReader
 from shardraft_router.core.tasks import Steps
 from shardraft_router.core.transactions.range_snapshots import KnownRange, RangeSnapshot
@@ -24,6 +24,18 @@ class SnapshotReader(PageReader, Protocol):
     def submit_routed(self, call: Call) -> None: ...
 
     def read_many(self, keys: Sequence[bytes], consistency: Consistency, deadline_us: int) -> ReadGroup: ...
+
+
+def await_newer_map(core: SnapshotReader, epoch: int, deadline_us: int) -> Steps:
+    """Wait for the map of the split that divided a range. The request is then sent again, with the new parts.
+
+    Running the function again instead would never end if splits followed each other faster than it runs.
+    """
+    call = MapWait(epoch, deadline_us)
+    core.submit_routed(call)
+    yield call
+    if call.error is not None:
+        raise call.error
 
 
 class SnapshotFetch:
@@ -60,8 +72,11 @@ class SnapshotFetch:
         yield call
         if call.error is not None:
             raise call.error
-        self.values = snapshot.values(call)
-        self.ranges = [known for known in snapshot.ranges(call) if known is not None]
+        if snapshot.is_divided(call):
+            yield from await_newer_map(core, shard_map.epoch, self._deadline_us)
+            yield from self._read(keys, keys_only)
+        else:
+            self.values, self.ranges = snapshot.values(call), snapshot.ranges(call)
 
     def _read_without_values(self) -> Steps:
         """Fetch ranges whose values exceed one reply.
