@@ -12,10 +12,14 @@ from shardraft.server.arrivals import Arrivals
 from shardraft.storage.log.clock import now_us
 from shardraft.types import NEVER_US
 
-OTHERS_WAIT_US_MAX: Final = 5_000
-"""A busy main loop yields to the other tasks about this often. A turn is never interrupted for them."""
+OTHERS_WAIT_US_MAX: Final = 10_000
+"""A busy main loop yields to the other tasks about this often. A turn is never interrupted for them.
+
+Each pass of trio costs about as much as a turn, and each step of a new connection's handshake waits for one.
+"""
+SHORT_WAIT_US: Final = 5_000
 SHORT_WAITS_OF_A_BUSY_LOOP: Final = 8
-"""The main loop counts as busy after this many consecutive waits shorter than ``OTHERS_WAIT_US_MAX``.
+"""The main loop counts as busy after this many consecutive waits shorter than ``SHORT_WAIT_US``.
 
 The number is high enough that the few frames of a heartbeat round do not make an idle host count as busy.
 """
@@ -38,7 +42,7 @@ class Inbox:
         self.add = self.arrivals.poller.add
         self.remove = self.arrivals.poller.remove
         self._short_waits = 0
-        """Counts the waits that were shorter than ``OTHERS_WAIT_US_MAX``. Two longer waits in a row reset it."""
+        """Counts the waits that were shorter than ``SHORT_WAIT_US``. Two longer waits in a row reset it."""
         self._timer: trio.CancelScope | None = None
         self._timer_due = False
         self._sleep_scope = trio.CancelScope()
@@ -87,7 +91,7 @@ class Inbox:
         ended_us = self._clock()
         if ended_us >= self._sleep_until_us:
             self._sleep_scope.cancel()
-        if ended_us - begun_us < OTHERS_WAIT_US_MAX:
+        if ended_us - begun_us < SHORT_WAIT_US:
             self._short_waits = min(self._short_waits + 1, 2 * SHORT_WAITS_OF_A_BUSY_LOOP)
         else:
             # On a saturated machine a single long wait only means that other processes were running.

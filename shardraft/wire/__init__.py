@@ -26,6 +26,7 @@ frames. It checks the format of a message, never its meaning: the receiver check
 - ``stored``: the records on a host's own disk.
 - ``schema``: loads the schemas, and has the helpers that all codecs share.
 - ``send_queue``: tracks how long sent bytes wait in a connection's send buffer.
+- ``thread_switch``: lets other threads run while a long message is converted.
 
 Start reading at ``schema/common.capnp``, and then at ``client`` or ``peer``.
 """
