@@ -1,6 +1,6 @@
 """Runs ``shardraft`` and measures the steps of its main loop: ``python -m bench.timed_host REPORT ARGUMENT...``.
 
-A *step* is the time from when trio resumes a task until the task yields. The main loop yields once it has run for 10 ms,
+A *step* is the time from when trio resumes a task until the task yields. The main loop yields after running for 10 ms,
 so its longest step is an upper bound on the longest turn. Steps also include reading sockets, collecting garbage, and
 the work of all other tasks, which delay heartbeats as much as a turn does.
 
