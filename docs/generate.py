@@ -46,7 +46,7 @@ def toctrees(index: str) -> str:
 
 
 def _commands() -> Iterator[str]:
-    root = click.Context(group, info_name="shardraft", terminal_width=_HELP_COLUMNS)
+    root = click.Context(group, info_name="shardraft", terminal_width=_HELP_COLUMNS, **group.context_settings)
     for title, names in SECTIONS.items():
         yield f"## {title}\n"
         for name in names:
@@ -57,7 +57,7 @@ def _command(parent: click.Context, name: str) -> Iterator[str]:
     assert isinstance(parent.command, click.Group)
     command = parent.command.get_command(parent, name)
     assert command is not None, name
-    context = click.Context(command, parent, info_name=name)
+    context = click.Context(command, parent, info_name=name, **command.context_settings)
     yield f"### {context.command_path}\n\n```text\n{command.get_help(context)}\n```\n"
     if isinstance(command, click.Group):
         for subcommand in command.list_commands(context):

@@ -216,7 +216,7 @@ def test_a_closed_connection_to_the_leader_starts_an_election_well_before_the_ti
 # Reads.
 
 
-@pytest.mark.parametrize("consistency", list(Consistency))
+@pytest.mark.parametrize("consistency", [each for each in Consistency if each is not Consistency.RANGE_SNAPSHOT])
 def test_the_leader_reads_what_was_written(cluster: Cluster, consistency: Consistency) -> None:
     leader = cluster.leader_of(SHARD)
     put(cluster, leader, 1, b"k", b"v1")

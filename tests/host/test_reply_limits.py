@@ -55,7 +55,7 @@ def turns(cluster: Cluster, count: int) -> list[int]:
 
 
 # Snapshot reads are transactions, which SNAPSHOT_READS_MAX limits instead (test_transactions.py).
-@pytest.mark.parametrize("consistency", [each for each in Consistency if each is not Consistency.SNAPSHOT])
+@pytest.mark.parametrize("consistency", [each for each in Consistency if "SNAPSHOT" not in each.name])
 def test_reads_that_exceed_the_budget_of_a_turn_are_answered_in_order_by_later_turns(
     cluster: Cluster, consistency: Consistency
 ) -> None:

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from shardraft.octets import functions, plain
+from shardraft.octets import blocks, functions, plain
 from shardraft.octets.plain import IN_BYTES, ITEMS_MAX, OF_OTHERS, OF_POINTERS
 
 IN_C = "shardraft.octets.native"
@@ -51,7 +51,8 @@ def message_of(fields: dict[int, bytes | list[bytes]], pointers: int = len(KINDS
 
 def test_the_c_functions_are_exported_if_they_are_compiled() -> None:
     for name in functions.__all__:
-        assert getattr(functions, name) is getattr(BOTH[-1], name)
+        module = BOTH[-1] if hasattr(BOTH[-1], name) or len(BOTH) > 1 else blocks
+        assert getattr(functions, name) is getattr(module, name)
 
 
 def chosen() -> Any:

@@ -9,7 +9,7 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import Compacted, InvalidArgument, Unavailable
 from shardraft.host.events import RequestReceived
-from shardraft.requests import ChangesRequest, Consistency, ScanRequest
+from shardraft.requests import ChangesRequest, Consistency, OrderedScanRequest
 from shardraft.shards.keyspace import prefix_range
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
@@ -68,7 +68,7 @@ def requests_to(cluster: Cluster, node: int, kind: type) -> list[Any]:
     return seen
 
 
-def test_a_small_prefix_takes_one_request_for_each_shard() -> None:
+def test_a_small_prefix_takes_one_request_for_all_shards_of_a_host() -> None:
     cluster = Cluster(hosts=1, shards=2)
     client = cluster.client()
     wanted = [b"config/a", b"config/b", b"config/c"]
@@ -76,7 +76,7 @@ def test_a_small_prefix_takes_one_request_for_each_shard() -> None:
     written = client.core.put_many(keys, keys, client.clock.now_us() + 10_000_000)
     client.pump()
     cluster.wait(written)
-    scans = requests_to(cluster, 1, ScanRequest)
+    scans = requests_to(cluster, 1, OrderedScanRequest)
     scan = start_scan(
         client.core,
         prefix=b"config/",
@@ -90,7 +90,7 @@ def test_a_small_prefix_takes_one_request_for_each_shard() -> None:
         client.pump()
         cluster.wait(call)
     assert scan.take() == [(key, key) for key in wanted]
-    assert len(scans) == 2
+    assert [len(each.parts) for each in scans] == [2]
 
 
 def test_ten_thousand_watchers_share_a_few_polls_and_name_their_keys_once() -> None:

@@ -111,7 +111,7 @@ def test_a_request_of_a_newer_version_raises_unknown_request_with_its_id(tmp_pat
 
 
 @pytest.mark.parametrize("kind", ["read", "scan"])
-@pytest.mark.parametrize("consistency", [6, 9])
+@pytest.mark.parametrize("consistency", [7, 9])
 def test_an_unknown_consistency_is_an_unknown_request(kind: str, consistency: int) -> None:
     request = load("client").Request.new_message(requestId=55)
     request.init(kind).consistency = consistency
