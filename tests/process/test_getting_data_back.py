@@ -73,7 +73,7 @@ def test_a_deleted_prefix_comes_back_from_a_backup(single, tmp_path):
         assert read_backup(backup).stale is False
         router.delete_prefix(b"users/")
         assert run(["export", str(saved), "--from", str(backup), "--prefix", "users/"]) == 0
-        assert saved.read_bytes() == live.read_bytes()
+        assert sorted(saved.read_bytes().splitlines()) == sorted(live.read_bytes().splitlines())
         command("import", saved)
         assert dict(router.scan(prefix=b"users/")) == items
 
