@@ -51,7 +51,7 @@ help:
 	@echo "  make test-adapters   Django, Flask-Limiter, slowapi and py-key-value, with a leader killed under load"
 	@echo
 	@echo "Benchmarks (compiled; PLAIN=1 measures plain Python)"
-	@echo "  make bench           compare with the other systems that are installed; 50 minutes, or seven with QUICK=1"
+	@echo "  make bench           compare with the other systems that are installed; 50 minutes, or eight with QUICK=1"
 	@echo "  make bench-deps      install the other systems, as far as pip has them"
 	@echo "  make bench-puts      puts per second on this machine"
 	@echo "  make bench-profile   a CPU profile of puts"
