@@ -14,7 +14,7 @@ from shardraft_router.router import Router
 from shardraft_router.runtime.async_driver import AsyncDriver
 from shardraft_router.runtime.driver import Settings
 from shardraft_router.runtime.event_loops import current_loop
-from shardraft_router.wrong_client import async_only
+from shardraft_router.wrong_client import async_only, refuse_await
 
 
 def open_router(
@@ -42,6 +42,7 @@ def open_router(
 
     An error in the body is never wrapped in an ExceptionGroup. Raises ``InvalidArgument`` for invalid arguments.
     """
+    refuse_await("open_router", "is not a coroutine: remove `await`, or write `async with open_router(...) as router`")
     credentials, found = find_credentials(certificates), environment.initial_endpoints(endpoints)
     headers = find_headers(tunnel_headers)
     drivers = LoopDrivers(

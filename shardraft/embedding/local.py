@@ -17,6 +17,7 @@ from shardraft_router import Router
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.twins import BlockingRouter, _Opened
 from shardraft_router.runtime.driver import Settings
+from shardraft_router.wrong_client import refuse_await
 
 
 def open_local(
@@ -39,6 +40,7 @@ def open_local(
     Starting raises ``InvalidArgument`` for options that are invalid or differ from the directory's, and ``HostFailed``
     with the host's reason if it cannot start.
     """
+    refuse_await("open_local")
     host = EmbeddedHost(path, {"kind": "local", "shards": shards, "config": absolute(config)}, start_timeout_seconds)
     return LocalStore(host, Settings((), timeout_seconds, in_flight_max))
 
@@ -114,6 +116,7 @@ class LocalStore(BlockingRouter):
 
     def start(self) -> Self:
         """Start the host now instead of at the first call, so that errors appear when the application starts."""
+        refuse_await("start")
         self._opened.current()
         return self
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
+import inspect
+import queue
 
 import pytest
 
 import shardraft
 import shardraft_router
 from shardraft.testing import BlockingCluster
-from shardraft_router.blocking import Router
+from shardraft_router.blocking import Router, open_router
 
 
 class Counter:
@@ -67,6 +70,60 @@ def test_the_blocking_client_used_like_the_async_one(router: Router) -> None:
                 [each async for each in iterator]
 
     asyncio.run(main())
+
+
+AWAITED_CALLS = [
+    *("router.get('k')", "router.read('k')", "router.put('k', b'', ttl_seconds=9)", "router.delete('k')"),
+    *("router.add('k')", "router.get_many(['k'])", "router.put_many({'k': b''})", "router.put(*['k', b''], **{})"),
+    *("router.get('k' if router else 'j')", "(router\n.bucket('k')\n.put('k', 1))", "router.admin.health()"),
+    *("router.transact(len)", "router.bucket('k').transact(len)", "router.scan()", "router.bucket('k').watch()"),
+    *("router.lock('k').acquire()", "router.lock('k').release()", "router.register('k', b'').start()"),
+    *("router.machine('k', Counter).open()", "router.machine('k', Counter).do(Counter.increment)"),
+    *("router.open_replica('k').open()", "router.bucket('k').open_replica().open()", "router.close()"),
+    *("open_router(endpoints)", "shardraft.open_local(path)"),
+]
+
+
+@pytest.mark.parametrize("call", AWAITED_CALLS)
+def test_an_awaited_blocking_call_is_refused_before_it_writes(router: Router, cluster, tmp_path, call: str) -> None:
+    with open_router(cluster.endpoints) as unused:
+        names = globals() | {"router": unused, "endpoints": cluster.endpoints, "path": tmp_path}
+        exec(f"async def main():\n    await {call}", names)
+        with pytest.raises(TypeError, match=r"blocking client: remove `await`.*`async with`"):
+            asyncio.run(names["main"]())
+    assert router.count(prefix="k") == 0
+
+
+def test_the_async_open_router_is_not_awaited(cluster: BlockingCluster) -> None:
+    async def main() -> None:
+        await shardraft.open_router(cluster.endpoints)
+
+    with pytest.raises(TypeError, match=r"remove `await`.*`async with open_router"):
+        asyncio.run(main())
+
+
+def test_a_coroutine_may_call_the_blocking_client(router: Router) -> None:
+    async def echo(value: object) -> object:
+        return value
+
+    async def main() -> None:
+        assert not inspect.isawaitable(router)  # Frameworks await whatever a factory returns if it is awaitable.
+        router.put_many({"k": b"v"})
+        assert await echo(router.count(prefix="k")) == 1
+        assert await asyncio.to_thread(router.count, prefix="k") == 1
+        # Here the router is called from C, during an instruction whose result is awaited.
+        assert await echo(*map(router.get_many, [["k"]])) == {b"k": b"v"}
+        assert await next(map(echo, map(router.get_many, [["k"]]))) == {b"k": b"v"}
+
+    asyncio.run(main())
+
+
+def test_a_blocking_call_needs_no_calling_frame(cluster: BlockingCluster) -> None:
+    """As in ``atexit.register(router.close)``."""
+    counts: queue.SimpleQueue[int] = queue.SimpleQueue()
+    with open_router(cluster.endpoints) as router:
+        _thread.start_new_thread(list, (map(counts.put, map(router.delete_prefix, ["absent/"])),))
+        assert counts.get(timeout=60) == 0
 
 
 def test_a_blocking_transaction_refuses_a_lambda_around_an_async_function(router: Router) -> None:

@@ -23,7 +23,7 @@ from shardraft_router import bucket as original
 from shardraft_router.blocking.replica import BucketReplica
 from shardraft_router.bucket_values import BucketChange, BucketEncoding, BucketItem, Value
 from shardraft_router.transaction import Other, Result
-from shardraft_router.wrong_client import blocking_only
+from shardraft_router.wrong_client import blocking_only, refuse_await
 
 if TYPE_CHECKING:
     from shardraft_router.blocking.twins import BlockingRouter, BlockingScan, BlockingTransaction, BlockingWatch
@@ -102,6 +102,7 @@ def _blocking(
 
     @wraps(method)
     def twin(self: Bucket[Any], /, *arguments: Any, **named: Any) -> Result:
+        refuse_await(method.__name__)
         return _run(method(self._inner, *arguments, **named))
 
     return twin
@@ -115,6 +116,7 @@ def _streaming(
 
     @wraps(method)
     def twin(self: Bucket[Any], /, *arguments: Any, **named: Any) -> Result:
+        refuse_await(method.__name__)
         made = method(self._inner, *arguments, **named)
         return kind(made._raw, made._encoding)
 
@@ -216,6 +218,7 @@ class BucketWatch(Iterator[BucketChange[Value]]):
 
     def next(self, timeout_seconds: float | None = None) -> BucketChange[Value] | None:
         """The next change, or None after ``timeout_seconds`` or once the watch is closed."""
+        refuse_await("next")
         raw = self._raw.next(timeout_seconds)
         return None if raw is None else BucketChange(self._encoding, raw)
 
@@ -276,6 +279,7 @@ class Bucket(Generic[Value]):
         self, function: Callable[[BucketTransaction[Value]], Result], *, timeout_seconds: float | None = None
     ) -> Result:
         """Run ``function`` as a transaction. See ``Router.transact``."""
+        refuse_await("transact")
         check_plain_function(function)
         return self._router.transact(
             lambda raw: function(BucketTransaction(raw, self._encoding)), timeout_seconds=timeout_seconds

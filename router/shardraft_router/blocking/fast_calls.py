@@ -1,6 +1,7 @@
 """The methods of the blocking router that try the fast path first, and otherwise run the async method in the driver.
 
-They spell out their parameters, because passing on ``**named`` would cost a fifth of a call on the fast path.
+They spell out their parameters, because passing on ``**named`` would cost a fifth of a call on the fast path. They
+check for a mistaken ``await`` only off that path, which a router opens after its first calls.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from shardraft_router.core.keys import Key
 from shardraft_router.readings import Reading
 from shardraft_router.router import Router
 from shardraft_router.values import LINEARIZABLE, Causal, ReadPolicy
+from shardraft_router.wrong_client import refuse_await
 
 if TYPE_CHECKING:
     from shardraft_router.blocking.twins import BlockingRouter
@@ -38,6 +40,7 @@ def get(self: BlockingRouter, key: Key, *, timeout_seconds: float | None = None)
     result: bytes | None = DECLINED if fast_path is None else fast_path.get(key, timeout_seconds)
     if result is not DECLINED:
         return result
+    refuse_await("get")
     driver, router = self._find()
     return driver.run(router.get, key, timeout_seconds=timeout_seconds)
 
@@ -52,6 +55,7 @@ def read(
     result: Reading = DECLINED if fast_path is None else fast_path.read(key, policy, timeout_seconds)
     if result is not DECLINED:
         return result
+    refuse_await("read")
     driver, router = self._find()
     return driver.run(router.read, key, policy, timeout_seconds=timeout_seconds)
 
@@ -72,6 +76,7 @@ def put(
         result: int = fast_path.put(key, value, if_unchanged, if_revision, if_absent, ttl_seconds, timeout_seconds)
         if result is not DECLINED:
             return result
+    refuse_await("put")
     driver, router = self._find()
     return driver.run(
         router.put,
@@ -98,6 +103,7 @@ def delete(
         result: int | None = fast_path.delete(key, if_unchanged, if_revision, timeout_seconds)
         if result is not DECLINED:
             return result
+    refuse_await("delete")
     driver, router = self._find()
     return driver.run(
         router.delete, key, if_unchanged=if_unchanged, if_revision=if_revision, timeout_seconds=timeout_seconds
@@ -118,6 +124,7 @@ def add(
         result: int = fast_path.add(key, amount, if_present, ttl_seconds, timeout_seconds)
         if result is not DECLINED:
             return result
+    refuse_await("add")
     driver, router = self._find()
     return driver.run(
         router.add, key, amount, if_present=if_present, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds

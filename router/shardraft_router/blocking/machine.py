@@ -10,7 +10,7 @@ import shardraft_router as original
 from shardraft_router.blocking.twins import Arguments, Result, _blocking, _enter, _evaluated, _Twin
 from shardraft_router.machine import CommandArguments, State
 from shardraft_router.values import LINEARIZABLE
-from shardraft_router.wrong_client import blocking_only
+from shardraft_router.wrong_client import blocking_only, refuse_await
 
 
 @blocking_only
@@ -59,6 +59,7 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         **keywords: Any,
     ) -> Any:
         """Apply a ``@command`` method in every local copy, and return its result or raise its exception."""
+        refuse_await("do")
         self._opened.current()  # For an embedded store, this checks that its host is still running.
         driver, machine = self._find()
         return driver.run(machine.do, command, *arguments, call_id=call_id, timeout_seconds=timeout_seconds, **keywords)
@@ -74,6 +75,7 @@ class BlockingMachine(_Twin[original.Machine[State]]):
 
         ``function`` must not modify the state.
         """
+        refuse_await("query")
         self._opened.current_for_local_reads()
         driver, machine = self._find()
         policy = _evaluated(policy)
@@ -87,6 +89,7 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         timeout_seconds: float | None = None,
     ) -> Result:
         """Wait until ``predicate(state)`` is true, and return a copy of that result. None waits without a limit."""
+        refuse_await("wait_for")
         self._opened.current_for_local_reads()
         driver, machine = self._find()
         policy = _evaluated(policy)
@@ -102,6 +105,7 @@ class BlockingMachine(_Twin[original.Machine[State]]):
 
     def open(self) -> Self:
         """Load the state and return this machine. ``with`` calls this, and ``close`` at its end."""
+        refuse_await("open")
         driver, machine = self._find()
         _enter(driver, machine.open, self.close)
         return self

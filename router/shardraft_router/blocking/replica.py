@@ -10,7 +10,7 @@ from shardraft_router.bucket_values import BucketEncoding, BucketReading, Value
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.readings import direct_reading, direct_value
 from shardraft_router.values import Causal, consistency_of
-from shardraft_router.wrong_client import blocking_only
+from shardraft_router.wrong_client import blocking_only, refuse_await
 
 if TYPE_CHECKING:
     from shardraft_router import Reading, ReadPolicy, Router
@@ -43,6 +43,7 @@ class Replica:
 
     def open(self) -> Self:
         """Load the keys and return this replica. ``with`` calls this, and ``close`` at its end."""
+        refuse_await("open")
         driver = self._driver()
         self._inner._router = self._current()[1]
         before, self._opened_with = self._inner._local, driver
@@ -134,6 +135,7 @@ class Replica:
 
     def wait_for_change(self, since: int | None = None, *, timeout_seconds: float | None = None) -> bool:
         """Wait until the keys in memory change. See ``shardraft_router.Replica.wait_for_change``."""
+        refuse_await("wait_for_change")
         return self._driver().run(self._inner.wait_for_change, since, timeout_seconds=timeout_seconds)
 
 
@@ -150,6 +152,7 @@ class BucketReplica(Generic[Value]):
 
     def open(self) -> Self:
         """Load the keys and return this replica. ``with`` calls this, and ``close`` at its end."""
+        refuse_await("open")
         self._raw.open()
         return self
 
@@ -180,6 +183,7 @@ class BucketReplica(Generic[Value]):
 
     def wait_for_change(self, since: int | None = None, *, timeout_seconds: float | None = None) -> bool:
         """See ``Replica.wait_for_change``."""
+        refuse_await("wait_for_change")
         return self._raw.wait_for_change(since, timeout_seconds=timeout_seconds)
 
     def get(self, key: str, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> Value | None:

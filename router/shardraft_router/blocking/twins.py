@@ -44,7 +44,7 @@ from shardraft_router.endpoints import Certificates, find_credentials
 from shardraft_router.runtime.driver import Settings
 from shardraft_router.runtime.waiting import Signal
 from shardraft_router.transaction import foreign_bucket, not_a_bucket
-from shardraft_router.wrong_client import blocking_only
+from shardraft_router.wrong_client import blocking_only, refuse_await
 
 if TYPE_CHECKING:
     from shardraft_router.blocking.admin import BlockingAdmin
@@ -73,6 +73,7 @@ def open_router(
     It does not connect before the first call, so it may be a module global. It is closed by ``with``, by ``close``, or
     when the program exits.
     """
+    refuse_await("open_router")
     credentials, found = find_credentials(certificates), environment.initial_endpoints(endpoints)
     headers = find_headers(tunnel_headers)
     opened = _Opened(Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials, headers=headers))
@@ -183,6 +184,7 @@ def _blocking(
 
     @wraps(method)
     def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> Result:
+        refuse_await(method.__name__)
         driver, inner = self._find()
         if not named and _PLAIN_TYPES.issuperset(map(type, arguments)):
             return driver.run(method, inner, *arguments)
@@ -243,6 +245,7 @@ def _wrapping_result(
 
     @wraps(method)
     def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> Result:
+        refuse_await(method.__name__)
         driver, inner = self._find()
         made = driver.call(method, inner, *arguments, **{name: _evaluated(named[name]) for name in named})
         return kind(self._opened, lambda: (driver, made))
@@ -462,16 +465,19 @@ class BlockingLease(_Twin[original.Lease]):
         self, function: Callable[[BlockingTransaction], Result], *, timeout_seconds: float | None = None
     ) -> Result:
         """Like ``Router.transact``, but raises ``LeaseLost`` instead of committing once another client has the lock."""
+        refuse_await("transact")
         return _transact(self, function, timeout_seconds)
 
     def acquire(self) -> Self:
         """Wait for the lock, and return this lease. See ``shardraft_router.Lease.acquire``."""
+        refuse_await("acquire")
         driver, lease = self._find()
         _enter(driver, lease.acquire, self.release)
         return self
 
     def release(self) -> None:
         """Release the lock, from any thread. Raises ``LeaseLost`` if it was lost before. A second call does nothing."""
+        refuse_await("release")
         driver, lease = self._find()
         driver.finish(lease._release_soon, lease.release)
 
@@ -499,6 +505,7 @@ class BlockingRegistration(_Twin[original.Registration]):
 
         The key is renewed until the registration or the router is closed.
         """
+        refuse_await("start")
         driver, registration = self._find()
         _enter(driver, registration.start, self.close)
         return self
@@ -617,6 +624,7 @@ class BlockingRouter(_Twin[original.Router]):
         self, function: Callable[[BlockingTransaction], Result], *, timeout_seconds: float | None = None
     ) -> Result:
         """Run ``function(transaction)``, again on each conflict. See ``shardraft_router.Router.transact``."""
+        refuse_await("transact")
         return _transact(self, function, timeout_seconds)
 
     def machine(
@@ -663,6 +671,7 @@ class BlockingRouter(_Twin[original.Router]):
 
     def close(self) -> None:
         """Close the connections of this process. Calls in flight fail, and so do later ones."""
+        refuse_await("close")
         self._opened.close()
 
     def __enter__(self) -> Self:
