@@ -12,7 +12,7 @@ from shardraft.octets.functions import list_index
 from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range
 from shardraft.storage.layout import INDEX_BLOCK_PREFIX, INDEX_END, INDEX_MARKER_KEY
 from shardraft.storage.shrink import shrink_state
-from shardraft.storage.state import indexing, writing
+from shardraft.storage.state import block_sizes, indexing, writing
 from shardraft.storage.state.reading import KEYS
 from shardraft.storage.state.runs import RUN_NAMES, RUNS_MAX
 from tests.contracts.store_walks import EVERYTHING, PLENTY_BYTES, WalkedHost
@@ -23,12 +23,12 @@ from tests.storage.conftest import flip_everywhere
 @pytest.fixture
 def small_steps(monkeypatch):
     """Make a few hundred keys fill many blocks and runs, and take many steps to merge, build and sweep."""
-    for module in (indexing, writing):
-        monkeypatch.setattr(module, "BLOCK_BYTES_MAX", 120)
+    for module in (block_sizes, indexing):
+        monkeypatch.setattr(module, "PAGE_BLOCK_BYTES", 120)
     for name, value in [
         ("REPACKED_BLOCKS", 3),
-        ("MERGED_BLOCKS_MAX", 8),
-        ("WRITTEN_BLOCKS_MAX", 6),
+        ("MERGED_PAGES_MAX", 8),
+        ("WRITTEN_PAGES_MAX", 6),
         ("BUILT_ROWS_MAX", 20),
         ("SLOT_ROWS_MAX", 3),
     ]:
@@ -204,24 +204,84 @@ def test_the_work_of_a_page_does_not_grow_with_the_keys_around_it(disk_world):
     assert next(host.pages(KeyRange(b"key"), rows_max=3, reverse=True)).spent_bytes == before
 
 
-@pytest.mark.parametrize("order", ["ascending", "random"])
-def test_the_index_takes_at_most_its_keys_and_40_bytes_each(disk_world, order):
-    host = IndexedHost(disk_world)
-    keys = [b"%0100d" % number for number in range(1000)]
-    if order == "random":
-        random.Random(0).shuffle(keys)
-    for start in range(0, len(keys), 25):
-        host.apply([put(key) for key in keys[start : start + 25]])
-        host.flush()
-    # Each block takes a page, and a row in the main tree that points to it.
-    assert len(host.tree()[0]) * (4096 + 2 * 130) <= len(keys) * 140 + 2 * 4096
+def keys_of(lengths, count, is_random=True):
+    """Return distinct keys in random order. They have random bytes, or else differ only at their ends."""
+    source = random.Random(0)
+    keys = [b"%0*d" % (source.choice(lengths), number) for number in range(count)]
+    source.shuffle(keys)
+    return [source.randbytes(len(key)) for key in keys] if is_random else keys
 
 
-def test_overwriting_keys_writes_no_block(disk_world, monkeypatch):
-    host = IndexedHost(disk_world)
-    host.fill(500)
+def live_bytes(host):
+    return host.store.state.used_bytes() - host.store.state.unused_bytes()
+
+
+def flush_each(hosts, operations, count):
+    for start in range(0, len(operations), count):
+        for host in hosts:
+            host.apply(operations[start : start + count])
+            host.flush()
+
+
+@pytest.mark.parametrize(
+    ("lengths", "is_random", "is_sorted", "is_run"),
+    [
+        ((80,), True, False, False),
+        ((130,), False, False, False),
+        ((250,), False, True, False),
+        ((480,), True, False, False),
+        ((480,), True, True, False),
+        ((480,), False, False, True),
+        ((16, 16, 480), True, False, False),
+    ],
+)
+def test_the_index_takes_at_most_its_keys_and_40_bytes_each(
+    disk_world, monkeypatch, lengths, is_random, is_sorted, is_run
+):
+    if is_run:
+        monkeypatch.setattr(writing, "SMALL_FLUSH_RECORDS_MAX", 0)
+    hosts = plain, indexed = IndexedHost(disk_world, level=KEY_INDEX_LEVEL - 1), IndexedHost(disk_world)
+    keys = keys_of(lengths, 2000, is_random)
+    flush_each(hosts, [put(key) for key in (sorted(keys) if is_sorted else keys)], 500)
+    # The first page of the index and of each run, and the marker, do not depend on the number of keys.
+    fixed_bytes = 4 * 4096
+    assert live_bytes(indexed) - live_bytes(plain) <= sum(len(key) + 40 for key in keys) + fixed_bytes
+    flush_each(hosts, [delete(key) for key in keys[:900]], 300)
+    for host in hosts:
+        host.settle()
+    assert live_bytes(indexed) - live_bytes(plain) <= sum(len(key) + 40 for key in keys[900:]) + fixed_bytes
+    indexed.check_exact()
+
+
+def test_walks_cross_blocks_of_several_pages(disk_world, monkeypatch):
+    monkeypatch.setattr(indexing, "MERGED_PAGES_MAX", 8)
+    monkeypatch.setattr(indexing, "WRITTEN_PAGES_MAX", 6)
+    host, keys = IndexedHost(disk_world), keys_of((20, 300, 480), 900)
+    flush_each([host], [put(key) for key in keys[:600]], 300)
+    assert min(map(len, host.tree()[0])) > 4096
+    monkeypatch.setattr(writing, "SMALL_FLUSH_RECORDS_MAX", 0)
+    flush_each([host], [put(key) for key in keys[600:]] + [delete(key) for key in keys[::5]], 300)
+    host.check()
+    host.remove_shard()
+    host.check_exact()
+
+
+def test_a_small_flush_that_would_rewrite_too_many_pages_of_blocks_becomes_a_run(disk_world, monkeypatch):
+    monkeypatch.setattr(indexing, "FLUSHED_PAGES_MAX", 30)
+    host, keys = IndexedHost(disk_world), keys_of((480,), 700)
+    flush_each([host], [put(key) for key in keys[:601]], 600)
+    assert not host.store.state.runs_bytes()
+    flush_each([host], [put(key) for key in keys[601:]], 100)
+    assert host.store.state.runs_bytes()
+    host.check_exact()
+
+
+@pytest.mark.parametrize("lengths", [(10,), (10, 10, 480)])
+def test_overwriting_keys_writes_no_block(disk_world, monkeypatch, lengths):
+    host, puts = IndexedHost(disk_world), [put(key) for key in keys_of(lengths, 500)]
+    flush_each([host], puts, 250)
     monkeypatch.setattr(indexing, "row_of", None)
-    host.fill(500)
+    flush_each([host], puts, 500)
     host.check_exact()
 
 

@@ -22,6 +22,7 @@ its state except its keys and expiry rows. ``storage.layout`` has the formats.
 - ``namespaces``: the key prefix and range of each shard, and this host's replica ids.
 - ``key_index``: the keys of all shards in the order of user keys, and reads in that order.
 - ``indexing``: maintains the key index, and builds it in the background.
+- ``block_sizes``: how many keys a block of the key index has.
 - ``expiries``: the indexes of keys by expiry time, and which of them each shard uses.
 - ``renewals``: new expiry times for large values, stored without rewriting the value.
 - ``digests``: row counts and checksum sums that detect lost or stale rows.

@@ -9,7 +9,7 @@ Builds and sweeps persist no position: they restart after a crash.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Final
 
@@ -26,28 +26,28 @@ from shardraft.storage.layout import (
     SHARD_KEY,
     encode_index_marker,
 )
+from shardraft.storage.state.block_sizes import ONE_BLOCK, PAGE_BLOCK_BYTES, is_underfull, join_pages, pages_of
 from shardraft.storage.state.digests import STEP_BYTES_MAX, DigestedTree, read_rows
 from shardraft.storage.state.key_index import Bounds, block_at, bounds_of, covers, ranges_in
 from shardraft.storage.state.reading import StateReader
-from shardraft.storage.state.runs import DELETED, LEAF_BYTES_MAX, Row
+from shardraft.storage.state.runs import DELETED, Row
 from shardraft.storage.state.scrubbing import seek
 
-BLOCK_BYTES_MAX: Final = LEAF_BYTES_MAX - HEADER_BYTES
-"""The size of a block whose record fills one page."""
 REPACKED_BLOCKS: Final = 8
-"""A block that overflows or becomes half empty is repacked with its successors, this many blocks in all.
+"""A block that overflows or becomes underfull is repacked with its successors, this many blocks in all.
 
 An overflow then leaves nine blocks 89 % full, where dividing the one block would leave two half empty.
 """
-MERGED_BLOCKS_MAX: Final = 256
-"""The most blocks that one step of a sweep reads, and one step of a merge after the first block of each run."""
-WRITTEN_BLOCKS_MAX: Final = 512
-"""A step of a merge ends once it has written about this many blocks."""
+MERGED_PAGES_MAX: Final = 256
+"""About how many pages of blocks one step of a sweep reads, and one step of a merge after a block of each run."""
+WRITTEN_PAGES_MAX: Final = 512
+"""A step of a merge ends once it has written about this many pages of blocks."""
+FLUSHED_PAGES_MAX: Final = 8192
+"""A flush that would rewrite more pages of blocks in the main tree is written as a run, which is merged in steps."""
 BUILT_ROWS_MAX: Final = 4096
 """The most rows that one step of a build reads, which takes about 20 ms."""
 SLOT_ROWS_MAX: Final = 32
 """The most rows that a build reads from one slot before it turns to the slot with the lowest unread user key."""
-_ONE_BLOCK: Final = 1 << 30
 _HEAD_BYTES: Final = SHARD_KEY.size + SLOT_BYTES
 
 
@@ -56,6 +56,11 @@ def blocks_of(changes: Mapping[bytes, Mapping[bytes, Record | None]], bytes_max:
     return pack_index(
         tuple([(prefix, tuple(each), tuple(each.values())) for prefix, each in changes.items()]), bytes_max
     )
+
+
+def rows_for_run(changes: Mapping[bytes, Mapping[bytes, Record | None]]) -> Iterator[Row]:
+    """Return the ascending rows that store the blocks of a run of ``changes``."""
+    return map(row_of, join_pages(blocks_of(changes, PAGE_BLOCK_BYTES), may_change=False))
 
 
 def row_of(block: Block) -> Row:
@@ -87,10 +92,13 @@ class Indexer:
         Reading the lowest user keys first concentrates the entries of one step in few blocks.
         """
 
-    def put(self, transaction: Transaction, changes: Mapping[bytes, Mapping[bytes, Record | None]]) -> None:
-        """Index the changes that ``transaction`` writes directly to the main tree."""
-        for _, block in blocks_of(changes, _ONE_BLOCK) if self._kept else ():
-            self._apply(transaction, block, None)
+    def rows_for_tree(self, changes: Mapping[bytes, Mapping[bytes, Record | None]]) -> list[Row] | None:
+        """Return the writes that index a flush directly to the main tree, or None if they exceed the limit."""
+        for _, block in blocks_of(changes, ONE_BLOCK) if self._kept else ():
+            with self._state.reading(self._tree.name) as transaction:
+                stopped_at, rows = self._rows_for(transaction, block, FLUSHED_PAGES_MAX)
+            return rows if stopped_at is None else None
+        return []
 
     def merge(self, transaction: Transaction, runs: Sequence[Database], start: bytes) -> tuple[bytes | None, int]:
         """Merge some blocks of ``runs``, newest first, into the main tree, from the user key ``start`` on.
@@ -100,43 +108,50 @@ class Indexer:
         if not self._kept:
             return None, 0
         blocks, end = _next_blocks([transaction.cursor(run) for run in runs], start)
-        for _, changes in merge_index(blocks, start, end, None, _ONE_BLOCK, False):
-            stopped_at, written = self._apply(transaction, changes, WRITTEN_BLOCKS_MAX)
-            return stopped_at or end or None, written
+        for _, changes in merge_index(blocks, start, end, None, ONE_BLOCK, False):
+            stopped_at, rows = self._rows_for(transaction, changes, WRITTEN_PAGES_MAX)
+            self._tree.put(transaction, rows)
+            return stopped_at or end or None, len(rows)
         return end or None, 0
 
-    def _apply(self, transaction: Transaction, changes: bytes, written_max: int | None) -> tuple[bytes | None, int]:
-        """Merge the block ``changes`` into the blocks of the main tree, at most once per transaction.
+    def _rows_for(
+        self, transaction: Transaction, changes: bytes, pages_max: int | None
+    ) -> tuple[bytes | None, list[Row]]:
+        """Compute the writes that merge the block ``changes`` into the blocks of the main tree.
 
-        Returns the first user key that ``written_max`` left unmerged, if any, and the number of blocks written.
+        Returns the first user key that ``pages_max`` left unmerged, if any, and the writes in ascending order.
         """
         cursor = transaction.cursor(self._tree.database)
         last_block = _last_block(cursor)
         rows: dict[bytes, Record] = {}
         key = first_index_key(changes, b"")
-        while key is not None and (written_max is None or len(rows) < written_max):
+        pages = 0
+        while key is not None and (pages_max is None or pages < pages_max):
             old: list[Block] = []
             if last_block is not None:
                 seek(cursor, INDEX_BLOCK_PREFIX + min(key, last_block))
                 old = _blocks_from(cursor, 1)
             new = self._merged(changes, key, old, last_block)
-            is_misfit = len(new) > 1 or any(2 * len(block) < BLOCK_BYTES_MAX for _, block in new)
-            if is_misfit and new != old and old and old[0][0] != last_block:
+            if new != old and old and old[0][0] != last_block and (len(new) > 1 or any(map(is_underfull, new))):
                 old += _blocks_from(cursor, REPACKED_BLOCKS - 1)
                 new = self._merged(changes, key, old, last_block)
-            _replace(rows, old, new)
+            pages += _replace(rows, old, new)
             key = first_index_key(changes, old[-1][0] + b"\0") if old and old[-1][0] != last_block else None
-        self._tree.put(transaction, sorted(rows.items()))
-        return key, len(rows)
+        return key, sorted(rows.items())
 
     def _merged(self, changes: bytes, key: bytes, old: list[Block], last_block: bytes | None) -> list[Block]:
         """Return the replacement for the adjacent blocks ``old``, with the changes from ``key`` on that they cover."""
         is_last = not old or old[-1][0] == last_block
         start = min(key, first_index_key(old[0][1], b"") or b"") if old else key
         end = b"" if is_last else old[-1][0] + b"\0"
-        # Fill the blocks at the end completely: if keys ascend, no later key is added to them.
         blocks = (changes, *[block for _, block in old])
-        return merge_index(blocks, start, end, self._kept, BLOCK_BYTES_MAX, not is_last)
+        if len(old) == 1 and len(old[0][1]) > PAGE_BLOCK_BYTES:
+            # Divide a large block only when it grows, so that overwriting its keys never rewrites it.
+            whole = merge_index(blocks, start, end, self._kept, ONE_BLOCK, False)
+            if not whole or pages_of(whole[0]) <= pages_of(old[0]):
+                return whole
+        # Fill the blocks at the end completely: if keys ascend, no later key is added to them.
+        return join_pages(merge_index(blocks, start, end, self._kept, PAGE_BLOCK_BYTES, not is_last), may_change=True)
 
     # Background work
 
@@ -152,8 +167,8 @@ class Indexer:
             self._building, self._unbuilt = lacking, [(b"", start, end) for start, end in ranges_in(lacking)]
             self._tracked, self._kept = _union(self._tracked, lacking), _union(self._kept, lacking)
         with self._changing() as transaction:
-            for _, block in blocks_of(self._next_keys(transaction.cursor(self._tree.database)), _ONE_BLOCK):
-                self._apply(transaction, block, None)
+            for _, block in blocks_of(self._next_keys(transaction.cursor(self._tree.database)), ONE_BLOCK):
+                self._tree.put(transaction, self._rows_for(transaction, block, None)[1])
             complete = self._state.indexed if self._unbuilt else _union(self._state.indexed, self._building)
             self._put_marker(transaction, complete)
         self._state.indexed = complete
@@ -194,12 +209,16 @@ class Indexer:
         complete = bounds_of(each for each in owned if covers(self._state.indexed, *each))
         with self._changing() as transaction:
             cursor = transaction.cursor(self._tree.database)
-            old = _blocks_from(cursor, MERGED_BLOCKS_MAX) if seek(cursor, INDEX_BLOCK_PREFIX + self._swept_to) else []
+            old: list[Block] = []
+            pages, is_found = 0, seek(cursor, INDEX_BLOCK_PREFIX + self._swept_to)
+            while is_found and pages < MERGED_PAGES_MAX and (following := _blocks_from(cursor, 1)):
+                old += following
+                pages += pages_of(following[0])
             blocks = tuple([block for _, block in old])
-            new = merge_index(blocks, b"", b"", kept, BLOCK_BYTES_MAX, True)
+            new = join_pages(merge_index(blocks, b"", b"", kept, PAGE_BLOCK_BYTES, True), may_change=True)
             _replace(rows, old, new)
             self._tree.put(transaction, sorted(rows.items()))
-            if len(old) == MERGED_BLOCKS_MAX:
+            if pages >= MERGED_PAGES_MAX:
                 self._swept_to = old[-1][0] + b"\0"
             else:
                 self._tracked = kept
@@ -233,13 +252,13 @@ def _next_blocks(runs: list[Cursor], start: bytes) -> tuple[tuple[bytes, ...], b
     """
     found: list[list[bytes]] = [[] for _ in runs]
     behind = [(start, number) for number, run in enumerate(runs) if run.set_range(INDEX_BLOCK_PREFIX + start)]
-    for _ in range(len(runs) + MERGED_BLOCKS_MAX):
-        if not behind:
-            break
+    pages = 0
+    while behind and pages < MERGED_PAGES_MAX:
         number = heapq.heappop(behind)[1]
-        for last, block in _blocks_from(runs[number], 1):
-            found[number].append(block)
-            heapq.heappush(behind, (last + b"\0", number))
+        for block in _blocks_from(runs[number], 1):
+            pages += pages_of(block) if found[number] else 0
+            found[number].append(block[1])
+            heapq.heappush(behind, (block[0] + b"\0", number))
     return tuple([block for blocks in found for block in blocks]), behind[0][0] if behind else b""
 
 
@@ -249,8 +268,14 @@ def _last_block(cursor: Cursor) -> bytes | None:
     return None if block is None else block[0]
 
 
-def _replace(rows: dict[bytes, Record], old: list[Block], new: list[Block]) -> None:
-    """Add the writes that replace the blocks ``old`` with ``new`` to ``rows``. Unchanged blocks are not written."""
-    if new != old:
-        rows.update((INDEX_BLOCK_PREFIX + block[0], DELETED) for block in old if block not in new)
-        rows.update(row_of(block) for block in new if block not in old)
+def _replace(rows: dict[bytes, Record], old: list[Block], new: list[Block]) -> int:
+    """Add the writes that replace the blocks ``old`` with ``new`` to ``rows``. Unchanged blocks are not written.
+
+    Returns the number of pages written or freed, whichever is larger.
+    """
+    if new == old:
+        return 0
+    removed, added = [block for block in old if block not in new], [block for block in new if block not in old]
+    rows.update((INDEX_BLOCK_PREFIX + block[0], DELETED) for block in removed)
+    rows.update(map(row_of, added))
+    return max(sum(map(pages_of, removed)), sum(map(pages_of, added)))

@@ -60,7 +60,7 @@ from shardraft.storage.layout import (
 from shardraft.storage.pacing import Pace
 from shardraft.storage.state.digests import DigestedTree, compare_digests, read_rows
 from shardraft.storage.state.expiries import SEPARATE_INDEXES_LEVEL, ExpiryIndexes, expiry_rows
-from shardraft.storage.state.indexing import BLOCK_BYTES_MAX, Indexer, blocks_of, row_of
+from shardraft.storage.state.indexing import Indexer, rows_for_run
 from shardraft.storage.state.namespaces import (
     AFTER_ALL_KEYS,
     FIRST_NAMESPACE,
@@ -289,12 +289,15 @@ class StateEnvironment(StateReader):
             self._add_rewriting_run(images)
         elif records > SMALL_FLUSH_RECORDS_MAX or (records and self._runs):
             self._add_run(images, is_small=records <= SMALL_FLUSH_RECORDS_MAX)
+        elif (index_rows := self._indexer.rows_for_tree(self._changes_of(images))) is None:
+            self._add_run(images, is_small=True)
         else:
             with self._changing() as transaction:
                 for image in images:
                     self._key_tree.put(transaction, _rows_of(image, self.namespaces[image.state.shard].prefix))
                     self._put_all_but_keys(transaction, image)
-                self._indexer.put(transaction, self._changes_of(images))
+                if index_rows:
+                    self._key_tree.put(transaction, index_rows)
         for image in images:
             self._update_range(image.state)
         budget = records + records // 4
@@ -836,8 +839,15 @@ def _rows_of(image: MachineImage, prefix: bytes) -> list[Row]:
 
 def _block_rows(changes: Changes) -> Iterator[list[Leaf]]:
     """Yield the blocks of the key index for a run of ``changes``, in slices like those of ``leaves_of``."""
-    rows = map(row_of, blocks_of(changes, BLOCK_BYTES_MAX))
-    while some := list(islice(rows, _SLICE_BYTES // BLOCK_BYTES_MAX + 1)):
+    some: list[Leaf] = []
+    size = 0
+    for row in rows_for_run(changes):
+        some.append(row)
+        size += len(row[1])
+        if size >= _SLICE_BYTES:
+            yield some
+            some, size = [], 0
+    if some:
         yield some
 
 
