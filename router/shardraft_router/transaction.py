@@ -83,9 +83,11 @@ class Transaction:
         return self._values_of(wanted)
 
     def _unread(self, keys: list[bytes]) -> list[bytes]:
-        """Check ``keys``, and return those that this attempt has neither read nor written."""
+        """Check ``keys`` for a read by name, and return those that this attempt has neither read nor written."""
         for key in keys:
             self._check(key)
+        if self._workspace.scans and self._workspace.name_rows(keys):
+            self._mark_read()
         return [key for key in keys if not self._workspace.has(key)]
 
     def _mark_read(self) -> None:

@@ -1,7 +1,8 @@
 """The items of a snapshot read with ranges (``Consistency.RANGE_SNAPSHOT``), and the rows in its reply.
 
 Such a read uses ``ReadRequest`` and ``ReadReply``. Each item of the request's ``keys`` is a range or a key, ranges
-first. The reply's value for a range is its encoded rows. Its revision is 1, or 0 if a split has divided the range.
+first. The reply's value for a range is its encoded rows. Its revision is 0 if a split has divided the range. Otherwise
+it is one more than a revision that the range's shard had reached while it held the range.
 """
 
 from __future__ import annotations

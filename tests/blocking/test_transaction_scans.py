@@ -6,6 +6,7 @@ import pytest
 
 import shardraft_router
 from shardraft import testing
+from shardraft.kv.commands import RANGE_CHECKS_MAX
 from shardraft.tls.authority import Authority
 from shardraft_router.blocking import TEXT, InvalidArgument, PermissionDenied, TooLarge, open_router
 
@@ -14,26 +15,6 @@ from shardraft_router.blocking import TEXT, InvalidArgument, PermissionDenied, T
 def cluster():
     with testing.cluster(hosts=1, shards=4) as started:
         yield started
-
-
-@pytest.mark.parametrize("partitioning", ["hash", "range"])
-def test_a_certificate_must_cover_the_range_and_need_not_allow_writes(partitioning):
-    with testing.cluster(hosts=1, shards=4, partitioning=partitioning, tls=True) as cluster:
-        authority, seen = Authority(cluster.data_dir / "certificates"), []
-        reading, writing = (authority.issue(role, role, prefix=b"shop/") for role in ("read", "write"))
-
-        def disturbed(transaction):
-            seen.append(transaction.scan(prefix="shop/"))
-            writer.transact(lambda inner: inner.put(b"shop/%d" % len(inner.scan(prefix="shop/")), b""))
-
-        with (
-            open_router(cluster.endpoints, timeout_seconds=60, certificates=reading) as reader,
-            open_router(cluster.endpoints, timeout_seconds=60, certificates=writing) as writer,
-        ):
-            reader.transact(disturbed)
-            assert seen == [[], [(b"shop/0", b"")]]
-            with pytest.raises(PermissionDenied):
-                reader.transact(lambda transaction: transaction.scan(prefix="shop"))
 
 
 def test_a_range_crosses_the_shards_of_range_partitioning_and_a_split():
@@ -209,3 +190,112 @@ async def test_the_async_client_awaits_a_scan_or_iterates_over_it(cluster):
         async with shardraft_router.open_router(cluster.endpoints) as other:
             with pytest.raises(InvalidArgument, match="another router"):
                 await other.transact(use_foreign)
+
+
+@pytest.fixture(scope="module", params=["hash", "range"])
+def shop(request):
+    """A router with a read-only certificate, and one that may write."""
+    with testing.cluster(hosts=1, shards=4, partitioning=request.param, tls=True) as cluster:
+        authority = Authority(cluster.data_dir / "certificates")
+        reading, writing = (authority.issue(role, role, prefix=b"shop/") for role in ("read", "write"))
+        with (
+            open_router(cluster.endpoints, timeout_seconds=60, certificates=reading) as reader,
+            open_router(cluster.endpoints, timeout_seconds=60, certificates=writing) as writer,
+        ):
+            yield reader, writer
+
+
+def test_a_certificate_must_cover_the_range_and_need_not_allow_writes(shop):
+    (reader, writer), seen = shop, []
+
+    def disturbed(transaction):
+        seen.append(transaction.scan(prefix="shop/all/"))
+        writer.transact(lambda inner: inner.put(b"shop/all/%d" % len(inner.scan(prefix="shop/all/")), b""))
+
+    reader.transact(disturbed)
+    assert seen == [[], [(b"shop/all/0", b"")]]
+    with pytest.raises(PermissionDenied):
+        reader.transact(lambda transaction: transaction.scan(prefix="shop"))
+
+
+@pytest.mark.parametrize("lookup", ["present", "absent", "scanned"])
+def test_a_busy_range_does_not_starve_a_reader_that_reads_other_keys_in_each_attempt(shop, lookup):
+    (reader, writer), seen = shop, []
+    queue, details = f"shop/{lookup}/queue/", f"shop/{lookup}/details/"
+    writer.put_many({f"{table}{number:02}": b"%02d" % number for table in (queue, details) for number in range(20)})
+
+    def peek(transaction):
+        assert len(seen) < 6, "the transaction is starving"
+        [(key, number)] = transaction.scan(prefix=queue, limit=1)
+        name = details + number.decode()
+        # A consumer removes the head and its details before each attempt can read them.
+        writer.delete(key)
+        writer.delete(name)
+        if lookup == "scanned":
+            seen.append((number, dict(transaction.scan(prefix=name)).get(name.encode())))
+        else:
+            seen.append((number, transaction.get(name + "/note" if lookup == "absent" else name)))
+
+    reader.transact(peek)
+    assert seen[-1][1] == (None if lookup == "absent" else seen[-1][0])
+
+
+def test_a_key_outside_the_snapshot_is_accepted_only_if_it_is_older_than_the_snapshot(shop):
+    (reader, writer), seen = shop, []
+    writer.put_many({b"shop/users/%d" % number: b"old" for number in range(10)})
+    writer.put_many({b"shop/users/!%04d" % number: b"" for number in range(5000)})  # More than a snapshot has.
+    writer.put("shop/log/0", b"0")
+
+    def newest_user(transaction):
+        assert len(seen) < 6, "the transaction is starving"
+        [(_, number)] = transaction.scan(prefix="shop/log/", limit=1, reverse=True)
+        following = b"%d" % (int(number) + 1)
+        writer.put_many({b"shop/log/" + following: following, b"shop/users/" + following: b"logged"})
+        if len(seen) < 4:
+            writer.put(b"shop/users/" + number, b"changed after the scan")
+        seen.append(transaction.get(b"shop/users/" + number))
+
+    reader.transact(newest_user)
+    assert seen == [b"changed after the scan"] * 4 + [b"logged"]
+
+
+def test_a_key_that_a_scan_has_returned_can_be_a_guard(router):
+    router.put_many({"guarded/guard": b"0", "elsewhere": b"0"})
+    seen = []
+
+    def function(transaction):
+        transaction.scan(prefix="guarded/")
+        guard = transaction.get("guarded/guard")
+        if len(seen) < 2:
+            router.put_many(dict.fromkeys(["guarded/guard", "elsewhere"], b"%d" % (len(seen) + 1)))
+        seen.append((guard, router.get("elsewhere")))
+
+    router.transact(function)
+    assert seen[-1] == (b"2", b"2")
+
+
+def test_the_ranges_of_a_transaction_are_limited_in_number_and_size():
+    shards = 64
+    allowed = RANGE_CHECKS_MAX // shards  # Each scan covers every shard.
+
+    def scan_often(count, prefix_bytes, writes):
+        def function(transaction):
+            for number in range(count):
+                transaction.scan(prefix=b"%0*d" % (prefix_bytes, number))
+            if writes:
+                transaction.put("often", b"%d" % count)
+
+        router.transact(function)
+
+    with (
+        testing.cluster(hosts=1, shards=shards) as cluster,
+        open_router(cluster.endpoints, timeout_seconds=60) as router,
+    ):
+        for writes in (False, True):
+            with pytest.raises(TooLarge, match="4160 ranges of shards, above the limit of 4096: scan less often"):
+                scan_often(allowed + 1, 4, writes)
+            with pytest.raises(TooLarge, match="above the limit of 4194304"):
+                scan_often(allowed, 480, writes)
+            assert router.get("often") is None
+            scan_often(allowed, 4, writes)
+        assert router.get("often") == b"%d" % allowed

@@ -78,7 +78,7 @@ class _PartRead:
         if rows.size_bytes > self._bytes_left:
             self.is_done = True
         elif rows.is_done:
-            self._add(encode_rows(rows.keys, rows.values, rows.revisions), 1)
+            self._add(encode_rows(rows.keys, rows.values, rows.revisions), machine.revision + 1)
         return spent_bytes
 
     def _read_keys(self, machine: ShardStateMachine) -> int:

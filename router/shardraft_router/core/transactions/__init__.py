@@ -24,6 +24,7 @@ on any of them, only on the conditions and holds that a shard checks when it app
 - ``ranges``: the scans of one attempt, and the operations that check them at the commit.
 - ``range_snapshots``: snapshot reads of those ranges, for read-only transactions.
 - ``snapshot_fetch``: fetches a snapshot for the next attempt, also of ranges that exceed one reply.
+- ``missed_keys``: widens that snapshot if each attempt reads other keys.
 - ``key_queues``: the queues for the transactions of one router.
 - ``reservations``: queueing for keys at the leaders.
 - ``cross_shard``: the lanes for atomic batches and snapshot reads across shards.

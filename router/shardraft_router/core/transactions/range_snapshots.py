@@ -15,10 +15,12 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import Revision
 from shardraft_router.core.calls import SnapshotReadCall
-from shardraft_router.core.transactions.ranges import ScannedRange, counted_parts
+from shardraft_router.core.transactions.ranges import ScannedRange, counted_parts, parts_of
 
 _SPARE_ROWS: Final = 16
 """For a scan that reached its limit, each shard returns this many rows more than twice its earlier share."""
+PREFIX_ROWS_MAX: Final = 4096
+"""About how many rows a snapshot has of each prefix of ``missed_keys``."""
 
 
 class KnownRange:
@@ -59,6 +61,8 @@ class RangeSnapshot:
         self._queries: list[RangeQuery] = []
         self._ranges: list[tuple[KeyRange, int, int]] = []
         """Each range of user keys, with the start and the end of its parts in ``_queries``."""
+        self._first_prefix = 0
+        """The position in ``_queries`` at which the parts of ``add_prefixes`` begin."""
 
     def add_checks(self, scans: Sequence[ScannedRange]) -> None:
         """Request the keys and revisions that each scan covered, and one more key in each shard."""
@@ -81,6 +85,19 @@ class RangeSnapshot:
                 queries.append(RangeQuery(part.span, part.within, share, first.reverse, keys_only))
             self._add(first.wanted, queries)
 
+    def add_prefixes(self, prefixes: Sequence[KeyRange], with_rows: bool) -> None:
+        """Request the first rows of each prefix, or else only the revisions of its shards. Call this last."""
+        self._first_prefix = len(self._queries)
+        for keys in prefixes:
+            parts = parts_of(self._shard_map, keys)
+            if len(self._queries) + len(parts) <= RANGE_CHECKS_MAX:
+                limit = PREFIX_ROWS_MAX // len(parts) + _SPARE_ROWS if with_rows else 1
+                queries = [RangeQuery(part.span, part.within, limit, False, not with_rows) for part in parts]
+                if with_rows:
+                    self._add(keys, queries)
+                else:
+                    self._queries += queries
+
     def _add(self, keys: KeyRange, queries: list[RangeQuery]) -> None:
         self._ranges.append((keys, len(self._queries), len(self._queries) + len(queries)))
         self._queries += queries
@@ -100,6 +117,11 @@ class RangeSnapshot:
         return {
             key: (call.values[first + index], call.revisions[first + index]) for index, key in enumerate(self._keys)
         }
+
+    def revisions(self, call: RangeSnapshotCall) -> list[tuple[KeyRange, Revision]]:
+        """Return the routing keys of each part of a prefix, and a revision that its shard had reached."""
+        positions = range(self._first_prefix, len(self._queries))
+        return [(self._queries[index].span, call.revisions[index] - 1) for index in positions]
 
     def is_divided(self, call: RangeSnapshotCall) -> bool:
         """Returns whether the reply lacks the rows of a part, because a split has divided it."""

@@ -28,8 +28,8 @@ from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.scans import plan_scan
 from shardraft_router.core.tasks import CoreTasks, Steps
 from shardraft_router.core.transactions.key_queues import KeyQueues, KeyTicket
+from shardraft_router.core.transactions.missed_keys import MissedKeys
 from shardraft_router.core.transactions.range_snapshots import (
-    KnownRange,
     RangeSnapshot,
     check_range_count,
     is_unchanged,
@@ -129,16 +129,16 @@ class TransactionRun:
         self._began_reserved = False
         self._is_contended = False
         """Whether a leader reported that transactions are queued for a key that this attempt read."""
-        self._snapshot: dict[bytes, tuple[bytes | None, int]] = {}
-        self._snapshot_ranges: list[KnownRange] = []
+        self._next_workspace: Workspace | None = None
+        """The workspace of the next attempt, if a snapshot has been fetched for it."""
+        self._missed_keys: MissedKeys | None = None
         self._has_tried_snapshot = False
 
     def begin(self) -> None:
         """Start an attempt with an empty workspace."""
         self.attempts += 1
-        self.workspace, self._lost_key, self._began_us = Workspace(), b"", self._clock()
-        self.workspace.snapshot, self._snapshot = self._snapshot, {}
-        self.workspace.snapshot_ranges, self._snapshot_ranges = self._snapshot_ranges, []
+        self.workspace, self._lost_key, self._began_us = self._next_workspace or Workspace(), b"", self._clock()
+        self._next_workspace = None
         self._began_reserved, self._is_contended = self._reservation.is_granted, False
         if self._ticket is not None:
             shared, end_us = self._shared, self._began_us + self._turn_us
@@ -162,6 +162,8 @@ class TransactionRun:
         found = group.found()
         for key, revision in zip(group.keys, group.revisions(), strict=True):
             workspace.record_read(key, found.get(key), revision)
+            if workspace.snapshot_revisions:
+                workspace.extend_snapshot(key, self._shard_map.routing_key(key))
 
     def fetch(self, scan: ScannedRange) -> Steps:
         """Fetch the rows of ``scan`` from the shards, between ``Workspace.begin_scan`` and ``finish_scan``."""
@@ -265,6 +267,8 @@ class TransactionRun:
         together, at one moment within that time.
         """
         reads, keys = self.workspace.reads, self.workspace.single_keys()
+        if not scans:
+            keys += list(self.workspace.named_rows)
         keys_max = self._shared.exchange.limits.batch_operations_max
         if len(reads) > keys_max:
             raise TooLarge(f"a transaction of {len(reads)} keys is above the limit of {keys_max}")
@@ -357,7 +361,7 @@ class TransactionRun:
             bool(workspace.scans) or (len(workspace.reads) > 1 and self._has_snapshots())
         )
         # A read-only transaction first tries a snapshot read instead of queueing. If it still conflicts after that, it
-        # queues too. A snapshot read does not help a function that reads different keys in each attempt, or whose keys
+        # queues too. A snapshot read may not help a function that reads different keys in each attempt, or whose keys
         # must stay unchanged while it reads outside the transaction.
         if not self._is_nested and (not may_fetch or self._has_tried_snapshot or self._ticket is not None):
             yield from self._queue()
@@ -404,20 +408,25 @@ class TransactionRun:
         call = self._shared.core.read_snapshot(keys, self.deadline_us)
         yield call
         if call.error is None:
-            self._snapshot = {key: (call.values[offset], call.revisions[offset]) for offset, key in enumerate(keys)}
+            workspace = self._next_workspace = Workspace()
+            workspace.snapshot = {key: (call.values[index], call.revisions[index]) for index, key in enumerate(keys)}
         elif not isinstance(call.error, TooLarge):
             raise call.error
 
     def _fetch_range_snapshot(self) -> Steps:
         self._has_tried_snapshot = True
-        fetch = SnapshotFetch(self._shared.core, self.workspace, self.deadline_us)
+        missed_keys = self._missed_keys = self._missed_keys or MissedKeys()
+        missed_keys.add_attempt(self.workspace)
+        fetch = SnapshotFetch(self._shared.core, self.workspace, missed_keys.ranges(), self.deadline_us)
         try:
             yield from fetch.run()
         except TooLarge:
             return
         except ShardraftError as error:
             raise self._explained(error) from error.__cause__
-        self._snapshot, self._snapshot_ranges = fetch.values, fetch.ranges
+        workspace = self._next_workspace = Workspace()
+        workspace.snapshot, workspace.snapshot_ranges = fetch.values, fetch.ranges
+        workspace.snapshot_revisions = fetch.revisions
 
     def _wait_for_turn(self, ticket: KeyTicket) -> Steps:
         while ticket.blocked and self._clock() < self.deadline_us:

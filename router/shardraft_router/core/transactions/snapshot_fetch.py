@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from shardraft.errors import TooLarge
+from shardraft.errors import PermissionDenied, TooLarge
 from shardraft.requests import Consistency
+from shardraft.shards.keyspace import KeyRange
 from shardraft.types import Revision
 from shardraft_router.core.calls import Call, MapWait, ReadGroup
 from shardraft_router.core.scans import PageReader
@@ -39,34 +40,49 @@ def await_newer_map(core: SnapshotReader, epoch: int, deadline_us: int) -> Steps
 
 
 class SnapshotFetch:
-    """One fetch. After ``run``, ``values`` and ``ranges`` are from one moment, or both are empty."""
+    """One fetch. After ``run``, ``values``, ``ranges`` and ``revisions`` are from one moment, or all are empty.
 
-    def __init__(self, core: SnapshotReader, workspace: Workspace, deadline_us: int) -> None:
+    It covers what ``workspace`` has read, and as much of the ranges ``prefixes`` as fits.
+    """
+
+    def __init__(self, core: SnapshotReader, workspace: Workspace, prefixes: list[KeyRange], deadline_us: int) -> None:
         self.values: dict[bytes, tuple[bytes | None, Revision]] = {}
         """The value and revision of each single key, and of each row of ``ranges``."""
         self.ranges: list[KnownRange] = []
+        self.revisions: list[tuple[KeyRange, Revision]] = []
+        """See ``Workspace.snapshot_revisions``."""
         self._core = core
+        self._prefixes = prefixes
         self._workspace = workspace
         self._deadline_us = deadline_us
 
     def run(self) -> Steps:
         """Raises ``TooLarge`` if the single keys alone exceed one reply, and the error of any failed read."""
-        fits = True
-        try:
-            yield from self._read(self._workspace.single_keys(), False)
-        except TooLarge:
-            fits = False
-        if not fits:
+        if self._prefixes:
+            try:
+                yield from self._read_if_it_fits(True)
+            except PermissionDenied:  # The keys of locks and other keys share no prefix that a certificate covers.
+                self._prefixes = []
+        if not self.ranges:
+            yield from self._read_if_it_fits(False)
+        if not self.ranges:
             yield from self._read_without_values()
         for known in self.ranges:
             self.values.update({key: (value, revision) for key, value, revision in known.rows})
 
-    def _read(self, keys: list[bytes], keys_only: bool) -> Steps:
+    def _read_if_it_fits(self, with_prefix_rows: bool) -> Steps:
+        try:
+            yield from self._read(self._workspace.single_keys(), False, with_prefix_rows)
+        except TooLarge:
+            return
+
+    def _read(self, keys: list[bytes], keys_only: bool, with_prefix_rows: bool) -> Steps:
         core = self._core
         shard_map = core.shard_map
         assert shard_map is not None
         snapshot = RangeSnapshot(shard_map, keys)
         snapshot.add_rows(self._workspace.scans, core.limits.batch_operations_max, keys_only)
+        snapshot.add_prefixes(self._prefixes, with_prefix_rows)
         call = snapshot.call(self._deadline_us)
         core.submit_routed(call)
         yield call
@@ -74,9 +90,13 @@ class SnapshotFetch:
             raise call.error
         if snapshot.is_divided(call):
             yield from await_newer_map(core, shard_map.epoch, self._deadline_us)
-            yield from self._read(keys, keys_only)
+            yield from self._read(keys, keys_only, with_prefix_rows)
         else:
-            self.values, self.ranges = snapshot.values(call), snapshot.ranges(call)
+            self.values, self.ranges, self.revisions = (
+                snapshot.values(call),
+                snapshot.ranges(call),
+                snapshot.revisions(call),
+            )
 
     def _read_without_values(self) -> Steps:
         """Fetch ranges whose values exceed one reply.
@@ -86,7 +106,7 @@ class SnapshotFetch:
         """
         seen, named = dict(self._workspace.reads), self._workspace.single_keys()
         for _ in range(KEYS_ONLY_READS_MAX):
-            yield from self._read(named, True)
+            yield from self._read(named, True, False)
             seen.update(self.values)
             missing = self._missing(seen)
             if missing:
@@ -102,7 +122,7 @@ class SnapshotFetch:
                     known.rows = [(key, seen[key][0] or b"", revision) for key, _, revision in known.rows]
                 return
             named = named + missing
-        self.values, self.ranges = {}, []
+        self.values, self.ranges, self.revisions = {}, [], []
 
     def _missing(self, seen: dict[bytes, tuple[bytes | None, Revision]]) -> list[bytes]:
         """Return the keys of ``ranges`` whose revision is not the one in ``seen``."""

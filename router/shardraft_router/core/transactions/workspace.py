@@ -32,6 +32,8 @@ class Workspace:
         """The values and revisions from a snapshot read that was made before the attempt began."""
         self.snapshot_ranges: list[KnownRange] = []
         """The ranges from the same snapshot read. Their rows are also in ``snapshot``."""
+        self.snapshot_revisions: list[tuple[KeyRange, Revision]] = []
+        """For some ranges of routing keys, a revision that their shard had reached at the moment of the snapshot."""
         self.reads: dict[bytes, tuple[bytes | None, Revision]] = {}
         """The first version that the attempt saw of each key, including the rows of ``scans``."""
         self.writes: dict[bytes, tuple[int, bytes]] = {}
@@ -40,8 +42,10 @@ class Workspace:
         """A key of which the attempt has seen two versions, so that it must not commit; empty if there is none."""
         self._listed: set[bytes] = set()
         """The keys in ``reads`` that a scan saw first."""
-        self._has_scanned_shards = False
-        """Whether a scan fetched its rows from the shards, and not from ``snapshot_ranges``."""
+        self.named_rows: dict[bytes, None] = {}
+        """The keys that a scan saw first and that were then read by name, which makes them possible guards."""
+        self.missed_scans: list[bytes] = []
+        """The start of each scan that fetched its rows from the shards, and not from ``snapshot_ranges``."""
 
     def has(self, key: bytes) -> bool:
         return key in self.writes or key in self.reads
@@ -63,11 +67,25 @@ class Workspace:
 
     @property
     def is_within_snapshot(self) -> bool:
-        return not self._has_scanned_shards and all(key in self.snapshot for key in self.reads)
+        return not self.missed_scans and all(key in self.snapshot for key in self.reads)
 
     def single_keys(self) -> list[bytes]:
         """Return the keys that were read by name. The other keys in ``reads`` are rows of ``scans``."""
         return [key for key in self.reads if key not in self._listed]
+
+    def name_rows(self, keys: Sequence[bytes]) -> bool:
+        """Add those of ``keys`` that a scan saw first to ``named_rows``. Returns whether there are any."""
+        rows = [key for key in keys if key in self._listed]
+        self.named_rows.update(dict.fromkeys(rows))
+        return bool(rows)
+
+    def extend_snapshot(self, key: bytes, routing_key: bytes) -> None:
+        """Add a key in ``reads`` to ``snapshot`` if its revision shows that it has not changed since the snapshot."""
+        revision = self.reads[key][1]
+        for span, reached in self.snapshot_revisions:
+            if revision != ABSENT and revision <= reached and span.holds(routing_key):
+                self.snapshot[key] = self.reads[key]
+                return
 
     def record_read(self, key: bytes, value: bytes | None, revision: Revision) -> None:
         self.reads.setdefault(key, (value, revision))
@@ -84,7 +102,7 @@ class Workspace:
             if rows is not None:
                 scan.rows = rows
                 return True
-        self._has_scanned_shards = True
+        self.missed_scans.append(scan.wanted.start)
         return False
 
     def finish_scan(self, scan: ScannedRange, keys_max: int) -> list[tuple[bytes, bytes]]:
