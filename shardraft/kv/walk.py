@@ -262,7 +262,7 @@ class _Search:
         if is_ordered:
             unread = scanned = unread.overlap(self._wanted_in(unread))
         else:
-            if _end_slot(unread) - _slot_at(unread.start) > STEP_SLOTS_MAX:
+            if _end_slot(unread) - slot_at(unread.start) > STEP_SLOTS_MAX:
                 # The last shard's range is unbounded, so skip to an existing key instead of visiting every slot.
                 probe = machine.scan(unread.start, unread.end, 0, bytes_max, None, reverse)
                 self._spent_bytes += probe.spent_bytes
@@ -281,7 +281,7 @@ class _Search:
         self._spent_bytes += page.spent_bytes + SEEK_BYTES
         if not is_ordered:
             seen = scanned if edge is None else _continued(scanned, edge, not reverse)
-            self._spent_bytes += SEEK_BYTES * min(STEP_SLOTS_MAX, max(0, _end_slot(seen) - _slot_at(seen.start) - 1))
+            self._spent_bytes += SEEK_BYTES * min(STEP_SLOTS_MAX, max(0, _end_slot(seen) - slot_at(seen.start) - 1))
         if edge is None:
             return None
         unread = _continued(unread, edge, reverse)
@@ -297,7 +297,7 @@ class _Search:
         wanted = self._wanted()
         if not self._slot_bytes:
             return wanted
-        head = _slot_at(span.start).to_bytes(SLOT_BYTES, "big")
+        head = slot_at(span.start).to_bytes(SLOT_BYTES, "big")
         return KeyRange(head + wanted.start, head + wanted.end if wanted.end else b"")
 
     def _add(self, rows: list[tuple[bytes, Stored]], rows_max: int, bytes_max: int) -> None:
@@ -329,23 +329,24 @@ def _continued(span: KeyRange, edge: bytes, reverse: bool) -> KeyRange:
 
 def _first_slots(span: KeyRange, reverse: bool) -> KeyRange:
     """Return the part of ``span`` in the first ``STEP_SLOTS_MAX`` slots that a scan in this direction visits."""
-    first, end = _slot_at(span.start), _end_slot(span)
+    first, end = slot_at(span.start), _end_slot(span)
     if end - first <= STEP_SLOTS_MAX:
         return span
     return span.overlap(slot_range(end - STEP_SLOTS_MAX, end) if reverse else slot_range(first, first + STEP_SLOTS_MAX))
 
 
 def _is_one_slot(span: KeyRange) -> bool:
-    return _end_slot(span) - _slot_at(span.start) <= 1
+    return _end_slot(span) - slot_at(span.start) <= 1
 
 
-def _slot_at(routing_key: bytes) -> int:
+def slot_at(routing_key: bytes) -> int:
+    """Return the slot of a routing key, or of a bound that may be shorter than a slot."""
     return int.from_bytes(routing_key[:SLOT_BYTES].ljust(SLOT_BYTES, b"\0"), "big")
 
 
 def _end_slot(span: KeyRange) -> int:
     """Return the first slot that is entirely after ``span``."""
-    return _slot_at(span.end) + (len(span.end) > SLOT_BYTES) if span.end else SLOTS_MAX
+    return slot_at(span.end) + (len(span.end) > SLOT_BYTES) if span.end else SLOTS_MAX
 
 
 class KeyCount:

@@ -7,7 +7,7 @@ from typing import Final
 from shardraft.kv.commands import Stored
 from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.scan import Page
-from shardraft.kv.walk import KeyWalk
+from shardraft.kv.walk import SEEK_BYTES, KeyWalk, slot_at
 from shardraft.requests import NO_KEYS, ScanRequest
 from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange, slot_range
 
@@ -15,8 +15,6 @@ PAGE_SLOTS_MAX: Final = 1024
 """A page that selects user keys from each slot covers at most this many slots, and reports where to continue."""
 LOWEST_PAGES_MAX: Final = 2
 """A search for the lowest keys ends after the work of this many full pages, and reports where to continue."""
-_SEEK_BYTES: Final = 16 << 10
-"""The cost of seeking to a slot in all runs and the write buffer, as an equivalent number of bytes copied."""
 
 
 def scan_page(machine: ShardStateMachine, request: ScanRequest, entries_max: int, bytes_max: int) -> Page | None:
@@ -65,8 +63,8 @@ def _page_from_index(
 def _scan_slots(
     machine: ShardStateMachine, held: KeyRange, within: KeyRange, entries_max: int, bytes_max: int, *, lowest: bool
 ) -> Page:
-    first = _slot_at(held.start)
-    slots = min(PAGE_SLOTS_MAX, (_slot_at(held.end) if held.end else SLOTS_MAX) - first)
+    first = slot_at(held.start)
+    slots = min(PAGE_SLOTS_MAX, (slot_at(held.end) if held.end else SLOTS_MAX) - first)
     end = held.overlap(slot_range(first, min(first + PAGE_SLOTS_MAX, SLOTS_MAX))).end
     if lowest:
         page = _scan_lowest(machine, KeyRange(held.start, end), within, entries_max, bytes_max)
@@ -77,7 +75,7 @@ def _scan_slots(
         # Continue at the next existing key, if any. The last shard's range is unbounded, so paging to its end would
         # visit all possible slots.
         next_start = machine.scan(end, held.end, 0, bytes_max).next_start
-    return Page(page.rows, next_start, page.spent_bytes + _SEEK_BYTES * slots)
+    return Page(page.rows, next_start, page.spent_bytes + SEEK_BYTES * slots)
 
 
 def _scan_lowest(machine: ShardStateMachine, held: KeyRange, within: KeyRange, count: int, bytes_max: int) -> Page:
@@ -92,7 +90,7 @@ def _scan_lowest(machine: ShardStateMachine, held: KeyRange, within: KeyRange, c
     while start is not None and found_bytes < bytes_max and spent_bytes < LOWEST_PAGES_MAX * bytes_max:
         page = machine.scan(start, held.end, count, bytes_max - found_bytes, within)
         start = page.next_start
-        spent_bytes += page.spent_bytes + _SEEK_BYTES
+        spent_bytes += page.spent_bytes + SEEK_BYTES
         if not page.rows:
             break
         rows = sorted(rows + page.rows, key=lambda row: row[0][SLOT_BYTES:])[:count]
@@ -100,7 +98,3 @@ def _scan_lowest(machine: ShardStateMachine, held: KeyRange, within: KeyRange, c
         if len(rows) == count:
             within = within.overlap(KeyRange(b"", rows[-1][0][SLOT_BYTES:]))
     return Page(sorted(rows, key=lambda row: row[0]), start, spent_bytes)
-
-
-def _slot_at(routing_key: bytes) -> int:
-    return int.from_bytes(routing_key[:SLOT_BYTES].ljust(SLOT_BYTES, b"\0"), "big")
