@@ -18,6 +18,7 @@ from mypy.version import __version__ as mypy_version
 from mypyc.build import mypycify
 
 from compiling.toolchain import compiler_command, link_flags
+from compiling.weak_references import add_weak_references
 
 OPTIMIZATION: Final = "1"
 """The C compiler's optimization level. Level 2 takes two thirds longer to compile and is not measurably faster."""
@@ -81,7 +82,7 @@ def _generate_c(tree: Path, modules: list[str], scratch: Path) -> list[Any]:
     config = scratch / "mypy.ini"
     config.write_text(MYPY_CONFIG)
     with chdir(tree):
-        return mypycify(
+        extensions = mypycify(
             [f"--config-file={config}", f"--cache-dir={os.devnull}", *modules],
             opt_level=OPTIMIZATION,
             debug_level="0",
@@ -89,6 +90,11 @@ def _generate_c(tree: Path, modules: list[str], scratch: Path) -> list[Any]:
             group_name=GROUP,
             target_dir=str(scratch / "c"),
         )
+        for path in map(Path, extensions[0].sources):
+            generated = path.read_bytes().decode()
+            if (edited := add_weak_references(generated)) != generated:
+                path.write_bytes(edited.encode())
+    return extensions
 
 
 def _common_header(headers: list[Path]) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import copyreg
 import inspect
 import sys
+import weakref
 from typing import Any
 
 import attrs
@@ -43,6 +44,9 @@ class _LazyFields:
     def __get__(self, value: object, owner: object = None) -> Any:
         fields = eval(self._source, dict(self._namespace, attrs=attrs))
         described: Any = attrs.make_class(self._kind.__name__, fields, init=False, repr=False, eq=False)
+        inherited = {field.name for field in getattr(self._kind.__base__, "__attrs_attrs__", ())}
+        for field in described.__attrs_attrs__:
+            object.__setattr__(field, "inherited", field.name in inherited)
         self._kind.__attrs_attrs__ = described.__attrs_attrs__
         return described.__attrs_attrs__
 
@@ -132,6 +136,16 @@ def publish(kind: Any, doc: str, properties: dict[str, str], annotations: dict[s
     if "__attrs_attrs__" in vars(kind):
         # The compiled comparison is false for a subclass, and does not let an object such as ``mock.ANY`` decide.
         kind.__eq__, kind.__ne__ = _equals, object.__ne__
+        # attrs recognizes a frozen base class by these very functions.
+        kind.__setattr__, kind.__delattr__ = _Frozen.__setattr__, _Frozen.__delattr__
+    if kind.__weakrefoffset__:
+        # Without this attribute, attrs would add a second slot for weak references to a subclass, which is an error.
+        kind.__weakref__ = property(lambda value: next(iter(weakref.getweakrefs(value)), None))
+
+
+@attrs.frozen(slots=False, init=False, repr=False, eq=False)
+class _Frozen:
+    """Has the methods with which attrs refuses changes."""
 
 
 def _equals(value: Any, other: object) -> Any:

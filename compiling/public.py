@@ -3,6 +3,9 @@
 By default, a native class has no docstring, cannot be subclassed, and cannot be created without ``__init__``, which
 loading a pickle of the plain build requires. Lifting those limits adds a check to each read of a field, so only the
 classes in ``EXPORTED_CLASSES`` and ``PICKLED_CLASSES`` are rewritten.
+
+A native class also checks the types of its fields, so a program's test could not construct a result with a list for a
+tuple, or None for a field that it ignores. The fields of ``EXPORTED_CLASSES`` are therefore compiled as ``Any``.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ PICKLED_CLASSES: Final = (
 _DECORATOR: Final = "@mypyc_attr(allow_interpreted_subclasses=True)"
 """``serializable=True`` would suffice for pickles, but with it mypyc 2.2 skips ``__init__`` in calls from Python."""
 _IMPORTS: Final = """\
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from shardraft._described import pickle_like_attrs as _pickle_like_attrs, publish as _publish
 if TYPE_CHECKING:
     from mypy_extensions import mypyc_attr"""
@@ -69,6 +72,8 @@ def expose(module: str, original: str, rewritten: str) -> str:
     lines = rewritten.split("\n")
     for node in reversed(_classes(rewritten)):
         if node.name in public:
+            if f"{module}:{node.name}" in EXPORTED_CLASSES:
+                _erase_field_types(node, lines)
             lines.insert(node.lineno - 1, _DECORATOR)
     lines.insert(lines.index(HEAD) + 1, _IMPORTS)
     return "\n".join([*lines, *calls, ""])
@@ -76,6 +81,22 @@ def expose(module: str, original: str, rewritten: str) -> str:
 
 def _classes(text: str) -> list[ast.ClassDef]:
     return [node for node in ast.parse(text).body if isinstance(node, ast.ClassDef)]
+
+
+def _erase_field_types(node: ast.ClassDef, lines: list[str]) -> None:
+    """Replace the types of the class's fields and of its constructor's parameters with ``Any``, in ``lines``."""
+    annotations: list[ast.expr] = []
+    for part in node.body:
+        if isinstance(part, ast.AnnAssign):
+            declared = part.annotation
+            is_final = isinstance(declared, ast.Subscript) and ast.unparse(declared.value) == "Final"
+            annotations.append(declared.slice if isinstance(declared, ast.Subscript) and is_final else declared)
+        elif isinstance(part, ast.FunctionDef) and part.name == "__init__":
+            annotations += [each.annotation for each in (*part.args.args, *part.args.kwonlyargs) if each.annotation]
+    for each in reversed(annotations):
+        assert each.lineno == each.end_lineno, f"an annotation of {node.name} spans lines"
+        line = lines[each.lineno - 1].encode()  # Column offsets count bytes.
+        lines[each.lineno - 1] = (line[: each.col_offset] + b"Any" + line[each.end_col_offset :]).decode()
 
 
 def _publication(node: ast.ClassDef) -> str:

@@ -7,6 +7,8 @@ import inspect
 import json
 import pickle
 import typing
+import weakref
+from collections.abc import Callable
 from unittest import mock
 
 import attrs
@@ -61,7 +63,73 @@ def _behavior_of(value: typing.Any) -> list[object]:
         seen += [repr(first), first == second, first == value]
     else:
         seen += [repr(subclass(*value.__reduce__()[1]))]
+    return [*seen, {name: _outcome(use, copy.copy(value)) for name, use in USES.items()}]
+
+
+def _outcome(use: Callable[[typing.Any], object], value: object) -> str:
+    try:
+        return repr(use(value))
+    except Exception as error:
+        return type(error).__name__
+
+
+def _arguments(value: typing.Any) -> list[object]:
+    return list(attrs.astuple(value, recurse=False) if attrs.has(type(value)) else value.__reduce__()[1])
+
+
+def _fields(value: object) -> list[str]:
+    return [name for name in inspect.signature(type(value)).parameters if hasattr(value, name)]
+
+
+def _with_other_types(value: object) -> list[object]:
+    """Construct the class as a program's tests do, with stand-ins for the declared types."""
+    count = len(_arguments(value))
+    made = [type(value)(*[stand_in] * count) for stand_in in (None, True, 1, [], bytearray(b"x"), "text")]
+    return [[getattr(each, name) for name in _fields(value)] for each in made]
+
+
+def _weakly_referenced(value: typing.Any) -> list[bool]:
+    seen = []
+    for kind in (type(value), type("Subclass", (type(value),), {})):
+        made, collected = kind(*_arguments(value)), []
+        reference = weakref.ref(made, collected.append)
+        seen.append(reference() is made)
+        del made
+        seen += [reference() is None, collected == [reference]]
     return seen
+
+
+def _extended(value: typing.Any, decorator: Callable[[type], type]) -> list[object]:
+    namespace = {"__annotations__": {"extra": int}, "extra": attrs.field(default=1, kw_only=True)}
+    made = decorator(type("Extended", (type(value),), namespace))(*_arguments(value), extra=2)
+    return [made, made == copy.copy(made), attrs.evolve(made, extra=3), _outcome(USES["assign"], made)]
+
+
+def _copied_subclass(value: typing.Any) -> list[object]:
+    copied = copy.copy(type("Subclass", (type(value),), {})(*_arguments(value)))
+    return [copied, type(copied).__name__]
+
+
+USES: dict[str, Callable[[typing.Any], object]] = {
+    "other types": _with_other_types,
+    "weak reference": _weakly_referenced,
+    "frozen subclass": lambda value: _extended(value, attrs.frozen),
+    "defined subclass": lambda value: _extended(value, attrs.define),
+    "copied subclass": _copied_subclass,
+    "assign": lambda value: setattr(value, _fields(value)[0], None),
+    "assign unknown": lambda value: setattr(value, "unknown", None),
+    "delete": lambda value: delattr(value, attrs.fields(type(value))[0].name),
+    "evolve": lambda value: attrs.evolve(value, **{_fields(value)[-1]: None}),
+    "asdict": attrs.asdict,
+    "fields": lambda value: [
+        (each.name, each.type, each.default, each.inherited) for each in attrs.fields(type(value))
+    ],
+    "match": lambda value: value.__match_args__,
+    "order": lambda value: value < value,
+    "vars": vars,
+    "no arguments": lambda value: type(value)(),
+}
+"""What programs do with a result. Each use must give the same value, or the same kind of error, in both builds."""
 
 
 if __name__ == "__main__":

@@ -8,9 +8,11 @@ import sys
 
 import attrs
 
-from compiling.modules import COMPILED_PATHS, NOT_COMPILED
+from compiling import weak_references
+from compiling.modules import COMPILED_PATHS, NOT_COMPILED, PACKAGES
 from compiling.public import EXPORTED_CLASSES, PICKLED_CLASSES
 from tests.compiling.public_classes import CLASSES, results
+from tests.rules import ROOT
 
 
 def compiled_names(classes) -> set[str]:
@@ -41,3 +43,12 @@ def test_every_compiled_class_in_a_result_is_listed() -> None:
     names = compiled_names(filter(attrs.has, classes_in_results()))
     assert "shardraft/types.py:Membership" in names
     assert {name for name in names if not name.startswith(PICKLED_CLASSES)} <= set(EXPORTED_CLASSES)
+
+
+def test_no_class_with_added_weak_references_has_a_subclass() -> None:
+    """The fields of a compiled subclass would overlap the list of weak references."""
+    names = "|".join(name.partition(":")[2] for name in weak_references.CLASSES)
+    subclass = re.compile(rf"^\s*class \w+\(.*\b({names})\b(?!\])", re.MULTILINE)
+    paths = [path for package in PACKAGES.values() for path in (ROOT / package).rglob("*.py")]
+    assert paths
+    assert [path for path in paths if subclass.search(path.read_text())] == []
