@@ -16,6 +16,8 @@ from shardraft.tls.self_check import HANDSHAKE_BYTES_MAX, UNTRUSTED_CODES
 from shardraft.wire.hello import decode_hello_reply
 
 _RECORD_BYTES: Final = 16 << 10
+_HEADER_BYTES: Final = 5
+"""The size of a record's header. Its last two bytes give the length of the rest (RFC 8446, section 5.2)."""
 _PIECE_BYTES: Final = 64 << 10
 """Maximum number of bytes encrypted in one call, because OpenSSL's output buffer never shrinks."""
 
@@ -39,6 +41,12 @@ _REASONS: Final = {
 def begins_tls(data: bytes) -> bool:
     """Returns whether a connection's first bytes are a TLS handshake or alert. No hello or HTTP request starts so."""
     return data.startswith((b"\x16", b"\x15"))
+
+
+def _is_one_record(data: bytes) -> bool:
+    """Returns whether ``data``, which starts at a record boundary, is exactly one record."""
+    size = len(data)
+    return size > _HEADER_BYTES and data[3] * 256 + data[4] == size - _HEADER_BYTES
 
 
 class TlsSession:
@@ -92,11 +100,12 @@ class TlsSession:
 
     def seal(self, data: Any) -> bytes:
         """Encrypt ``data``, which may be any bytes-like object, as an asyncio protocol may write one."""
-        if len(data) > _PIECE_BYTES:
-            return b"".join([self.seal(data[at : at + _PIECE_BYTES]) for at in range(0, len(data), _PIECE_BYTES)])
+        size = len(data)
+        if size > _PIECE_BYTES:
+            return b"".join([self.seal(data[at : at + _PIECE_BYTES]) for at in range(0, size, _PIECE_BYTES)])
         if not self.is_established:
             self._held += data
-        elif data and not self.is_over:
+        elif size > 0 and not self.is_over:
             self._encrypt(data)
         return self._take_output()
 
@@ -104,15 +113,20 @@ class TlsSession:
         """Return the plaintext that ``data`` completes, possibly none. Raises ``ProtocolError`` with the cause."""
         if self.is_over:
             return b""
-        incoming = self._incoming
         self._put_input(data)
-        # Each read allocates this size. A record that begins in ``data`` has less plaintext than ``data`` has bytes.
-        size = _RECORD_BYTES if self._is_within_record else min(len(data), _RECORD_BYTES)
-        pieces = []
+        pieces: list[bytes] | None = None  # The usual case allocates no list.
         try:
             if not self.is_established:
                 self._shake_hands(data)
-            while incoming.pending and not self.is_over:
+            elif not self._is_within_record and _is_one_record(data):
+                # The usual case: one read consumes all input, so there is no need to ask what is left.
+                plaintext = self._decrypt(len(data))
+                self.is_over = len(plaintext) == 0
+                return plaintext
+            # Each read allocates this size. A record that begins in ``data`` has fewer bytes of plaintext than that.
+            size = _RECORD_BYTES if self._is_within_record else min(len(data), _RECORD_BYTES)
+            pieces = []
+            while self._incoming.pending and not self.is_over:
                 pieces.append(self._decrypt(size))
                 self.is_over, self._is_within_record = not pieces[-1], False
         except ssl.SSLWantReadError:
@@ -123,7 +137,7 @@ class TlsSession:
         except ssl.SSLError as error:
             self.is_over = True
             raise _denied(_cause_of(error)) from None
-        return b"".join(pieces)
+        return b"" if pieces is None else b"".join(pieces)
 
     def close(self) -> bytes:
         """End the session, and return the close_notify alert to send.

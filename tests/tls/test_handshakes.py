@@ -252,3 +252,19 @@ def test_records_are_decrypted_wherever_the_stream_is_cut(ca: Authority) -> None
         stream = b"".join(map(client.seal, messages))
         pieces = (stream[:cut], stream[cut : cut + 3], stream[cut + 3 :])
         assert b"".join(map(server.open, pieces)) == b"".join(messages)
+
+
+def test_the_end_of_a_record_is_not_mistaken_for_a_whole_record(host: Credentials) -> None:
+    server, client = pair(host, host.folder)
+    plain, cuts = bytes(16_000), list[int]()
+    while not cuts:  # About one record in five has ciphertext that reads as the header of its own remainder.
+        record = client.seal(plain)
+        cuts = [at for at in range(30, 16_000) if int.from_bytes(record[at + 3 : at + 5]) == len(record) - at - 5]
+        cut = cuts[0] if cuts else 30
+        assert server.open(record[:cut]) + server.open(record[cut:]) == plain
+
+
+def test_a_close_notify_alert_that_arrives_alone_ends_the_session(host: Credentials) -> None:
+    server, client = pair(host, host.folder)
+    assert (server.open(client.seal(b"last")), server.is_over) == (b"last", False)
+    assert (server.open(client.close()), server.is_over) == (b"", True)
