@@ -1,6 +1,6 @@
 """Grows one shard on three hosts to 16 or more on five, and shows the capacity, the throughput and the cost of growth.
 
-    python examples/scaling.py [--hosts 5] [--megabytes 150] [--seconds 4] [--plot growth.png]
+    python examples/scaling.py [--hosts 5] [--mebibytes 150] [--seconds 4] [--plot growth.png]
 
 The example starts its own cluster and fills it, so that the shard is split repeatedly. Then it adds one host at a time
 with ``shardraft host --join``. Meanwhile a client puts as fast as it can. The planner does everything else. The growth
@@ -126,9 +126,10 @@ async def record(router: Router, load: Load, samples: list[Sample]) -> None:
         samples.append(Sample(now - began, len(state.shards), hosts, fullest_mebibytes(state), rate))
 
 
-async def fill(router: Router, megabytes: int) -> None:
-    for part in range(megabytes):
-        await router.put_many({b"data/%d/%d" % (part, number): VALUE for number in range(1000)})
+async def fill(router: Router, mebibytes: int) -> None:
+    keys_per_mebibyte = 2**20 // len(VALUE)
+    for part in range(mebibytes):
+        await router.put_many({b"data/%d/%d" % (part, number): VALUE for number in range(keys_per_mebibyte)})
 
 
 async def spread(router: Router, count: int, load: Load) -> ClusterState:
@@ -145,7 +146,7 @@ async def spread(router: Router, count: int, load: Load) -> ClusterState:
     raise SystemExit(f"error: the shards did not spread: {[step.reason for step in plan(state)]}")
 
 
-async def grow(hosts: Hosts, megabytes: int, seconds: float) -> list[Sample]:
+async def grow(hosts: Hosts, mebibytes: int, seconds: float) -> list[Sample]:
     samples: list[Sample] = []
     async with open_router(hosts.endpoints[:3], timeout_seconds=60) as router, trio.open_nursery() as nursery:
         await router.admin.reshape(on=True)  # Already on in a new cluster; the call only waits for the startup.
@@ -153,7 +154,7 @@ async def grow(hosts: Hosts, megabytes: int, seconds: float) -> list[Sample]:
         nursery.start_soon(record, router, load, samples)
         for writer in range(WRITERS):
             nursery.start_soon(load.write, router, writer)
-        await fill(router, megabytes)
+        await fill(router, mebibytes)
         print("hosts  shards  replicas  leaders  capacity   puts/s  | growing: seconds   puts/s  share  slowest put")
         for count in range(3, len(hosts.endpoints) + 1):
             if count > 3:
@@ -204,20 +205,21 @@ def save_plot(samples: list[Sample], path: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description="One shard on three hosts grows to 16 or more on five.")
     parser.add_argument("--hosts", type=int, default=5, choices=range(4, 11), help="grow to so many (default: 5)")
-    parser.add_argument("--megabytes", type=int, default=150, help="of data (default: 150)")
+    parser.add_argument("--mebibytes", "--megabytes", type=int, default=150, help="of data (default: 150)")
     parser.add_argument("--seconds", type=float, default=4.0, help="of each measurement (default: 4)")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="also save the plot as a .png, .svg or .pdf file")
     arguments = parser.parse_args()
-    if arguments.megabytes < 1:
-        parser.error("--megabytes must be at least 1")
+    if arguments.mebibytes < 1:
+        parser.error("--mebibytes must be at least 1")
     if arguments.plot and find_spec("matplotlib") is None:
         parser.error("--plot needs matplotlib: pip install matplotlib")
-    split_bytes = arguments.megabytes * 1_400_000 // SHARDS_MIN  # Between the sizes of 16 equal shards and of 8.
+    # Between the sizes of 16 equal shards and of 8.
+    split_bytes = round(1.4 * arguments.mebibytes * 2**20 / SHARDS_MIN)
     with tempfile.TemporaryDirectory(prefix="shardraft-scaling-") as directory, ExitStack() as stack:
         hosts = Hosts(Path(directory), arguments.hosts, split_bytes, stack)
         for host in (1, 2, 3):
             hosts.start(host)
-        samples = trio.run(grow, hosts, arguments.megabytes, arguments.seconds)
+        samples = trio.run(grow, hosts, arguments.mebibytes, arguments.seconds)
     print_plot(samples)
     if arguments.plot:
         save_plot(samples, arguments.plot)

@@ -437,7 +437,7 @@ class PlannerConfig:
     settle_ms: int = 10_000
     """A host gets replicas and leaders once it has run for this long."""
     move_timeout_ms: int = 300_000
-    """A replica move without progress is abandoned after this long, plus a second for every 2 MB of the shard."""
+    """A replica move without progress is abandoned after this long, plus a second per 1.9 MiB of the shard."""
     target_backoff_ms: int = 300_000
     """The target of an abandoned move gets no replicas for this long. The time doubles with each failure, up to
     eightfold.
