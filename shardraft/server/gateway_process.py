@@ -36,7 +36,10 @@ _PAUSE_SECONDS: Final = 0.1
 def listen_for_http(endpoint: Endpoint) -> socket.socket:
     """Return a socket that listens on ``endpoint``. Raises ``OSError``."""
     family = socket.AF_INET6 if ":" in endpoint.host else socket.AF_INET
-    return socket.create_server((endpoint.host, endpoint.port), family=family, backlog=socket.SOMAXCONN)
+    listener = socket.create_server((endpoint.host, endpoint.port), family=family, backlog=socket.SOMAXCONN)
+    # A connection inherits this option when it is queued, which may be before the gateway has started.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return listener
 
 
 async def wait_for_port(endpoint: Endpoint) -> socket.socket:
