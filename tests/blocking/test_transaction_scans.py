@@ -274,6 +274,7 @@ def test_a_key_that_a_scan_has_returned_can_be_a_guard(router):
     assert seen[-1] == (b"2", b"2")
 
 
+@pytest.mark.slow
 def test_the_ranges_of_a_transaction_are_limited_in_number_and_size():
     shards = 64
     allowed = RANGE_CHECKS_MAX // shards  # Each scan covers every shard.

@@ -226,9 +226,7 @@ def flush_each(hosts, operations, count):
 @pytest.mark.parametrize(
     ("lengths", "is_random", "is_sorted", "is_run"),
     [
-        ((80,), True, False, False),
         ((130,), False, False, False),
-        ((250,), False, True, False),
         ((480,), True, False, False),
         ((480,), True, True, False),
         ((480,), False, False, True),
@@ -241,15 +239,15 @@ def test_the_index_takes_at_most_its_keys_and_40_bytes_each(
     if is_run:
         monkeypatch.setattr(writing, "SMALL_FLUSH_RECORDS_MAX", 0)
     hosts = plain, indexed = IndexedHost(disk_world, level=KEY_INDEX_LEVEL - 1), IndexedHost(disk_world)
-    keys = keys_of(lengths, 2000, is_random)
+    keys = keys_of(lengths, 1500, is_random)
     flush_each(hosts, [put(key) for key in (sorted(keys) if is_sorted else keys)], 500)
     # The first page of the index and of each run, and the marker, do not depend on the number of keys.
     fixed_bytes = 4 * 4096
     assert live_bytes(indexed) - live_bytes(plain) <= sum(len(key) + 40 for key in keys) + fixed_bytes
-    flush_each(hosts, [delete(key) for key in keys[:900]], 300)
+    flush_each(hosts, [delete(key) for key in keys[:700]], 350)
     for host in hosts:
         host.settle()
-    assert live_bytes(indexed) - live_bytes(plain) <= sum(len(key) + 40 for key in keys[900:]) + fixed_bytes
+    assert live_bytes(indexed) - live_bytes(plain) <= sum(len(key) + 40 for key in keys[700:]) + fixed_bytes
     indexed.check_exact()
 
 

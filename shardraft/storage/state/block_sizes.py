@@ -62,9 +62,9 @@ def join_pages(pages: list[Block], may_change: bool) -> list[Block]:
 
 
 def _is_large_enough(size: int, entries: int, may_change: bool) -> bool:
-    spare = _SPARE_BYTES * entries
-    # The margin of a fifth lets a block lose some keys before it is underfull.
-    if may_change and 5 * spare < 6 * _overhead(size, entries, _PAGE_BYTES // 2):
+    # The margin covers errors of the estimate, and lets a block lose some keys before it is underfull.
+    spare = _SPARE_BYTES * entries * 5 // 6
+    if may_change and spare < _overhead(size, entries, _PAGE_BYTES // 2):
         return False
     return spare >= _overhead(size, entries, (PAGE_BLOCK_BYTES - size) % _PAGE_BYTES)
 
