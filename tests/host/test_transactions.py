@@ -77,7 +77,7 @@ def test_concurrent_transactions_share_entries(cluster):
     replies = [cluster.transact(put(a), put(b), settle=False) for a, b in keys]
     cluster.run(0)
     assert all(reply().result.revisions for reply in replies)
-    assert cluster.machine(1).last_applied + cluster.machine(2).last_applied - before == 4
+    assert cluster.machine(1).last_applied + cluster.machine(2).last_applied - before == 3
 
 
 def test_conflicting_transactions_on_a_hot_key_fail_in_one_entry(cluster):
@@ -85,7 +85,7 @@ def test_conflicting_transactions_on_a_hot_key_fail_in_one_entry(cluster):
     replies = [cluster.transact(put(cluster.a, condition=0), put(cluster.b), settle=False) for _ in range(20)]
     cluster.run(0)
     assert [reply().result.outcomes[0] for reply in replies] == [Outcome.WRITTEN] + [Outcome.CONFLICT] * 19
-    assert cluster.machine(1).last_applied - before == 3
+    assert cluster.machine(1).last_applied - before == 2
 
 
 @pytest.mark.parametrize("lost", [Prepare, Vote, Apply, Receipt, OpenList])

@@ -334,10 +334,10 @@ def steps_are_repeated_after_the_end(scene):
 def coordinator_lists_a_finished_transaction_again(scene):
     """Replay the messages of a coordinator that lost its ``End`` entry in a forced recovery."""
     steps = finished_transaction(scene)
+    scene.wait(scene.write(scene.a, scene.b))
     scene.sent, scene.dropped = [], {OpenList}
-    scene.write(scene.a, scene.b)
     message = scene.first(OpenList)
-    revived = attrs.evolve(decode_items(message.payload)[0], numbers=(decode_items(steps[0].payload)[0].number,))
+    revived = attrs.evolve(decode_items(message.payload)[0], numbers=(decode_items(steps[1].payload)[0].number,))
     repeat_steps(scene, [attrs.evolve(message, payload=encode_item(revived)), *steps])
 
 

@@ -1,4 +1,7 @@
-"""The coordinator's side of two-phase commit, at a shard's leader. It acts only on applied state."""
+"""The coordinator's side of two-phase commit, at a shard's leader.
+
+It reports outcomes and sends ``Apply`` only from applied state. Only ``Prepare`` may precede the record.
+"""
 
 from __future__ import annotations
 
@@ -153,14 +156,36 @@ class Coordinator:
         """The participants that are sent the list of open transactions at the next tick, so that they can drop their
         stored results (*receipts*) of finished transactions.
         """
+        self._contacted: set[ShardId] = set()
+        """The participants that this object has sent a ``Prepare``."""
         for number in self._machine.transactions.records:
             self.begun(number, now_us)
+
+    # Transactions whose ``Begin`` is not applied yet.
+
+    def prepare_early(self, number: int, step: Begin, now_us: int) -> None:
+        """Start to prepare the participants of ``step``, for which ``number`` is reserved.
+
+        The ``Commit`` or ``Abort`` that follows has no effect unless ``step`` creates the record with that number.
+        """
+        progress = self.open[number] = _Progress(number, TransactionRecord(step, self._machine.time_us), now_us)
+        self._prepare_next(progress, now_us)
+
+    def abandon(self, number: int) -> None:
+        """Release the early holds of a transaction whose applied ``Begin`` did not create the record ``number``."""
+        progress = self.open.pop(number)
+        end = progress.prepared + 1
+        for shard in progress.shards[1:end]:
+            self.send_open_list(shard)
 
     # Handlers for applied steps. Later entries may have been applied too, so the record may no longer exist.
 
     def begun(self, number: int, now_us: int) -> None:
         record = self._machine.transactions.records.get(number)
-        if record is None or number in self.open:
+        if record is None:
+            return
+        if number in self.open:
+            self.open[number].record = record  # It replaces the provisional record of ``prepare_early``.
             return
         progress = self.open[number] = _Progress(number, record, now_us - (self._machine.time_us - record.time_us))
         if record.is_committed:
@@ -268,6 +293,11 @@ class Coordinator:
 
     def _send_prepare(self, progress: _Progress, now_us: int, *, is_retry: bool) -> None:
         shard = progress.shards[progress.prepared]
+        if shard not in self._contacted:
+            # An earlier leader may have lost a ``Begin`` after it prepared this shard. Without the list, the client's
+            # retry would wait for that hold until the participant asks.
+            self._contacted.add(shard)
+            self.send_open_list(shard)
         part = part_to_prepare(progress.batch, progress.positions[shard])
         progress.transfer_us = _US_PER_BYTE * sum([len(key) for key in part.keys])
         if progress.is_read:

@@ -64,6 +64,7 @@ class TransactionLeader:
         """Fail all waiting clients with ``NotLeader``, so that they retry at the next leader."""
         voter = self.voter
         voter.proposed_steps.clear()
+        voter.before_append = None
         clients = [waiter.pending for waiter in self._queue.waiters if waiter.pending is not None]
         for client in clients + [each for progress in self.coordinator.open.values() for each in progress.clients]:
             error = NotLeader(leader=voter.raft.leader_host, applied=client.applied, shard=voter.shard)
@@ -135,6 +136,10 @@ class TransactionLeader:
     # Applied steps.
 
     def applied(self, step: Step, outcome: StepResult, waiter: Waiter | None, now_us: int) -> None:
+        if waiter is not None and waiter.reserved_number:
+            if outcome.status is not Status.OK or outcome.number != waiter.reserved_number:
+                self.coordinator.abandon(waiter.reserved_number)
+            waiter.reserved_number = 0
         if waiter is not None and outcome.status is Status.KEY_HELD:
             _wait_again(waiter)
         elif isinstance(step, Begin):
@@ -185,13 +190,28 @@ class TransactionLeader:
             step, client = waiter.step, waiter.pending
             if step is not None:
                 waiter.is_proposed = True
-                self.proposals.add(step, waiter)
+                self._add_step(step, waiter, now_us)
                 if client is not None and not step.is_read:
                     client.batch = step.batch  # From now on a timeout leaves the outcome unknown.
             elif client is not None:
                 self._queue.remove(waiter)
                 self.voter.append_deferred(client, waiter.part, now_us)
         return (self.proposals.is_urgent and self.proposals.propose(now_us)) or bool(ready)
+
+    def _add_step(self, step: Begin | Prepare, waiter: Waiter, now_us: int) -> None:
+        """Queue a waiter's step. If possible, a ``Begin`` waits for the votes, to share one entry with ``Commit``."""
+        proposals = self.proposals
+        if (
+            isinstance(step, Begin)
+            and not step.is_read
+            and proposals.can_reserve
+            and self._queue.will_take_hold(waiter)
+        ):
+            waiter.reserved_number = proposals.reserve(step, waiter)
+            if waiter.reserved_number:
+                self.coordinator.prepare_early(waiter.reserved_number, step, now_us)
+        else:
+            proposals.add(step, waiter)
 
     def _read_parts(self) -> None:
         for coordinator, vote in self.reads.advance():

@@ -8,7 +8,8 @@ from shardraft.errors import Overloaded
 from shardraft.host.transactions.wait_queue import Waiter
 from shardraft.host.voter import Voter
 from shardraft.kv.transactions.apply import checks_ranges
-from shardraft.kv.transactions.steps import ENTRY_STEPS_MAX, Apply, Commit, Step, encode_step
+from shardraft.kv.transactions.encoding import POSITION_BITS
+from shardraft.kv.transactions.steps import ENTRY_STEPS_MAX, Apply, Begin, Commit, Step, encode_step
 from shardraft.raft.entry import EntryKind
 from shardraft.types import Index
 
@@ -26,6 +27,7 @@ class Proposals:
         self._encoded: list[bytes] = []
         self._waiters: list[Waiter | None] = []
         self._in_flight: dict[Index, list[Waiter | None]] = {}
+        self._reserved_index: Index = 0
 
     @property
     def is_idle(self) -> bool:
@@ -40,6 +42,36 @@ class Proposals:
         self._waiters.append(waiter)
         self.is_urgent |= is_urgent
 
+    @property
+    def can_reserve(self) -> bool:
+        """Whether no other leader can ever put a transaction step at the log's next index.
+
+        That is so if the last entry, which is of this term, is committed. Every later leader then has that entry, so
+        its own entries begin at the next index at the earliest, and the first of them is a no-op.
+        """
+        return self._voter.machine.last_applied == self._voter.raft.log.last_index
+
+    def reserve(self, step: Begin, waiter: Waiter) -> int:
+        """Queue ``step`` without urgency, and return the number that its transaction gets in the log's next entry.
+
+        No other transaction ever gets that number, even if the entry is lost or an entry of another kind takes its
+        index. Returns 0, and queues the step as urgent, if it does not fit into the next entry.
+        """
+        assert self.can_reserve
+        self.add(step, waiter, is_urgent=False)
+        if self._next_count() < len(self._steps):
+            self.is_urgent = True
+            return 0
+        self._reserved_index = self._voter.raft.log.last_index + 1
+        self._voter.before_append = self._append_reserved
+        return self._reserved_index << POSITION_BITS | (len(self._steps) - 1)
+
+    def _append_reserved(self, now_us: int) -> None:
+        """Append the reserved entry before a plain write takes its index, which would waste the early ``Prepare``."""
+        self._voter.before_append = None
+        if self._voter.raft.log.last_index < self._reserved_index:
+            self.propose(now_us)
+
     def propose(self, now_us: int) -> bool:
         """Append as many queued steps as Raft accepts. Returns whether any were appended."""
         has_proposed = False
@@ -52,6 +84,7 @@ class Proposals:
             self._voter.proposed_steps[entry.term, entry.index] = self._steps[:count]
             self._in_flight[entry.index] = self._waiters[:count]
             del self._steps[:count], self._encoded[:count], self._waiters[:count]
+            self._voter.before_append = None
             has_proposed = True
         self.is_urgent = False
         return has_proposed

@@ -48,6 +48,8 @@ class Waiter:
         self.arrived_us = now_us
         self.has_waited = False
         self.is_proposed = False
+        self.reserved_number = 0
+        """The number under which the participants of a proposed ``Begin`` are already being prepared, or 0."""
         self.takes_hold = True
         """Whether the waiter is expected to take a hold once it is proposed.
 
@@ -220,6 +222,12 @@ class WaitQueue:
         if step is None or step.is_read:
             return False
         return table.number_of(step.batch) > 0 or self._machine.sessions.result_of(step.batch) is not None
+
+    def will_take_hold(self, waiter: Waiter) -> bool:
+        """Returns whether a cheap check shows that a selected waiter's conditions hold in the applied state."""
+        if not waiter.takes_hold or waiter.ranges or len(waiter.part.keys) >= PREFETCH_OPERATIONS_MIN:
+            return False
+        return find_conflict(self._machine, waiter.part) is None
 
     def _will_conflict(self, waiter: Waiter) -> bool:
         """Returns whether a waiter that has waited for a key is already known to fail its conditions.
