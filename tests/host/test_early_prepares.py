@@ -67,12 +67,21 @@ def test_a_conflict_at_the_coordinator_involves_no_participant(cluster):
     assert entries(cluster) - before == 1
 
 
-def test_begin_waits_for_the_vote_only_until_the_next_tick(cluster):
+def test_begin_waits_for_the_vote_at_most_two_ticks(cluster):
     reply = prepare_only(cluster, batch_of(100, [put(cluster.a), put(cluster.b)]))
-    cluster.run(TICK_US / 1e6)
+    cluster.lose(Vote)
+    cluster.run(2 * TICK_US / 1e6)
     assert holds(cluster, 1) == holds(cluster, 2) != []
     cluster.finish()
     assert reply().result.revisions == (1, 1)
+
+
+def test_cleanup_steps_share_the_entries_of_transactions_that_follow_within_a_tick(cluster):
+    before = entries(cluster)
+    for _ in range(10):
+        assert cluster.transact(put(cluster.a), put(cluster.b))().result.revisions
+        cluster.run(0.9 * TICK_US / 1e6)
+    assert entries(cluster) - before == 30
 
 
 def test_a_plain_write_does_not_take_the_reserved_index(cluster):

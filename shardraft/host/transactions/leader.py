@@ -79,7 +79,7 @@ class TransactionLeader:
         self.voter.transaction_durations.observe(ages_us, now_us)
         self.coordinator.tick(now_us)
         self._participant.tick(now_us)
-        self.proposals.is_urgent = True
+        self.proposals.tick()
 
     # Requests and messages.
 

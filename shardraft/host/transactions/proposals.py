@@ -28,6 +28,8 @@ class Proposals:
         self._waiters: list[Waiter | None] = []
         self._in_flight: dict[Index, list[Waiter | None]] = {}
         self._reserved_index: Index = 0
+        self._has_waited = False
+        """Whether a queued step was already queued at the last tick."""
 
     @property
     def is_idle(self) -> bool:
@@ -35,12 +37,20 @@ class Proposals:
 
     def add(self, step: Step, waiter: Waiter | None = None, *, is_urgent: bool = True) -> None:
         """Queue ``step``. A step that is not urgent, such as a cleanup, waits for an urgent step or for the
-        next tick.
+        second tick.
         """
         self._steps.append(step)
         self._encoded.append(encode_step(step))
         self._waiters.append(waiter)
         self.is_urgent |= is_urgent
+
+    def tick(self) -> None:
+        """Make the queued steps urgent if one has waited for a whole tick, or if a split waits for them.
+
+        In a shard that is in use, an urgent step usually arrives first, so cleanups need no entry of their own.
+        """
+        self.is_urgent |= self._has_waited or self._voter.is_draining
+        self._has_waited = bool(self._steps)
 
     @property
     def can_reserve(self) -> bool:
@@ -86,7 +96,7 @@ class Proposals:
             del self._steps[:count], self._encoded[:count], self._waiters[:count]
             self._voter.before_append = None
             has_proposed = True
-        self.is_urgent = False
+        self.is_urgent = self._has_waited = False
         return has_proposed
 
     def _next_count(self) -> int:

@@ -15,7 +15,7 @@ from shardraft.host.voter import Voter
 from shardraft.types import NEVER_US, HostId, ShardId
 
 TICK_US: Final = 50_000
-"""The resolution of transaction retries and timeouts, and the longest delay of a cleanup step.
+"""The resolution of transaction retries and timeouts. A step that is not urgent waits for at most two ticks.
 
 There is no tick while the host has no transactions.
 """
