@@ -220,6 +220,7 @@ def test_health_and_metrics_name_the_shard_that_a_stuck_transaction_waits_for():
     scenario.cluster.restart(2)
     scenario.cluster.wait(call)
     assert call.error is None
+    scenario.cluster.run(seconds=1)  # Let the operator reconnect to the restarted host.
     assert not scenario.findings("transactions-stuck")
 
 

@@ -193,6 +193,7 @@ def test_a_slow_snapshot_read_does_not_delay_the_detection_of_a_silent_host():
     cluster, call = slow_snapshot_read(seconds=3)
     cluster.run(seconds=1.5)
     [link] = cluster.client().core._links.up_voters()
+    cluster.run_until(lambda: bool(link.pending))  # The read may be between two attempts.
     cluster.process(1).pause(5_000_000)
     cluster.get(b"other")
     cluster.run_until(lambda: not link.up, seconds_max=0.15)

@@ -262,6 +262,7 @@ def outdated_conflict(scene):
     scene.dropped = {Vote}
     call = scene.write(scene.a, scene.b, conditions={scene.b: ABSENT})
     vote = scene.first(Vote)
+    scene.world.run(0.2)  # The vote may precede ``Begin``.
     scene.wait(scene.cluster.delete(scene.b))
     return call, vote
 
@@ -312,6 +313,7 @@ def open_list_is_lost_after_an_abort(scene):
 
 
 def repeat_steps(scene, steps):
+    scene.world.run(0.5)  # Let the participant's last request for the open list pass.
     for message in steps:
         scene.deliver(message)
         scene.world.run(0.1)

@@ -200,18 +200,19 @@ class TransactionLeader:
 
     def _add_step(self, step: Begin | Prepare, waiter: Waiter, now_us: int) -> None:
         """Queue a waiter's step. If possible, a ``Begin`` waits for the votes, to share one entry with ``Commit``."""
-        proposals = self.proposals
-        if (
-            isinstance(step, Begin)
-            and not step.is_read
-            and proposals.can_reserve
-            and self._queue.will_take_hold(waiter)
-        ):
-            waiter.reserved_number = proposals.reserve(step, waiter)
+        if isinstance(step, Begin) and not step.is_read and self._may_prepare_early(waiter):
+            waiter.reserved_number = self.proposals.reserve(step, waiter)
             if waiter.reserved_number:
                 self.coordinator.prepare_early(waiter.reserved_number, step, now_us)
         else:
-            proposals.add(step, waiter)
+            self.proposals.add(step, waiter)
+
+    def _may_prepare_early(self, waiter: Waiter) -> bool:
+        # After a split has aborted a slow transaction, the early ``Prepare`` of its retry would meet the old holds
+        # before they are released. It would be refused, and splits would no longer wait for the transaction.
+        if not self.coordinator.restarts.is_idle:
+            return False
+        return self.proposals.can_reserve and self._queue.will_take_hold(waiter)
 
     def _read_parts(self) -> None:
         for coordinator, vote in self.reads.advance():
