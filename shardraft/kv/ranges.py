@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from typing import Final
 
@@ -123,3 +123,56 @@ class SortedKeys:
             if query.span.holds(keys[index]):
                 return True
         return False
+
+
+class GrowingKeys:
+    """Routing keys that are added in groups, and compared with ranges between the additions.
+
+    Groups of similar size are combined, so a comparison searches few groups and each key is sorted only a few times.
+    """
+
+    def __init__(self) -> None:
+        self._groups: list[tuple[list[bytes], SortedKeys]] = []
+        self._added: list[bytes] = []
+
+    def add(self, key: bytes) -> None:
+        self._added.append(key)
+
+    def any_in(self, queries: Sequence[RangeQuery]) -> bool:
+        """Returns whether one of ``queries`` selects one of the keys."""
+        groups, keys = self._groups, self._added
+        if keys:
+            while groups and len(groups[-1][0]) < 2 * len(keys):
+                keys += groups.pop()[0]
+            groups.append((keys, SortedKeys(keys)))
+            self._added = []
+        return any(group[1].any_in(queries) for group in groups)
+
+
+class RangeUnion:
+    """The keys that any of some ranges of one shard selects.
+
+    A range that selects user keys from hash slots is assumed to span the whole shard, as a router's ranges do.
+    """
+
+    def __init__(self) -> None:
+        self._routing_bounds: list[bytes] = []
+        self._user_bounds: list[bytes] = []
+        """Both lists have the ascending starts and ends of disjoint ranges. The last range may have no end."""
+
+    def add(self, query: RangeQuery) -> None:
+        bounds = self._routing_bounds if query.within is None else self._user_bounds
+        keys = query.span if query.within is None else query.within
+        first = bisect_left(bounds, keys.start)
+        last = bisect_right(bounds, keys.end) if keys.end else len(bounds)
+        # A bound is needed only where it is outside the existing ranges, which is at an even position.
+        added = [keys.start] if first % 2 == 0 else []
+        if keys.end and last % 2 == 0:
+            added.append(keys.end)
+        bounds[first:last] = added
+
+    def holds(self, key: bytes) -> bool:
+        """Returns whether one of the ranges selects the routing key ``key``."""
+        if bisect_right(self._routing_bounds, key) % 2 == 1:
+            return True
+        return bool(self._user_bounds) and bisect_right(self._user_bounds, _user_key(key)) % 2 == 1

@@ -12,7 +12,7 @@ from shardraft.host.transactions.held_keys import HOLD_WAIT_US_MAX
 from shardraft.kv.commands import Batch, ranges_of
 from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN
-from shardraft.kv.ranges import RangeQuery, SortedKeys
+from shardraft.kv.ranges import GrowingKeys, RangeUnion
 from shardraft.kv.transactions.apply import find_conflict
 from shardraft.kv.transactions.steps import Begin, Prepare
 from shardraft.kv.transactions.table import (
@@ -20,7 +20,6 @@ from shardraft.kv.transactions.table import (
     Hold,
     KeyModes,
     batch_bytes,
-    exclusive_keys,
     key_modes,
     records_fit,
 )
@@ -43,7 +42,8 @@ class Waiter:
         self.pending = pending
         self.keys = key_modes(part)
         self.ranges = ranges_of(part)
-        self._written: SortedKeys | None = None
+        self.hold: Hold | None = None
+        """The oldest hold that blocked the waiter in the last pass over the queue."""
         self.size_bytes = batch_bytes(part if step is None else step.batch)
         self.arrived_us = now_us
         self.has_waited = False
@@ -57,12 +57,6 @@ class Waiter:
         duplicate's result or a conflict.
         """
 
-    def writes_into(self, ranges: list[RangeQuery]) -> bool:
-        """Returns whether the waiter writes a key in one of ``ranges``."""
-        if self._written is None:
-            self._written = exclusive_keys(self.keys)
-        return self._written.any_in(ranges)
-
 
 class _Claims:
     """The keys, ranges and records that earlier waiters are about to take, during one pass over the queue."""
@@ -70,27 +64,30 @@ class _Claims:
     def __init__(self, machine: ShardStateMachine, keys: KeyModes) -> None:
         table = machine.transactions
         self._keys = keys
-        self._initial_keys = SortedKeys(list(keys))
-        self._writers: list[Waiter] = []
-        """The waiters that write a key. Comparing ranges with the others would make a queue of readers quadratic."""
-        self._ranges: list[RangeQuery] = []
+        self._written = GrowingKeys()
+        for key in keys:
+            self._written.add(key)
+        self._ranges: RangeUnion | None = None
         self._records = len(table.records)
         self._records_bytes = table.records_bytes
         self._reads = len(table.records) - table.open_writes
 
     def add_keys(self, waiter: Waiter) -> None:
-        if True in waiter.keys.values():
-            self._writers.append(waiter)
-        self._ranges += waiter.ranges
+        for query in waiter.ranges:
+            if self._ranges is None:
+                self._ranges = RangeUnion()
+            self._ranges.add(query)
         for key, is_exclusive in waiter.keys.items():
+            if is_exclusive and not self._keys.get(key, False):
+                self._written.add(key)
             if is_exclusive or key not in self._keys:
                 self._keys[key] = is_exclusive
 
     def overlaps(self, waiter: Waiter) -> bool:
-        claimed, ranges = self._keys, waiter.ranges
-        if self._ranges and waiter.writes_into(self._ranges):
+        claimed, ranges = self._keys, self._ranges
+        if ranges is not None and any(is_exclusive and ranges.holds(key) for key, is_exclusive in waiter.keys.items()):
             return True
-        if ranges and (self._initial_keys.any_in(ranges) or any(each.writes_into(ranges) for each in self._writers)):
+        if waiter.ranges and self._written.any_in(waiter.ranges):
             return True
         return any(key in claimed and (is_exclusive or claimed[key]) for key, is_exclusive in waiter.keys.items())
 
@@ -161,7 +158,7 @@ class WaitQueue:
             return ready, refused
         in_flight, waiting = self._claims_in_flight(), _Claims(machine, overdue)
         for waiter in candidates:
-            hold = machine.transactions.blocker(waiter.keys, waiter.ranges)
+            hold = self._blocker(waiter)
             # A plain write takes no hold, so it may overtake earlier waiters without delaying them.
             is_behind = in_flight.overlaps(waiter) or (waiter.step is not None and waiting.overlaps(waiter))
             if self._is_duplicate(waiter):
@@ -180,6 +177,13 @@ class WaitQueue:
             elif now_us - waiter.arrived_us >= HOLD_WAIT_US_MAX:
                 refused.append((waiter, None))
         return ready, refused
+
+    def _blocker(self, waiter: Waiter) -> Hold | None:
+        """Return the oldest hold that blocks ``waiter``. That hold stays the oldest until it is released."""
+        table, hold = self._machine.transactions, waiter.hold
+        if hold is None or table.holds.get(hold.transaction) is not hold:
+            hold = waiter.hold = table.blocker(waiter.keys, waiter.ranges)
+        return hold
 
     def _candidates(self, is_paused: bool) -> list[Waiter]:
         candidates: list[Waiter] = []
