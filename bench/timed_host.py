@@ -1,8 +1,8 @@
 """Runs ``shardraft`` and measures the steps of its main loop: ``python -m bench.timed_host REPORT ARGUMENT...``.
 
-A *step* is the time from when trio resumes a task until the task yields. The main loop yields after running for 10 ms,
-so its longest step is an upper bound on the longest turn. Steps also include reading sockets, collecting garbage, and
-the work of all other tasks, which delay heartbeats as much as a turn does.
+A *step* is the time from when trio resumes a task until the task yields. Here the main loop always yields after
+4 ms, so its longest step is a close upper bound on the longest turn. Steps also include reading sockets, collecting
+garbage, and the work of all other tasks, which delay heartbeats as much as a turn does.
 
 On SIGUSR1, the longest step since the previous signal is written to the file ``REPORT`` as JSON.
 """
@@ -20,6 +20,7 @@ from unittest import mock
 import trio
 
 from shardraft.cli.main import main
+from shardraft.server import inbox
 
 
 class StepTimer(trio.abc.Instrument):
@@ -47,5 +48,8 @@ class StepTimer(trio.abc.Instrument):
 if __name__ == "__main__":
     timer = StepTimer(Path(sys.argv.pop(1)))
     signal.signal(signal.SIGUSR1, timer.write_report)
-    with mock.patch.object(trio, "run", partial(trio.run, instruments=[timer])):
+    with (
+        mock.patch.object(trio, "run", partial(trio.run, instruments=[timer])),
+        mock.patch.object(inbox, "OTHERS_WAIT_US_MAX", inbox.OTHERS_WAIT_US_MIN),
+    ):
         main()

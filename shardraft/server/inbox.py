@@ -12,10 +12,12 @@ from shardraft.server.arrivals import Arrivals
 from shardraft.storage.log.clock import now_us
 from shardraft.types import NEVER_US
 
-OTHERS_WAIT_US_MAX: Final = 10_000
-"""A busy main loop yields to the other tasks about this often. A turn is never interrupted for them.
+OTHERS_WAIT_US_MIN: Final = 4_000
+OTHERS_WAIT_US_MAX: Final = 32_000
+"""The limits of the interval at which a busy main loop yields to the other tasks. A turn is never interrupted for them.
 
-Each pass of trio costs about as much as a turn, and each step of a new connection's handshake waits for one.
+Each pass of trio costs about as much as a turn, and most find nothing to do. So the interval doubles with each pass,
+and returns to its minimum whenever another task is scheduled, as for each step of a new connection's handshake.
 """
 SHORT_WAIT_US: Final = 5_000
 SHORT_WAITS_OF_A_BUSY_LOOP: Final = 8
@@ -25,7 +27,7 @@ The number is high enough that the few frames of a heartbeat round do not make a
 """
 
 
-class Inbox:
+class Inbox(trio.abc.Instrument):
     """Collects the main loop's events from sockets, threads, and tasks of the same trio run.
 
     Tasks use ``put`` and ``wake``, and threads use ``call_soon``. ``add``, ``remove`` and ``capacity`` implement the
@@ -43,6 +45,9 @@ class Inbox:
         self.remove = self.arrivals.poller.remove
         self._short_waits = 0
         """Counts the waits that were shorter than ``SHORT_WAIT_US``. Two longer waits in a row reset it."""
+        self._others_wait_us = OTHERS_WAIT_US_MIN
+        self._loop_task: trio.lowlevel.Task | None = None
+        self._timer_task: trio.lowlevel.Task | None = None
         self._timer: trio.CancelScope | None = None
         self._timer_due = False
         self._sleep_scope = trio.CancelScope()
@@ -76,6 +81,7 @@ class Inbox:
         Yields to the other tasks at least once, even if work is already pending.
         """
         arrivals = self.arrivals
+        self._loop_task = trio.lowlevel.current_task()
         begun_us = self._clock()
         if not arrivals.has_events and not self._timer_due and begun_us < deadline_us:
             if self._timer is not None:
@@ -97,7 +103,14 @@ class Inbox:
             # On a saturated machine a single long wait only means that other processes were running.
             self._short_waits = max(self._short_waits - SHORT_WAITS_OF_A_BUSY_LOOP, 0)
         is_busy = self._short_waits >= SHORT_WAITS_OF_A_BUSY_LOOP
-        arrivals.others_due_us = ended_us + OTHERS_WAIT_US_MAX if is_busy else 0
+        arrivals.others_due_us = ended_us + self._others_wait_us if is_busy else 0
+        self._others_wait_us = min(2 * self._others_wait_us, OTHERS_WAIT_US_MAX)
+
+    def task_scheduled(self, task: trio.lowlevel.Task) -> None:
+        """Make a busy main loop yield soon, because ``task`` has work. trio calls this while ``run_timer`` runs."""
+        if task is not self._loop_task and task is not self._timer_task:
+            self._others_wait_us = OTHERS_WAIT_US_MIN
+            self.arrivals.others_due_us = min(self.arrivals.others_due_us, self._clock() + OTHERS_WAIT_US_MIN)
 
     def close(self) -> None:
         """Close the poller. Call this only after the main loop and the disk threads have stopped."""
@@ -105,8 +118,13 @@ class Inbox:
 
     async def run_timer(self) -> None:
         """Wake the main loop when its deadline passes. One long-lived task is cheaper than a timeout for each turn."""
-        while True:
-            with trio.CancelScope(deadline=math.inf) as self._timer:
-                await trio.sleep_forever()
-            self._timer_due = True
-            self.wake()
+        self._timer_task = trio.lowlevel.current_task()
+        trio.lowlevel.add_instrument(self)
+        try:
+            while True:
+                with trio.CancelScope(deadline=math.inf) as self._timer:
+                    await trio.sleep_forever()
+                self._timer_due = True
+                self.wake()
+        finally:
+            trio.lowlevel.remove_instrument(self)

@@ -13,7 +13,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from shardraft.host.events import Event, PeerFrameReceived, Tick
 from shardraft.host.messages import Round
 from shardraft.server.arrivals import Arrivals, LogCommitted
-from shardraft.server.inbox import OTHERS_WAIT_US_MAX, SHORT_WAITS_OF_A_BUSY_LOOP, Inbox
+from shardraft.server.inbox import OTHERS_WAIT_US_MAX, OTHERS_WAIT_US_MIN, SHORT_WAITS_OF_A_BUSY_LOOP, Inbox
 from shardraft.storage.log.clock import now_us
 
 pytestmark = pytest.mark.trio
@@ -166,6 +166,25 @@ async def test_a_busy_loop_yields_to_other_tasks_only_when_they_are_due(still: I
             assert bystander.turns > turns
             nursery.cancel_scope.cancel()
         still.remove(ours.fileno())
+
+
+async def test_a_busy_loop_yields_less_often_until_another_task_has_work(still: Inbox, clock: Clock) -> None:
+    async def next_interval_us() -> int:
+        clock.now_us = still.arrivals.others_due_us
+        await take(still, 10, 0)
+        return still.arrivals.others_due_us - clock.now_us
+
+    work = trio.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(still.run_timer)
+        nursery.start_soon(work.wait)
+        await wait_all_tasks_blocked()
+        await make_busy(still)
+        assert await next_interval_us() == OTHERS_WAIT_US_MAX
+        work.set()
+        assert still.arrivals.others_due_us == clock.now_us + OTHERS_WAIT_US_MIN
+        assert [await next_interval_us() for _ in range(5)] == [4_000, 8_000, 16_000, 32_000, 32_000]
+        nursery.cancel_scope.cancel()
 
 
 async def test_a_callback_from_a_thread_ends_the_wait_of_a_busy_loop(still: Inbox, clock: Clock) -> None:
