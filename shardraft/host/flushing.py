@@ -17,7 +17,7 @@ from shardraft.kv.machine import LOOKUP_BYTES, MachineImage
 from shardraft.kv.size import SAMPLE_KEYS_MAX
 from shardraft.types import ShardId
 
-CAPTURED_ITEMS_MAX: Final = 2048
+CAPTURED_ITEMS_MAX: Final = 512
 """A turn captures no further image after this many sessions and transaction items, which take about 10 ms."""
 IMAGE_ITEMS: Final = 16
 """The fixed cost of capturing one image, as a number of such items."""

@@ -9,9 +9,11 @@ import pytest
 
 from shardraft.config import HostConfig, Limits, RaftConfig
 from shardraft.host.compaction import REVIEWED_LOGS_MAX
+from shardraft.host.control.reports import BOUNDARY_SEARCHES_MAX
 from shardraft.host.events import StateFlushed
 from shardraft.host.flushing import CAPTURED_ITEMS_MAX, IMAGE_ITEMS
 from shardraft.host.reads.proofs import TURN_ASKS_MAX
+from shardraft.host.splits.load import WINDOWS_MIN
 from shardraft.host.splits.sizes import REFRESHED_SHARDS_MAX
 from shardraft.host.timing import DUE_VOTERS_MAX, heartbeat_us_for
 from shardraft.host.watches.history import FLUSH_SAVED_BYTES_MAX, SAVED_BYTES_MAX
@@ -85,7 +87,8 @@ def test_a_flush_and_the_compactions_after_it_take_several_turns() -> None:
     assert 0 < captured <= CAPTURED_ITEMS_MAX // IMAGE_ITEMS
     assert host.host.next_deadline_us <= host.cluster.now_us
     host.host.flusher.suspend(host.replicas.pop())
-    batch = host.host.begin_turn(host.cluster.now_us).state_batch
+    while (batch := host.host.begin_turn(host.cluster.now_us).state_batch) is None:
+        pass
     assert [image.state.shard for image in batch.images] == [replica.shard for replica in host.replicas]
     host.process.store.commit_state(batch)
     host.host.step(StateFlushed(host.cluster.now_us, batch.number))
@@ -197,3 +200,16 @@ def test_each_report_refreshes_the_sizes_of_other_shards() -> None:
         grown.append(sum(host.host.reporter.size_of(replica.shard) >= 100 for replica in host.replicas))
         host.write(host.replicas if number == 0 else [], bytes(100))
     assert grown == [0, REFRESHED_SHARDS_MAX, 2 * REFRESHED_SHARDS_MAX]
+
+
+def test_a_report_searches_split_boundaries_only_for_the_busiest_shards() -> None:
+    host = OneHost(BOUNDARY_SEARCHES_MAX + 2)
+    loads = [voter.load for voter in host.host.voters.values()]
+    for window in range(WINDOWS_MIN + 2):
+        for rank, load in enumerate(loads):
+            for number in range(200 + rank):
+                load.record([bytes([37 * number % 256, 0, 0, 0])])
+        now_us = host.cluster.now_us + window * 1000 * host.host.config.planner.load_window_ms
+        host.host.reporter.report_requested(1, HostReportRequest(1, 1), now_us)
+    # The two shards with the lowest load found their candidates one window later than the others.
+    assert [bool(load.boundary) for load in loads] == [False] * 2 + [True] * BOUNDARY_SEARCHES_MAX

@@ -34,6 +34,8 @@ from shardraft.types import NO_HOST, HostId, ShardId
 PLANNER_LEVEL: Final = 1
 PEER_SILENCE_US_MAX: Final = 3_000_000
 """A peer to which this host cannot connect counts as running for this long after its last message."""
+BOUNDARY_SEARCHES_MAX: Final = 16
+"""The most shards, the busiest first, for which one report searches a split boundary. Each takes about 0.2 ms."""
 
 
 class HostReporter:
@@ -196,9 +198,12 @@ class HostReporter:
         Only reports use these values, so they are updated only when a report is requested.
         """
         config, measuring = self._config.planner, self._measuring
-        for voter in self._voters.values():
+        window_us, searches = 1000 * config.load_window_ms, 0
+        for voter in sorted(self._voters.values(), key=lambda voter: -voter.load.window_operations):
             leadership = (voter.raft.term, voter.machine.key_range.end) if _leads(voter) else None
-            voter.load.review(leadership, shard_map.partitioning, 1000 * config.load_window_ms, now_us)
+            may_search = searches < BOUNDARY_SEARCHES_MAX
+            if voter.load.review(leadership, shard_map.partitioning, window_us, now_us, may_search):
+                searches += 1
         if self._timers.review(now_us):
             measuring.paused_until_us = 0  # Either half of a split shard may need another split, so measure now.
         if measuring.is_idle:

@@ -142,24 +142,37 @@ class Load:
         if self._candidate is not None:
             self._candidate.count(first, last, operations)
 
+    @property
+    def window_operations(self) -> int:
+        """The number of operations in the current window so far."""
+        return self.operations - self._operations_before
+
     def review(
-        self, leadership: tuple[Term, bytes] | None, partitioning: Partitioning, window_us: int, now_us: int
-    ) -> None:
+        self,
+        leadership: tuple[Term, bytes] | None,
+        partitioning: Partitioning,
+        window_us: int,
+        now_us: int,
+        may_search: bool = True,
+    ) -> bool:
         """If the current window is complete, update ``per_second`` and ``boundary`` and start the next window.
 
         ``leadership`` is the leader's term and the end of its key range, or None on a follower. If it has changed, the
-        previous results are discarded.
+        previous results are discarded. Returns whether it has searched the samples for a new candidate.
         """
+        searches = False
         if leadership != self._leadership:
             self._leadership, self.per_second, self._candidate = leadership, None, None
         elif leadership is not None and now_us - self._began_us >= window_us:
-            operations = self.operations - self._operations_before
+            operations = self.window_operations
             self.per_second = operations * 1_000_000 // (now_us - self._began_us)
             if operations < SAMPLES_MAX:
                 self._candidate = None
             elif self._candidate is None or not self._candidate.end_window():
-                self._candidate = _best_candidate(list(self._samples.values()), partitioning)
+                searches = may_search
+                self._candidate = _best_candidate(list(self._samples.values()), partitioning) if searches else None
         else:
-            return
+            return False
         self._began_us, self._operations_before = now_us, self.operations
         self._samples = {}
+        return searches

@@ -22,7 +22,7 @@ _SAMPLE_BYTES_MAX: Final = 4 << 20
 
 The size of a shard that does not fit in its sample is estimated.
 """
-REFRESHED_SHARDS_MAX: Final = 64
+REFRESHED_SHARDS_MAX: Final = 32
 """The most shards of known size for which one report reads the store. The shards take turns.
 
 The others are reported with their size as of their last flush or refresh.
