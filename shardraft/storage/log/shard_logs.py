@@ -12,6 +12,8 @@ from array import array
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+import attrs
+
 from shardraft.errors import StorageError
 from shardraft.host.turn import LogBatch
 from shardraft.raft.entry import HEADER as ENTRY_HEADER
@@ -127,6 +129,16 @@ class ShardLog:
         return LogSummary(self.base + 1, self.base_term, tuple(self.terms), tuple(self.sizes))
 
 
+@attrs.define(slots=True)
+class _Range:
+    """The entries ``first`` to ``last`` of ``shard`` were written to ``segment``."""
+
+    segment: int
+    shard: ShardId
+    first: Index
+    last: Index
+
+
 class ShardLogs:
     """The logs of all shards of a host, and the index ranges that were written to each segment."""
 
@@ -136,13 +148,15 @@ class ShardLogs:
         """The encoded size of the entries of all shards."""
         self.has_freed = False
         """Whether a segment may have become unneeded since ``Segments`` last checked. ``Segments`` clears it."""
-        self._ranges: dict[int, dict[ShardId, list[list[Index]]]] = {}
-        """For each segment and shard, the [first, last] ranges of the indexes that were written there.
+        self._ranges: dict[int, list[_Range]] = {}
+        """For each segment, the ranges of the indexes that were written there.
 
         They cover every live entry in the segment, and may also cover entries that were dropped or moved since.
         """
-        self._needed_by: dict[int, ShardId] = {}
-        """For each segment, the shard that needed it at the last check. ``is_needed`` tries that shard first."""
+        self._latest_ranges: dict[ShardId, _Range] = {}
+        """For each shard, the range that its next entries extend if they go to the same segment."""
+        self._needed_by: dict[int, _Range] = {}
+        """For each segment, the range that needed it at the last check. ``is_needed`` tries that range first."""
 
     def last(self, shard: ShardId) -> Index:
         log = self.logs.get(shard)
@@ -252,16 +266,12 @@ class ShardLogs:
 
     def _record_range(self, segment: int, shard: ShardId, first: Index, last: Index) -> None:
         """Record that the entries ``first`` to ``last`` of ``shard`` were written to ``segment``."""
-        shards = self._ranges.get(segment)
-        if shards is None:
-            shards = self._ranges[segment] = {}
-        ranges = shards.get(shard)
-        if ranges is None:
-            shards[shard] = [[first, last]]
-        elif ranges[-1][1] + 1 == first:
-            ranges[-1][1] = last
+        latest = self._latest_ranges.get(shard)
+        if latest is not None and latest.segment == segment and latest.last + 1 == first:
+            latest.last = last
         else:
-            ranges.append([first, last])
+            added = self._latest_ranges[shard] = _Range(segment, shard, first, last)
+            self._ranges.setdefault(segment, []).append(added)
 
     def rebuild_ranges(self) -> None:
         """Rebuild ``_ranges``, the index ranges that each segment stores, from the live entries after recovery.
@@ -269,6 +279,7 @@ class ShardLogs:
         The blocks that recovery applied also recorded ranges for entries that were later dropped or moved.
         """
         self._ranges.clear()
+        self._latest_ranges.clear()
         self._needed_by.clear()
         for shard, log in sorted(self.logs.items()):
             for index, position in enumerate(log.positions, log.base + 1):
@@ -280,34 +291,34 @@ class ShardLogs:
         The answer is conservative: a truncated or moved entry still counts until its shard's base reaches its index, or
         ``forget_segment`` is called.
         """
-        shards = self._ranges.get(segment, {})
         needing = self._needed_by.get(segment)
-        if needing is not None and needing in shards and self._needs(needing, shards[needing]):
+        if needing is not None and self._may_be_live(needing):
             return True
-        for shard, ranges in shards.items():
-            if self._needs(shard, ranges):
-                self._needed_by[segment] = shard
+        for written in self._ranges.get(segment, []):
+            if self._may_be_live(written):
+                self._needed_by[segment] = written
                 return True
         return False
 
-    def _needs(self, shard: ShardId, ranges: list[list[Index]]) -> bool:
-        log = self.logs.get(shard)
-        return log is not None and any(last > log.base for _, last in ranges)
+    def _may_be_live(self, written: _Range) -> bool:
+        log = self.logs.get(written.shard)
+        return log is not None and written.last > log.base
 
     def live_entries_in(self, segment: int) -> Iterator[tuple[ShardId, Index]]:
         """Yield the shard and index of each live entry in ``segment``. Blocks may be applied during the iteration."""
-        for shard, ranges in list(self._ranges.get(segment, {}).items()):
-            for first, last in ranges:
-                for index in range(first, last + 1):
-                    log = self.logs.get(shard)
-                    if log is None:
-                        break
-                    if log.is_stored_in(index, segment):
-                        yield shard, index
+        for written in list(self._ranges.get(segment, [])):
+            for index in range(written.first, written.last + 1):
+                log = self.logs.get(written.shard)
+                if log is None:
+                    break
+                if log.is_stored_in(index, segment):
+                    yield written.shard, index
 
     def forget_segment(self, segment: int) -> None:
         """Drop the ranges of a segment that has no live entries, so that ``is_needed`` returns False for it."""
-        self._ranges.pop(segment, None)
+        for written in self._ranges.pop(segment, []):
+            if self._latest_ranges.get(written.shard) is written:
+                del self._latest_ranges[written.shard]
         self._needed_by.pop(segment, None)
         self.has_freed = True
 
