@@ -19,6 +19,7 @@ from pathlib import Path
 import attrs
 import pytest
 
+from compiling.acyclic import ACYCLIC_CLASSES
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 from tests.compiling import atomicity, public_classes
@@ -37,6 +38,7 @@ WORLDS = (
 HASHES = """
 import json, sys
 from shardraft import build
+from compiling.acyclic import ACYCLIC_CLASSES
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 assert build() == "compiled"
@@ -53,6 +55,7 @@ except AttributeError:
 """
 PICKLED = """
 import pickle
+from compiling.acyclic import ACYCLIC_CLASSES
 from shardraft.sim.options import SimulationOptions
 world = SimulationOptions(seed=3, learners=(2, 1))
 print(pickle.loads(pickle.dumps(world)) == world)
@@ -172,6 +175,13 @@ def test_a_frozen_field_outlives_a_comprehension_in_the_same_call(tmp_path: Path
     subprocess.run([sys.executable, "-m", "mypyc", "borrowing.py"], cwd=tmp_path, check=True, capture_output=True)
     program = "import borrowing; borrowing.run(type('Field', (), {'__del__': lambda _: print('freed')}), [1])"
     assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path).split() == [b"used", b"freed"]
+
+
+@pytest.mark.parametrize("name", ACYCLIC_CLASSES)
+def test_the_garbage_collector_does_not_track(name: str) -> None:
+    module, cls = name.replace("/", ".").split(".py:")
+    has_gc = 1 << 14
+    assert run(["-c", f"import {module}; print({module}.{cls}.__flags__ & {has_gc})"]).stdout == "0\n"
 
 
 def test_compiled_attrs_classes_can_be_pickled() -> None:
