@@ -15,6 +15,7 @@ Start with ``tree``.
 - ``values``: rewrites attrs classes as plain classes.
 - ``public``: rewrites the classes that programs receive, for ``help``, subclasses and pickles.
 - ``weak_references``: adds weak references to those classes, in the generated C.
+- ``acyclic``: hides numerous small objects from the garbage collector.
 - ``described``: run-time support for the rewritten classes.
 - ``names``: rewrites name lookups in hot code.
 - ``compiler``: runs mypyc and the C compiler.

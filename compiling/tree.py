@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from compiling.acyclic import untrack
 from compiling.compiler import compile_in_place
 from compiling.metadata import source_digest
 from compiling.modules import DESCRIBED, NOT_COMPILED_IN_WHEELS, PACKAGES, SCHEMA, WRITTEN_IN_C, compiled_modules
@@ -83,7 +84,8 @@ def _make_tree(root: Path, into: Path, scratch: Path, for_wheel: bool) -> None:
     for module in modules:
         path = work / module
         original = path.read_text()
-        path.write_text(expose(module, original, plain.plain(bind(bind_members(original, members)))))
+        rewritten = plain.plain(bind(bind_members(original, members)))
+        path.write_text(untrack(module, expose(module, original, rewritten)))
     compile_in_place(work, modules, WRITTEN_IN_C, scratch, strict=not for_wheel)
     for path in sorted(work.rglob(f"*{SUFFIX}")):
         shutil.copy(path, into / path.relative_to(work))
