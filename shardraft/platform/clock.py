@@ -53,3 +53,9 @@ def _read_kernel_file(path: str) -> str:
             return file.read().decode()
     except OSError:
         return ""
+
+
+def cpu_wait_us() -> int | None:
+    """Return the total time for which this thread has waited for a CPU, or None if the system does not report it."""
+    fields = _read_kernel_file("/proc/thread-self/schedstat").split()
+    return int(fields[1]) // 1000 if len(fields) > 1 else None

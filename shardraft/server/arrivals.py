@@ -7,9 +7,13 @@ here, on the poller, without yielding to other tasks (docs/architecture.md, "The
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from shardraft.host.events import Event, PeerFrameReceived
 from shardraft.server.poller import Poller
+
+GATHER_US: Final = 1_500
+"""The time for which ``Arrivals.gather`` leaves requests unread."""
 
 
 class LogCommitted:
@@ -32,6 +36,10 @@ class Arrivals:
         """Whether the main loop is asleep in trio, waiting for the poller to become readable."""
         self.others_due_us = 0
         """Time until which a busy loop may run without yielding to other tasks, or 0 if the loop is not busy."""
+        self.lacks_cpu = False
+        """Whether the main loop is busy, and spends much of its time waiting for a CPU."""
+        self.clients_due_us = 0
+        """Time until which a busy loop leaves the sockets of clients unread."""
         self.is_capacity_wanted = False
         """Whether a reader is waiting for capacity. If so, the next ``take`` calls ``on_capacity``."""
         self._events_max = events_max
@@ -61,6 +69,14 @@ class Arrivals:
             self.is_awaited = False
             self.poller.wake()
 
+    def gather(self) -> None:
+        """Let new requests gather in their sockets for now, so that they share their frames and log blocks.
+
+        This trades latency for CPU time, so it only has an effect while the loop waits for a CPU anyway.
+        """
+        if self.lacks_cpu:
+            self.clients_due_us = self._clock() + GATHER_US
+
     def read_now(self) -> None:
         """Read the sockets that are ready, without blocking."""
         self.poller.read(self.has_capacity)
@@ -70,9 +86,10 @@ class Arrivals:
 
         Returns True if events are queued for a turn, and False if there are none or the loop must yield.
         """
-        if self._clock() >= self.others_due_us:
+        now_us = self._clock()
+        if now_us >= self.others_due_us:
             return False
-        self.poller.read(self.has_capacity)
+        self.poller.read(self.has_capacity, with_clients=now_us >= self.clients_due_us)
         return len(self._events) > 0
 
     def wait_if_busy(self, deadline_us: int) -> bool:
@@ -86,8 +103,10 @@ class Arrivals:
         while now_us < self.others_due_us:
             if now_us >= deadline_us:
                 return True
-            wait_us = 0 if self._events else min(deadline_us, self.others_due_us) - now_us
-            self.poller.read(self.has_capacity, wait_us / 1e6, is_exact=deadline_us < self.others_due_us)
+            with_clients = now_us >= self.clients_due_us
+            until_us = self.others_due_us if with_clients else min(self.others_due_us, self.clients_due_us)
+            wait_us = 0 if self._events else min(deadline_us, until_us) - now_us
+            self.poller.read(self.has_capacity, wait_us / 1e6, deadline_us < until_us, with_clients)
             if self._events:
                 return True
             now_us = self._clock()

@@ -273,7 +273,7 @@ class Connections:
                 principal = connection.tls.principal
                 guard, permitted = partial(permits, principal), principal.always_permitted()
         intake = ClientIntake(self._inbox.put, number, self.gate, refuse, check, guard, permitted)
-        await connection.serve_frames(intake.take, self._inbox)
+        await connection.serve_frames(intake.take, self._inbox.clients)
 
     def fence(self, command: FenceHosts) -> None:
         """Fence the hosts in ``command``: persist the decision, close their connections, and notify the local ``Host``.

@@ -8,6 +8,7 @@ from typing import Final
 
 import trio
 
+from shardraft.platform.clock import cpu_wait_us
 from shardraft.server.arrivals import Arrivals
 from shardraft.storage.log.clock import now_us
 from shardraft.types import NEVER_US
@@ -25,16 +26,22 @@ SHORT_WAITS_OF_A_BUSY_LOOP: Final = 8
 
 The number is high enough that the few frames of a heartbeat round do not make an idle host count as busy.
 """
+CPU_WAIT_WINDOW_US: Final = 100_000
+CPU_WAIT_SHARE_MIN: Final = 0.25
+"""A busy main loop lacks CPU if it was runnable but not running for this share of the last window."""
 
 
 class Inbox(trio.abc.Instrument):
     """Collects the main loop's events from sockets, threads, and tasks of the same trio run.
 
     Tasks use ``put`` and ``wake``, and threads use ``call_soon``. ``add``, ``remove`` and ``capacity`` implement the
-    ``Readers`` protocol for connections. All deadlines refer to ``clock``, the host's clock.
+    ``Readers`` protocol for connections, and ``clients`` does so for those of clients. All deadlines refer to
+    ``clock``, the host's clock.
     """
 
-    def __init__(self, events_max: int, clock: Callable[[], int] = now_us) -> None:
+    def __init__(
+        self, events_max: int, clock: Callable[[], int] = now_us, cpu_wait: Callable[[], int | None] = cpu_wait_us
+    ) -> None:
         self._clock = clock
         self._capacity_waiters = trio.lowlevel.ParkingLot()
         self.arrivals = Arrivals(events_max, clock, self._capacity_waiters.unpark_all)
@@ -43,6 +50,11 @@ class Inbox(trio.abc.Instrument):
         self.call_soon = self.arrivals.poller.call_soon
         self.add = self.arrivals.poller.add
         self.remove = self.arrivals.poller.remove
+        self.clients = _ClientReaders(self)
+        self._cpu_wait = cpu_wait
+        self._window_began_us = 0
+        self._window_cpu_wait_us: int | None = None
+        """The result of ``cpu_wait`` when the window began."""
         self._short_waits = 0
         """Counts the waits that were shorter than ``SHORT_WAIT_US``. Two longer waits in a row reset it."""
         self._others_wait_us = OTHERS_WAIT_US_MIN
@@ -105,6 +117,14 @@ class Inbox(trio.abc.Instrument):
         is_busy = self._short_waits >= SHORT_WAITS_OF_A_BUSY_LOOP
         arrivals.others_due_us = ended_us + self._others_wait_us if is_busy else 0
         self._others_wait_us = min(2 * self._others_wait_us, OTHERS_WAIT_US_MAX)
+        if is_busy and ended_us >= self._window_began_us + CPU_WAIT_WINDOW_US:
+            self._measure_cpu_wait(ended_us)
+
+    def _measure_cpu_wait(self, now_us: int) -> None:
+        before_us, after_us = self._window_cpu_wait_us, self._cpu_wait()
+        if before_us is not None and after_us is not None:
+            self.arrivals.lacks_cpu = after_us - before_us >= CPU_WAIT_SHARE_MIN * (now_us - self._window_began_us)
+        self._window_began_us, self._window_cpu_wait_us = now_us, after_us
 
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:
         """Make a busy main loop yield soon, because ``task`` has work. trio calls this while ``run_timer`` runs."""
@@ -128,3 +148,12 @@ class Inbox(trio.abc.Instrument):
                 self.wake()
         finally:
             trio.lowlevel.remove_instrument(self)
+
+
+class _ClientReaders:
+    """The ``Readers`` of client connections, whose sockets stay unread while requests gather."""
+
+    def __init__(self, inbox: Inbox) -> None:
+        self.add = inbox.arrivals.poller.add_client
+        self.remove = inbox.remove
+        self.capacity = inbox.capacity

@@ -39,13 +39,15 @@ class Poller:
 
     def __init__(self) -> None:
         self._epoll = new_epoll()
+        self._without_clients = new_epoll()
+        """Has the same descriptors as ``_epoll``, except those in ``_clients``."""
+        self._clients: set[int] = set()
         self._readers: dict[int, Callable[[], None]] = {}
         self._callbacks: deque[Callable[[], None]] = deque()
         self._ready: list[int] = []
         """Descriptors that were readable in an earlier pass, and were skipped for lack of capacity."""
         self._waker = Waker()
-        self._epoll.register(self._waker.descriptor, READABLE)
-        self._readers[self._waker.descriptor] = self._read_waker
+        self.add(self._waker.descriptor, self._read_waker)
 
     def fileno(self) -> int:
         """Return the epoll descriptor, which is readable when a registered socket is, or after ``wake``."""
@@ -55,14 +57,33 @@ class Poller:
         """Call ``read`` whenever socket ``fd`` is readable or closed. With ``ON_CLOSE``, only when it is closed."""
         assert fd not in self._readers, "the socket already has a reader"
         self._epoll.register(fd, events)
+        self._without_clients.register(fd, events)
+        self._readers[fd] = read
+
+    def add_client(self, fd: int, read: Callable[[], None]) -> None:
+        """Like ``add``, for a socket that ``read`` ignores without ``with_clients``."""
+        assert fd not in self._readers, "the socket already has a reader"
+        self._epoll.register(fd, READABLE)
+        self._clients.add(fd)
         self._readers[fd] = read
 
     def remove(self, fd: int) -> None:
         """Unregister ``fd``, which must happen before the socket is closed. Idempotent."""
-        if self._readers.pop(fd, None) is not None:
-            self._epoll.unregister(fd)
+        if self._readers.pop(fd, None) is None:
+            return
+        self._epoll.unregister(fd)
+        if fd in self._clients:
+            self._clients.remove(fd)
+        else:
+            self._without_clients.unregister(fd)
 
-    def read(self, has_capacity: Callable[[], bool], seconds_max: float = 0.0, is_exact: bool = True) -> None:
+    def read(
+        self,
+        has_capacity: Callable[[], bool],
+        seconds_max: float = 0.0,
+        is_exact: bool = True,
+        with_clients: bool = True,
+    ) -> None:
         """Run the callbacks from threads, then call the readers of ready sockets while ``has_capacity()`` is true.
 
         The callbacks run regardless of capacity, because other work waits for them. Sockets that are skipped for lack
@@ -76,22 +97,23 @@ class Poller:
             self._call_reader(self._ready.pop(0))
         if has_capacity():
             # A thread whose callback ran above has signalled the waker or is about to, so this wait ends promptly.
-            for fd, _ in self._wait(seconds_max, is_exact):
+            for fd, _ in self._wait(seconds_max, is_exact, with_clients):
                 if self._ready or not has_capacity():
                     self._ready.append(fd)
                 else:
                     self._call_reader(fd)
 
-    def _wait(self, seconds_max: float, is_exact: bool) -> list[tuple[int, int]]:
+    def _wait(self, seconds_max: float, is_exact: bool, with_clients: bool) -> list[tuple[int, int]]:
         """Return the (descriptor, events) pairs that become ready within ``seconds_max``.
 
         Short exact waits use ``select``, because ``epoll.poll`` rounds the timeout up to whole milliseconds.
         """
-        if is_exact and 0.0 < seconds_max < SHORT_SECONDS and self._epoll.fileno() < SELECTED_MAX:
-            if not select.select((self._epoll,), (), (), seconds_max)[0]:
+        epoll = self._epoll if with_clients else self._without_clients
+        if is_exact and 0.0 < seconds_max < SHORT_SECONDS and epoll.fileno() < SELECTED_MAX:
+            if not select.select((epoll,), (), (), seconds_max)[0]:
                 return []
             seconds_max = 0.0
-        return self._epoll.poll(seconds_max)
+        return epoll.poll(seconds_max)
 
     def _run_callbacks(self) -> None:
         called = self._callbacks
@@ -119,4 +141,5 @@ class Poller:
 
     def close(self) -> None:
         self._epoll.close()
+        self._without_clients.close()
         self._waker.close()

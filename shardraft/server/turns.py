@@ -24,6 +24,8 @@ from shardraft.wire.peer import KEEPALIVE_FRAME, encode_link_frame, encode_peer_
 
 LISTED_SHARDS_MAX: Final = 128
 """A reply that lists more shards is encoded on a thread. Each shard takes up to 80 us, even in the compiled build."""
+GATHER_PENDING_MIN: Final = 3
+"""With fewer requests pending, new ones are always read at once, because there are too few callers to share a turn."""
 
 
 def _listed_shards(reply: ClientReply) -> int:
@@ -146,6 +148,7 @@ class Turns:
         """Feed the queued events to the host, then begin a turn and execute it."""
         host = self._host
         self._commits.poll_writer()
+        pending_before = host.pending.count
         durable: list[tuple[HostId, tuple[PeerMessage, ...]]] = []
         for event in self._arrivals.take(self._turn_events_max):
             if isinstance(event, LogCommitted):
@@ -153,7 +156,10 @@ class Turns:
                     durable += host.finish_turn(number, now_us()).messages
             else:
                 host.step(event)
+        has_admitted = host.pending.count > pending_before
         self.begin(durable)
+        if has_admitted and host.pending.count >= GATHER_PENDING_MIN:
+            self._arrivals.gather()
 
     def begin(self, durable: list[tuple[HostId, tuple[PeerMessage, ...]]]) -> None:
         """Begin a turn and execute its output.

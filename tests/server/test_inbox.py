@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import AsyncIterator
+from contextlib import closing
 
 import pytest
 import trio
@@ -12,8 +13,15 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from shardraft.host.events import Event, PeerFrameReceived, Tick
 from shardraft.host.messages import Round
-from shardraft.server.arrivals import Arrivals, LogCommitted
-from shardraft.server.inbox import OTHERS_WAIT_US_MAX, OTHERS_WAIT_US_MIN, SHORT_WAITS_OF_A_BUSY_LOOP, Inbox
+from shardraft.server.arrivals import GATHER_US, Arrivals, LogCommitted
+from shardraft.server.inbox import (
+    CPU_WAIT_SHARE_MIN,
+    CPU_WAIT_WINDOW_US,
+    OTHERS_WAIT_US_MAX,
+    OTHERS_WAIT_US_MIN,
+    SHORT_WAITS_OF_A_BUSY_LOOP,
+    Inbox,
+)
 from shardraft.storage.log.clock import now_us
 
 pytestmark = pytest.mark.trio
@@ -185,6 +193,32 @@ async def test_a_busy_loop_yields_less_often_until_another_task_has_work(still: 
         assert still.arrivals.others_due_us == clock.now_us + OTHERS_WAIT_US_MIN
         assert [await next_interval_us() for _ in range(5)] == [4_000, 8_000, 16_000, 32_000, 32_000]
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    ("share", "gathers"), [(CPU_WAIT_SHARE_MIN, True), (CPU_WAIT_SHARE_MIN - 0.01, False), (None, False)]
+)
+async def test_requests_gather_only_while_the_loop_waits_for_a_cpu(clock: Clock, share, gathers: bool) -> None:
+    inbox = Inbox(EVENTS_MAX, clock, lambda: None if share is None else round(share * (clock.now_us - 1)))
+    (client, of_client), (peer, of_peer) = socket.socketpair(), socket.socketpair()
+    with client, of_client, peer, of_peer, closing(inbox):
+        inbox.clients.add(client.fileno(), lambda: inbox.put(Tick(client.recv(1)[0])))
+        inbox.add(peer.fileno(), lambda: inbox.put(Tick(peer.recv(1)[0])))
+        await make_busy(inbox)
+        for _ in range(2):
+            clock.now_us += CPU_WAIT_WINDOW_US
+            await take(inbox, 10, 0)
+        inbox.arrivals.gather()
+        of_client.send(b"\1")
+        of_peer.send(b"\2")
+        clock.now_us += GATHER_US - 1
+        assert set(await take(inbox, 10, NEVER_US)) == ({Tick(2)} if gathers else {Tick(1), Tick(2)})
+        clock.now_us += 1
+        assert inbox.arrivals.poll_if_busy() is gathers
+        assert inbox.arrivals.take(10) == ([Tick(1)] if gathers else [])
+        inbox.clients.remove(client.fileno())
+        inbox.add(client.fileno(), lambda: None)
+        inbox.remove(client.fileno())
 
 
 async def test_a_callback_from_a_thread_ends_the_wait_of_a_busy_loop(still: Inbox, clock: Clock) -> None:
