@@ -78,7 +78,9 @@ def compare(count: int) -> None:
         router.put_many(items)
         began = time.perf_counter()
         with router.open_replica(PREFIX) as replica:
-            print(f"{count:,} keys: opened in {time.perf_counter() - began:.2f} s, {replica.size_bytes / 1e6:.1f} MB")
+            print(
+                f"{count:,} keys: opened in {time.perf_counter() - began:.2f} s, {replica.size_bytes / 2**20:.1f} MiB"
+            )
             assert replica.get_all() == items
             results["replica get, blocking"] = microseconds_per_read(replica.get, keys)
             results["replica read, blocking"] = microseconds_per_read(replica.read, keys[:SLOW_READS])

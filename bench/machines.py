@@ -91,7 +91,7 @@ async def measure_local_work(router: Router) -> list[str]:
     saved = time.process_time()
     definition.snapshots.restore(text, True)
     pauses = f"{saved - began:.2f} s to encode, {time.process_time() - saved:.2f} s to decode"
-    return [f"CPU per bounded query: {query_us:.1f} us.", f"CPU for a state of {len(text) / 1e6:.0f} MB: {pauses}."]
+    return [f"CPU per bounded query: {query_us:.1f} us.", f"CPU for a state of {len(text) / 2**20:.0f} MiB: {pauses}."]
 
 
 async def measure_pysyncobj(system: PySyncObj, seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""``python -m bench.tls``: put throughput with and without TLS, then a burst of 500 simultaneous connections."""
+"""``python -m bench.tls``: throughput with and without TLS, then a burst of 500 simultaneous connections."""
 
 from __future__ import annotations
 
@@ -9,11 +9,16 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import trio
 
+from bench.harness.plan import WORKERS
+from bench.harness.rows import Kind, Row
+from bench.harness.workers import run_all, start_workers
+from bench.systems.shardraft import ShardraftWorker
 from shardraft import testing
 from shardraft.requests import StatusReply
 from shardraft.tls.credentials import Credentials
@@ -25,6 +30,9 @@ from shardraft_router.runtime.driver import CONNECT_SECONDS_MAX, RETRY_SECONDS_M
 IN_FLIGHT: Final = 64
 ROUNDS: Final = 7
 ROUND_SECONDS: Final = 1.5
+WORKER_ROUNDS: Final = 31
+WORKER_ROUND_NS: Final = 300_000_000
+"""Many short rounds, because a machine's speed changes within seconds."""
 CLIENTS: Final = 500
 ATTEMPTS_MAX: Final = 15
 
@@ -42,6 +50,25 @@ async def put_rate(router: Router) -> float:
         for _ in range(IN_FLIGHT):
             nursery.start_soon(keep_putting)
     return count / (time.monotonic() - began)
+
+
+async def compare_workers(plain: testing.AsyncCluster, secure: testing.AsyncCluster, mix: str) -> None:
+    """Print the median rates of blocking worker processes on both clusters, and the median of their ratios."""
+    row = Row(key=mix, kind=Kind.WORKERS, mix=mix, in_flight=WORKERS)
+    rates: list[list[float]] = [[], []]
+    with (
+        start_workers(partial(ShardraftWorker, plain.endpoints), row) as without,
+        start_workers(partial(ShardraftWorker, secure.endpoints, secure.certificates), row) as with_tls,
+    ):
+        await run_all(without + with_tls, 0)  # Returns when all are connected.
+        for _ in range(WORKER_ROUNDS):
+            for found, pipes in zip(rates, (without, with_tls), strict=True):
+                began_ns = time.monotonic_ns()
+                reports = await run_all(pipes, began_ns + WORKER_ROUND_NS)
+                found.append(1e9 * sum(len(each.latencies_ns) for each in reports) / (time.monotonic_ns() - began_ns))
+    ratio = statistics.median(after / before for before, after in zip(*rates, strict=True))
+    before, after = map(statistics.median, rates)
+    print(f"{WORKERS} blocking processes: plain {before:7,.0f} {mix}s/s   TLS {after:7,.0f} {mix}s/s   {ratio:.2f}")
 
 
 async def campaigns(router: Router) -> int:
@@ -92,6 +119,8 @@ async def main() -> None:
             ratios.append(after / before)
             print(f"plain {before:9,.0f} puts/s   TLS {after:9,.0f} puts/s   {ratios[-1]:.2f}")
         print(f"TLS keeps {statistics.median(ratios):.2f} of the rate (median)")
+        for mix in ("put", "get"):
+            await compare_workers(plain, secure, mix)
         assert secure.certificates
         leader, earlier, began = await secure.leader(), await campaigns(router), time.monotonic()
         attempts = await trio.to_thread.run_sync(

@@ -21,8 +21,8 @@ def cpu_ms(pid: int) -> float:
     return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e6
 
 
-def resident_mb(pid: int) -> float:
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6
+def resident_mib(pid: int) -> float:
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 
 async def measure_watchers(router: Router, watches: list[Watch], learner: int) -> None:
@@ -36,7 +36,7 @@ async def measure_watchers(router: Router, watches: list[Watch], learner: int) -
         await anext(watches[number])
         seconds.append(time.perf_counter() - began)
     print(
-        f"{len(watches):6,} watchers: the learner has {resident_mb(learner):.1f} MB and takes "
+        f"{len(watches):6,} watchers: the learner has {resident_mib(learner):.1f} MiB and takes "
         f"{(idle - before) / IDLE_SECONDS:.1f} ms of CPU per idle second, {(cpu_ms(learner) - idle) / CHANGES:.2f} ms "
         f"per change; {statistics.median(seconds) * 1e3:.1f} ms from put to watcher"
     )

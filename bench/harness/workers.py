@@ -70,14 +70,14 @@ async def run_workers(stage: Stage, row: Row) -> tuple[Load, Usage, int, int]:
     """Run a row with workers. Returns the load, its resource usage, and the numbers of checked and wrong results."""
     assert isinstance(stage.system, WorkerSystem)
     await stage.write(listed_entries(row))
-    with _workers(await stage.system.blocking_client(stage.servers), row) as pipes:
-        await _run_all(pipes, 0)  # Returns when all are connected.
-        await _run_all(pipes, time.monotonic_ns() + int(row.warm_up_seconds * 1e9))
+    with start_workers(await stage.system.blocking_client(stage.servers), row) as pipes:
+        await run_all(pipes, 0)  # Returns when all are connected.
+        await run_all(pipes, time.monotonic_ns() + int(row.warm_up_seconds * 1e9))
         meter = Meter(stage.servers.pids)
         meter.begin()
-        reports: list[_Report] = await _run_all(pipes, time.monotonic_ns() + int(row.seconds * 1e9))
+        reports: list[_Report] = await run_all(pipes, time.monotonic_ns() + int(row.seconds * 1e9))
         usage = meter.end()
-        results = [result for each in await _run_all(pipes, None) for result in each]
+        results = [result for each in await run_all(pipes, None) for result in each]
     stage.servers.check()
     latencies = array("q", [latency for report in reports for latency in report.latencies_ns])
     cpu_seconds = sum(report.cpu_seconds for report in reports)
@@ -122,7 +122,8 @@ def count_wrong(mix: str, results: list[Any]) -> int:
 
 
 @contextmanager
-def _workers(connect: Callable[[], BlockingClient], row: Row) -> Iterator[list[Connection]]:
+def start_workers(connect: Callable[[], BlockingClient], row: Row) -> Iterator[list[Connection]]:
+    """Start the worker processes of ``row``, and yield a pipe to each, for ``run_all``."""
     context = multiprocessing.get_context("forkserver")
     # Importing in each worker would take longer than the row. A module that is not installed is skipped.
     context.set_forkserver_preload(["bench.harness.workloads", "bench.systems.shardraft", "bench.systems.etcd", "grpc"])
@@ -144,7 +145,7 @@ def _workers(connect: Callable[[], BlockingClient], row: Row) -> Iterator[list[C
             pipe.close()
 
 
-async def _run_all(pipes: list[Connection], end_ns: int | None) -> list[Any]:
+async def run_all(pipes: list[Connection], end_ns: int | None) -> list[Any]:
     """Run all workers until ``end_ns`` and return their reports. With None, collect the results of all calls."""
     for pipe in pipes:
         pipe.send(end_ns)

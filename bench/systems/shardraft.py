@@ -145,8 +145,9 @@ class ShardraftClient:
 class ShardraftWorker:
     """The blocking client of one worker process."""
 
-    def __init__(self, endpoints: list[str]) -> None:
-        self._router = router = blocking.open_router(endpoints, timeout_seconds=CALL_SECONDS_MAX)
+    def __init__(self, endpoints: Sequence[str], certificates: Path | Literal[False] = False) -> None:
+        router = blocking.open_router(endpoints, timeout_seconds=CALL_SECONDS_MAX, certificates=certificates)
+        self._router = router
         self.put, self.get, self.increment = router.put, router.get, router.add
 
     def transfer(self, source: bytes, target: bytes) -> None:

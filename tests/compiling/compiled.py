@@ -38,7 +38,6 @@ WORLDS = (
 HASHES = """
 import json, sys
 from shardraft import build
-from compiling.acyclic import ACYCLIC_CLASSES
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 assert build() == "compiled"
@@ -55,7 +54,6 @@ except AttributeError:
 """
 PICKLED = """
 import pickle
-from compiling.acyclic import ACYCLIC_CLASSES
 from shardraft.sim.options import SimulationOptions
 world = SimulationOptions(seed=3, learners=(2, 1))
 print(pickle.loads(pickle.dumps(world)) == world)
