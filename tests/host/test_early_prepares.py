@@ -84,6 +84,16 @@ def test_cleanup_steps_share_the_entries_of_transactions_that_follow_within_a_ti
     assert entries(cluster) - before == 30
 
 
+def test_a_pause_for_a_backup_appends_the_queued_steps_at_once(cluster):
+    """A backup waits only for records. A later ``Begin`` would restart it, and a later ``End`` lengthens the pause."""
+    prepare_only(cluster, batch_of(100, [put(cluster.a), put(cluster.b)]))
+    leader = cluster.leader_of(1)
+    leader.host.transactions.pause(1, cluster.now_us + 500_000)
+    cluster.turn(leader)
+    cluster.run(0)
+    assert cluster.machine(1).transactions.open_writes == 1
+
+
 def test_a_plain_write_does_not_take_the_reserved_index(cluster):
     prepare_only(cluster, batch_of(100, [put(cluster.a), put(cluster.b)]))
     assert cluster.write(put(cluster.key(1, b"other")))().result.first_revision == 1

@@ -196,6 +196,9 @@ class TransactionLeader:
             elif client is not None:
                 self._queue.remove(waiter)
                 self.voter.append_deferred(client, waiter.part, now_us)
+        if is_paused:
+            # A backup is waiting for the open records to end, and cannot see a ``Begin`` that is only queued.
+            self.proposals.is_urgent = True
         return (self.proposals.is_urgent and self.proposals.propose(now_us)) or bool(ready)
 
     def _add_step(self, step: Begin | Prepare, waiter: Waiter, now_us: int) -> None:
