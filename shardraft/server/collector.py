@@ -5,8 +5,12 @@ from __future__ import annotations
 import gc
 from typing import Final
 
-_THRESHOLDS: Final = (50_000, 20, 100)
-"""Reference counting frees nearly all objects of a turn, so frequent collections would only pause the process."""
+_THRESHOLDS: Final = (10_000, 1, 100)
+"""Reference counting frees nearly all objects of a turn, so frequent collections would only pause the process.
+
+But Python counts only the growth in objects, and visits all that were replaced too. With higher thresholds, each
+collection would visit nearly every object of a host with many shards.
+"""
 
 
 def tune_collector() -> None:
