@@ -253,7 +253,7 @@ class Timing:
             self._groups = len(self._voters)
             heartbeat_us = heartbeat_us_for(self._groups, self._config)
             for voter in self._voters.values():
-                voter.raft.heartbeat_us = heartbeat_us
+                voter.raft.use_heartbeat_interval(heartbeat_us)
         self._rounds.tick(now_us)
         self._disk_watch.tick(now_us)
         for voter in self._deadlines.take_due(now_us) + self._piggybacking.take_due(now_us):

@@ -189,6 +189,13 @@ class Raft(Group):
         """The target of this leader's leadership transfer, or ``NO_REPLICA`` if none is in progress."""
         return self.leading.transfer.target if self.leading is not None else NO_REPLICA
 
+    def use_heartbeat_interval(self, heartbeat_us: int) -> None:
+        """Send heartbeats at this interval, at most a third of the election timeout, and expect others to do so too."""
+        if heartbeat_us != self.heartbeat_us:
+            self.heartbeat_us = heartbeat_us
+            if isinstance(self.state, Follower):
+                self.state.redraw_timeout()
+
     def prefer(self, replica: ReplicaId) -> None:
         """Make ``replica`` the preferred leader. ``NO_REPLICA`` means no preference."""
         self.preferred = replica

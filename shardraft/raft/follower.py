@@ -50,6 +50,10 @@ class Follower(RoleState):
         self._start_timer(self.raft.now_us)
         self.raft.deadline_us = self._election_us
 
+    def redraw_timeout(self) -> None:
+        """Draw a new election timeout, which applies when the timer next starts."""
+        self._timeout_us = self.raft.draw_election_timeout_us()
+
     def _start_timer(self, active_us: int) -> None:
         raft = self.raft
         self._election_us = active_us + self._timeout_us if raft.is_voter or raft.is_electable() else NEVER_US

@@ -334,8 +334,13 @@ class Group:
         return (message.last_log_term, message.last_log_index) >= (log.last_term, log.last_index)
 
     def draw_election_timeout_us(self) -> int:
-        """Return a random election timeout, between the configured value and twice that (section 5.2)."""
-        return self.election_timeout_us + self.random.randrange(self.election_timeout_us)
+        """Return a random election timeout, between the configured value and twice that (section 5.2).
+
+        A group that becomes quiescent is silent for up to two heartbeat intervals. So if the host has lengthened that
+        interval, the shortest timeouts are left out, and a leader may be as late as with the configured interval.
+        """
+        left_out_us = 2 * (self.heartbeat_us - 1000 * self.config.heartbeat_ms)
+        return self.election_timeout_us + self.random.randrange(left_out_us, self.election_timeout_us)
 
     def last_time_us(self) -> int:
         """Return the ``time_us`` of the last entry, or ``time_floor_us`` if that is higher or the log is empty."""

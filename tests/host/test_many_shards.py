@@ -172,6 +172,23 @@ def test_the_heartbeat_interval_grows_with_the_groups_up_to_a_third_of_the_elect
     assert {voter.raft.heartbeat_us for voter in OneHost(192).replicas} == {75_000}
 
 
+@pytest.mark.parametrize("seconds", [0.05, 0.1, 0.25])
+def test_a_short_pause_of_a_host_starts_no_election_while_its_many_groups_become_quiescent(seconds) -> None:
+    cluster = Cluster(hosts=3, shards=432)
+    cluster.run(1.5)
+    paused = cluster.leader_of(1)
+    terms = {shard: paused.host.voters[shard].raft.term for shard in paused.host.leads()}
+    for shard, voter in paused.host.voters.items():
+        cluster.run(0.001 if shard in terms else 0)  # The groups become quiescent at all phases of the host's rounds.
+        voter.raft.wake(cluster.now_us)
+        paused.host.touch(voter)
+    cluster.run(seconds)
+    del cluster.processes[paused.host.host]
+    cluster.run(0.39)
+    for process in cluster.processes.values():
+        assert {shard: process.host.voters[shard].raft.term for shard in terms} == terms
+
+
 def test_timers_that_are_due_together_fire_in_several_turns() -> None:
     cluster = Cluster(hosts=1, shards=DUE_VOTERS_MAX + 2)
     process = cluster.processes[1]
