@@ -52,7 +52,7 @@ a host runs between two waits; and the non-waiting code on the path of each rout
 WRITTEN_IN_C: Final = (
     "shardraft/octets/native.c",
     "shardraft/storage/log/block_writer.c",
-    "shardraft/platform/socket_calls.c",
+    "shardraft/platform/system_calls.c",
 )
 """Hand-written C modules.
 

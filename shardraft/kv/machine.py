@@ -591,6 +591,8 @@ class ShardStateMachine:
 
         The list ends early, after the value that takes the total size above ``bytes_max``.
         """
+        if len(keys) == 1 and not self._renewals.size_bytes and isinstance(only := self._buffer.find(keys[0]), bytes):
+            return [stored_in(only)]  # The most frequent read needs none of the lists below.
         records = [self._buffer.find(key) for key in keys]
         missing = [key for key, record in zip(keys, records, strict=True) if record is MISSING]
         flushed = iter(self._reader.get_many(self.shard, missing, bytes_max)) if missing else iter(())

@@ -64,7 +64,7 @@ def expiry_in(record: Record) -> int:
 
 def stored_in(record: Record) -> Stored:
     """Decode a record without verifying its checksum. Use ``decode_record`` for an unverified record from disk."""
-    revision = _HEADER.unpack_from(record)[1]
+    revision: int = _HEADER.unpack_from(record)[1]
     value = record[HEADER_BYTES:]
     return Stored(revision, value) if revision < _EXPIRES else _expiring(revision, value)
 

@@ -283,7 +283,7 @@ class SessionTable:
         return tuple(self._sessions[session_id].export() for session_id in sorted(self._sessions))
 
 
-def _bytes_of(groups: Sequence[Group]) -> int:
+def _bytes_of(groups: tuple[Group, ...]) -> int:
     """Return the stored size of the results of one sequence number."""
     size = 0
     for positions, result in groups:

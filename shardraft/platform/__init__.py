@@ -6,7 +6,7 @@ shardraft, and pure code must not import it.
 
 For durability, start with ``files``.
 
-- ``at_once``, ``socket_calls``: non-blocking socket reads and writes, in Python and in C.
+- ``at_once``, ``system_calls``: the system calls of every request, in Python and in C.
 - ``clock``: a monotonic clock that includes suspension, the identity of the boot, and the CPU time of threads.
 - ``files``: syncs, preallocation, page cache eviction and the limit on open files. Needs a POSIX system.
 - ``pinned_directory``: a path that follows an open directory when it is renamed. Needs a POSIX system.

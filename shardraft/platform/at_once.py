@@ -1,6 +1,6 @@
-"""Non-blocking socket reads and writes: in C in a compiled build, otherwise in Python. Both pass the same tests.
+"""The system calls of every request: in C in a compiled build, otherwise in Python. Both pass the same tests.
 
-The C functions do not release the GIL. A non-blocking system call takes a few microseconds, whereas releasing the GIL
+The C functions that read and write do not release the GIL. They take a few microseconds, whereas releasing the GIL
 would hand it to the flush thread for a hundred times as long (docs/architecture.md, "The main loop").
 """
 
@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import os
 from typing import Final
+
+from shardraft.platform.polling import READABLE, new_poll
 
 _RECEIVE_BYTES: Final = 64 << 10
 """Maximum size of one read in Python. The C version reads up to 256 KiB, because it allocates only what arrives."""
@@ -34,9 +36,20 @@ def write_in_python(fd: int, data: bytes) -> int:
         return 0
 
 
-try:
-    from shardraft.platform.socket_calls import read_at_once, write_at_once
-except ModuleNotFoundError:  # A source checkout has no extension module. Any other import failure is an error.
-    read_at_once, write_at_once = read_in_python, write_in_python
+def wait_in_python(descriptors: tuple[int, ...], milliseconds: int) -> list[int]:
+    """Wait until one of the descriptors is readable or closed, and return all that are.
 
-__all__ = ["read_at_once", "write_at_once"]
+    The result is empty after ``milliseconds``. The C version also returns early after it has run a signal handler.
+    """
+    poller = new_poll()
+    for descriptor in descriptors:
+        poller.register(descriptor, READABLE)
+    return [descriptor for descriptor, _ in poller.poll(milliseconds)]
+
+
+try:
+    from shardraft.platform.system_calls import process_id, read_at_once, wait_readable, write_at_once
+except ModuleNotFoundError:  # A source checkout has no extension module. Any other import failure is an error.
+    process_id, read_at_once, wait_readable, write_at_once = os.getpid, read_in_python, wait_in_python, write_in_python
+
+__all__ = ["process_id", "read_at_once", "wait_readable", "write_at_once"]

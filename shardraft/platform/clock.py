@@ -16,7 +16,17 @@ def _choose_clock() -> Callable[[], int]:
     return time.perf_counter_ns  # On Windows this is QueryPerformanceCounter, which includes standby and hibernation.
 
 
-now_ns: Final = _choose_clock()
+_now_ns: Final = _choose_clock()
+
+
+def now_us_in_python() -> int:
+    return _now_ns() // 1000
+
+
+try:
+    from shardraft.platform.system_calls import now_us as now_us
+except ModuleNotFoundError:  # A source checkout has no extension module.
+    now_us = now_us_in_python
 
 
 def other_thread_cpu_seconds(thread_id: int) -> float:
@@ -39,7 +49,7 @@ def boot_id() -> str:
 
 
 def namespace_offset_us() -> int:
-    """Return how far ``now_ns`` is ahead of the machine's boot clock, which a Linux time namespace can shift."""
+    """Return how far ``now_us`` is ahead of the machine's boot clock, which a Linux time namespace can shift."""
     for line in _read_kernel_file("/proc/self/timens_offsets").splitlines():
         clock, seconds, nanoseconds = line.split()
         if clock == "boottime":

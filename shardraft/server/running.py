@@ -313,7 +313,7 @@ class Running:
             self._on_failure(StorageError(text))
 
     async def _poll_forever(self) -> None:
-        """About once a second, check disk, certificates, links, placement, enrollment and readiness; collect garbage."""
+        """About once a second, check disk, certificates, links, placement, enrollment, readiness and garbage."""
         due_us = now_us()
         while self._poll_disk():
             if self._certificates is not None:

@@ -10,7 +10,7 @@ from typing import Any, Final
 from shardraft.config import CLIENT_OPERATIONS_MAX
 from shardraft.errors import InvalidArgument
 from shardraft.kv.commands import DELETE, KINDS, PUT, Batch
-from shardraft.octets.functions import is_all, take_columns
+from shardraft.octets.functions import is_all, pack_columns, take_columns
 from shardraft.requests.error_texts import UNKNOWN_FLAG
 from shardraft.wire.schema import (
     MALFORMED,
@@ -21,7 +21,7 @@ from shardraft.wire.schema import (
     unpack_numbers,
     unpack_positions,
 )
-from shardraft.wire.words import LibraryReader, QuickWriter, layout_of
+from shardraft.wire.words import LibraryReader, layout_of
 
 SESSION_BYTES: Final = 16
 _HEAD: Final = struct.Struct("<16sQQQB")
@@ -36,13 +36,18 @@ _FLAGS: Final = _OPENS_SESSION | _ATOMIC | _CONDITIONS | _POSITIONS | _GROUPS | 
 _ENDS_GROUP: Final = 0x80
 """Set in the kind byte of a group's last operation. A separate column for groups would enlarge every batch."""
 _LAYOUT: Final = layout_of(load("client").Batch)
-assert [*_LAYOUT.pointer_indexes.items()] == [
-    ("conditions", 3),
-    ("head", 0),
-    ("keys", 1),
-    ("positions", 4),
-    ("values", 2),
-]
+_HEAD_POINTER: Final = 0
+_KEYS_POINTER: Final = 1
+_VALUES_POINTER: Final = 2
+_CONDITIONS_POINTER: Final = 3
+_POSITIONS_POINTER: Final = 4
+assert _LAYOUT.pointer_indexes == {
+    "head": _HEAD_POINTER,
+    "keys": _KEYS_POINTER,
+    "values": _VALUES_POINTER,
+    "conditions": _CONDITIONS_POINTER,
+    "positions": _POSITIONS_POINTER,
+}
 
 
 class CapnpBatchCodec:
@@ -51,16 +56,16 @@ class CapnpBatchCodec:
     def encode_batch(self, batch: Batch) -> bytes:
         """Encode ``batch`` as one framed, single-segment message. Equal batches give equal bytes."""
         assert len(batch.session) == SESSION_BYTES, f"a session has {SESSION_BYTES} bytes, not {len(batch.session)}"
-        message = QuickWriter(_LAYOUT)
+        columns: dict[int, Any] = {}
         flags = (_OPENS_SESSION if batch.opens_session else 0) | (_ATOMIC if batch.atomic else 0)
         if not batch.kinds and not flags:
             flags = _CLOSES_SESSION
         if batch.conditions:
             flags |= _CONDITIONS
-            message.put_data("conditions", pack_numbers(batch.conditions))
+            columns[_CONDITIONS_POINTER] = pack_numbers(batch.conditions)
         if batch.positions:
             flags |= _POSITIONS
-            message.put_data("positions", pack_positions(batch.positions))
+            columns[_POSITIONS_POINTER] = pack_positions(batch.positions)
         if batch.cross_shard:
             flags |= _CROSS_SHARD
         kinds = batch.kinds
@@ -68,10 +73,10 @@ class CapnpBatchCodec:
             flags |= _GROUPS
             kinds = _mark_groups(kinds, batch.groups)
         head = _HEAD.pack(batch.session, batch.sequence, batch.answered_below, batch.epoch, flags)
-        message.put_data("head", head + kinds)
-        message.put_items("keys", batch.keys)
-        message.put_items("values", batch.values)
-        return message.framed()
+        columns[_HEAD_POINTER] = head + kinds
+        columns[_KEYS_POINTER] = batch.keys
+        columns[_VALUES_POINTER] = batch.values
+        return pack_columns(len(_LAYOUT.kinds), columns)
 
     def decode_batch(self, payload: bytes, start: int = 0) -> Batch:
         """Decode the batch that begins at byte ``start``, and check that its columns have one item per operation.

@@ -15,9 +15,9 @@ from shardraft.errors import ErrorCode, ProtocolError
 WORD_BYTES: Final = 8
 SEGMENTS_MAX: Final = 64
 
-_COUNT: Final = struct.Struct("<I")
-_SINGLE_TABLE: Final = struct.Struct("<II")
 _COUNT_BYTES: Final = 4
+_NOTHING: Final = bytearray()
+"""The buffer of every decoder that has no incomplete frame. It is never changed."""
 
 _OTHER_PROTOCOLS: Final[tuple[tuple[bytes, str], ...]] = (
     (b"GET ", "an HTTP request"),
@@ -47,14 +47,14 @@ class FrameDecoder:
     def __init__(self, frame_bytes_max: int, segments_max: int = SEGMENTS_MAX) -> None:
         self.frame_bytes_max = frame_bytes_max
         self.segments_max = segments_max
-        self._pending = bytearray()
+        self._pending = _NOTHING
         self._wanted = 0
-        """The number of bytes that ``_pending`` must reach before it is parsed again."""
+        """The number of bytes that ``_pending`` must reach before it is parsed again; 0 if it is empty."""
 
     @property
     def pending_bytes(self) -> int:
         """The number of buffered bytes of an incomplete frame."""
-        return len(self._pending)
+        return len(self._pending) if self._wanted else 0
 
     def feed(self, data: bytes) -> list[bytes]:
         """Return the frames that ``data`` completes, in order, each with its segment table.
@@ -63,16 +63,18 @@ class FrameDecoder:
         segment table. The message names the protocol if the bytes look like HTTP, SSH or TLS. On an error, the frames
         that precede it in ``data`` are discarded.
         """
-        if self._pending:
+        if self._wanted:
             self._pending += data
             if len(self._pending) < self._wanted:
                 return []
             data = bytes(self._pending)
-            self._pending = bytearray()
+            self._pending, self._wanted = _NOTHING, 0
         frames: list[bytes] = []
         start, end = 0, len(data)
         while start < end:
             size = self._frame_bytes(data, start, end)
+            if size == end and start == 0:
+                return [data]
             if start + size > end:
                 self._pending = bytearray(memoryview(data)[start:])
                 self._wanted = size
@@ -88,11 +90,8 @@ class FrameDecoder:
             if available >= _COUNT_BYTES:
                 self._check_count(data, start)
             return WORD_BYTES
-        # With these annotations, mypyc computes with native integers instead of calling into Python.
-        more_segments: int
-        words: int
-        more_segments, words = _SINGLE_TABLE.unpack_from(data, start)
-        if more_segments == 0:
+        words = _u32_at(data, start + _COUNT_BYTES)
+        if _u32_at(data, start) == 0:
             size = WORD_BYTES + words * WORD_BYTES
         else:
             count = self._check_count(data, start)
@@ -110,10 +109,15 @@ class FrameDecoder:
         return size
 
     def _check_count(self, data: bytes, start: int) -> int:
-        count: int = _COUNT.unpack_from(data, start)[0] + 1
+        count = _u32_at(data, start) + 1
         if count > self.segments_max:
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, _describe(data[start : start + _COUNT_BYTES], count))
         return count
+
+
+def _u32_at(data: bytes, at: int) -> int:
+    """Unlike ``struct``, this creates no object when it is compiled."""
+    return data[at] + 0x100 * data[at + 1] + 0x10000 * data[at + 2] + 0x1000000 * data[at + 3]
 
 
 def _describe(head: bytes, count: int) -> str:

@@ -12,20 +12,21 @@ target in words, and the second describes the target.
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
 from typing import Any, Final
 
 from shardraft.octets.functions import pack_items, unpack_items
 from shardraft.octets.plain import IN_BYTES, OF_POINTERS
 from shardraft.requests import Consistency, ReadReply, ReadRequest
 from shardraft.types import INTEGER_MAX
-from shardraft.wire.schema import pack_numbers
+from shardraft.wire.schema import numbers_at, pack_numbers
 
 _REQUEST: Final = struct.Struct("<2I 2I QIIQQ 2I QQQ 2I")
 """The fixed part of a request: segment table; root pointer; request id, shard, timeout, epoch, union tag; pointer to
 the ``ReadRequest``; consistency, maximum age, minimum index; pointer to the keys.
 """
 _REQUEST_WORDS: Final = 10
+_REQUEST_TAG_AT: Final = 40
+"""The offset of the union tag's low byte, which rules out other requests before anything is unpacked."""
 _REQUEST_ROOT: Final = 0x00010004
 """The upper half of the root pointer: a struct of four data words and one pointer."""
 _REQUEST_READ: Final = 0x00010003
@@ -62,7 +63,7 @@ def encode_read_request(request: ReadRequest) -> bytes:
             _READ,
             0,
             _REQUEST_READ,
-            int(request.consistency) | (_WANTS_TTLS if request.wants_ttls else 0),
+            request.consistency | _WANTS_TTLS if request.wants_ttls else request.consistency,
             request.age_us_max,
             request.index_min,
             1,
@@ -74,7 +75,7 @@ def encode_read_request(request: ReadRequest) -> bytes:
 
 def decode_read_request(message: bytes) -> ReadRequest | None:
     """Decode a framed read request. Returns None for another request, or for a layout that requires the library."""
-    if len(message) < 8 + 8 * _REQUEST_WORDS:
+    if len(message) < 8 + 8 * _REQUEST_WORDS or message[_REQUEST_TAG_AT] != _READ:
         return None
     # With these annotations, mypyc compares the values as native integers instead of calling into Python.
     more: int
@@ -103,9 +104,7 @@ def decode_read_request(message: bytes) -> ReadRequest | None:
 def encode_read_reply(reply: ReadReply) -> bytes:
     """Encode ``reply`` as one framed, single-segment message."""
     # An absent key is sent as an empty value. Its revision of 0 distinguishes it from a key whose value is empty.
-    values: Sequence[Any] = reply.values
-    if None in values:
-        values = [b"" if value is None else value for value in values]
+    values = [b"" if value is None else value for value in reply.values]
     count = len(values)
     numbers = pack_numbers([*reply.revisions, *reply.ttls_ms] if reply.ttls_ms else reply.revisions)
     items = pack_items(values)
@@ -134,10 +133,23 @@ def decode_read_reply(message: bytes) -> ReadReply | None:
     """Decode a framed read reply. Returns None for another reply, or for a layout that requires the library."""
     if len(message) < 8 + 8 * _REPLY_WORDS:
         return None
+    more: int
+    words: int
+    zero: int
+    root: int
+    which: int
+    near: int
+    read: int
+    age: int
+    tier: int
+    offset: int
+    kind: int
+    far: int
+    column: int
     more, words, zero, root, request_id, which, near, read, applied, age, tier, offset, kind, far, column = (
         _REPLY.unpack_from(message)
     )
-    if which != _READ or (more, zero, root, near, read, offset) != (0, 0, _REPLY_ROOT, 0, _REPLY_READ, 5):
+    if which != _READ or more or zero or near or root != _REPLY_ROOT or read != _REPLY_READ or offset != 5:
         return None
     count = kind >> 3
     numbers = count if column >> 6 == count else 2 * count
@@ -147,12 +159,11 @@ def decode_read_reply(message: bytes) -> ReadReply | None:
     end = _unpack_list(message, _REPLY_WORDS, kind, values)
     if end + numbers != words or far != (end - _REPLY_WORDS) << 2 | 1:
         return None
-    revisions = struct.unpack_from(f"<{count}Q", message, 8 + 8 * end)
-    ttls_ms: tuple[int, ...] = ()
-    if numbers != count:
-        ttls_ms = struct.unpack_from(f"<{count}Q", message, 8 + 8 * (end + count))
-    if 0 in revisions:
-        values = [value if revision else None for value, revision in zip(values, revisions, strict=True)]
+    revisions = numbers_at(message, 8 + 8 * end, count)
+    ttls_ms = () if numbers == count else numbers_at(message, 8 + 8 * (end + count), count)
+    for position in range(count):
+        if revisions[position] == 0:
+            values[position] = None
     age_us = None if age == 0 else age ^ INTEGER_MAX
     return ReadReply(request_id, applied, age_us, tier & 0xFFFF, values, revisions, ttls_ms, tier >= _CONTENDED)
 

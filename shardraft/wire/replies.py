@@ -53,6 +53,10 @@ _NOT_KNOWN: Final = 2**64 - 1
 
 def encode_reply(reply: ClientReply) -> bytes:
     """Encode ``reply`` as one framed, single-segment message."""
+    if isinstance(reply, ReadReply):
+        return encode_read_reply(reply)
+    if isinstance(reply, WriteReply):
+        return encode_write_reply(reply)
     encode = _ENCODERS.get(type(reply))
     return _FLAT.get(REPLY_NAMES[type(reply)]).encode(reply) if encode is None else encode(reply)
 
@@ -366,8 +370,6 @@ def _decode_error(request_id: int, reader: Any) -> ClientReply:
 # Only replies about keys and replies with nested structs have explicit codecs. ``_FLAT`` derives the others from the
 # schema.
 _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
-    WriteReply: encode_write_reply,
-    ReadReply: encode_read_reply,
     ScanReply: _encode_scan,
     OrderedScanReply: encode_ordered_scan_reply,
     ChangesReply: encode_changes_reply,

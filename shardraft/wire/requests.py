@@ -56,7 +56,7 @@ def decode_request(frame: bytes) -> ClientRequest:
     Raises ``UnknownRequest`` for a request from a newer version, and ``ProtocolError`` (INVALID_ARGUMENT) for a
     malformed frame.
     """
-    quick = decode_write_request(frame) or decode_read_request(frame)
+    quick = decode_read_request(frame) or decode_write_request(frame)
     if quick is not None:
         return quick
     try:

@@ -129,6 +129,11 @@ def pack_numbers(numbers: Sequence[int]) -> bytes:
     return struct.pack(f"<{len(numbers)}Q", *numbers)
 
 
+def numbers_at(message: bytes, at: int, count: int) -> tuple[int, ...]:
+    """Unpack ``count`` u64, from byte ``at`` of ``message`` on."""
+    return _NUMBER.unpack_from(message, at) if count == 1 else struct.unpack_from(f"<{count}Q", message, at)
+
+
 def unpack_numbers(column: bytes) -> tuple[int, ...]:
     """Unpack a column of u64. Raises ``struct.error`` if its length is not a multiple of 8."""
     return struct.unpack(f"<{len(column) >> 3}Q", column)

@@ -23,6 +23,7 @@ import attrs
 import pytest
 
 from shardraft.kv.commands import Expiring
+from shardraft.platform.at_once import wait_readable
 from shardraft.tls.authority import Authority
 from shardraft_router.blocking import (
     AtLeast,
@@ -154,19 +155,11 @@ class Rig:
             finally:
                 self.on_step = on_step
 
-    def observed_poll(self) -> Any:
-        poller, rig = select.poll(), self
-
-        class Observed:
-            register = poller.register
-
-            def poll(self, milliseconds: int) -> list[tuple[int, int]]:
-                rig.step("before a poll")
-                events = poller.poll(milliseconds)
-                rig.step("after a poll")
-                return events
-
-        return Observed()
+    def observed_wait(self, descriptors: tuple[int, ...], milliseconds: int) -> list[int]:
+        self.step("before a poll")
+        readable = wait_readable(descriptors, milliseconds)
+        self.step("after a poll")
+        return readable
 
     def observe_tls(self, tls: Any) -> None:
         """The ``ssl`` module runs signal handlers after OpenSSL has done its work."""
@@ -257,7 +250,7 @@ def rig(request: pytest.FixtureRequest, tmp_path: Any, monkeypatch: pytest.Monke
         return channel(endpoint, descriptor, tls)
 
     monkeypatch.setattr(connection, "Channel", observed_channel)
-    monkeypatch.setattr(handover, "new_poll", rig.observed_poll)
+    monkeypatch.setattr(handover, "wait_readable", rig.observed_wait)
     monkeypatch.setattr(handover, "TLS_WAIT_US_MAX", 20_000)
     try:
         with rig.router, rig.ordinary:

@@ -14,7 +14,7 @@ import pytest
 
 from shardraft.platform import at_once
 
-COMPILED = "shardraft.platform.socket_calls"
+COMPILED = "shardraft.platform.system_calls"
 
 
 @attrs.frozen

@@ -14,7 +14,6 @@ Python the fast path stays closed.
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable
 from typing import Any, Final
@@ -22,7 +21,7 @@ from typing import Any, Final
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ProtocolError
 from shardraft.kv.commands import ANY_REVISION, DELETE, PUT, PUT_EXPIRING
-from shardraft.platform.at_once import read_at_once, write_at_once
+from shardraft.platform.at_once import process_id, read_at_once, write_at_once
 from shardraft.requests import Consistency
 from shardraft.tls.session import TlsSession
 from shardraft.wire.framing import FrameDecoder
@@ -57,7 +56,7 @@ IDLE_US: Final = 5_000
 """If no thread has polled the sockets for this long, the next call reads them before it sends anything."""
 REPLY_WAIT_US_MAX: Final = 300_000
 """The driver takes over a call that has waited this long, well before the core would suspect a silent host."""
-OPEN_US_MAX: Final = 1_000_000
+OPEN_US_MAX: Final = 5_000_000
 """A call takes the ordinary path at least this often, which refreshes the shard map and checks a local host."""
 OPENINGS_MAX: Final = 8
 """How often the fast path opens again without being used. Programs that cannot use it do not pay for opening it."""
@@ -71,7 +70,7 @@ _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 _UNCONDITIONAL: Final[object] = UNCONDITIONAL
 _READ: Final = read_at_once
 _WRITE: Final = write_at_once
-_GET_PID: Final = os.getpid
+_GET_PID: Final = process_id
 _GET_THREAD: Final = threading.get_ident
 
 
@@ -128,7 +127,7 @@ class FastPath:
         self.is_active = False
         """Whether ``close`` has anything to do."""
         self.is_busy = False
-        """Whether a caller uses the poll object. This can outlast a takeover."""
+        """Whether a caller may be polling the channels. This can outlast a takeover."""
         self.openings = 0
         """How many more times the driver should open the fast path."""
         self.polled_us = 0
@@ -146,13 +145,15 @@ class FastPath:
         """The flight that may have been sent, and is neither recorded nor taken over."""
         self._abandoned: list[Flight] = []
         self._channels: dict[str, Channel] = {}
-        self._poll: Any = None
+        self._descriptors: tuple[int, ...] = ()
+        self._wait: Any = None
 
     # --- the driver's side
 
-    def use(self, channels: list[Channel], poll: Callable[[int], list[tuple[int, int]]]) -> None:
-        """Set the channels, and a poll for all of them and for a waker that signals a takeover."""
-        self._channels, self._poll = {channel.endpoint: channel for channel in channels}, poll
+    def use(self, channels: list[Channel], waker: int, wait: Callable[[tuple[int, ...], int], list[int]]) -> None:
+        """Set the channels, the descriptor of a waker that signals a takeover, and the function that polls them."""
+        self._channels, self._wait = {channel.endpoint: channel for channel in channels}, wait
+        self._descriptors = (waker, *[channel.descriptor for channel in channels])
 
     def open(self, polled_us: int, due_us: int) -> None:
         """Admit calls, if the core is idle, until ``due_us`` at the latest. No caller may be busy."""
@@ -366,17 +367,21 @@ class FastPath:
         now, unanswered = speculation.sent_us, len(speculation.requests)
         end_us = min(now + REPLY_WAIT_US_MAX, speculation.deadline_us)
         while unanswered > 0:
-            events: list[tuple[int, int]] = self._poll((end_us - now) // 1000)
+            readable = self._poll((end_us - now) // 1000)
             now = now_us()
-            for descriptor, _ in events:
+            for descriptor in readable:
                 replies = self._take_replies(flight, descriptor, now)
                 if replies < 0:
                     return False
                 unanswered -= replies
-            if not events or (unanswered > 0 and now >= end_us):
+            if unanswered > 0 and end_us - now < 1000:
                 return False
         self.polled_us = now
         return unanswered == 0 and not any(each.decoder.pending_bytes for each in flight.transfers)
+
+    def _poll(self, milliseconds: int) -> list[int]:
+        readable: list[int] = self._wait(self._descriptors, milliseconds)
+        return readable
 
     def _take_replies(self, flight: Flight, descriptor: int, now: int) -> int:
         """Read a socket once. Returns the number of replies that are now complete, or -1 if anything is unusual."""
@@ -386,7 +391,7 @@ class FastPath:
         else:
             return -1
         data = self._receive(flight, transfer)
-        if not data:
+        if data is None:
             return -1
         try:
             frames = transfer.decoder.feed(self._open(transfer, data))

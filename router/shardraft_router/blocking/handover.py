@@ -10,7 +10,8 @@ import time
 from types import FunctionType
 from typing import TYPE_CHECKING, Final
 
-from shardraft.platform.polling import READABLE, Waker, is_poll_native, new_poll, unpatched
+from shardraft.platform.at_once import wait_readable
+from shardraft.platform.polling import Waker, is_poll_native, unpatched
 from shardraft.types import NEVER_US
 from shardraft_router.blocking.fast_path import TLS_FAILED, Channel, FastPath, Flight, Transfer
 from shardraft_router.runtime.dispatcher import Dispatcher, now_us
@@ -67,10 +68,7 @@ class Handover:
             self._waker.clear()
         self._is_woken = False
         if channels != self._channels:
-            poller = new_poll()
-            for descriptor in (self._waker.descriptor, *(channel.descriptor for channel in channels)):
-                poller.register(descriptor, READABLE)
-            fast_path.use(channels, poller.poll)
+            fast_path.use(channels, self._waker.descriptor, wait_readable)
             self._channels = channels
         fast_path.open(polled_us, due_us)
 

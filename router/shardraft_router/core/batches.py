@@ -24,6 +24,8 @@ from shardraft_router.core.routing.links import Link
 
 SESSION_BYTES: Final = 16
 NO_POSITIONS: Final[Sequence[int]] = ()
+_KINDS: Final = tuple(bytes([kind]) for kind in range(256))
+"""The column of kinds for a single operation, by its kind."""
 _PUTS: Final = bytes([PUT])
 
 BatchCalls: TypeAlias = Sequence[WriteCall | PutsCall] | Sequence[AtomicCall]
@@ -206,8 +208,6 @@ class FrozenBatch:
         if atomic and (len(self.calls) > 1 or self.positions):
             atomic, groups = False, [len(positions) for _, positions in atomic_members(self)]
         self.operations = len(kinds)
-        if conditions.count(ANY_REVISION) == len(conditions):
-            conditions = []
         session = self.session
         # Decide whether the shard may create the session if it is missing. A child shard lacks the sessions that its
         # parent opened after the split, so operations that were rerouted to the child may create theirs. That is as
@@ -234,7 +234,11 @@ class FrozenBatch:
 
 
 def _columns(calls: BatchCalls) -> tuple[bytes, list[bytes], list[bytes], list[int]]:
-    """Return the kinds, keys, values and conditions of all operations, in order."""
+    """Return the kinds, keys, values and conditions of all operations, in order; no conditions if none has one."""
+    first = calls[0]
+    if len(calls) == 1 and isinstance(first, WriteCall):
+        is_conditional = first.condition != ANY_REVISION
+        return _KINDS[first.kind], [first.key], [first.value], [first.condition] if is_conditional else []
     kinds = bytearray()
     keys: list[bytes] = []
     values: list[bytes] = []
@@ -256,7 +260,7 @@ def _columns(calls: BatchCalls) -> tuple[bytes, list[bytes], list[bytes], list[i
             keys += call.keys
             values += call.values
             conditions += [ANY_REVISION] * len(call.keys)
-    return bytes(kinds), keys, values, conditions
+    return bytes(kinds), keys, values, [] if conditions.count(ANY_REVISION) == len(conditions) else conditions
 
 
 def singles(calls: BatchCalls) -> list[WriteCall]:

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from shardraft.errors import InvalidArgument
-from shardraft.platform.clock import now_ns
+from shardraft.platform import clock
 from shardraft.platform.processes import after_fork_in_child
 from shardraft.requests import Consistency
 from shardraft_router.core.call_slots import CallSlots
@@ -21,14 +21,13 @@ from shardraft_router.core.exchange import Output
 from shardraft_router.core.limits import Given
 from shardraft_router.runtime.waiting import Waiting
 
-_NANOSECONDS: Final = now_ns
+_NOW_US: Final = clock.now_us
 """A local alias: every call reads the clock, and compiled code looks up its own names faster than imported names."""
 
 
 def now_us() -> int:
     """Return the time in microseconds, from a clock that keeps running while the machine is suspended."""
-    nanoseconds: int = _NANOSECONDS()
-    return nanoseconds // 1000
+    return _NOW_US()
 
 
 class Process:

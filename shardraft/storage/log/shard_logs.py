@@ -325,7 +325,11 @@ class ShardLogs:
 
 def bytes_of(batch: LogBatch) -> int:
     """Return the encoded size of a batch's entries."""
-    return sum([len(entry.encoded) for write in batch.writes for entry in write.entries])
+    size = 0
+    for write in batch.writes:
+        for entry in write.entries:
+            size += len(entry.encoded)
+    return size
 
 
 def add_batches(block: Block, logs: ShardLogs, batches: Sequence[LogBatch]) -> bool:
