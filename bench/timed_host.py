@@ -20,7 +20,10 @@ from unittest import mock
 import trio
 
 from shardraft.cli.main import main
-from shardraft.server import inbox
+from shardraft.server import collector, inbox
+
+YOUNG_COLLECTIONS = 30
+"""All objects are collected twice a minute instead of every ten minutes, so that a run includes that pause."""
 
 
 class StepTimer(trio.abc.Instrument):
@@ -51,5 +54,6 @@ if __name__ == "__main__":
     with (
         mock.patch.object(trio, "run", partial(trio.run, instruments=[timer])),
         mock.patch.object(inbox, "OTHERS_WAIT_US_MAX", inbox.OTHERS_WAIT_US_MIN),
+        mock.patch.object(collector, "YOUNG_COLLECTIONS_MAX", YOUNG_COLLECTIONS),
     ):
         main()

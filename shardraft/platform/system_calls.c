@@ -101,7 +101,7 @@ static PyObject *wait_readable(PyObject *module, PyObject *const *args, Py_ssize
     return found;
 }
 
-/* 0 until it is first needed, and again in a child. The C library runs `forget_pid` for forks that bypass Python too. */
+/* 0 until it is first needed, and again in a child. `fork` calls `forget_pid` even if it bypasses Python. */
 static pid_t cached_pid;
 
 static void forget_pid(void) { cached_pid = 0; }

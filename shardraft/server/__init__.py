@@ -12,7 +12,7 @@ Startup and shutdown:
 - ``config_file``: the TOML configuration file.
 - ``boot``: creates or opens the data directory.
 - ``running``: assembles a host, serves, and shuts down gracefully.
-- ``collector``: garbage collector settings.
+- ``collector``: when garbage is collected.
 - ``systemd``: notifications for the service manager.
 - ``supervision``: stops the process when its supervisor exits.
 - ``local_store``: the additions for the host of ``open_local``.

@@ -21,7 +21,7 @@ from shardraft.platform.processes import resident_bytes
 from shardraft.requests import AddressRequest
 from shardraft.server.boot import open_guard
 from shardraft.server.certificates import CertificateWatch
-from shardraft.server.collector import collect_garbage, tune_collector
+from shardraft.server.collector import Collector, tune_collector
 from shardraft.server.connections import Connections, hello_of
 from shardraft.server.driver import Driver
 from shardraft.server.enrollment import Enrollment
@@ -314,7 +314,7 @@ class Running:
 
     async def _poll_forever(self) -> None:
         """About once a second, check disk, certificates, links, placement, enrollment, readiness and garbage."""
-        due_us = now_us()
+        due_us, collector = now_us(), Collector()
         while self._poll_disk():
             if self._certificates is not None:
                 gauges = self._certificates.poll(self._listener.plain_connections)
@@ -327,7 +327,7 @@ class Running:
             self._placement.poll()
             self._enrollment.poll()
             self._peer_leaders.poll()
-            collect_garbage()
+            collector.poll()
             # Links measure silence by counting polls. So keep a steady rate, and do not catch up after a pause.
             due_us = max(due_us, now_us() - _POLL_SLACK_US) + POLL_US
             await self._inbox.sleep_coalesced(due_us, due_us + _POLL_SLACK_US)

@@ -1,7 +1,10 @@
-"""Non-blocking socket reads and writes, with the Python functions and, in a compiled build, the C functions."""
+"""The system calls of every request, with the Python functions and, in a compiled build, the C functions."""
 
 from __future__ import annotations
 
+import ctypes
+import os
+import signal
 import socket
 from collections.abc import Callable, Iterator
 from importlib import import_module
@@ -12,22 +15,23 @@ from typing import Any
 import attrs
 import pytest
 
-from shardraft.platform import at_once
+from shardraft.platform import at_once, clock
 
 COMPILED = "shardraft.platform.system_calls"
 
 
 @attrs.frozen
 class Functions:
-    """One implementation of the read and write functions."""
+    """One implementation of the socket functions."""
 
     read: Callable[[int], bytes | None]
     write: Callable[[int, bytes], int]
+    wait: Callable[[tuple[int, ...], int], list[int]]
 
 
-IN_PYTHON = Functions(at_once.read_in_python, at_once.write_in_python)
+IN_PYTHON = Functions(at_once.read_in_python, at_once.write_in_python, at_once.wait_in_python)
 IN_C: list[Any] = [import_module(COMPILED)] if find_spec(COMPILED) else []
-BOTH = [IN_PYTHON, *(Functions(module.read_at_once, module.write_at_once) for module in IN_C)]
+BOTH = [IN_PYTHON, *(Functions(module.read_at_once, module.write_at_once, module.wait_readable) for module in IN_C)]
 
 
 @pytest.fixture(params=BOTH, ids=["python", "c"][: len(BOTH)])
@@ -49,7 +53,8 @@ def pair() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 
 def test_the_c_functions_are_used_if_they_were_compiled() -> None:
-    assert (at_once.read_at_once, at_once.write_at_once) == (BOTH[-1].read, BOTH[-1].write)
+    assert Functions(at_once.read_at_once, at_once.write_at_once, at_once.wait_readable) == BOTH[-1]
+    assert (clock.now_us is clock.now_us_in_python) == (not IN_C)
 
 
 def test_written_bytes_are_read_back(functions: Functions, pair: tuple[socket.socket, socket.socket]) -> None:
@@ -114,6 +119,9 @@ def test_the_c_functions_reject_invalid_arguments() -> None:
         for wrong in ((1,), (1, "text"), (1, b"", 2), ("1", b"")):
             with pytest.raises(TypeError):
                 module.write_at_once(*wrong)
+        for wrong in (([1], 0), (("1",), 0), ((-2,), 0), ((1,), -1), ((1,), 1 << 31), ((1,), 0.5), ((1,),)):
+            with pytest.raises((TypeError, ValueError)):
+                module.wait_readable(*wrong)
 
 
 def test_the_c_functions_do_not_block_on_a_blocking_socket(pair: tuple[socket.socket, socket.socket]) -> None:
@@ -123,3 +131,41 @@ def test_the_c_functions_do_not_block_on_a_blocking_socket(pair: tuple[socket.so
     for module in IN_C:
         assert module.read_at_once(right.fileno()) is None
         assert 0 < module.write_at_once(left.fileno(), bytes(32 << 20)) < 32 << 20
+
+
+@pytest.mark.parametrize("count", [3, 16, 17, 100])
+def test_a_wait_returns_the_readable_and_the_closed_sockets(functions: Functions, count: int) -> None:
+    pairs = [socket.socketpair() for _ in range(count)]
+    descriptors = tuple(ours.fileno() for ours, _ in pairs)
+    assert functions.wait(descriptors, 1) == []
+    pairs[1][1].send(b"some bytes")
+    pairs[-1][1].close()
+    assert functions.wait(descriptors, 60_000) == [descriptors[1], descriptors[-1]]
+    for ours, theirs in pairs:
+        ours.close()
+        theirs.close()
+
+
+def test_a_wait_runs_signal_handlers_and_passes_on_their_exceptions(functions: Functions, pair) -> None:
+    def interrupt(*_: object) -> None:
+        raise InterruptedError
+
+    former = signal.signal(signal.SIGALRM, interrupt)
+    try:
+        with pytest.raises(InterruptedError):  # noqa: PT012 - on a busy machine the signal can precede the wait
+            signal.setitimer(signal.ITIMER_REAL, 0.01)
+            functions.wait((pair[0].fileno(),), 10_000)
+    finally:
+        signal.signal(signal.SIGALRM, former)
+
+
+def test_the_process_id_changes_in_a_fork_that_bypasses_python() -> None:
+    assert at_once.process_id() == os.getpid()
+    child = ctypes.PyDLL(None).fork()
+    if child == 0:
+        os._exit(at_once.process_id() != os.getpid())
+    assert os.waitpid(child, 0) == (child, 0)
+
+
+def test_both_builds_read_the_same_clock() -> None:
+    assert clock.now_us_in_python() <= clock.now_us() <= clock.now_us_in_python()

@@ -56,7 +56,7 @@ IDLE_US: Final = 5_000
 """If no thread has polled the sockets for this long, the next call reads them before it sends anything."""
 REPLY_WAIT_US_MAX: Final = 300_000
 """The driver takes over a call that has waited this long, well before the core would suspect a silent host."""
-OPEN_US_MAX: Final = 5_000_000
+OPEN_US_MAX: Final = 1_000_000
 """A call takes the ordinary path at least this often, which refreshes the shard map and checks a local host."""
 OPENINGS_MAX: Final = 8
 """How often the fast path opens again without being used. Programs that cannot use it do not pay for opening it."""
