@@ -53,10 +53,11 @@ WRITTEN_IN_C: Final = (
     "shardraft/octets/native.c",
     "shardraft/storage/log/block_writer.c",
     "shardraft/platform/system_calls.c",
+    "shardraft/tls/record_layer.c",
 )
 """Hand-written C modules.
 
-A source tree uses Python equivalents instead (``octets.functions``, ``storage.log.writers``, ``platform.at_once``).
+A source tree uses Python instead (``octets.functions``, ``storage.log.writers``, ``platform.at_once``, ``tls.direct``).
 """
 
 NOT_COMPILED: Final = {

@@ -175,17 +175,6 @@ def test_a_shared_ca_grants_only_what_a_uri_names(tmp_path: Path) -> None:
     assert "names no role" in connect(host, guest)[1]
 
 
-def test_records_decrypt_however_they_are_split_and_corruption_is_detected(host: Credentials) -> None:
-    server, client = pair(host, host.folder)
-    plain = bytes(range(256)) * 1000
-    for size in (7, 16_406, 1 << 20):
-        sealed = client.seal(plain) + client.seal(b"!")
-        assert b"".join(server.open(sealed[at : at + size]) for at in range(0, len(sealed), size)) == plain + b"!"
-    with pytest.raises(ProtocolError, match="bad record mac"):
-        server.open(client.seal(plain)[:-8] + bytes(8))
-    server.seal(b"last words are dropped, and raise nothing")
-
-
 def test_a_handshake_that_never_ends_is_bounded(host: Credentials) -> None:
     assert "within 5 s" in connect(host, None, TlsSession(host).output())[0]
     endless = b"\x16\x03\x01\x00\x04\x01\x01\xff\xff" + (b"\x16\x03\x01\x40\x00" + bytes(1 << 14)) * 5
@@ -240,31 +229,3 @@ def test_only_overload_is_trusted_in_a_plaintext_rejection(host: Credentials, co
     with pytest.raises(ProtocolError) as refused:
         TlsSession(host).open(encode_hello_reply(HelloReply(error=HelloRefused(code, "no"))))
     assert refused.value.code is (ErrorCode.PERMISSION_DENIED if code is ErrorCode.STALE_DISK else ErrorCode.OVERLOADED)
-
-
-def test_records_are_decrypted_wherever_the_stream_is_cut(ca: Authority) -> None:
-    server, client = pair(Credentials(ca.issue("cut-host", "host", host=1)), ca.issue("cut-client", "read"))
-    for _ in range(3):
-        server.open(client.output())
-        client.open(server.output())
-    messages = [bytes([size]) * size for size in (90, 1, 40)]
-    for cut in range(1, 190):
-        stream = b"".join(map(client.seal, messages))
-        pieces = (stream[:cut], stream[cut : cut + 3], stream[cut + 3 :])
-        assert b"".join(map(server.open, pieces)) == b"".join(messages)
-
-
-def test_the_end_of_a_record_is_not_mistaken_for_a_whole_record(host: Credentials) -> None:
-    server, client = pair(host, host.folder)
-    plain, cuts = bytes(16_000), list[int]()
-    while not cuts:  # About one record in five has ciphertext that reads as the header of its own remainder.
-        record = client.seal(plain)
-        cuts = [at for at in range(30, 16_000) if int.from_bytes(record[at + 3 : at + 5]) == len(record) - at - 5]
-        cut = cuts[0] if cuts else 30
-        assert server.open(record[:cut]) + server.open(record[cut:]) == plain
-
-
-def test_a_close_notify_alert_that_arrives_alone_ends_the_session(host: Credentials) -> None:
-    server, client = pair(host, host.folder)
-    assert (server.open(client.seal(b"last")), server.is_over) == (b"last", False)
-    assert (server.open(client.close()), server.is_over) == (b"", True)

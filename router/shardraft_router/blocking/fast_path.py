@@ -98,7 +98,7 @@ class Transfer:
         self.tls_thread = 0
         """The thread that is encrypting or decrypting, ``TLS_FAILED``, or 0.
 
-        These steps are not atomic: the ``ssl`` module releases the GIL, and runs signal handlers.
+        These steps may not be atomic: the ``ssl`` module releases the GIL, and runs signal handlers.
         """
         self.decoder = FrameDecoder(CLIENT_FRAME_BYTES_MAX)
 

@@ -1,0 +1,176 @@
+"""The records of established sessions. Each test runs through the ssl module and, if compiled, through direct calls."""
+
+import shutil
+import socket
+import ssl
+import subprocess
+import sys
+import tracemalloc
+from random import Random
+
+import pytest
+
+from shardraft.errors import ProtocolError
+from shardraft.tls import direct
+from shardraft.tls.authority import Authority
+from shardraft.tls.credentials import Credentials
+from shardraft.tls.session import TlsSession
+from tests.tls.bindings import DIRECT, SSL_MODULE, binding
+from tests.tls.test_handshakes import pair
+
+
+@pytest.fixture(params=[SSL_MODULE, DIRECT])
+def chosen(request):
+    with binding(request.param):
+        yield request.param
+
+
+@pytest.fixture
+def host(tmp_path):
+    return Credentials(Authority.create(tmp_path, "prod").issue("host-1", "host", host=1))
+
+
+@pytest.fixture
+def sessions(chosen, host):
+    """A server and a client that have exchanged their first plaintext."""
+    server, client = pair(host, host.folder)
+    assert server.open(client.seal(b"hello")) == client.open(server.seal(b"hello")) == b"hello"
+    assert [each._direct_open is not None for each in (server, client)] == [chosen == DIRECT] * 2
+    return server, client
+
+
+def test_records_decrypt_however_they_are_split(sessions):
+    server, client = sessions
+    plain = bytes(range(256)) * 1000
+    for size in (7, 16_406, 1 << 20):
+        sealed = client.seal(plain) + client.seal(b"!")
+        assert b"".join(server.open(sealed[at : at + size]) for at in range(0, len(sealed), size)) == plain + b"!"
+
+
+def test_records_are_decrypted_wherever_the_stream_is_cut(sessions):
+    server, client = sessions
+    messages = [bytes([size]) * size for size in (90, 1, 40)]
+    for cut in range(190):
+        stream = b"".join(map(client.seal, messages))
+        pieces = (stream[:cut], stream[cut : cut + 3], b"", stream[cut + 3 :])
+        assert b"".join(map(server.open, pieces)) == b"".join(messages)
+
+
+def test_a_record_is_returned_by_the_call_that_completes_it(sessions):
+    random = Random(1)
+    for size in (1, 2, 31, 32, 33, 511, 16_383, 16_384, 16_385, 65_536, 65_537, 300_000):
+        sender, receiver = random.sample(sessions, 2)
+        plain = random.randbytes(size)
+        sealed = sender.seal(random.choice([bytes, bytearray, memoryview])(plain))
+        opened = receiver.open(sealed[:-1]) + receiver.open(sealed[-1:])
+        assert (opened, hash(receiver.open(sender.seal(plain)))) == (plain, hash(plain))
+
+
+def test_the_end_of_a_record_is_not_mistaken_for_a_whole_record(sessions):
+    server, client = sessions
+    plain, cuts = bytes(16_000), []
+    while not cuts:  # About one record in five has ciphertext that reads as the header of its own remainder.
+        record = client.seal(plain)
+        cuts = [at for at in range(30, 16_000) if int.from_bytes(record[at + 3 : at + 5]) == len(record) - at - 5]
+        cut = cuts[0] if cuts else 30
+        assert server.open(record[:cut]) + server.open(record[cut:]) == plain
+
+
+def test_the_first_plaintext_may_arrive_with_the_handshake_and_part_of_a_record(chosen, host):
+    server, client = TlsSession(host, accepts=True), TlsSession(host)
+    server.open(client.seal(b"first"))
+    client.open(server.output())
+    stream = client.seal(bytes(16_000))
+    assert (server.open(stream[:-1]), server.open(stream[-1:])) == (b"first", bytes(16_000))
+    assert client.open(server.seal(b"reply")) == b"reply"
+
+
+def test_corruption_ends_the_session_and_alerts_the_other_side(sessions):
+    server, client = sessions
+    with pytest.raises(ProtocolError, match="TLS failed: decryption failed or bad record mac"):
+        server.open(client.seal(bytes(40_000))[:-8] + bytes(8))
+    assert (server.is_over, server.open(client.seal(b"ignored"))) == (True, b"")
+    with pytest.raises(ProtocolError, match="alert bad record mac"):
+        client.open(server.seal(b"last words are dropped, and raise nothing"))
+    assert server.close() == b""
+
+
+def test_a_failed_session_leaves_no_error_for_the_next_one(sessions, host):
+    server, client = pair(host, host.folder)
+    with pytest.raises(ProtocolError):
+        sessions[0].open(b"GET / HTTP/1.1\r\n\r\n")
+    assert (server.open(client.seal(b"last")), server.open(client.close()), server.is_over) == (b"last", b"", True)
+
+
+def test_a_close_notify_alert_that_arrives_alone_ends_the_session(sessions):
+    server, client = sessions
+    assert (server.open(client.seal(b"last")), server.is_over) == (b"last", False)
+    assert (server.open(client.close()), server.is_over) == (b"", True)
+
+
+def test_plaintext_before_a_close_notify_alert_is_returned_and_bytes_after_it_are_not(sessions):
+    server, client = sessions
+    assert (server.open(client.seal(b"last") + client.close() + bytes(100)), server.is_over) == (b"last", True)
+    assert server.close() != b""
+    assert server.close() == server.seal(b"dropped") == b""
+
+
+def test_records_and_sessions_leak_no_memory(sessions, host):
+    def exchange(count):
+        for _ in range(count):
+            sealed = sessions[0].seal(bytes(40_000))
+            sessions[1].open(sealed[:100])
+            sessions[1].open(sealed[100:])
+            server, client = pair(host, host.folder)
+            server.open(client.seal(b"first"))
+            server.open(client.seal(bytes(40_000)) + client.close())
+
+    exchange(1)
+    tracemalloc.start()
+    try:
+        exchange(30)
+        assert tracemalloc.get_traced_memory()[0] < 100_000
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs the openssl program")
+def test_the_other_side_may_pad_its_records_and_update_the_keys(chosen, host):
+    server = TlsSession(host, accepts=True)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        command = f"openssl s_client -brief -connect 127.0.0.1:{listener.getsockname()[1]} -record_padding 512"
+        arguments = [*command.split(), "-cert", "tls.crt", "-key", "tls.key", "-CAfile", "ca.crt"]
+        pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+        listener.settimeout(60)
+        with subprocess.Popen(arguments, cwd=host.folder, bufsize=0, **pipes) as client, listener.accept()[0] as line:
+            line.settimeout(60)
+            for text in (b"one\n", b"two\n", b"three\n"):
+                client.stdin.write(text)
+                plain = b""
+                while not plain:
+                    received = line.recv(1 << 16)
+                    assert received
+                    plain = server.open(received)
+                    line.sendall(server.seal(plain))
+                assert client.stdout.readline() == plain == text
+                client.stdin.write(b"K\n")  # Updates the client's keys, and asks the server to update its own.
+                assert any(b"KEYUPDATE" in each for each in client.stderr)
+
+
+def test_a_python_above_the_version_limit_uses_the_ssl_module():
+    with binding(SSL_MODULE):
+        assert sys.version_info[:2] > direct.PYTHON_VERSION_MAX
+        assert not direct.is_available()
+
+
+def test_an_unexpected_object_is_not_attached_and_keeps_its_output(host):
+    with binding(DIRECT):
+        from shardraft.tls.record_layer import attach
+
+        outgoing = ssl.MemoryBIO()
+        connection = host.dialing.wrap_bio(ssl.MemoryBIO(), outgoing)
+        assert attach(connection._sslobj, host.accepting, b"") is None
+        assert attach(connection._sslobj, host.dialing, b"") is not None
+        connection._sslobj = type("Replaced", (), {"context": host.dialing})()
+        outgoing.write(b"waiting")
+        assert (direct.attach_record_layer(connection, outgoing), outgoing.read()) == (None, b"waiting")
