@@ -17,7 +17,10 @@ PYTHON_VERSION_MAX: Final = (3, 14)
 
 
 class RecordLayer(Protocol):
-    """Encrypts and decrypts for one session. ``ConnectionError`` has OpenSSL's reason, and ends the session."""
+    """Encrypts and decrypts for one session. ``ConnectionError`` has OpenSSL's reason.
+
+    After any exception, the caller must neither open nor seal further bytes.
+    """
 
     def seal(self, data: Any, /) -> bytes:
         """Return the records that are waiting to be sent, such as alerts, followed by those of ``data``."""

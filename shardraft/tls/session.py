@@ -105,17 +105,30 @@ class TlsSession:
         return self.seal(b"")
 
     def seal(self, data: Any) -> bytes:
-        """Encrypt ``data``, which may be any bytes-like object, as an asyncio protocol may write one."""
+        """Encrypt ``data``, which may be any bytes-like object, as an asyncio protocol may write one.
+
+        If OpenSSL cannot encrypt, as in the middle of the other side's key update, the session ends and drops ``data``.
+        """
         size = len(data)
         if size > _PIECE_BYTES:
             return b"".join([self.seal(data[at : at + _PIECE_BYTES]) for at in range(0, size, _PIECE_BYTES)])
         direct_seal = self._direct_seal
         if direct_seal is not None:
-            return direct_seal(b"" if self.is_over else data)
+            try:
+                return direct_seal(b"" if self.is_over else data)
+            except ConnectionError:
+                self.is_over = True
+                return b""
+            except MemoryError:
+                self.is_over = True  # OpenSSL would send the failed record in place of the next bytes.
+                raise
         if not self.is_established:
             self._held += data
         elif size > 0 and not self.is_over:
-            self._encrypt(data)
+            try:
+                self._encrypt(data)
+            except ssl.SSLError:
+                self.is_over = True
         return self._take_output()
 
     def open(self, data: bytes) -> bytes:

@@ -6,9 +6,13 @@ import ssl
 import subprocess
 import sys
 import tracemalloc
+from contextlib import suppress
 from random import Random
 
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA384
+from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
 from shardraft.errors import ProtocolError
 from shardraft.tls import direct
@@ -113,6 +117,45 @@ def test_plaintext_before_a_close_notify_alert_is_returned_and_bytes_after_it_ar
     assert (server.open(client.seal(b"last") + client.close() + bytes(100)), server.is_over) == (b"last", True)
     assert server.close() != b""
     assert server.close() == server.seal(b"dropped") == b""
+
+
+def test_sealing_within_a_key_update_ends_the_session_instead_of_raising(chosen, host, tmp_path):
+    host.dialing.keylog_filename = tmp_path / "secrets"
+    server, client = TlsSession(host, accepts=True), TlsSession(host)
+    server.open(client.seal(b"first"))
+    client.open(server.output())
+    assert server.open(client.output()) == b"first"
+    server.output()
+    secrets = {line.split()[0]: line.split()[-1] for line in (tmp_path / "secrets").read_text().splitlines()}
+
+    def derived(label, size):  # RFC 8446, section 7.3. OpenSSL's first choice is TLS_AES_256_GCM_SHA384.
+        info = bytes([0, size, len(label)]) + label + b"\0"
+        return HKDFExpand(SHA384(), size, info).derive(bytes.fromhex(secrets["CLIENT_TRAFFIC_SECRET_0"]))
+
+    header, second_nonce = b"\x17\x03\x03\x00\x15", (int.from_bytes(derived(b"tls13 iv", 12)) ^ 1).to_bytes(12)
+    without_its_last_byte = AESGCM(derived(b"tls13 key", 32)).encrypt(second_nonce, b"\x18\x00\x00\x01\x16", header)
+    assert (server.open(header + without_its_last_byte), server.is_over) == (b"", False)
+    assert (server.seal(b"reply"), server.is_over) == (b"", True)
+
+
+def test_nothing_is_sealed_after_an_allocation_has_failed(host):
+    """OpenSSL would send the failed record in place of the first bytes of the next one."""
+    faults = pytest.importorskip("_testcapi")
+    outcomes = set()
+    for failing in range(6):
+        with binding(DIRECT):
+            server, client = pair(host, host.folder)
+        server.open(client.seal(b"first"))
+        client.open(server.output())
+        sealed = b""
+        with suppress(MemoryError):
+            faults.set_nomemory(failing, failing + 1)
+            try:
+                sealed = server.seal(b"AAAA")
+            finally:
+                faults.remove_mem_hooks()
+        outcomes.add((client.open(sealed + server.seal(b"BBBBBBBB")), server.is_over))
+    assert outcomes - {(b"BBBBBBBB", False), (b"AAAABBBBBBBB", False)} == {(b"", True)}
 
 
 def test_records_and_sessions_leak_no_memory(sessions, host):
