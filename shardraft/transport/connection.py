@@ -264,6 +264,7 @@ class Connection:
                 data = flow.take_outbox()
                 await self._stream.send_all(data)
                 flow.sent(len(data))
+                del data  # Otherwise each idle connection would keep its last large reply in memory.
         except _GONE:
             flow.has_ended = True
             flow.outbox.clear()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -122,6 +123,20 @@ async def test_all_queued_frames_are_sent_in_one_write() -> None:
         assert writes == [1]
         assert (connection.bytes_sent, connection.outbox_bytes) == (len(b"".join(FRAMES)), 0)
         nursery.cancel_scope.cancel()
+
+
+async def test_an_idle_writer_keeps_no_reference_to_what_it_has_sent() -> None:
+    ours, theirs = memory_stream_pair()
+    connection, frame = connection_over(ours), bytes(bytearray(FRAMES[0]))
+    references = sys.getrefcount(frame)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(connection.run_writer)
+        connection.send(frame)
+        await wait_all_tasks_blocked()
+        assert await theirs.receive_some() == FRAMES[0]
+        remaining = sys.getrefcount(frame)
+        nursery.cancel_scope.cancel()
+    assert remaining == references
 
 
 async def test_a_full_outbox_rejects_new_frames_and_keeps_the_queued_ones() -> None:
