@@ -104,6 +104,8 @@ class Principal:
             and request.endpoint
         ):
             right = Right.VOTE
+        if isinstance(request, requests.StatusRequest) and self.role == "host":
+            right = Right.VOTE  # For its readiness check, a host that has found no leader asks its peers.
         self.check(right, _keys_of(request, slot_bytes) if self.prefix else ())
 
     def always_permitted(self) -> frozenset[type]:

@@ -28,7 +28,7 @@ READERS = "read write admin"
 NOWHERE = 99
 TABLE: list[tuple[Any, str]] = [
     (r.MapRequest(1), "host learner read write admin"),
-    (r.StatusRequest(1), READERS),
+    (r.StatusRequest(1), "host read write admin"),  # A host that has found no leader asks its peers.
     (r.ReadRequest(1, NOWHERE, 1, 100, r.Consistency.STALE, [b"..k"]), READERS),
     (r.ScanRequest(1, NOWHERE, 1, 100, r.Consistency.STALE, b"", b"", 1), READERS),
     (r.OrderedScanRequest(1, 1, 100, [r.ScanPart(NOWHERE, b"", b"", r.Consistency.STALE)], b"", b"", 1), READERS),
