@@ -154,6 +154,7 @@ def test_a_failed_or_late_save_leaves_the_previous_file_and_abandoned_files_are_
     os.utime(abandoned, (0, 0))
     file.save(STATE, 2)
     file.save(empty, 1)
+    file.save(empty, 2)  # Opening a replica and its background task may both save the same change.
     monkeypatch.setattr(os, "fsync", fail)
     with pytest.raises(OSError, match="disk full"):
         file.save(empty, 3)

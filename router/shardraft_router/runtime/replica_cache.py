@@ -69,7 +69,8 @@ class CacheFile:
         self._endpoints = sorted(set(endpoints))
         self._temporary_prefix = f".shardraft-{crc32(os.fsencode(path.name)):08x}-"
         self._lock = threading.Lock()
-        self._saved_serial = 0
+        self._saved_serial = self._written_serial = 0
+        """The ``serial`` of the latest attempt to save, and of the latest state that was written."""
 
     def load(self, bytes_max: int) -> CachedState | None:
         """Return the saved state, or None if there is no file. Raises OSError or ValueError for an unusable file."""
@@ -93,9 +94,10 @@ class CacheFile:
         """Replace the file atomically, or delete it if ``state`` is None. Raises OSError.
 
         A call with a lower ``serial`` than an earlier call does nothing, because threads may arrive out of order.
+        Neither is a state written twice, which could otherwise happen after its replica has been closed.
         """
         with self._lock:
-            if serial < self._saved_serial:
+            if serial < self._saved_serial or serial == self._written_serial:
                 return
             is_first, self._saved_serial = not self._saved_serial, serial
             if self.path.exists() and not self.path.is_file():
@@ -107,6 +109,7 @@ class CacheFile:
             if is_first:
                 self._delete_abandoned_files()
             self._replace(self._encode(state))
+            self._written_serial = serial
 
     def _replace(self, content: bytes) -> None:
         descriptor, temporary = tempfile.mkstemp(prefix=self._temporary_prefix, dir=self.path.parent)  # Mode 0600.
