@@ -5,6 +5,7 @@ import socket
 import threading
 from contextlib import ExitStack, contextmanager
 from random import Random
+from urllib.parse import urlsplit
 
 import anyio
 import pytest
@@ -20,6 +21,7 @@ from shardraft.requests import StatusReply
 from shardraft.types import Endpoint
 from shardraft_router import blocking, open_router
 from shardraft_router.runtime import cluster_view
+from tests.blocking.test_router import driver_of
 from tests.eventually import eventually
 from tests.gateway.calling import Caller, head, read_response, served
 
@@ -83,8 +85,9 @@ def test_a_blocking_client_moves_to_another_url(cluster):
         urls = [url_of(first.enter_context(served(gateways[0]))), url_of(second.enter_context(served(gateways[1])))]
         with blocking.open_router(urls, timeout_seconds=60) as router:
             router.put("moved", LARGE)
-            eventually(lambda: router.get("moved") and sum(each.tunnel.connections for each in gateways) == 1)
-            (first if gateways[0].tunnel.connections else second).close()
+            # The other gateway may still have a connection too, which has served for discovery.
+            _, port = driver_of(router)._connections[cluster.endpoint].socket.getpeername()
+            {urlsplit(urls[0]).port: first, urlsplit(urls[1]).port: second}[port].close()
             assert router.get("moved") == LARGE
 
 
