@@ -15,7 +15,8 @@ from shardraft.embedding.connector import Connector
 from shardraft.embedding.host import EmbeddedHost, StrPath, absolute
 from shardraft_router import Router
 from shardraft_router.blocking.driver import BlockingDriver
-from shardraft_router.blocking.twins import BlockingRouter, _Opened
+from shardraft_router.blocking.driver_owner import DriverOwner
+from shardraft_router.blocking.twins import BlockingRouter
 from shardraft_router.runtime.driver import Settings
 from shardraft_router.wrong_client import refuse_await
 
@@ -49,14 +50,14 @@ def _connected_to(host: EmbeddedHost, settings: Settings) -> Settings:
     return attrs.evolve(settings, endpoints=(host.endpoint,), local=Connector(host._attached()))
 
 
-class _OpenedWithHost(_Opened):
+class _OwnerWithHost(DriverOwner):
     """Starts the host before the first connection, because its port is unknown until then."""
 
     def __init__(self, host: EmbeddedHost, settings: Settings) -> None:
         super().__init__(settings)
         self._host = host
         self._check_due = 0.0
-        self._at_exit: weakref.finalize[[], _OpenedWithHost] | None = None
+        self._at_exit: weakref.finalize[[], _OwnerWithHost] | None = None
         self.is_async = False
 
     def current(self) -> tuple[BlockingDriver, Router]:
@@ -106,10 +107,10 @@ class _OpenedWithHost(_Opened):
 class LocalStore(BlockingRouter):
     """The result of ``open_local``: a blocking router. ``async with`` on it returns an asynchronous router."""
 
-    _opened: _OpenedWithHost
+    _opened: _OwnerWithHost
 
     def __init__(self, host: EmbeddedHost, settings: Settings) -> None:
-        opened = _OpenedWithHost(host, settings)
+        opened = _OwnerWithHost(host, settings)
         super().__init__(opened, opened.current)
         self.host: Final = host
         self._exit_stack = AsyncExitStack()

@@ -10,6 +10,8 @@ whose waits block the calling thread. It never runs an event loop, and never use
 processes.
 
 - ``twins``: ``open_router``, and the blocking wrapper ("twin") of each async class.
+- ``wrappers``: the base classes of the twins, and the factories of their methods.
+- ``driver_owner``: replaces a router's driver after a fork or a fault.
 - ``bucket``: blocking buckets.
 - ``replica``: blocking in-memory replicas.
 - ``admin``, ``machine``: the twins of ``Admin`` and ``Machine``, which are imported at their first use.

@@ -3,32 +3,32 @@
 from __future__ import annotations
 
 import shardraft_router as original
-from shardraft_router.blocking.twins import _blocking, _Twin
+from shardraft_router.blocking.wrappers import Twin, blocking
 
 
-class BlockingAdmin(_Twin[original.Admin]):
+class BlockingAdmin(Twin[original.Admin]):
     """Administers a running cluster. See ``shardraft_router.Admin``."""
 
-    view = _blocking(original.Admin.view)
-    health = _blocking(original.Admin.health)
-    transfer = _blocking(original.Admin.transfer)
-    compact = _blocking(original.Admin.compact)
-    change_members = _blocking(original.Admin.change_members)
-    shard_of = _blocking(original.Admin.shard_of)
-    addresses = _blocking(original.Admin.addresses)
-    set_address = _blocking(original.Admin.set_address)
-    hold_level = _blocking(original.Admin.hold_level)
-    survey = _blocking(original.Admin.survey)
-    drain = _blocking(original.Admin.drain)
-    away = _blocking(original.Admin.away)
-    add_host = _blocking(original.Admin.add_host)
-    remove_host = _blocking(original.Admin.remove_host)
-    replace_host = _blocking(original.Admin.replace_host)
-    backup = _blocking(original.Admin.backup)
-    recover = _blocking(original.Admin.recover)
-    switch_planner = _blocking(original.Admin.switch_planner)
-    split = _blocking(original.Admin.split)
-    reshape = _blocking(original.Admin.reshape)
+    view = blocking(original.Admin.view)
+    health = blocking(original.Admin.health)
+    transfer = blocking(original.Admin.transfer)
+    compact = blocking(original.Admin.compact)
+    change_members = blocking(original.Admin.change_members)
+    shard_of = blocking(original.Admin.shard_of)
+    addresses = blocking(original.Admin.addresses)
+    set_address = blocking(original.Admin.set_address)
+    hold_level = blocking(original.Admin.hold_level)
+    survey = blocking(original.Admin.survey)
+    drain = blocking(original.Admin.drain)
+    away = blocking(original.Admin.away)
+    add_host = blocking(original.Admin.add_host)
+    remove_host = blocking(original.Admin.remove_host)
+    replace_host = blocking(original.Admin.replace_host)
+    backup = blocking(original.Admin.backup)
+    recover = blocking(original.Admin.recover)
+    switch_planner = blocking(original.Admin.switch_planner)
+    split = blocking(original.Admin.split)
+    reshape = blocking(original.Admin.reshape)
     # Aliases that keep the method names of version 0.2.0 working.
     snapshot = compact
     places = addresses

@@ -7,14 +7,14 @@ from collections.abc import Callable
 from typing import Any, Concatenate, Self, overload
 
 import shardraft_router as original
-from shardraft_router.blocking.twins import Arguments, Result, _blocking, _enter, _evaluated, _Twin
+from shardraft_router.blocking.wrappers import Arguments, Result, Twin, blocking, enter_or_undo, evaluated
 from shardraft_router.machine import CommandArguments, State
 from shardraft_router.values import LINEARIZABLE
 from shardraft_router.wrong_client import blocking_only, refuse_await
 
 
 @blocking_only
-class BlockingMachine(_Twin[original.Machine[State]]):
+class BlockingMachine(Twin[original.Machine[State]]):
     """``with router.machine("stock", Stock) as stock``, for any thread. See ``shardraft_router.Machine``.
 
     Commands and queries run inside the driver: one at a time, and never interrupted by a signal handler.
@@ -78,7 +78,7 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         refuse_await("query")
         self._opened.current_for_local_reads()
         driver, machine = self._find()
-        policy = _evaluated(policy)
+        policy = evaluated(policy)
         return driver.run(lambda: machine.query(function, policy, timeout_seconds=timeout_seconds))
 
     def wait_for(
@@ -92,10 +92,10 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         refuse_await("wait_for")
         self._opened.current_for_local_reads()
         driver, machine = self._find()
-        policy = _evaluated(policy)
+        policy = evaluated(policy)
         return driver.run(lambda: machine.wait_for(predicate, policy, timeout_seconds=timeout_seconds))
 
-    snapshot = _blocking(original.Machine.snapshot)
+    snapshot = blocking(original.Machine.snapshot)
 
     def close(self) -> None:
         """Close this process's local copy of the machine. The stored machine is not affected."""
@@ -107,7 +107,7 @@ class BlockingMachine(_Twin[original.Machine[State]]):
         """Load the state and return this machine. ``with`` calls this, and ``close`` at its end."""
         refuse_await("open")
         driver, machine = self._find()
-        _enter(driver, machine.open, self.close)
+        enter_or_undo(driver, machine.open, self.close)
         return self
 
     def __enter__(self) -> Self:

@@ -2,27 +2,16 @@
 
 from __future__ import annotations
 
-import os
-import threading
-import weakref
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from functools import wraps
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import (
     TYPE_CHECKING,
     Any,
-    Concatenate,
-    Final,
-    Generic,
     Literal,
-    NoReturn,
-    ParamSpec,
     Self,
-    TypeVar,
     overload,
 )
 
 import shardraft_router as original
-from shardraft.platform.processes import after_fork_in_child
 from shardraft.tunnel.headers import GivenHeaders, find_headers
 from shardraft_router import environment
 from shardraft_router.blocking import fast_calls, fast_transactions
@@ -34,9 +23,19 @@ from shardraft_router.blocking.bucket import (
     check_plain_result,
 )
 from shardraft_router.blocking.driver import BlockingDriver
-from shardraft_router.blocking.fast_path import FastPath
+from shardraft_router.blocking.driver_owner import DriverOwner, ForkingCausal
 from shardraft_router.blocking.replica import Replica
-from shardraft_router.blocking.signals import SIGNALS
+from shardraft_router.blocking.wrappers import (
+    Result,
+    Stream,
+    Twin,
+    blocking,
+    buffering,
+    enter_or_undo,
+    evaluated,
+    locked,
+    wrapping_result,
+)
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
 from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import STATE_BYTES_MAX
@@ -50,13 +49,6 @@ if TYPE_CHECKING:
     from shardraft_router.blocking.admin import BlockingAdmin
     from shardraft_router.blocking.machine import BlockingMachine
     from shardraft_router.machine import State
-
-Inner = TypeVar("Inner")
-Result = TypeVar("Result")
-Arguments = ParamSpec("Arguments")
-
-_PLAIN: Final = (bytes, str, dict, list, tuple)
-_PLAIN_TYPES: Final = frozenset((*_PLAIN, int))
 
 
 def open_router(
@@ -76,214 +68,19 @@ def open_router(
     refuse_await("open_router")
     credentials, found = find_credentials(certificates), environment.initial_endpoints(endpoints)
     headers = find_headers(tunnel_headers)
-    opened = _Opened(Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials, headers=headers))
+    opened = DriverOwner(
+        Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials, headers=headers)
+    )
     if endpoints is None:
         environment.track(opened, certificates)
     return BlockingRouter(opened, opened.current)
 
 
-class _Opened:
-    """Owns a blocking router's driver, and replaces it after a fork or a fault, with new connections and a new session.
-
-    If parent and child shared a session, shards would mistake one's writes for retries of the other's, and drop them.
-    """
-
-    def __init__(self, settings: Settings) -> None:
-        self.settings = settings
-        self.preferred: str | None = None
-        self.is_closed = False
-        self.fast_path: FastPath | None = None
-        """The fast path of the latest driver. It declines all calls once that driver is closed or inherited."""
-        self._pid = os.getpid()
-        self._lock = threading.RLock()
-        self._current: tuple[BlockingDriver, original.Router] | None = None
-        _OPENED.add(self)
-
-    def current(self) -> tuple[BlockingDriver, original.Router]:
-        current = self._current
-        if current is not None and self._pid == os.getpid() and not (self.is_closed or current[0].dispatcher.closed):
-            return current
-        self.notice_fork()  # A server that forks in C may not run Python's fork hooks.
-        with self._lock:
-            if self.is_closed:
-                raise RuntimeError("the Router is closed")
-            if self._current is None or self._current[0].dispatcher.closed:
-                self.settings = environment.with_endpoints(self.settings)
-                driver = BlockingDriver(self.settings)
-                self._current, self.fast_path = (driver, original.Router(driver)), driver.fast_path
-                if self.preferred is not None:
-                    self._current[1].prefer(self.preferred)
-                weakref.finalize(self, _close_if_unused, driver)
-            return self._current
-
-    def current_for_local_reads(self) -> tuple[BlockingDriver, original.Router]:
-        """Like ``current``, but for reads from memory.
-
-        The embedded store overrides this, so that such reads keep working after its host has failed.
-        """
-        return self.current()
-
-    def close(self) -> None:
-        self.notice_fork()
-        with self._lock:
-            self.is_closed = True
-        if self._current is not None:
-            driver = self._current[0]
-            driver.run(driver.close)
-
-    def reset(self, settings: Settings) -> None:
-        self.notice_fork()
-        with self._lock:
-            previous, self._current, self.settings, self.preferred = self._current, None, settings, None
-        if previous is not None:
-            previous[0].run(previous[0].close)
-
-    def notice_fork(self) -> None:
-        if self._pid != os.getpid():
-            inherited, self._current, self._lock, self._pid = self._current, None, threading.RLock(), os.getpid()
-            if inherited is not None:
-                inherited[0].disown()
-
-
-def _close_if_unused(driver: BlockingDriver) -> None:
-    if driver.pid == os.getpid() and not driver.dispatcher.closed and not driver.is_in_use:
-        if SIGNALS.held_by_caller:
-            # The router was garbage-collected during another router's call, where waiting is not allowed.
-            driver.disown()
-        else:
-            driver.run(driver.close)
-
-
-def _after_fork() -> None:
-    for opened in list(_OPENED):
-        opened.notice_fork()
-
-
-_OPENED: Final[weakref.WeakSet[_Opened]] = weakref.WeakSet()
-after_fork_in_child(_after_fork)
-
-
-class _Twin(Generic[Inner]):
-    """The base class of blocking wrappers. ``find`` returns the driver and the wrapped async object."""
-
-    def __init__(self, opened: _Opened, find: Callable[[], tuple[BlockingDriver, Inner]]) -> None:
-        self._opened = opened
-        self._find = find
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} of a closed router>" if self._opened.is_closed else repr(self._find()[1])
-
-    def __reduce__(self) -> NoReturn:
-        raise TypeError("a router cannot be sent to another process: make it a global of a module, or open one there")
-
-
-def _blocking(
-    method: Callable[Concatenate[Any, Arguments], Coroutine[Any, Any, Result]],
-) -> Callable[Concatenate[Any, Arguments], Result]:
-    """Return a blocking wrapper for an async method."""
-
-    @wraps(method)
-    def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> Result:
-        refuse_await(method.__name__)
-        driver, inner = self._find()
-        if not named and _PLAIN_TYPES.issuperset(map(type, arguments)):
-            return driver.run(method, inner, *arguments)
-        return driver.run(
-            method, inner, *map(_evaluated, arguments), **{name: _evaluated(named[name]) for name in named}
-        )
-
-    return twin
-
-
-def _evaluated(argument: Any) -> Any:
-    """Evaluate a lazy iterable or mapping before the call enters the driver, and rebind a causal policy.
-
-    A generator or a database query runs the program's code, which may use the router, so it must not run inside a call.
-    """
-    if isinstance(argument, _ForkingCausal):
-        argument.follow()
-    if isinstance(argument, _PLAIN) or not isinstance(argument, Iterable) or isinstance(argument, Sequence):
-        return argument
-    if isinstance(argument, Mapping):
-        return dict(argument)
-    return list(argument)
-
-
-def _locked(method: Callable[Concatenate[Any, Arguments], Result]) -> Callable[Concatenate[Any, Arguments], Result]:
-    """Return a wrapper that runs a plain method under the driver's mutex, because it uses state that threads share."""
-
-    @wraps(method)
-    def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> Result:
-        driver, inner = self._find()
-        return driver.call(method, inner, *arguments, **named)
-
-    return twin
-
-
-def _buffering(method: Callable[Concatenate[Any, Arguments], None]) -> Callable[Concatenate[Any, Arguments], None]:
-    """Like ``_locked``, for a method that changes only its transaction's workspace.
-
-    While the fast path is open, no other thread is in the driver, so the method skips the mutex, which would close it.
-    """
-
-    @wraps(method)
-    def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> None:
-        driver, inner = self._find()
-        if driver.fast_path.is_active:
-            method(inner, *arguments, **named)
-        else:
-            driver.call(method, inner, *arguments, **named)
-
-    return twin
-
-
-def _wrapping_result(
-    kind: Callable[[_Opened, Callable[[], tuple[BlockingDriver, Inner]]], Result],
-    method: Callable[Concatenate[Any, Arguments], Inner],
-) -> Callable[Concatenate[Any, Arguments], Result]:
-    """Wrap a plain method that returns an async object, so that it returns the blocking wrapper ``kind``."""
-
-    @wraps(method)
-    def twin(self: _Twin[Any], /, *arguments: Any, **named: Any) -> Result:
-        refuse_await(method.__name__)
-        driver, inner = self._find()
-        made = driver.call(method, inner, *arguments, **{name: _evaluated(named[name]) for name in named})
-        return kind(self._opened, lambda: (driver, made))
-
-    return twin
-
-
-class _Stream(_Twin[Any], Generic[Result]):
-    """The blocking wrapper of an async iterator that is also a context manager."""
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> Result:
-        driver, inner = self._find()
-        try:
-            item: Result = driver.run(inner.__anext__)
-        except StopAsyncIteration:
-            raise StopIteration from None
-        return item
-
-    def close(self) -> None:
-        """End the iteration and drop prefetched items. It may be called more than once."""
-        driver, inner = self._find()
-        driver.finish(lambda: None, inner.aclose)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-
 @blocking_only
-class BlockingScan(_Stream[tuple[bytes, bytes]]):
+class BlockingScan(Stream[tuple[bytes, bytes]]):
     """Keys and values, page by page: ``for key, value in router.scan(...)``. See ``shardraft_router.Scan``."""
 
-    def __init__(self, opened: _Opened, find: Callable[[], tuple[BlockingDriver, original.Scan]]) -> None:
+    def __init__(self, opened: DriverOwner, find: Callable[[], tuple[BlockingDriver, original.Scan]]) -> None:
         super().__init__(opened, find)
         self._scan = find()[1]  # A call of ``find`` for each row would double its cost.
 
@@ -303,11 +100,11 @@ class BlockingScan(_Stream[tuple[bytes, bytes]]):
         """Iterate over ``ScanItem`` objects, which also have the revision and remaining TTL."""
         driver, scan = self._find()
         items = scan.items()
-        return BlockingItems(iter(_Stream[original.ScanItem](self._opened, lambda: (driver, items)).__next__, None))
+        return BlockingItems(iter(Stream[original.ScanItem](self._opened, lambda: (driver, items)).__next__, None))
 
 
 @blocking_only
-class BlockingWatch(_Stream[original.Change]):
+class BlockingWatch(Stream[original.Change]):
     """``with router.watch(...) as changes``, then ``for change in changes``. See ``shardraft_router.Watch``.
 
     The router's background thread keeps it up to date. Any thread may close it, which ends the loop.
@@ -315,8 +112,8 @@ class BlockingWatch(_Stream[original.Change]):
 
     _ended: Signal | None = None
 
-    next = _blocking(original.Watch.next)
-    take = _locked(original.Watch.take)
+    next = blocking(original.Watch.next)
+    take = locked(original.Watch.take)
 
     @property
     def token(self) -> str:
@@ -332,7 +129,7 @@ class BlockingWatch(_Stream[original.Change]):
             self._ended = driver.signal()
             driver.run_until(self._ended, 0)
 
-        _enter(driver, enter, self.close)
+        enter_or_undo(driver, enter, self.close)
         return self
 
     def close(self) -> None:
@@ -349,25 +146,7 @@ class BlockingWatch(_Stream[original.Change]):
         driver.finish(lambda: None if watch._is_closed else driver.call_soon(close), close_now)
 
 
-def _enter(driver: BlockingDriver, enter: Callable[[], Coroutine[Any, Any, object]], undo: Callable[[], None]) -> None:
-    """Run ``enter``, and call ``undo`` if it succeeded but the call still raises.
-
-    A deferred signal handler may raise as the call leaves the driver, and Python then does not call ``__exit__``.
-    """
-    entered = []
-
-    async def enter_and_record() -> None:
-        entered.append(await enter())
-
-    try:
-        driver.run(enter_and_record)
-    except BaseException:
-        if entered:
-            undo()
-        raise
-
-
-class BlockingTransaction(_Twin[original.Transaction]):
+class BlockingTransaction(Twin[original.Transaction]):
     """One attempt of ``transact``. See ``shardraft_router.Transaction``."""
 
     @fast_calls.twin_of(original.Transaction.get)
@@ -378,8 +157,8 @@ class BlockingTransaction(_Twin[original.Transaction]):
     def get_many(self, keys: Iterable[Key]) -> dict[bytes, bytes]:
         return fast_transactions.get_many(*self._find(), keys)
 
-    put = _buffering(original.Transaction.put)
-    delete = _buffering(original.Transaction.delete)
+    put = buffering(original.Transaction.put)
+    delete = buffering(original.Transaction.delete)
 
     def scan(
         self,
@@ -410,7 +189,7 @@ class BlockingTransaction(_Twin[original.Transaction]):
 
 
 def _transact(
-    twin: _Twin[Any], function: Callable[[BlockingTransaction], Result], timeout_seconds: float | None
+    twin: Twin[Any], function: Callable[[BlockingTransaction], Result], timeout_seconds: float | None
 ) -> Result:
     check_plain_function(function)
     driver, inner = twin._find()
@@ -429,7 +208,7 @@ def _transact(
 
 
 @blocking_only
-class BlockingLease(_Twin[original.Lease]):
+class BlockingLease(Twin[original.Lease]):
     """A lock, held with ``with router.lock(...) as lease``. See ``shardraft_router.Lease``.
 
     A background thread renews it. If the lease is lost, the body is not interrupted, but ``check``, every call of the
@@ -437,10 +216,10 @@ class BlockingLease(_Twin[original.Lease]):
     releases nothing.
     """
 
-    put = _blocking(original.Lease.put)
-    batch = _blocking(original.Lease.batch)
-    acquire_detached = _blocking(original.Lease.acquire_detached)
-    find_detached = _blocking(original.Lease.find_detached)
+    put = blocking(original.Lease.put)
+    batch = blocking(original.Lease.batch)
+    acquire_detached = blocking(original.Lease.acquire_detached)
+    find_detached = blocking(original.Lease.find_detached)
 
     @property
     def fencing(self) -> int:
@@ -472,7 +251,7 @@ class BlockingLease(_Twin[original.Lease]):
         """Wait for the lock, and return this lease. See ``shardraft_router.Lease.acquire``."""
         refuse_await("acquire")
         driver, lease = self._find()
-        _enter(driver, lease.acquire, self.release)
+        enter_or_undo(driver, lease.acquire, self.release)
         return self
 
     def release(self) -> None:
@@ -483,7 +262,7 @@ class BlockingLease(_Twin[original.Lease]):
 
     def __enter__(self) -> Self:
         driver, lease = self._find()
-        _enter(driver, lease.__aenter__, lambda: self.__exit__(None, None, None))
+        enter_or_undo(driver, lease.__aenter__, lambda: self.__exit__(None, None, None))
         return self
 
     def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
@@ -492,7 +271,7 @@ class BlockingLease(_Twin[original.Lease]):
 
 
 @blocking_only
-class BlockingRegistration(_Twin[original.Registration]):
+class BlockingRegistration(Twin[original.Registration]):
     """A self-renewing key: ``with router.register(key, value)``. See ``shardraft_router.Registration``."""
 
     @property
@@ -507,7 +286,7 @@ class BlockingRegistration(_Twin[original.Registration]):
         """
         refuse_await("start")
         driver, registration = self._find()
-        _enter(driver, registration.start, self.close)
+        enter_or_undo(driver, registration.start, self.close)
         return self
 
     def close(self) -> None:
@@ -521,38 +300,12 @@ class BlockingRegistration(_Twin[original.Registration]):
         self.close()
 
 
-class _ForkingCausal(original.Causal):
-    """A causal policy that switches to the router's new core after a fork or an internal error.
-
-    It carries over its causal token, so reads still see everything that it had seen.
-    """
-
-    def __init__(self, opened: _Opened, token: str | bytes | None) -> None:
-        super().__init__(opened.current()[0].core, token)
-        self._opened, self._settings = opened, opened.settings
-
-    def follow(self) -> None:
-        if not self._opened.is_closed and (core := self._opened.current()[0].core) is not self._core:
-            # Drop the token if the pytest fixture has reset the router, because the token belongs to the old cluster.
-            moved = original.Causal(core, super().token if self._settings is self._opened.settings else None)
-            self._demand, self._core, self._settings = moved._demand, core, self._opened.settings
-
-    @property
-    def token(self) -> str:
-        self.follow()
-        return super().token
-
-    def token_for(self, *keys: Key) -> str:
-        self.follow()
-        return super().token_for(*keys)
-
-
-def _replica_twin(opened: _Opened, find: Callable[[], tuple[BlockingDriver, original.Replica]]) -> Replica:
-    return Replica(find()[1], opened.current_for_local_reads, _evaluated)
+def _replica_twin(opened: DriverOwner, find: Callable[[], tuple[BlockingDriver, original.Replica]]) -> Replica:
+    return Replica(find()[1], opened.current_for_local_reads, evaluated)
 
 
 @blocking_only
-class BlockingRouter(_Twin[original.Router]):
+class BlockingRouter(Twin[original.Router]):
     """A blocking client that any thread may use, also after a fork. See ``shardraft_router.Router``.
 
     An exception that interrupts a call (Ctrl-C, a time limit) cancels only that call.
@@ -562,26 +315,26 @@ class BlockingRouter(_Twin[original.Router]):
     read = fast_calls.read
     put = fast_calls.put
     delete = fast_calls.delete
-    keep = _blocking(original.Router.keep)
-    put_many = _blocking(original.Router.put_many)
-    batch = _blocking(original.Router.batch)
-    scan = _wrapping_result(BlockingScan, original.Router.scan)
-    scan_page = _blocking(original.Router.scan_page)
-    count = _blocking(original.Router.count)
-    delete_prefix = _blocking(original.Router.delete_prefix)
-    delete_many = _blocking(original.Router.delete_many)
+    keep = blocking(original.Router.keep)
+    put_many = blocking(original.Router.put_many)
+    batch = blocking(original.Router.batch)
+    scan = wrapping_result(BlockingScan, original.Router.scan)
+    scan_page = blocking(original.Router.scan_page)
+    count = blocking(original.Router.count)
+    delete_prefix = blocking(original.Router.delete_prefix)
+    delete_many = blocking(original.Router.delete_many)
     add = fast_calls.add
-    watch = _wrapping_result(BlockingWatch, original.Router.watch)
-    follow = _wrapping_result(BlockingWatch, original.Router.follow)
-    open_replica = _wrapping_result(_replica_twin, original.Router.open_replica)
-    lock = _wrapping_result(BlockingLease, original.Router.lock)
-    election = _wrapping_result(BlockingLease, original.Router.election)
-    register = _wrapping_result(BlockingRegistration, original.Router.register)
-    contenders = _blocking(original.Router.contenders)
-    status_of = _blocking(original.Router.status_of)
-    status = _blocking(original.Router.status)
-    value_bytes_max = _blocking(original.Router.value_bytes_max)
-    learners = _blocking(original.Router.learners)
+    watch = wrapping_result(BlockingWatch, original.Router.watch)
+    follow = wrapping_result(BlockingWatch, original.Router.follow)
+    open_replica = wrapping_result(_replica_twin, original.Router.open_replica)
+    lock = wrapping_result(BlockingLease, original.Router.lock)
+    election = wrapping_result(BlockingLease, original.Router.election)
+    register = wrapping_result(BlockingRegistration, original.Router.register)
+    contenders = blocking(original.Router.contenders)
+    status_of = blocking(original.Router.status_of)
+    status = blocking(original.Router.status)
+    value_bytes_max = blocking(original.Router.value_bytes_max)
+    learners = blocking(original.Router.learners)
 
     if TYPE_CHECKING:  # Repeat the overloads here, because a decorator does not preserve them.
 
@@ -608,7 +361,7 @@ class BlockingRouter(_Twin[original.Router]):
         def get_many(self, *arguments: Any, **named: Any) -> Any: ...
 
     else:
-        get_many = _blocking(original.Router.get_many)
+        get_many = blocking(original.Router.get_many)
 
     @overload
     def bucket(self, prefix: Key) -> Bucket[Any]: ...
@@ -645,7 +398,7 @@ class BlockingRouter(_Twin[original.Router]):
 
     def causal(self, token: str | bytes | None = None) -> original.Causal:
         """A read policy that sees this router's own writes. See ``shardraft_router.Router.causal``."""
-        return _ForkingCausal(self._opened, token)
+        return ForkingCausal(self._opened, token)
 
     def prefer(self, endpoint: str | None) -> None:
         """Send reads that need no leader to the learner or host at "HOST:PORT", and to others only if it fails."""
