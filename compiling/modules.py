@@ -13,6 +13,7 @@ SCHEMA: Final = Path("schema")
 
 COMPILED_PATHS: Final = (
     "shardraft/types.py",
+    "shardraft/levels.py",
     "shardraft/config.py",
     "shardraft/requests",
     "shardraft/raft",

@@ -4,8 +4,8 @@ This package is the server side. Applications that use a cluster import ``shardr
 ``command`` and common errors are also exported here. ``open_local`` and ``open_host`` let an application run its own
 host (docs/embedding.md).
 
-- ``types``, ``errors``, ``config``, ``reporting``, ``octets``: basic values, exceptions, settings, exit codes and bulk
-  operations on byte strings.
+- ``types``, ``levels``, ``errors``, ``config``, ``reporting``, ``octets``: basic values, feature levels, exceptions,
+  settings, exit codes and bulk operations on byte strings.
 - ``raft``, ``kv``, ``shards``, ``learner``: one Raft group, the state machine, the shard map and the read tree.
 - ``requests``, ``placement``, ``admin``: client requests, the planner and administrative procedures. ``meta`` is the
   former name of ``placement``.
@@ -54,13 +54,13 @@ if TYPE_CHECKING:
     from shardraft_router import command as command
     from shardraft_router import open_router as open_router
 
-RELEASE = "0.3.0"
+RELEASE = "0.4.0"
 
 # A wheel includes this generated module (compiling/metadata.py); a checkout does not.
 _BUILD_INFO = import_module("shardraft._build_info") if find_spec("shardraft._build_info") else None
 
 __version__: str = _BUILD_INFO.VERSION if _BUILD_INFO else RELEASE
-"""The release. An installed wheel adds a hash of its sources: ``0.3.0+s1a2b3c4d``."""
+"""The release. An installed wheel adds a hash of its sources: ``0.4.0+s1a2b3c4d``."""
 
 
 def build() -> str:

@@ -31,11 +31,6 @@ Revision: TypeAlias = int
 SessionId: TypeAlias = bytes
 """The random 128-bit (16 byte) identity of an exactly-once session (thesis section 6.3)."""
 
-FEATURE_LEVEL: Final = 4
-"""The highest feature level that this version supports; each hello announces it.
-
-A level's features may be sent only to peers that support that level. Versions that predate feature levels have level 0.
-"""
 LEVEL_NOT_HELD: Final = 2**16 - 1
 """The stored value of the level hold when no operator has pinned the host to a feature level."""
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import attrs
 
 ROOT = Path(__file__).resolve().parent.parent
-BASE = frozenset({"types", "errors", "config", "octets", "reporting"})
+BASE = frozenset({"types", "levels", "errors", "config", "octets", "reporting"})
 KEYS = BASE | {"shards", "kv"}
 CORE = KEYS | {"requests", "raft", "learner", "placement", "admin", "host"}
 SERVER = CORE | {"wire", "tls", "tunnel", "storage", "transport", "server", "platform"}
@@ -19,6 +19,7 @@ ROUTER_API = "router"
 
 ALLOWED_IMPORTS: dict[str, frozenset[str]] = {
     "types": frozenset(),
+    "levels": frozenset(),
     "errors": frozenset({"types"}),
     "config": frozenset({"types", "errors"}),
     "octets": frozenset(),

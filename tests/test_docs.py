@@ -34,7 +34,7 @@ PAGES = {page.name: page.read_text().split(generate.MARKER)[0] for page in sorte
 """The handwritten part of each page."""
 INTERNALS = ("architecture.md", "protocol.md", "storage.md")
 GUIDE = {name: text for name, text in PAGES.items() if name not in (*INTERNALS, *generate.REFERENCES)}
-GUIDE_LINES_MAX = 3_300
+GUIDE_PAGE_LINES_MAX = 260
 OPERATING = PAGES["operating.md"]
 TUTORIAL = PAGES["tutorial.md"]
 NOT_RUN = {
@@ -188,9 +188,9 @@ def test_the_api_reference_has_every_public_name_and_method_of_the_client() -> N
     assert (set(exports) - former | methods) - headings == set()
 
 
-def test_the_guide_is_short() -> None:
-    lines = sum(text.count("\n") for text in GUIDE.values())
-    assert lines <= GUIDE_LINES_MAX, "cut repetition, or move rare cases to docstrings or the internals"
+def test_each_page_of_the_guide_is_short() -> None:
+    too_long = [name for name, text in GUIDE.items() if text.count("\n") > GUIDE_PAGE_LINES_MAX]
+    assert too_long == [], "divide the page by topic"
 
 
 def test_only_the_page_on_upgrading_mentions_earlier_versions_and_feature_levels() -> None:

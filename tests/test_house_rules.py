@@ -118,7 +118,7 @@ def test_the_router_reaches_only_the_packages_that_a_client_needs() -> None:
     reached = {name for start in starts for name in rules.reachable(start, MODULES)}
     assert "shardraft_router.core.core" in reached
     packages = {rules.package_of(name) for name in reached if name in MODULES}
-    base = {"", "types", "errors", "config", "octets", "reporting", "platform", "tunnel"}
+    base = {"", "types", "levels", "errors", "config", "octets", "reporting", "platform", "tunnel"}
     assert packages <= base | {"shards", "kv", "requests", "placement", "admin", "wire", "tls", "router", "router.core"}
     assert "lmdb" not in reached
     assert "cryptography" not in reached

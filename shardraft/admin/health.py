@@ -11,11 +11,11 @@ from shardraft.admin.contact import CONNECTING_MS_MAX, Contact, contact_of
 from shardraft.admin.recover_health import FencedHosts, may_be_recovered, unreachable_ranges
 from shardraft.admin.redundancy import shortages
 from shardraft.admin.view import ClusterView, ShardView
+from shardraft.levels import SPLITS_LEVEL
 from shardraft.placement.reshaping import dominant_shard
 from shardraft.placement.state import ClusterState
 from shardraft.reporting import counted
 from shardraft.requests.admin import CATCHING_UP, DISK_STALLED, DIVERGED, REFUSED, StatusReply, StuckTransactions, named
-from shardraft.shards.splits import SPLITS_LEVEL
 from shardraft.types import NO_HOST, HostId, ShardId
 
 Verdict: TypeAlias = Literal["healthy", "degraded", "unavailable"]

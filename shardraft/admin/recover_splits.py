@@ -15,6 +15,7 @@ from shardraft.admin.inventory import Inventory, hold_splits, take_inventory
 from shardraft.admin.operations import ATTEMPT_MS, request_leader
 from shardraft.admin.procedure import Procedure, Sleep, expect, new_deadline, now, request_all, request_one
 from shardraft.errors import Conflict, Unavailable, Unimplemented
+from shardraft.levels import SPLITS_LEVEL
 from shardraft.placement.splits import finishing_request, unfinished_split
 from shardraft.requests import AddressReply
 from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, latest_intent, map_of
@@ -23,7 +24,7 @@ from shardraft.requests.splits import RecordSplitRequest, SplitRequest
 from shardraft.shards.boundaries import middle_slot
 from shardraft.shards.lineage import SMALL_GAP
 from shardraft.shards.shard_map import Partitioning, Shard, ShardMap
-from shardraft.shards.splits import BOUNDARY_BYTES_MAX, REGISTER_SHARD, SHARDS_MAX, SPLITS_LEVEL, Split, encode_splits
+from shardraft.shards.splits import BOUNDARY_BYTES_MAX, REGISTER_SHARD, SHARDS_MAX, Split, encode_splits
 from shardraft.types import ShardId
 
 POLL_US: Final = 50_000

@@ -21,6 +21,7 @@ from shardraft.admin.procedure import (
 )
 from shardraft.admin.view import ClusterView, level_in_words, view_of
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, Unavailable
+from shardraft.levels import SPLITS_LEVEL
 from shardraft.placement.splits import finishing_request, starting_request, unfinished_split
 from shardraft.reporting import shown
 from shardraft.requests import StatusReply, StatusRequest
@@ -29,7 +30,7 @@ from shardraft.requests.splits import MeasureReply, MeasureRequest, SplitRequest
 from shardraft.shards.keyspace import SLOT_BYTES, Partitioning
 from shardraft.shards.marks import MarkKind
 from shardraft.shards.shard_map import Shard, ShardMap
-from shardraft.shards.splits import SHARDS_MAX, SPLITS_LEVEL, Split, decode_splits, outside_tags
+from shardraft.shards.splits import SHARDS_MAX, Split, decode_splits, outside_tags
 from shardraft.types import NO_HOST, HostId, ShardId
 
 MEASURE_US_MAX: Final = 900_000_000

@@ -18,14 +18,8 @@ from shardraft.host.replica import Replica
 from shardraft.host.transactions.service import Transactions
 from shardraft.host.transactions.status import stuck_transactions, transaction_counters
 from shardraft.host.voter import Voter, followers_of
-from shardraft.kv.commands import (
-    RANGES_LEVEL,
-    RANGES_NOT_IN_USE,
-    TRANSACTIONS_LEVEL,
-    TRANSACTIONS_NOT_IN_USE,
-    Batch,
-    level_of,
-)
+from shardraft.kv.commands import RANGES_NOT_IN_USE, TRANSACTIONS_NOT_IN_USE, Batch, level_of
+from shardraft.levels import RANGES_LEVEL, TRANSACTIONS_LEVEL
 from shardraft.requests import (
     UNKNOWN_MEMBERSHIP,
     AddressRequest,

@@ -54,6 +54,7 @@ from shardraft.host.voter import Voter
 from shardraft.host.watches.polls import Polls
 from shardraft.kv.expiries import NEVER_MS
 from shardraft.learner.learner import Learner
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.messages import RequestPreVote, ShardMessage
 from shardraft.raft.ready import HardState, LogSummary, Role
 from shardraft.requests.locks import LockRequest
@@ -69,7 +70,7 @@ from shardraft.requests.recovery import (
     StageRequest,
 )
 from shardraft.requests.splits import MeasureRequest, RecordSplitRequest, SplitRequest
-from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, NEVER_US, NO_HOST, HostId, Index, ShardId
+from shardraft.types import LEVEL_NOT_HELD, NEVER_US, NO_HOST, HostId, Index, ShardId
 
 
 class Host:

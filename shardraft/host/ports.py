@@ -16,7 +16,7 @@ from shardraft.errors import SnapshotRefused
 from shardraft.host.turn import ForcedRecovery, InstallSnapshot, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, BatchCodec, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
-from shardraft.kv.scan import IndexedKeys, Scan
+from shardraft.kv.scan import IndexedKeys, RowIterator
 from shardraft.kv.splits import SplitState, encode_split_state
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.ready import HardState, LogReader, LogSummary
@@ -148,7 +148,7 @@ class Store(LogReader, Protocol):
 
     def scan(
         self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
-    ) -> Scan:
+    ) -> RowIterator:
         """Iterate over the flushed keys in [``start``, ``end``) in ascending order, or descending if ``reverse``.
 
         An empty ``end`` is unbounded.

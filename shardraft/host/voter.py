@@ -18,8 +18,9 @@ from shardraft.host.splits.load import Load
 from shardraft.host.turn import ReplicaStopped
 from shardraft.kv.commands import CHECK_RANGE, DELETE, KEEP, ApplyResult, Batch, Refusal, level_of
 from shardraft.kv.machine import MachineImage, ShardStateMachine
-from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWALS_LEVEL, RENEWED_BYTES_MAX
+from shardraft.kv.renewals import LOW_DISK_RENEWED_BYTES_MAX, RENEWED_BYTES_MAX
 from shardraft.kv.transactions.steps import Step, StepResult
+from shardraft.levels import FEATURE_LEVEL, RENEWALS_LEVEL
 from shardraft.raft.core import Raft
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
 from shardraft.raft.group import Group
@@ -34,7 +35,7 @@ from shardraft.raft.progress import Progress, ProgressState
 from shardraft.raft.ready import RaftLogEvent, Ready, Reconfigured, Role, StateLost
 from shardraft.requests import Consistency, FollowerStatus, ReadRequest, ScanRequest, WriteReply, WriteRequest
 from shardraft.requests.snapshot_reads import batch_of_read, check_snapshot_read
-from shardraft.types import FEATURE_LEVEL, NEVER_US, NO_HOST, TERM_MAX, HostId, Index, ReplicaId, ShardId, Term
+from shardraft.types import NEVER_US, NO_HOST, TERM_MAX, HostId, Index, ReplicaId, ShardId, Term
 
 _ANSWERS: Final = (
     AppendEntriesReply,

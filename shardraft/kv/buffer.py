@@ -16,7 +16,7 @@ from typing import Final
 
 from shardraft.kv.empty_ranges import EmptyRanges
 from shardraft.kv.records import Record
-from shardraft.kv.scan import IndexedKeys, Scan, keys_through, skip_scan, skip_scan_back, user_key_in
+from shardraft.kv.scan import IndexedKeys, RowIterator, keys_through, skip_scan, skip_scan_back, user_key_in
 from shardraft.octets.functions import put_records, seek_user_key
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.types import Revision
@@ -131,11 +131,13 @@ class Layer:
         """Sort about ``keys_max`` of the unsorted keys into runs. Returns the number of keys that remain unsorted."""
         return self._by_routing_key.sort(self.changes, keys_max)
 
-    def scans(self, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False) -> list[Scan]:
+    def scans(
+        self, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+    ) -> list[RowIterator]:
         """Return one scan for each run that has keys in [``start``, ``end``). Call ``sort_keys`` first, until it
         returns 0.
         """
-        scans: list[Scan] = []
+        scans: list[RowIterator] = []
         for run in self._by_routing_key.runs:
             low = bisect_left(run, start)
             high = bisect_left(run, end, low) if end else len(run)
@@ -147,14 +149,14 @@ class Layer:
                 scans.append(seek(start) if within is None else skip_scan(seek, start, within))
         return scans
 
-    def _read_back(self, run: list[bytes], low: int, end: bytes) -> Scan:
+    def _read_back(self, run: list[bytes], low: int, end: bytes) -> RowIterator:
         index = bisect_left(run, end) if end else len(run)
         while index > low:
             index -= 1
             key = run[index]
             yield key, self.changes[key]
 
-    def _read(self, run: list[bytes], high: int, start: bytes) -> Scan:
+    def _read(self, run: list[bytes], high: int, start: bytes) -> RowIterator:
         for index in range(bisect_left(run, start), high):
             key = run[index]
             yield key, self.changes[key]

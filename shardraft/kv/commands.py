@@ -24,6 +24,7 @@ from shardraft.config import CLIENT_OPERATIONS_MAX, EXPIRING_KEY_BYTES_MAX, Limi
 from shardraft.errors import InvalidArgument, TooLarge, WrongShard
 from shardraft.kv.counters import ADD_VALUE
 from shardraft.kv.ranges import RangeQuery, check_query, decode_query
+from shardraft.levels import ADD_LEVEL, GROUPS_LEVEL, PRESENT_LEVEL, RANGES_LEVEL, TRANSACTIONS_LEVEL
 from shardraft.octets.functions import is_all, measure
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.types import INTEGER_MAX, Revision, SessionId, ShardId
@@ -39,8 +40,6 @@ If its value is a TTL, it renews the key, which must exist. If its value is empt
 """
 ADD: Final = 5
 """Adds to the decimal integer stored under the key (``kv.counters``). Not allowed in an atomic batch."""
-ADD_LEVEL: Final = 2
-"""The feature level that ``ADD`` needs."""
 CHECK_RANGE: Final = 6
 """Checks that a range has exactly as many keys as the operation's condition, before the batch writes any.
 
@@ -48,18 +47,12 @@ Its key and value are an encoded ``kv.ranges.RangeQuery``. Range checks are the 
 """
 RANGE_DIVIDED: Final = 1
 """The found revision of a ``CHECK_RANGE`` that failed only because a split has divided its range. Otherwise it is 0."""
-RANGES_LEVEL: Final = 4
-"""The feature level that ``CHECK_RANGE`` and snapshot reads of ranges need."""
 RANGE_CHECKS_MAX: Final = 4096
 """The most range checks in a batch or snapshot read. They do not count towards ``batch_operations_max``."""
 COUNTED_KEYS_MAX: Final = 65_536
 """The most keys that the range checks of a batch may expect in total. Ranges may overlap, and each is counted."""
 KINDS: Final = bytes((PUT, DELETE, PUT_EXPIRING, KEEP, ADD, CHECK_RANGE))
 """The kinds of operations, one byte each in ``Batch.kinds``. Numbers are never reused."""
-GROUPS_LEVEL: Final = 2
-"""The feature level that ``Batch.groups`` needs."""
-TRANSACTIONS_LEVEL: Final = 2
-"""The feature level that ``Batch.cross_shard`` and snapshot reads need."""
 
 TTL_BYTES: Final = 8
 TTL_MS_MAX: Final = 100 * 365 * 86_400_000
@@ -70,8 +63,6 @@ ABSENT: Final = 0
 """In ``Batch.conditions``: the key must be absent. Any other number is the revision that the key must have."""
 PRESENT: Final = INTEGER_MAX - 1
 """In ``Batch.conditions``, only for an ``ADD``: the key must exist, at any revision."""
-PRESENT_LEVEL: Final = 3
-"""The feature level that ``PRESENT`` needs."""
 
 SESSION_BYTES: Final = 16
 

@@ -35,12 +35,13 @@ from shardraft.kv.evaluation import Effects, Evaluation, evaluate
 from shardraft.kv.expiries import EXPIRY_BUDGET, ExpiredKeys, Expiries, ExpiryReader
 from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN, Prefetch, RangeCounts
 from shardraft.kv.records import Record, row_bytes, stored_in
-from shardraft.kv.renewals import RENEWALS_LEVEL, REWRITTEN_VALUE_BYTES_MAX, Renewal, RenewalBuffer
-from shardraft.kv.scan import ROW_BYTES, SORT_BYTES, IndexedKeys, Page, Scan, read_page
+from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, Renewal, RenewalBuffer
+from shardraft.kv.scan import ROW_BYTES, SORT_BYTES, IndexedKeys, Page, RowIterator, read_page
 from shardraft.kv.sessions import OperationResult, Session, SessionRecord, SessionTable, join_results, split_result
 from shardraft.kv.size import SizeEstimate
 from shardraft.kv.splits import DIVIDE, FLUSH, RECORD, SplitState, SplitStep, decode_split_state, encode_split_state
 from shardraft.kv.transactions.table import EXPIRY_DELAY_MS, TransactionTable
+from shardraft.levels import RENEWALS_LEVEL
 from shardraft.octets.functions import crc32, is_all, mix
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NO_REPLICA, Index, ReplicaId, Revision, ShardId, Term
@@ -66,7 +67,7 @@ class StateReader(ExpiryReader, Protocol):
 
     def scan(
         self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
-    ) -> Scan: ...
+    ) -> RowIterator: ...
 
     def read_index(
         self,

@@ -21,8 +21,6 @@ REWRITTEN_VALUE_BYTES_MAX: Final = 1024
 So a full batch of ``KEEP`` operations writes no more than a full batch of puts. This is part of the storage format:
 readers look for renewals of larger values only.
 """
-RENEWALS_LEVEL: Final = 2
-"""The feature level from which the store saves renewals as separate rows. Below it, a flush rewrites their values."""
 RENEWED_BYTES_MAX: Final = 16 << 20
 """Below ``RENEWALS_LEVEL``, a batch that renews more bytes of large values than this is rejected as TooLarge."""
 LOW_DISK_RENEWED_BYTES_MAX: Final = 4096

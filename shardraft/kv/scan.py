@@ -13,11 +13,9 @@ from shardraft.kv.commands import Stored
 from shardraft.kv.records import HEADER_BYTES, Record, decode_record, stored_in
 from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange
 
-Scan: TypeAlias = Generator[tuple[bytes, Record | None], None, None]
+RowIterator: TypeAlias = Generator[tuple[bytes, Record | None], None, None]
 """Yields (key, record) in key order. A record that is None or empty marks a deleted key."""
 
-KEY_INDEX_LEVEL: Final = 4
-"""The feature level from which a store has the key index. Earlier versions would not maintain it."""
 
 SORT_BYTES: Final = 128
 """The cost of sorting one buffered key, as the number of bytes that can be copied in the same time."""
@@ -71,7 +69,9 @@ def keys_after(within: KeyRange, last: bytes, reverse: bool) -> KeyRange | None:
     return None if rest.is_empty() else rest
 
 
-def skip_scan(seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], start: bytes, within: KeyRange) -> Scan:
+def skip_scan(
+    seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], start: bytes, within: KeyRange
+) -> RowIterator:
     """Scan a hash-partitioned shard from the routing key ``start``, and yield the rows whose user keys are in
     ``within``.
 
@@ -96,7 +96,7 @@ def skip_scan(seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], st
 
 def skip_scan_back(
     seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], end: bytes, within: KeyRange
-) -> Scan:
+) -> RowIterator:
     """Like ``skip_scan``, but in descending order from before ``end``, which is unbounded if it is empty.
 
     ``seek(key)`` must return the rows before the routing key ``key``, in descending order.
@@ -115,7 +115,9 @@ def skip_scan_back(
         end = min(slot.to_bytes(SLOT_BYTES, "big") + high if high else row[0][:SLOT_BYTES], row[0])
 
 
-def read_page(changes: Sequence[Scan], stored: Scan, entries_max: int, bytes_max: int, reverse: bool = False) -> Page:
+def read_page(
+    changes: Sequence[RowIterator], stored: RowIterator, entries_max: int, bytes_max: int, reverse: bool = False
+) -> Page:
     """Merge the buffer's ``changes``, newest layer first, over the ``stored`` rows, and return the first live keys.
 
     The page has at most ``entries_max`` rows, whose keys and values total at most ``bytes_max`` bytes. A single larger

@@ -24,8 +24,6 @@ CANCEL: Final = 4
 effect.
 """
 
-INHERITED_SESSIONS_LEVEL: Final = 3
-"""The feature level that ``SplitStep.marks_sessions`` needs."""
 
 _MARKS_SESSIONS: Final = 0x80
 """The bit of the encoded action that stores ``SplitStep.marks_sessions``."""

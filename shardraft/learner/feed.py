@@ -26,7 +26,6 @@ from typing import Final
 from shardraft.config import Limits
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.learner.messages import (
-    HEALING_LEVEL,
     Attach,
     AttachOutcome,
     AttachReply,
@@ -50,6 +49,7 @@ from shardraft.learner.ready import (
     LearnerLogEvent,
 )
 from shardraft.learner.shard_feed import Cursor, CursorState, HashAt, Link, ShardFeed
+from shardraft.levels import HEALING_LEVEL
 from shardraft.types import HostId, Index, ShardId
 
 _IDLE_HEARTBEAT: Final = FeedHeartbeat(())

@@ -50,9 +50,10 @@ from shardraft.learner.ready import (
     LearnerShard,
 )
 from shardraft.learner.sources import FollowedShard, Sources
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.entry import Entry
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import FEATURE_LEVEL, NEVER_US, NO_HOST, HostId, Index, ShardId
+from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
 
 
 class BadParent(Exception):

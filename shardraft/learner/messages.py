@@ -7,19 +7,13 @@ heartbeats and some referrals concern the whole link, and all other messages con
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 import attrs
 
 from shardraft.raft.entry import Entry
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import HostId, Index, ShardId, Term
-
-HEALING_LEVEL: Final = 1
-"""The feature level that introduced ``Detach``, ``Referral``, proof requests and guest links.
-
-A guest link is only for a proof or a snapshot, and does not make the learner a child.
-"""
 
 
 @attrs.frozen(slots=True)

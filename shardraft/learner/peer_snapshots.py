@@ -10,8 +10,9 @@ from __future__ import annotations
 import attrs
 
 from shardraft.config import Limits
-from shardraft.learner.messages import HEALING_LEVEL, Referral, ReferralReason
+from shardraft.learner.messages import Referral, ReferralReason
 from shardraft.learner.shard_feed import Cursor, CursorState, Link, ShardFeed
+from shardraft.levels import HEALING_LEVEL
 from shardraft.types import ShardId
 
 

@@ -21,9 +21,10 @@ from typing import Final
 import attrs
 
 from shardraft.config import Limits
-from shardraft.learner.messages import HEALING_LEVEL, Attach, AttachOutcome, AttachReply, Detach
+from shardraft.learner.messages import Attach, AttachOutcome, AttachReply, Detach
 from shardraft.learner.parents import Parents, Reach, Uplink
 from shardraft.learner.ready import PROBE, Following, LearnerLogEvent, LearnerShard
+from shardraft.levels import HEALING_LEVEL
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId, Index, ShardId
 

@@ -13,10 +13,11 @@ from typing import Final, TypeAlias
 
 import attrs
 
+from shardraft.levels import SPLITS_LEVEL
 from shardraft.placement.reshaping import host_loads, reasons_to_split, split_boundary
 from shardraft.placement.state import ClusterState, ShardState
 from shardraft.reporting import counted
-from shardraft.shards.splits import SHARDS_MAX, SPLITS_LEVEL
+from shardraft.shards.splits import SHARDS_MAX
 from shardraft.types import NO_HOST, HostId, ShardId
 
 VOTERS: Final = 3

@@ -23,6 +23,7 @@ from shardraft.host.identity.guard import IdentityGuard
 from shardraft.host.identity.incarnations import Start
 from shardraft.host.messages import MESSAGES_TO_PARENT, LevelNotice
 from shardraft.host.turn import FenceHosts
+from shardraft.levels import KEEPALIVE_LEVEL
 from shardraft.requests import AddressRequest, ClientRequest, ErrorReply, StatusRequest
 from shardraft.requests.kinds import Right
 from shardraft.server.inbox import Inbox
@@ -41,12 +42,6 @@ from shardraft.types import Endpoint, HostId, Identity
 from shardraft.wire.client import encode_reply
 from shardraft.wire.hello import Hello, HelloReply, Role
 from shardraft.wire.peer import KEEPALIVE_FRAME, encode_link_frame
-
-KEEPALIVE_LEVEL: Final = 1
-"""The lowest feature level at which a host sends keepalives back on an inbound connection.
-
-A voter host of a lower level closes its outbound connection if it receives anything there.
-"""
 
 _DATA_RIGHTS: Final = (Right.READ, Right.WRITE)
 

@@ -15,9 +15,10 @@ from shardraft.config import HostConfig
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.host.events import ConnectionClosed, ParentConnected, ParentUnreachable
 from shardraft.host.silence import Silence
+from shardraft.levels import KEEPALIVE_LEVEL
 from shardraft.requests.admin import PeerStatus
 from shardraft.requests.error_texts import THIS_IS_CLUSTER
-from shardraft.server.connections import KEEPALIVE_LEVEL, Connections
+from shardraft.server.connections import Connections
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import LinkIntake
 from shardraft.server.poller import ON_CLOSE

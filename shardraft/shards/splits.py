@@ -9,8 +9,6 @@ import attrs
 
 from shardraft.types import ShardId
 
-SPLITS_LEVEL: Final = 2
-"""The feature level that splits need."""
 SHARDS_MAX: Final = 1024
 """The most shards in one cluster. A split that would exceed it is rejected."""
 FIRST_EPOCH: Final = 1

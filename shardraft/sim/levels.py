@@ -18,6 +18,7 @@ from typing import Any, Final
 from shardraft.host.events import PeerFrameReceived, SnapshotInstalled
 from shardraft.host.messages import LevelNotice, PeerMessage
 from shardraft.host.turn import Turn
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.entry import Entry
 from shardraft.raft.messages import AppendEntries
 from shardraft.raft.ready import LogWrite, Role
@@ -26,7 +27,7 @@ from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.network import Network
 from shardraft.sim.peers import ParentDialer, PeerLinks, TreeEdge
 from shardraft.sim.process import Process
-from shardraft.types import FEATURE_LEVEL, HostId, Index, ShardId, Term
+from shardraft.types import HostId, Index, ShardId, Term
 
 _RESEND_US: Final = 200_000
 """The retransmission interval of a notice on a link that is cut but still connected."""

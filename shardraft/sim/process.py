@@ -28,12 +28,13 @@ from shardraft.host.host import Host
 from shardraft.host.messages import LevelNotice, PeerMessage
 from shardraft.host.ports import Codec
 from shardraft.host.turn import LevelTurn, Turn
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.sim.clock import Agenda, DriftingClock, make_sampler
 from shardraft.sim.disk import SimDisk
 from shardraft.sim.faults.crash_points import CrashPoint, Point
 from shardraft.sim.network import Stream, StreamEnd
 from shardraft.sim.store import SimStore
-from shardraft.types import FEATURE_LEVEL, HostId, ShardId
+from shardraft.types import HostId, ShardId
 
 _TURN_DELAY_US: Final = (20, 400)
 """The delay from the first event to the turn that handles it. Events that arrive meanwhile join the same turn."""

@@ -20,7 +20,8 @@ from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.records import decode_record, encode_record
 from shardraft.kv.renewals import renewed
-from shardraft.kv.scan import KEY_INDEX_LEVEL, ROW_BYTES, IndexedKeys, Scan, user_key_in
+from shardraft.kv.scan import ROW_BYTES, IndexedKeys, RowIterator, user_key_in
+from shardraft.levels import KEY_INDEX_LEVEL
 from shardraft.raft.entry import EntryError, decode_entry
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, Partitioning
@@ -410,7 +411,7 @@ class SimStore:
 
     def scan(
         self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
-    ) -> Scan:
+    ) -> RowIterator:
         """Flushed keys in [``start``, ``end``) in ascending order, or descending; an empty ``end`` means no end."""
         kept = self.states[shard]
         if kept.ordered is None:

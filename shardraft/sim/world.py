@@ -28,6 +28,7 @@ from shardraft.host.events import (
 )
 from shardraft.host.messages import LevelNotice, PeerMessage, TransactionMessage
 from shardraft.host.turn import Turn
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.messages import ShardMessage
 from shardraft.raft.ready import BecameLeader, Role
 from shardraft.shards.marks import Mark, MarkKind
@@ -64,7 +65,7 @@ from shardraft.sim.workloads.keys import Workload
 from shardraft.sim.workloads.locks import LockWorkload
 from shardraft.sim.workloads.readers import ReplicaReaders
 from shardraft.sim.workloads.watchers import WatchWorkload
-from shardraft.types import FEATURE_LEVEL, HostId, ShardId
+from shardraft.types import HostId, ShardId
 from shardraft_router.core import Call, RouterCore, RouterLimits
 
 LEARNERS_FROM: Final[HostId] = 101

@@ -34,8 +34,9 @@ from typing import Final, TypeAlias
 import attrs
 
 from shardraft.errors import StorageError
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.octets.functions import crc32
-from shardraft.types import FEATURE_LEVEL, Index, ReplicaId, ShardId, Term
+from shardraft.types import Index, ReplicaId, ShardId, Term
 
 FORMAT_VERSION: Final = 1
 

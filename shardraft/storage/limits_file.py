@@ -16,8 +16,6 @@ from shardraft.errors import StorageError
 from shardraft.storage.directory import replace_file
 
 LIMITS_NAME: Final = "limits.json"
-STORED_LIMITS_LEVEL: Final = 3
-"""The feature level from which the file is trusted. Below it, a version that ignores the file may have run last."""
 
 
 def write_limits(data_dir: Path, limits: Limits) -> None:

@@ -19,6 +19,7 @@ from shardraft.errors import InvalidArgument, StorageError
 from shardraft.host.identity.record import IdentityRecord
 from shardraft.host.ports import begin_recovery_epoch, empty_state
 from shardraft.kv.machine import MachineState
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.membership import encode_membership
 from shardraft.shards.founding import FOUNDING_ID_BYTES, RESTORED
 from shardraft.shards.lineage import first_number
@@ -29,7 +30,7 @@ from shardraft.storage.directory import LOCK_NAME, DataDirectory, DirectoryLock,
 from shardraft.storage.identity import create_data_directory
 from shardraft.storage.identity_record import RECORD_NAME, write_record
 from shardraft.storage.store import DiskStore, open_store
-from shardraft.types import FEATURE_LEVEL, HostId, Index
+from shardraft.types import HostId, Index
 
 TICKET_SECONDS_MAX: Final = 24 * 3600
 """How long a restore ticket is valid. The first host's restore prints the ticket for the other hosts.

@@ -18,11 +18,12 @@ import lmdb
 
 from shardraft.config import Limits
 from shardraft.errors import StorageError
+from shardraft.levels import STORED_LIMITS_LEVEL
 from shardraft.platform.files import sync
 from shardraft.storage.directory import DataDirectory, rename_file
 from shardraft.storage.environment import Environment
 from shardraft.storage.inspection import DATA_NAME
-from shardraft.storage.limits_file import STORED_LIMITS_LEVEL, read_limits
+from shardraft.storage.limits_file import read_limits
 from shardraft.storage.replay import known_commit_index, replay
 from shardraft.storage.snapshots.files import in_mib
 from shardraft.storage.state.writing import StateEnvironment

@@ -20,7 +20,7 @@ from shardraft.host.ports import Convert, Recovered, RecoveredShard, Tombstone
 from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.kv.machine import MachineState
-from shardraft.kv.scan import Scan
+from shardraft.kv.scan import RowIterator
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
@@ -331,7 +331,7 @@ class DiskStore:
 
     def scan(
         self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
-    ) -> Scan:
+    ) -> RowIterator:
         return self._state.scan(shard, start, end, within, reverse)
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:

@@ -9,8 +9,9 @@ from typing import Any, Final
 import attrs
 
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.shards.founding import UPGRADED, Directory, PeerIdentity, Vote, is_complete
-from shardraft.types import FEATURE_LEVEL, NO_HOST, HostId
+from shardraft.types import NO_HOST, HostId
 from shardraft.wire.schema import MALFORMED, load, open_message
 
 PROTOCOL_VERSION: Final = 1

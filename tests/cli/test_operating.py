@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from shardraft.types import FEATURE_LEVEL
+from shardraft.levels import FEATURE_LEVEL
 from tests.cli.test_commands import out, refused
 from tests.dev_cluster import SHARDRAFT, DevCluster
 from tests.eventually import eventually

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from shardraft.host.ports import Store
-from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD
+from shardraft.levels import FEATURE_LEVEL
+from shardraft.types import LEVEL_NOT_HELD
 from tests.contracts.store_world import StoreFixtures, StoreWorld, started
 
 

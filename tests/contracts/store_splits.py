@@ -9,9 +9,10 @@ from shardraft.errors import SnapshotRefused
 from shardraft.host.ports import empty_state
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiring
+from shardraft.levels import SPLITS_LEVEL
 from shardraft.raft.ready import HardState, LogWrite
 from shardraft.shards.keyspace import KeyRange
-from shardraft.shards.splits import SPLITS_LEVEL, Split
+from shardraft.shards.splits import Split
 from tests.contracts.store_world import (
     SHARD_MAP,
     StoreFixtures,

@@ -12,8 +12,9 @@ from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import KEEP, PUT_EXPIRING, with_ttl
 from shardraft.kv.expiries import EXPIRY_BUDGET
 from shardraft.kv.machine import MachineState, ShardStateMachine
-from shardraft.kv.scan import KEY_INDEX_LEVEL, ROW_BYTES
+from shardraft.kv.scan import ROW_BYTES
 from shardraft.kv.walk import KeyCount, KeyWalk
+from shardraft.levels import KEY_INDEX_LEVEL
 from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range, routing_key, slot_of, slot_range
 from shardraft.shards.shard_map import ShardMap
 from tests.contracts.store_world import CLUSTER, SHARD_MAP, StoreFixtures, send_snapshot

@@ -9,12 +9,13 @@ import pytest
 
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, PUT, Batch, BatchResult, Expiring, Stored
 from shardraft.kv.machine import MachineState, SessionRecord
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.entry import EntryKind, decode_entry, encode_entry
 from shardraft.raft.ready import HardState, LogWrite
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import HostAddress, Partitioning, Shard, ShardMap
 from shardraft.storage.store import open_store
-from shardraft.types import FEATURE_LEVEL, Membership
+from shardraft.types import Membership
 from shardraft.wire.batch import CapnpBatchCodec
 from tests.contracts.store_world import append, scanned
 

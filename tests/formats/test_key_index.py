@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from shardraft.kv.records import decode_record
-from shardraft.kv.scan import KEY_INDEX_LEVEL
+from shardraft.levels import KEY_INDEX_LEVEL
 from shardraft.shards.keyspace import KeyRange, Partitioning
 from shardraft.storage.store import open_store
 from tests.contracts.store_world import scanned

@@ -14,9 +14,9 @@ from shardraft.gateway import Gateway
 from shardraft.gateway.ui import lock_list
 from shardraft.gateway.ui.events import EVENTS_MAX
 from shardraft.gateway.ui.survey import GAP_SECONDS_MAX, HISTORY_SECONDS_MAX, SharedSurvey
+from shardraft.levels import SPLITS_LEVEL
 from shardraft.placement.state import state_of
 from shardraft.requests.admin import LevelStatus, PeerStatus
-from shardraft.shards.splits import SPLITS_LEVEL
 from shardraft_router import blocking
 from tests.eventually import eventually
 from tests.gateway.calling import served

@@ -50,11 +50,12 @@ from shardraft.host.turn import (
     Turn,
 )
 from shardraft.kv.commands import PUT, Batch
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.requests import ClientReply, ClientRequest, WriteRequest
 from shardraft.shards.shard_map import HostAddress, Partitioning, ShardMap
 from shardraft.sim.codec import PlainCodec
 from shardraft.sim.store import SimStore
-from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD
+from shardraft.types import LEVEL_NOT_HELD
 
 CLUSTER_ID = b"c" * 16
 CLIENT = 1

@@ -19,10 +19,11 @@ from shardraft.host.messages import (
     SnapshotDelegationReply,
 )
 from shardraft.host.voter import Voter
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.core import Raft
 from shardraft.raft.messages import AppendEntries, Heartbeat
 from shardraft.raft.ready import Refused
-from shardraft.types import FEATURE_LEVEL, TERM_MAX
+from shardraft.types import TERM_MAX
 from tests.host.cluster import Cluster, Process
 from tests.host.test_compaction import LaggingFollower, count_events
 from tests.host.test_host import SHARD, put

@@ -5,10 +5,11 @@ import pytest
 from shardraft.config import HostConfig, Limits
 from shardraft.errors import PermissionDenied, TooLarge
 from shardraft.host.transactions.snapshot_reads import SnapshotReads
-from shardraft.kv.commands import CHECK_RANGE, RANGES_LEVEL, RANGES_NOT_IN_USE, Outcome
+from shardraft.kv.commands import CHECK_RANGE, RANGES_NOT_IN_USE, Outcome
 from shardraft.kv.ranges import RangeQuery, encode_query
 from shardraft.kv.transactions.steps import Apply
 from shardraft.kv.transactions.table import Hold
+from shardraft.levels import RANGES_LEVEL
 from shardraft.requests import Consistency, ReadRequest, ReserveRequest, WriteRequest
 from shardraft.requests.snapshot_reads import batch_of_read, decode_rows, encode_item
 from shardraft.shards.keyspace import KeyRange, prefix_range

@@ -25,10 +25,10 @@ from shardraft.kv.expiries import EXPIRY_BUDGET, ExpiredKeys
 from shardraft.kv.machine import MachineImage, MachineState, ShardStateMachine
 from shardraft.kv.records import decode_record, encode_record
 from shardraft.kv.renewals import renewed
-from shardraft.kv.scan import Scan
+from shardraft.kv.scan import RowIterator
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.shards.keyspace import KeyRange
 from shardraft.sim.store import look_up
-from shardraft.types import FEATURE_LEVEL
 
 SHARD = 7
 SESSION = b"session-0-------"
@@ -107,7 +107,9 @@ class MemoryStore:
         self.reads += 1
         return look_up(keys, self.rows.get, bytes_max)
 
-    def scan(self, shard: int, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False) -> Scan:
+    def scan(
+        self, shard: int, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+    ) -> RowIterator:
         assert shard == self.state.shard
         for key in sorted(filter(KeyRange(start, end).holds, self.rows.keys() | self.deleted), reverse=reverse):
             if within is None or within.holds(key[2:]):

@@ -16,7 +16,6 @@ from shardraft.kv.commands import (
     KEEP,
     PUT_EXPIRING,
     RANGE_CHECKS_MAX,
-    RANGES_LEVEL,
     Outcome,
     Refusal,
     check_batch,
@@ -26,6 +25,7 @@ from shardraft.kv.commands import (
 from shardraft.kv.ranges import RangeQuery, SortedKeys, encode_query
 from shardraft.kv.transactions.apply import apply_steps, prefetch_steps
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Status, decode_steps, encode_step
+from shardraft.levels import RANGES_LEVEL
 from shardraft.raft.entry import decode_entry
 from shardraft.requests import Consistency, ReadRequest
 from shardraft.requests.snapshot_reads import batch_of_read, check_snapshot_read, decode_rows, encode_item

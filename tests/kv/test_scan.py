@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from shardraft.kv.buffer import Layer
 from shardraft.kv.commands import Stored
 from shardraft.kv.records import encode_record
-from shardraft.kv.scan import ROW_BYTES, Page, Scan, read_page
+from shardraft.kv.scan import ROW_BYTES, Page, RowIterator, read_page
 from tests.kv.replica import Replica, delete, put
 
 NO_END, NO_LIMIT = b"", 1 << 40
@@ -153,7 +153,7 @@ def test_paged_scans_match_a_full_merge_of_all_layers(
     entries_max: int,
     bytes_max: int,
 ) -> None:
-    def stored_rows(low: bytes) -> Scan:
+    def stored_rows(low: bytes) -> RowIterator:
         for key in sorted(stored):
             if low <= key and (not end or key < end):
                 yield key, encode_record(key, stored[key])

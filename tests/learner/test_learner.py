@@ -20,8 +20,9 @@ from shardraft.learner.messages import (
     ParentHello,
 )
 from shardraft.learner.ready import Following, LearnerReady
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.shards.shard_map import HostAddress, ShardMap
-from shardraft.types import FEATURE_LEVEL, NO_HOST, Index
+from shardraft.types import NO_HOST, Index
 from tests.learner.logs import SHARD, ListLog, ListShard, entries, entry
 
 US, PARENT, GRANDPARENT = 50, 20, 1

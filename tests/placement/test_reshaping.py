@@ -6,6 +6,7 @@ import attrs
 import pytest
 
 from shardraft.config import PlannerConfig
+from shardraft.levels import SPLITS_LEVEL
 from shardraft.placement.planner import RELIEF_PERCENT_MIN, Action, describe, plan
 from shardraft.placement.reshaping import (
     DOMINANT_BYTES_MIN,
@@ -14,7 +15,7 @@ from shardraft.placement.reshaping import (
     dominant_shard,
     reshape_advice,
 )
-from shardraft.shards.splits import SHARDS_MAX, SPLITS_LEVEL
+from shardraft.shards.splits import SHARDS_MAX
 from tests.placement.test_planner import DEAD, MOVE, actions, cluster
 
 LIMIT = PlannerConfig().split_bytes

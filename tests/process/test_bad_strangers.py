@@ -7,7 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from shardraft.errors import ErrorCode
-from shardraft.types import FEATURE_LEVEL, HostId
+from shardraft.levels import FEATURE_LEVEL
+from shardraft.types import HostId
 from shardraft.wire.hello import Hello, Role, encode_hello
 from tests.eventually import eventually
 from tests.process.attack import hello_refusal, others_unharmed

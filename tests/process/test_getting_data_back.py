@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from shardraft.cli.main import run
+from shardraft.levels import STORED_LIMITS_LEVEL
 from shardraft.storage.backup_file import read_backup
-from shardraft.storage.limits_file import STORED_LIMITS_LEVEL
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint, process_cluster

@@ -17,7 +17,8 @@ from pathlib import Path
 import pytest
 
 from shardraft.cli.main import run
-from shardraft.types import FEATURE_LEVEL, HostId
+from shardraft.levels import FEATURE_LEVEL
+from shardraft.types import HostId
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint, process_cluster
 from tests.process.server_process import ServerProcess

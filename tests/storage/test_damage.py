@@ -10,11 +10,11 @@ import pytest
 
 from shardraft.errors import SnapshotRefused, StorageError
 from shardraft.kv.commands import Stored
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.storage.layout import FORMAT_BYTES, encode_base, encode_format, shard_key
 from shardraft.storage.log.blocks import BLOCK_HEADER_BYTES, ItemKind
 from shardraft.storage.log.shard_logs import base_item, shard_item
 from shardraft.storage.store import DiskStore, open_store
-from shardraft.types import FEATURE_LEVEL
 from shardraft.wire.stored import encode_machine_state, encode_shard_map
 from tests.contracts.store_world import CLUSTER, HOST, SHARD_MAP, entry, read, scanned, state_at
 from tests.storage.conftest import DiskWorld, flip_everywhere, write_block

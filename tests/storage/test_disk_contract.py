@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardraft.types import FEATURE_LEVEL
+from shardraft.levels import FEATURE_LEVEL
 from tests.contracts.store_replicas import StoreReplicasContract
 from tests.contracts.store_snapshots import StoreSnapshotsContract
 from tests.contracts.store_suite import StoreContract, StoreWorld

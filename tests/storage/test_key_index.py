@@ -7,7 +7,8 @@ import random
 import pytest
 
 from shardraft.errors import StorageError
-from shardraft.kv.scan import KEY_INDEX_LEVEL, ROW_BYTES
+from shardraft.kv.scan import ROW_BYTES
+from shardraft.levels import KEY_INDEX_LEVEL
 from shardraft.octets.functions import list_index
 from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range
 from shardraft.storage.layout import INDEX_BLOCK_PREFIX, INDEX_END, INDEX_MARKER_KEY

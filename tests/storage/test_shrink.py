@@ -14,13 +14,14 @@ from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.host.turn import LogBatch
 from shardraft.kv.commands import DELETE, PUT, Batch, Stored
+from shardraft.levels import STORED_LIMITS_LEVEL
 from shardraft.raft.entry import EntryKind, encode_entry
 from shardraft.raft.ready import HardState, LogWrite
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage import environment, shrink
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.identity import create_data_directory
-from shardraft.storage.limits_file import LIMITS_NAME, STORED_LIMITS_LEVEL, read_limits, write_limits
+from shardraft.storage.limits_file import LIMITS_NAME, read_limits, write_limits
 from shardraft.storage.shrink import shrink_state
 from shardraft.storage.state import writing
 from shardraft.storage.store import DiskStore, open_store

@@ -9,10 +9,10 @@ from shardraft.kv.commands import Expiring
 from shardraft.kv.expiries import EXPIRY_BUDGET, SKIPPED_ROWS_MAX
 from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.renewals import Renewal
+from shardraft.levels import SEPARATE_INDEXES_LEVEL
 from shardraft.shards.keyspace import KeyRange
 from shardraft.storage.layout import EXPIRY_KEY, SHARD_KEY
 from shardraft.storage.state import reading
-from shardraft.storage.state.expiries import SEPARATE_INDEXES_LEVEL
 from tests.contracts.store_splits import CHILD, HIGH, LOW, PARENT, assert_holds, prepare_split, rows_of, split
 from tests.contracts.store_world import SHARD_MAP, flush, image_of, send_snapshot, started
 

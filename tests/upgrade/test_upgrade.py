@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 
 from shardraft.cli.main import run as command
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.shards.founding import is_complete
 from shardraft.storage.identity_record import read_record
-from shardraft.types import FEATURE_LEVEL, HostId
+from shardraft.types import HostId
 from tests.eventually import eventually
 from tests.process.cluster import BEHIND_UNDER_LOAD_MAX, ProcessCluster
 from tests.process.server_process import environment_of, python_of

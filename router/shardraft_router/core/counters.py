@@ -11,8 +11,9 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError
-from shardraft.kv.commands import ABSENT, ADD, ADD_LEVEL, ANY_REVISION, PRESENT, PRESENT_LEVEL, PUT_EXPIRING, with_ttl
+from shardraft.kv.commands import ABSENT, ADD, ANY_REVISION, PRESENT, PUT_EXPIRING, with_ttl
 from shardraft.kv.counters import ADD_VALUE, AMOUNT_MAX, parse_counter
+from shardraft.levels import ADD_LEVEL, PRESENT_LEVEL
 from shardraft.requests import Consistency
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US

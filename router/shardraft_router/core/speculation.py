@@ -12,8 +12,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from shardraft.kv.commands import ADD, ADD_LEVEL, ANY_REVISION, PRESENT, PRESENT_LEVEL, BatchResult, Outcome
+from shardraft.kv.commands import ADD, ANY_REVISION, PRESENT, BatchResult, Outcome
 from shardraft.kv.counters import ADD_VALUE, AMOUNT_MAX, decode_total
+from shardraft.levels import ADD_LEVEL, PRESENT_LEVEL
 from shardraft.requests import ClientRequest, Consistency, ReadReply, ReadRequest, WriteReply, WriteRequest
 from shardraft.types import Index, ShardId
 from shardraft_router.core.batches import NO_POSITIONS, BatchCalls, FrozenBatch

@@ -14,8 +14,9 @@ from shardraft.errors import (
     ShardraftError,
     WrongShard,
 )
-from shardraft.kv.commands import ANY_REVISION, GROUPS_LEVEL, KEEP, Batch, BatchResult, Outcome
+from shardraft.kv.commands import ANY_REVISION, KEEP, Batch, BatchResult, Outcome
 from shardraft.kv.counters import decode_total
+from shardraft.levels import GROUPS_LEVEL
 from shardraft.requests import ClientReply, ErrorReply, WriteReply, WriteRequest
 from shardraft.requests.error_texts import LEVEL_NOT_IN_USE
 from shardraft_router.core.batches import (

@@ -15,6 +15,7 @@ from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftErr
 from shardraft.host.context import HostContext
 from shardraft.host.events import SnapshotNotSpooled, SnapshotSpooled
 from shardraft.host.turn import DropSnapshot, OutdatedBackup, SpoolSnapshot
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.requests import ErrorReply
 from shardraft.requests.recovery import (
     PAUSE_MS_MAX,
@@ -24,7 +25,7 @@ from shardraft.requests.recovery import (
     PinRequest,
     RecoveryReply,
 )
-from shardraft.types import FEATURE_LEVEL, Index, ShardId
+from shardraft.types import Index, ShardId
 
 FETCHES_MAX: Final = 4
 """The most connections that may fetch snapshots from one host at a time. Further ones get ``Overloaded``."""

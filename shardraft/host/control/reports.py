@@ -16,6 +16,7 @@ from shardraft.host.splits.guards import is_splitting
 from shardraft.host.splits.sizes import ShardSizes
 from shardraft.host.splits.timers import SplitTimers
 from shardraft.host.voter import Voter, followers_of, live_followers
+from shardraft.levels import PLANNER_LEVEL
 from shardraft.placement.coordinator import Coordinator
 from shardraft.requests import ErrorReply
 from shardraft.requests.admin import PeerStatus
@@ -31,7 +32,6 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import REGISTER_SHARD, decode_splits
 from shardraft.types import NO_HOST, HostId, ShardId
 
-PLANNER_LEVEL: Final = 1
 PEER_SILENCE_US_MAX: Final = 3_000_000
 """A peer to which this host cannot connect counts as running for this long after its last message."""
 BOUNDARY_SEARCHES_MAX: Final = 16

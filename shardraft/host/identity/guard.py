@@ -13,6 +13,7 @@ from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.host.identity.founding import next_vote, supporters, with_new_ballot
 from shardraft.host.identity.incarnations import FENCED, KnownIncarnations, Start
 from shardraft.host.identity.record import IdentityRecord
+from shardraft.levels import FOUNDING_LEVEL
 from shardraft.requests.error_texts import DIFFERENT_CLUSTER
 from shardraft.shards.founding import (
     FOUNDERS_MAX,
@@ -28,8 +29,6 @@ from shardraft.shards.founding import (
 )
 from shardraft.types import HostId, ReplicaId, ShardId
 
-FOUNDING_LEVEL: Final = 2
-"""The feature level at which an existing cluster commits its founding id."""
 BALLOT_US: Final = (1_000_000, 2_000_000)
 """A ballot is replaced if it makes no progress for a random time in this range, because its owner may have crashed."""
 _BALLOT_BACKOFF_MAX: Final = 16

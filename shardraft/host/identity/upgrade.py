@@ -11,7 +11,8 @@ import attrs
 
 from shardraft.errors import Overloaded
 from shardraft.host.host import Host
-from shardraft.host.identity.guard import FOUNDING_LEVEL, IdentityGuard
+from shardraft.host.identity.guard import IdentityGuard
+from shardraft.levels import FOUNDING_LEVEL
 from shardraft.raft.entry import EntryKind
 from shardraft.shards.founding import FOUNDING_ID_BYTES, UPGRADED
 

@@ -19,6 +19,7 @@ from shardraft.host.messages import Ask, Proof
 from shardraft.host.pending import Pending
 from shardraft.host.replica import Replica
 from shardraft.host.voter import Voter
+from shardraft.levels import HEALING_LEVEL
 from shardraft.requests import NO_KEYS, Consistency, ReadRequest, ScanRequest
 from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
 
@@ -249,7 +250,7 @@ class Proofs:
     @property
     def can_ask(self) -> bool:
         """Whether all other hosts understand ``Ask`` (feature level 1). Until then only a leader has proofs."""
-        return self._levels.in_use >= 1
+        return self._levels.in_use >= HEALING_LEVEL
 
     def _of(self, replica: Replica) -> _ShardProofs:
         shard = self._shards.get(replica.shard)

@@ -16,11 +16,12 @@ from shardraft.host.pending import Pending
 from shardraft.host.splits.durations import DRAIN_US_MAX
 from shardraft.host.splits.guards import awaits_child
 from shardraft.host.voter import Voter
-from shardraft.kv.splits import CANCEL, DIVIDE, FLUSH, INHERITED_SESSIONS_LEVEL, RECORD, SplitStep, encode_split_step
+from shardraft.kv.splits import CANCEL, DIVIDE, FLUSH, RECORD, SplitStep, encode_split_step
+from shardraft.levels import INHERITED_SESSIONS_LEVEL, SPLITS_LEVEL
 from shardraft.raft.entry import EntryKind
 from shardraft.raft.membership import encode_membership
 from shardraft.requests.splits import RecordSplitRequest, SplitReply, SplitRequest
-from shardraft.shards.splits import REGISTER_SHARD, SPLITS_LEVEL, Split, decode_splits
+from shardraft.shards.splits import REGISTER_SHARD, Split, decode_splits
 from shardraft.types import NEVER_US, Index, ShardId
 
 FLUSH_US_MAX: Final = 5_000_000

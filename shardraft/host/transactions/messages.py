@@ -65,8 +65,6 @@ class RouteSignal(IntEnum):
 
 Item: TypeAlias = Prepare | Apply | OpenList | Vote | Receipt | OpenListRequest | DelaySplits | RouteSignal
 
-DELAY_SPLITS_LEVEL: Final = 3
-"""The feature level that ``DelaySplits`` needs."""
 
 _VOTE: Final = 32
 _RECEIPT: Final = 33

@@ -10,9 +10,10 @@ from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from shardraft.host.transactions.context import TransactionContext
-from shardraft.host.transactions.messages import DELAY_SPLITS_LEVEL, DelaySplits
+from shardraft.host.transactions.messages import DelaySplits
 from shardraft.kv.commands import CHECK_RANGE, Batch
 from shardraft.kv.transactions.table import RECORDS_MAX
+from shardraft.levels import DELAY_SPLITS_LEVEL
 from shardraft.shards.splits import REGISTER_SHARD
 from shardraft.types import ShardId
 

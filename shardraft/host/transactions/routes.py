@@ -13,10 +13,9 @@ from typing import Final
 from shardraft.host.context import HostContext
 from shardraft.host.messages import TransactionMessage
 from shardraft.host.transactions.messages import RouteSignal, encode_item
+from shardraft.levels import ROUTES_LEVEL
 from shardraft.types import NO_HOST, NO_SHARD, HostId, ShardId
 
-ROUTES_LEVEL: Final = 3
-"""The feature level from which all hosts understand a ``RouteSignal``."""
 SEARCH_US_MIN: Final = 400_000
 """A host starts a search for a shard only if it has not taken part in one for this long."""
 DETOUR_US_MAX: Final = 10_000_000

@@ -6,8 +6,9 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from shardraft.host.events import RequestReceived
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.requests import HoldLevelRequest
-from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD
+from shardraft.types import LEVEL_NOT_HELD
 
 if TYPE_CHECKING:
     from shardraft.sim.process import Process

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
-from shardraft.host.control.reports import PLANNER_LEVEL
 from shardraft.host.events import HostDiscovered
+from shardraft.levels import PLANNER_LEVEL
 from shardraft.placement.coordinator import Move
 from shardraft.placement.planner import describe
 from shardraft.requests import ChangeMembersReply, ClientReply

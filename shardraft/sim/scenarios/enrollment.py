@@ -22,6 +22,7 @@ from shardraft.host.identity.upgrade import acquire_founding_id
 from shardraft.host.messages import LevelNotice, PeerMessage
 from shardraft.host.ports import Recovered
 from shardraft.host.turn import Turn
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.requests import ClientReply
 from shardraft.requests.placement import REJOIN_REPORT_REQUEST, HostReport
 from shardraft.shards.founding import PeerIdentity, may_match
@@ -35,7 +36,7 @@ from shardraft.sim.network import Network
 from shardraft.sim.peers import PeerLinks
 from shardraft.sim.process import Process
 from shardraft.sim.store import SimStore
-from shardraft.types import FEATURE_LEVEL, HostId
+from shardraft.types import HostId
 
 _PROBE_US: Final = (5_000, 100_000)
 _POLL_US: Final = 250_000

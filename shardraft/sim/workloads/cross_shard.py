@@ -14,8 +14,8 @@ from typing import Final
 import attrs
 
 from shardraft.errors import Conflict, ShardraftError
-from shardraft.host.transactions.routes import ROUTES_LEVEL
-from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, TRANSACTIONS_LEVEL, with_ttl
+from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
+from shardraft.levels import ROUTES_LEVEL, TRANSACTIONS_LEVEL
 from shardraft.requests import Consistency
 from shardraft.requests.error_texts import OUTCOME_LOST
 from shardraft.shards.keyspace import KeyRange, prefix_range

@@ -21,6 +21,7 @@ from shardraft.errors import SnapshotFailed, SnapshotRefused, StorageError
 from shardraft.host.ports import Convert
 from shardraft.kv.commands import Expiry
 from shardraft.kv.machine import MachineState
+from shardraft.levels import NAMESPACES_LEVEL
 from shardraft.storage.snapshots.files import (
     ChunkFile,
     Record,
@@ -298,7 +299,7 @@ class IncomingSnapshots:
         self._refused.pop(shard, None)
         snapshot = CheckedSnapshot(shard, data)
         least_bytes = snapshot.remaining_bytes(data, self._chunk_bytes)
-        if self._state.level:
+        if self._state.level >= NAMESPACES_LEVEL:
             self._check_space(shard, least_bytes, self._space_for_state)
             self._staged[shard] = _StagedInNamespace(snapshot, self._state, self._space_for_state)
         else:

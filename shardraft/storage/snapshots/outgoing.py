@@ -16,6 +16,7 @@ import attrs
 
 from shardraft.errors import SnapshotFailed, SnapshotRefused
 from shardraft.kv.records import check_record
+from shardraft.levels import EXPIRY_LEVEL, STATE_CHUNKS_LEVEL
 from shardraft.storage.environment import Transaction
 from shardraft.storage.pacing import LoopPace
 from shardraft.storage.snapshots.files import (
@@ -117,7 +118,7 @@ class OutgoingSnapshots:
             self._check_space(transaction, shard, namespace)
             self._state.check_namespace(transaction, namespace, self._pace.yield_to_loop)
             machine = encode_machine_state(attrs.evolve(state, history=b""))
-            state_chunks = list(encode_state(machine, self._chunk_bytes)) if level else []
+            state_chunks = list(encode_state(machine, self._chunk_bytes)) if level >= STATE_CHUNKS_LEVEL else []
             records = _checked(self._state.records(transaction, namespace))
             record_chunks = encode_records(records, self._chunk_bytes, 1 + len(state_chunks))
             for number, (chunk, count) in enumerate(chain(zip(state_chunks, repeat(0)), record_chunks), 1):
@@ -125,14 +126,14 @@ class OutgoingSnapshots:
                 self._pace.yield_to_loop()
                 keys += count
                 digest = add_to_digest(digest, chunk)
-            if level:
+            if level >= EXPIRY_LEVEL:
                 for chunk in encode_expiries(
                     self._state.expiries(transaction, namespace), self._chunk_bytes, len(file) + 1
                 ):
                     self._write(file, shard, len(file) + 1, chunk)
                     digest = add_to_digest(digest, chunk)
         chunks = len(file) + 1
-        inline = b"" if level else machine
+        inline = b"" if level >= STATE_CHUNKS_LEVEL else machine
         manifest = encode_manifest(Manifest(shard, chunks, keys, digest, len(machine), inline, file.size))
         if len(manifest) > self._chunk_bytes_max:
             raise SnapshotFailed(

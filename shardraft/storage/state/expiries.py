@@ -16,7 +16,6 @@ import heapq
 from bisect import bisect_right
 from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import groupby
-from typing import Final
 
 from shardraft.errors import StorageError
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
@@ -25,9 +24,6 @@ from shardraft.storage.environment import Cursor, Database, Transaction
 from shardraft.storage.layout import EXPIRY_KEY, RENEWAL_MARK, SHARD_KEY, ExpiryIndex, decode_expiry_indexes
 from shardraft.storage.state.namespaces import KeyNamespace
 from shardraft.storage.state.runs import DELETED, Row
-
-SEPARATE_INDEXES_LEVEL: Final = 3
-"""The feature level from which separate indexes are stored. Earlier versions would delete their rows as unowned."""
 
 
 class ExpiryIndexes:

@@ -18,7 +18,7 @@ from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineState
 from shardraft.kv.records import decode_record
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, renewed
-from shardraft.kv.scan import IndexedKeys, Scan, skip_scan, skip_scan_back
+from shardraft.kv.scan import IndexedKeys, RowIterator, skip_scan, skip_scan_back
 from shardraft.octets.functions import find_row
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
@@ -193,7 +193,7 @@ class StateReader(Environment):
 
     def scan(
         self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
-    ) -> Scan:
+    ) -> RowIterator:
         """Yield the routing keys and unverified records in [``start``, ``end``); see ``host.ports.Store.scan``."""
         namespace = self.namespaces[shard]
         with self.reading(KEYS) as transaction:

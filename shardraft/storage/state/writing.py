@@ -20,8 +20,15 @@ from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import Expiry
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.records import Record, encode_record
-from shardraft.kv.renewals import RENEWALS_LEVEL, renewed
-from shardraft.kv.scan import KEY_INDEX_LEVEL
+from shardraft.kv.renewals import renewed
+from shardraft.levels import (
+    EXPIRY_LEVEL,
+    FEATURE_LEVEL,
+    KEY_INDEX_LEVEL,
+    NAMESPACES_LEVEL,
+    RENEWALS_LEVEL,
+    SEPARATE_INDEXES_LEVEL,
+)
 from shardraft.octets.functions import crc32
 from shardraft.shards.keyspace import KeyRange, Partitioning
 from shardraft.shards.shard_map import Shard, ShardMap
@@ -59,7 +66,7 @@ from shardraft.storage.layout import (
 )
 from shardraft.storage.pacing import Pace
 from shardraft.storage.state.digests import DigestedTree, compare_digests, read_rows
-from shardraft.storage.state.expiries import SEPARATE_INDEXES_LEVEL, ExpiryIndexes, expiry_rows
+from shardraft.storage.state.expiries import ExpiryIndexes, expiry_rows
 from shardraft.storage.state.indexing import Indexer, rows_for_run
 from shardraft.storage.state.namespaces import (
     AFTER_ALL_KEYS,
@@ -92,7 +99,7 @@ from shardraft.storage.state.runs import (
     with_deletions,
 )
 from shardraft.storage.state.scrubbing import Scrubbing
-from shardraft.types import FEATURE_LEVEL, LEVEL_NOT_HELD, HostId, Identity, ReplicaId, ShardId
+from shardraft.types import LEVEL_NOT_HELD, HostId, Identity, ReplicaId, ShardId
 from shardraft.wire.stored import (
     decode_namespace,
     decode_shard_map,
@@ -393,7 +400,7 @@ class StateEnvironment(StateReader):
     def _put_all_but_keys(self, transaction: Transaction, image: MachineImage) -> None:
         self._put_machine(transaction, image.state)
         if image.expiries:
-            assert self.level, "the feature level must be raised before expiring keys are stored"
+            assert self.level >= EXPIRY_LEVEL, "the feature level must be raised before expiring keys are stored"
             namespace = self.namespaces[image.state.shard]
             rows = self._expiry_indexes(transaction).changes(namespace, image.expiries, self._digests.expiries)
             if self.level >= RENEWALS_LEVEL:
@@ -585,7 +592,7 @@ class StateEnvironment(StateReader):
         self._schedule_sweep(self.namespaces[shard])
         with self._changing() as transaction:
             put_replica(transaction, self.database(META), shard, replica, is_removed=True)
-            if not self.level:
+            if self.level < NAMESPACES_LEVEL:
                 self._delete_keys(transaction, shard)
             transaction.delete(shard_key(shard), db=self._machines)
             self._digests.indexes.pop(shard, None)
@@ -723,7 +730,7 @@ class StateEnvironment(StateReader):
 
         At level 0 that is the shard id, which any removal has emptied.
         """
-        return self._new_namespace(transaction) if self.level else shard
+        return self._new_namespace(transaction) if self.level >= NAMESPACES_LEVEL else shard
 
     def _new_namespace(self, transaction: Transaction) -> int:
         """Allocate a namespace number that was never used on this host."""
@@ -736,7 +743,7 @@ class StateEnvironment(StateReader):
 
     def sweep(self) -> bool:
         """Delete a batch of rows that no shard owns, or move a batch of expiry rows. Returns whether more remain."""
-        if not (self.level and self._may_be_unowned):
+        if self.level < NAMESPACES_LEVEL or not self._may_be_unowned:
             return False
         namespaces = self._owned()
         with self.reading(EXPIRIES) as transaction:

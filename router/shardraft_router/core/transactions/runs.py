@@ -18,7 +18,8 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError, TooLarge, Unimplemented
-from shardraft.kv.commands import ABSENT, RANGE_DIVIDED, RANGES_LEVEL, RANGES_NOT_IN_USE, TRANSACTIONS_LEVEL
+from shardraft.kv.commands import ABSENT, RANGE_DIVIDED, RANGES_NOT_IN_USE
+from shardraft.levels import RANGES_LEVEL, TRANSACTIONS_LEVEL
 from shardraft.requests import Consistency
 from shardraft.requests.reservations import RESERVATION_MS_MAX
 from shardraft.shards.shard_map import ShardMap
