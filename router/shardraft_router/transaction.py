@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from shardraft.errors import DeadlineExceeded, InvalidArgument, ShardraftError, Unavailable
+from shardraft.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from shardraft.reporting import counted
 from shardraft.shards.keyspace import KeyRange
 from shardraft_router.core.keys import Key, encode_key, encode_keys, encode_range
@@ -64,6 +64,8 @@ class Transaction:
         self._workspace = run.workspace
         self._is_over = False
         self._calls_at_first_read: int | None = None
+        self._timeout: DeadlineExceeded | None = None
+        """The error of the first read that timed out."""
 
     def __repr__(self) -> str:
         counts = f"{counted(len(self._workspace.reads), 'key')} read, {len(self._workspace.writes)} written"
@@ -175,12 +177,16 @@ class Transaction:
             raise DeadlineExceeded("the deadline passed before the transaction could commit; it was not applied")
         if not driver.dispatcher.begin(left_seconds):
             await driver.wait_for_slot(left_seconds)
-        await _wait_for(steps, driver, self._signal)
+        try:
+            await _wait_for(steps, driver, self._signal)
+        except DeadlineExceeded as error:
+            self._timeout = self._timeout or error
+            raise
 
     async def _call(self, function: Callable[[Transaction], Awaitable[Result]]) -> Result:
         enclosing = _ENCLOSING.get()
-        _ENCLOSING.set(self)
         try:
+            _ENCLOSING.set(self)  # Inside the block, because a signal handler may raise as soon as this call returns.
             return await _start(function, self)
         finally:
             self._is_over = True
@@ -206,12 +212,15 @@ class Transaction:
         """
         return bool(self._workspace.reads) and self._calls_at_first_read != calls_started()
 
-    async def _has_read_stale(self) -> bool:
-        self._workspace.writes.clear()
+    async def _has_read_stale(self, error: Exception) -> bool:
+        """Returns whether out-of-date reads may have caused the function's ``error``. Raises if that is unknown."""
+        self._workspace.abandon(error)
         try:
             return not await self._commit()
-        except ShardraftError:
-            return False
+        except Exception as failure:
+            if isinstance(failure, DeadlineExceeded) and error is self._timeout:
+                return False  # Both report the same deadline, and the read's error says what it waited for.
+            raise failure from error
 
 
 def not_a_bucket(other: object) -> TypeError:
@@ -249,8 +258,8 @@ async def run_attempts(transaction: Transaction, function: Callable[[Transaction
         while True:
             try:
                 result = await transaction._call(function)
-            except Exception:  # Retry if the function read stale values, which may have caused its error.
-                if not await transaction._has_read_stale():
+            except Exception as error:  # Retry if the function read stale values, which may have caused its error.
+                if not await transaction._has_read_stale(error):
                     raise
             else:
                 if await transaction._commit():

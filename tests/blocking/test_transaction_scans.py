@@ -1,14 +1,17 @@
 """``transaction.scan`` and ``transaction.bucket`` in both clients, on a real host."""
 
+import sys
 from random import Random
 
 import pytest
 
 import shardraft_router
 from shardraft import testing
-from shardraft.kv.commands import RANGE_CHECKS_MAX
+from shardraft.kv.commands import COUNTED_KEYS_MAX, RANGE_CHECKS_MAX
 from shardraft.tls.authority import Authority
+from shardraft.types import NEVER_US
 from shardraft_router.blocking import TEXT, InvalidArgument, PermissionDenied, TooLarge, open_router
+from shardraft_router.transaction import _ENCLOSING
 
 
 @pytest.fixture(scope="module")
@@ -300,3 +303,91 @@ def test_the_ranges_of_a_transaction_are_limited_in_number_and_size():
             assert router.get("often") is None
             scan_often(allowed, 4, writes)
         assert router.get("often") == b"%d" % allowed
+
+
+@pytest.mark.parametrize(("writes", "reverse"), [(False, False), (True, False), (True, True)])
+def test_a_caught_refusal_of_a_scan_is_validated(router, writes, reverse):
+    router.put_many({b"full/%04d" % number: b"" for number in range(4100)})
+    seen = []
+
+    def is_full(transaction, meanwhile):
+        try:
+            transaction.scan(prefix="full/", reverse=reverse)
+            seen.append(False)
+        except TooLarge:
+            seen.append(True)
+        if writes:
+            transaction.put("paused", b"%d" % seen[-1])
+        meanwhile()
+
+    router.transact(lambda transaction: is_full(transaction, lambda: router.put("full/2000", b"changed")))
+    assert seen == [True]
+    router.transact(lambda transaction: is_full(transaction, lambda: router.delete_prefix("full/200")))
+    assert seen == [True, True, False]
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_repeated_and_overlapping_scans_count_once(router, writes):
+    router.put_many({b"again/%04d" % number + bytes(50): b"" for number in range(4000)})
+    counts = []
+
+    def function(transaction):
+        ends = [b"again/%04d" % (3980 + number) for number in range(18)]
+        counts.append(sum(len(transaction.scan(prefix="again/", end=end)) for end in ends))
+        if writes:
+            transaction.put("again", b"")
+
+    router.transact(function)
+    assert len(counts) == 1
+    assert counts[0] > COUNTED_KEYS_MAX
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_overlapping_scans_that_disagree_do_not_commit(router, writes):
+    prefix, seen = f"disagree/{writes}/", []
+
+    def function(transaction):
+        before = transaction.scan(prefix=prefix, end=prefix + "6")
+        if not seen:
+            router.put(prefix + "5", b"")
+        seen.append((len(before), len(transaction.scan(prefix=prefix, start=prefix + "4"))))
+        if writes:
+            transaction.put("disagree", b"")
+
+    router.transact(function)
+    assert seen == [(0, 1), (1, 1)]
+
+
+def test_an_error_whose_reads_cannot_be_validated_is_only_the_cause(router):
+    def audit(transaction):
+        transaction.get_many([b"audited/%d" % number for number in range(4097)])
+        raise LookupError("unbalanced")
+
+    with pytest.raises(TooLarge) as raised:
+        router.transact(audit)
+    assert isinstance(raised.value.__cause__, LookupError)
+
+
+def test_an_error_after_the_deadline_is_only_the_cause(router, monkeypatch):
+    def audit(transaction):
+        transaction.scan(prefix="audited/")
+        monkeypatch.setattr("shardraft_router.transaction.now_us", lambda: NEVER_US)
+        raise LookupError("unbalanced")
+
+    with pytest.raises(shardraft_router.DeadlineExceeded) as raised:
+        router.transact(audit)
+    assert isinstance(raised.value.__cause__, LookupError)
+
+
+def test_an_interrupt_at_the_start_of_the_function_does_not_nest_later_transactions(router):
+    def interrupt(frame, event, function):
+        if event == "c_return" and function == _ENCLOSING.set:
+            raise KeyboardInterrupt  # This also removes the hook.
+
+    sys.setprofile(interrupt)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            router.transact(lambda transaction: None)
+    finally:
+        sys.setprofile(None)
+    assert _ENCLOSING.get() is None

@@ -15,7 +15,7 @@ from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import Revision
 from shardraft_router.core.calls import SnapshotReadCall
-from shardraft_router.core.transactions.ranges import ScannedRange, counted_parts, parts_of
+from shardraft_router.core.transactions.ranges import ScannedRange, counted_parts, join_overlapping, parts_of
 
 _SPARE_ROWS: Final = 16
 """For a scan that reached its limit, each shard returns this many rows more than twice its earlier share."""
@@ -74,7 +74,7 @@ class RangeSnapshot:
 
     def add_rows(self, scans: Sequence[ScannedRange], keys_max: int, keys_only: bool) -> None:
         """Request the rows that an attempt needs if it repeats ``scans``."""
-        for pages in _join_pages(scans):
+        for pages in _without_repetitions(_join_pages(scans), keys_max):
             first, rows = pages[0], [row for page in pages for row in page.rows]
             # The next attempt may find more pages than this one.
             limit = min(keys_max + 1, 2 * sum([page.fetch_limit for page in pages]) - first.fetch_limit)
@@ -160,6 +160,8 @@ def is_unchanged(scan: ScannedRange, known: KnownRange) -> bool:
     """Returns whether the range that ``scan`` covered has the same keys and revisions in ``known``."""
     if known.keys != scan.covered:
         return False
+    if scan.is_too_large:
+        return len(known.rows) == len(scan.rows)
     return sorted([(row[0], row[2]) for row in scan.rows]) == [(row[0], row[2]) for row in known.rows]
 
 
@@ -175,6 +177,19 @@ def _join_pages(scans: Sequence[ScannedRange]) -> list[list[ScannedRange]]:
         else:
             groups.append([scan])
     return groups
+
+
+def _without_repetitions(groups: list[list[ScannedRange]], keys_max: int) -> list[list[ScannedRange]]:
+    """Join the groups of pages that fetch all of overlapping ranges, and keep one of each other group that repeats."""
+    whole: list[ScannedRange] = []
+    limited: dict[tuple[KeyRange, bool, int], list[ScannedRange]] = {}
+    for pages in groups:
+        first = pages[0]
+        if first.fetch_limit > keys_max and first.covered == first.wanted:
+            whole.append(first)
+        else:
+            limited[first.wanted, first.reverse, sum([page.fetch_limit for page in pages])] = pages
+    return [[scan] for scan in join_overlapping(whole)] + list(limited.values())
 
 
 def _continues(earlier: ScannedRange, later: ScannedRange) -> bool:

@@ -45,6 +45,8 @@ class ScannedRange:
         """The stored rows, in the order of the scan. After ``merge``, they are exactly those in ``covered``."""
         self.covered = wanted
         """The part of ``wanted`` on which the result depends. If the limit was reached, it ends at the last key."""
+        self.is_too_large = False
+        """Whether the scan raised ``TooLarge``. The attempt then depends only on the number of ``rows``."""
 
     def merge(self) -> list[tuple[bytes, bytes]]:
         """Apply the attempt's own writes and the limit to the fetched rows, and return the result of the scan."""
@@ -57,6 +59,62 @@ class ScannedRange:
             self.covered = keys_through(self.wanted, pairs[-1][0], self.reverse)
             self.rows = [row for row in self.rows if self.covered.holds(row[0])]
         return pairs
+
+    def mark_too_large(self) -> None:
+        self.is_too_large = True
+        if len(self.rows) >= self.fetch_limit:  # Keys after the last row were not fetched.
+            self.covered = keys_through(self.wanted, self.rows[-1][0], self.reverse)
+
+
+def join_overlapping(scans: Sequence[ScannedRange]) -> list[ScannedRange]:
+    """Return scans that cover the same keys as ``scans``, so that a key counts once against the limits of a check.
+
+    Checking them is equivalent to checking ``scans``, unless there is a ``first_disagreement``. Ranges that only touch
+    stay separate, because their union may be in more shards, or beyond the prefix of a certificate.
+    """
+    if len(scans) < 2:
+        return list(scans)
+    groups: list[list[ScannedRange]] = []
+    ends: list[bytes] = []
+    for scan in sorted([each for each in scans if not each.is_too_large], key=lambda each: each.covered.start):
+        end = scan.covered.end
+        if groups and (not ends[-1] or scan.covered.start < ends[-1]):
+            groups[-1].append(scan)
+            ends[-1] = max(ends[-1], end) if ends[-1] and end else b""
+        else:
+            groups.append([scan])
+            ends.append(end)
+    # Only the counts of these are checked, and the count of a union does not imply those of its parts.
+    too_large = {(scan.covered, len(scan.rows)): scan for scan in scans if scan.is_too_large}
+    return [_union(group, ends[index]) for index, group in enumerate(groups)] + list(too_large.values())
+
+
+def _union(scans: list[ScannedRange], end: bytes) -> ScannedRange:
+    first = scans[0]
+    if len(scans) == 1:
+        return first
+    # A conflict is reported at the start of ``wanted``, so that must be the start of one of the function's scans.
+    union = ScannedRange(KeyRange(first.wanted.start, end), False, None, {}, first.fetch_limit - 1)
+    union.covered = KeyRange(first.covered.start, end)
+    union.rows = sorted({row[0]: row for scan in scans for row in scan.rows}.values())
+    return union
+
+
+def first_disagreement(scans: Sequence[ScannedRange]) -> bytes:
+    """Return the start of a scan that lacks a key which another scan found in its range, or b"" if there is none."""
+    if len(scans) < 2:
+        return b""
+    complete = [scan for scan in scans if not scan.is_too_large]
+    keys = sorted({row[0] for scan in complete for row in scan.rows})
+    for scan in complete:
+        if _count_within(keys, scan.covered) != len(scan.rows):
+            return scan.wanted.start
+    return b""
+
+
+def _count_within(sorted_keys: list[bytes], span: KeyRange) -> int:
+    end = bisect_left(sorted_keys, span.end) if span.end else len(sorted_keys)
+    return end - bisect_left(sorted_keys, span.start)
 
 
 def parts_of(shard_map: ShardMap, keys: KeyRange) -> list[RangeQuery]:
@@ -75,11 +133,7 @@ def parts_of(shard_map: ShardMap, keys: KeyRange) -> list[RangeQuery]:
 def counted_parts(shard_map: ShardMap, keys: KeyRange, rows: Sequence[SnapshotRow]) -> list[tuple[RangeQuery, int]]:
     """Return each of ``parts_of`` with the number of ``rows`` that it selects."""
     routing_keys = sorted([shard_map.routing_key(row[0]) for row in rows if keys.holds(row[0])])
-    counted: list[tuple[RangeQuery, int]] = []
-    for part in parts_of(shard_map, keys):
-        end = bisect_left(routing_keys, part.span.end) if part.span.end else len(routing_keys)
-        counted.append((part, end - bisect_left(routing_keys, part.span.start)))
-    return counted
+    return [(part, _count_within(routing_keys, part.span)) for part in parts_of(shard_map, keys)]
 
 
 def range_checks(shard_map: ShardMap, scans: Sequence[ScannedRange]) -> dict[Operation, ScannedRange]:
@@ -88,7 +142,7 @@ def range_checks(shard_map: ShardMap, scans: Sequence[ScannedRange]) -> dict[Ope
     Any shard map is safe: a shard that no longer owns its whole part reports ``RANGE_DIVIDED``.
     """
     checks: dict[Operation, ScannedRange] = {}
-    for scan in scans:
+    for scan in join_overlapping(scans):
         for part, count in counted_parts(shard_map, scan.covered, scan.rows):
             checks[CHECK_RANGE, part.span.start, encode_query(part), count] = scan
     return checks

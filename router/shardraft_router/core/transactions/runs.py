@@ -35,7 +35,7 @@ from shardraft_router.core.transactions.range_snapshots import (
     check_range_count,
     is_unchanged,
 )
-from shardraft_router.core.transactions.ranges import ScannedRange, range_checks
+from shardraft_router.core.transactions.ranges import ScannedRange, first_disagreement, join_overlapping, range_checks
 from shardraft_router.core.transactions.reservations import LeaderAccess, Reservation
 from shardraft_router.core.transactions.reservations import Pause as Pause
 from shardraft_router.core.transactions.snapshot_fetch import SnapshotFetch, SnapshotReader, await_newer_map
@@ -202,8 +202,8 @@ class TransactionRun:
         shared, workspace = self._shared, self.workspace
         shared.turn_ends_us.pop(self, None)
         self._measure_attempt()
-        if workspace.changed_key:
-            self._lost_key = workspace.changed_key
+        self._lost_key = workspace.changed_key or first_disagreement(workspace.scans)
+        if self._lost_key:
             return
         if not workspace.writes:
             if not workspace.is_within_snapshot:
@@ -275,7 +275,7 @@ class TransactionRun:
             raise TooLarge(f"a transaction of {len(reads)} keys is above the limit of {keys_max}")
         absent = [key for key in keys if reads[key][1] == ABSENT]
         if scans:
-            yield from self._validate_ranges(scans, absent)
+            yield from self._validate_ranges(join_overlapping(scans), absent)
         else:
             yield from self._validate_absent(absent)
         yield from self._read_again([key for key in keys if reads[key][1] != ABSENT])

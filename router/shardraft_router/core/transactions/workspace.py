@@ -46,6 +46,8 @@ class Workspace:
         """The keys that a scan saw first and that were then read by name, which makes them possible guards."""
         self.missed_scans: list[bytes] = []
         """The start of each scan that fetched its rows from the shards, and not from ``snapshot_ranges``."""
+        self._scan_error: TooLarge | None = None
+        """The error of the last scan that was too large."""
 
     def has(self, key: bytes) -> bool:
         return key in self.writes or key in self.reads
@@ -106,23 +108,34 @@ class Workspace:
         return False
 
     def finish_scan(self, scan: ScannedRange, keys_max: int) -> list[tuple[bytes, bytes]]:
-        """Record the fetched rows of ``scan`` as read, and return its result. Raises ``TooLarge``."""
+        """Record the fetched rows of ``scan`` as read, and return its result.
+
+        Raises ``TooLarge``. The function may catch that and act on it, so the scan is validated in either case.
+        """
         pairs, reads = scan.merge(), self.reads
+        self.scans.append(scan)
+        for key, _, revision in scan.rows:
+            # The commit has only one condition for each key, so it could not detect this change.
+            if key in reads and reads[key][1] != revision:
+                self.changed_key = key
         unread = [row for row in scan.rows if row[0] not in reads]
         if len(reads) + len(unread) > keys_max:
-            raise TooLarge(
+            scan.mark_too_large()
+            error = self._scan_error = TooLarge(
                 f"the scan from {scan.wanted.start!r} takes the transaction above the limit of {keys_max} keys: "
                 "pass a limit, or scan a smaller range"
             )
+            raise error
         for key, value, revision in unread:
             reads[key] = value, revision
             self._listed.add(key)
-        for key, _, revision in scan.rows:
-            # The commit has only one condition for each key, so it could not detect this change.
-            if reads[key][1] != revision:
-                self.changed_key = key
-        self.scans.append(scan)
         return pairs
+
+    def abandon(self, error: Exception) -> None:
+        """Keep only what must be validated before the function's ``error`` is passed on."""
+        self.writes.clear()
+        if error is self._scan_error and self.scans[-1].is_too_large:
+            self.scans.pop()  # The function has not acted on the refusal, so a busy range need not delay it.
 
     def put(self, key: bytes, value: bytes, ttl_ms: int) -> None:
         """Buffer a put. With a ``ttl_ms`` of 0, the key keeps its expiry, including one set earlier in this attempt."""
