@@ -17,8 +17,9 @@ from shardraft_router.core import Call, HostCall, WriteGroup
 from shardraft_router.core.keys import Key, encode_items, encode_key, encode_keys, encode_range
 from shardraft_router.core.limits import STATE_BYTES_MAX, check_scan, expiring, ttl_ms_of
 from shardraft_router.core.locks.claims import Contender
-from shardraft_router.core.scans import Item, ScanPage, after_cursor, plan_scan, wanted_range
-from shardraft_router.core.scans import Scan as Cursor
+from shardraft_router.core.ordered_pages import ScanOptions
+from shardraft_router.core.scan_plans import plan_scan
+from shardraft_router.core.scans import Item, ScanCursor, ScanPage, after_cursor, wanted_range
 from shardraft_router.core.watches.local_replica import REPLICA_BYTES_MAX
 from shardraft_router.endpoints import parse_endpoint, parse_endpoints
 from shardraft_router.lock import Lease
@@ -330,9 +331,12 @@ class Router:
         consistency = consistency_of(policy, self._core)
         self._driver.begin(timeout_seconds)
         core, wanted = self._core, wanted_range(prefix, start, end)
+        options = ScanOptions(
+            consistency, limit, ordered=bool(ordered), reverse=bool(reverse), keys_only=bool(keys_only)
+        )
 
-        def plan(shard_map: ShardMap) -> Cursor:
-            return plan_scan(core, shard_map, wanted, bool(ordered), limit, consistency, bool(reverse), bool(keys_only))
+        def plan(shard_map: ShardMap) -> ScanCursor:
+            return plan_scan(core, shard_map, wanted, options)
 
         return Scan(self._driver, wanted, plan, timeout_seconds)
 

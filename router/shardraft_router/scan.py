@@ -9,11 +9,19 @@ from typing import TYPE_CHECKING
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
-from shardraft_router.core import Scan as Cursor
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import check_key, check_scan
 from shardraft_router.core.prefix_deletion import Deletion, PrefixDeletion
-from shardraft_router.core.scans import PAGE_BYTES_MAX, Count, Row, ScanItem, ScanPage, cursor_after, item_of
+from shardraft_router.core.scan_plans import plan_count
+from shardraft_router.core.scans import (
+    PAGE_BYTES_MAX,
+    Row,
+    ScanCursor,
+    ScanItem,
+    ScanPage,
+    cursor_after,
+    item_of,
+)
 from shardraft_router.core.tasks import Steps
 from shardraft_router.readings import age_since
 from shardraft_router.wrong_client import async_only
@@ -33,13 +41,13 @@ class Scan:
     """
 
     def __init__(
-        self, driver: Driver, keys: KeyRange, plan: Callable[[ShardMap], Cursor], timeout_seconds: float | None
+        self, driver: Driver, keys: KeyRange, plan: Callable[[ShardMap], ScanCursor], timeout_seconds: float | None
     ) -> None:
         self._driver = driver
         self._keys = keys
         self._plan = plan
         self._timeout_seconds = timeout_seconds
-        self._cursor: Cursor | None = None
+        self._cursor: ScanCursor | None = None
         self._rows: Iterator[Row] = iter(())
         self._closed = False
         self._is_reading = False
@@ -151,7 +159,7 @@ async def first_page(scan: Scan, limit: int, reverse: bool) -> ScanPage:
 async def count_keys(driver: Driver, keys: KeyRange, consistency: Freshness, timeout_seconds: float | None) -> int:
     """See ``Router.count``."""
     deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
-    count = Count(driver.core, await _shard_map(driver, deadline_us), keys, consistency)
+    count = plan_count(driver.core, await _shard_map(driver, deadline_us), keys, consistency)
     try:
         while not count.finished:
             while (call := count.step(deadline_us)) is not None:

@@ -64,6 +64,8 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``pacing``: delaying requests under load, so that batches are larger.
 - ``freshness``: read policies, and causal tokens.
 - ``scans``: ordered and unordered scans, and counts.
+- ``scan_plans``: choosing the cursor for a scan or a count.
+- ``scan_fallbacks``: scans and counts for hosts of earlier versions.
 - ``ordered_pages``: one page of an ordered scan, with a request per host.
 - ``counters``: ``add``.
 - ``prefix_deletion``: ``delete_prefix`` and ``delete_many``.
@@ -93,7 +95,7 @@ from shardraft_router.core.calls import (
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.exchange import Output
 from shardraft_router.core.limits import RouterLimits
-from shardraft_router.core.scans import Scan
+from shardraft_router.core.scans import ScanCursor
 
 __all__ = [
     "NEVER_US",
@@ -107,7 +109,7 @@ __all__ = [
     "ReadGroup",
     "RouterCore",
     "RouterLimits",
-    "Scan",
+    "ScanCursor",
     "WriteCall",
     "WriteGroup",
 ]

@@ -9,6 +9,8 @@ from __future__ import annotations
 from math import isqrt
 from typing import Final, Protocol
 
+import attrs
+
 from shardraft.errors import ErrorCode, ProtocolError, ShardraftError
 from shardraft.requests import (
     ClientReply,
@@ -27,6 +29,23 @@ from shardraft_router.core.routing.links import Link
 
 _DEVIATIONS: Final = 3
 """The margin, in standard deviations, by which a request's limit exceeds the expected share of its shards."""
+
+
+@attrs.frozen(slots=True)
+class ScanOptions:
+    """How a scan reads its range of keys. See ``Router.scan``."""
+
+    consistency: Freshness
+    limit: int | None = None
+    """The most rows of the whole scan."""
+    ordered: bool = True
+    reverse: bool = False
+    """Whether the order is descending. A reverse scan is ordered even without ``ordered``."""
+    keys_only: bool = False
+    count_only: bool = False
+
+    def with_limit(self, limit: int | None) -> ScanOptions:
+        return attrs.evolve(self, limit=limit)
 
 
 class PartAttempt(Protocol):
@@ -55,22 +74,17 @@ class OrderedPage(Group):
     Once it has succeeded, the spans of ``replies`` together are exactly ``spans``.
     """
 
-    __slots__ = (
-        "as_of_us", "count_only", "keys", "keys_only", "limit", "links", "replies", "reverse", "rows_wanted", "slots",
-        "spans",
-    )  # fmt: skip
+    __slots__ = ("as_of_us", "keys", "limit", "links", "options", "replies", "rows_wanted", "slots", "spans")
 
     def __init__(
-        self, keys: KeyRange, spans: list[KeyRange], limit: int, consistency: Freshness, deadline_us: int
+        self, keys: KeyRange, spans: list[KeyRange], limit: int, options: ScanOptions, deadline_us: int
     ) -> None:
         super().__init__(deadline_us)
         self.keys = keys
         self.spans = spans
         self.limit = limit
         """The most rows of each reply."""
-        self.reverse = False
-        self.keys_only = False
-        self.count_only = False
+        self.options = options
         self.rows_wanted = 0
         """If not 0, only this many rows of all ``slots`` are needed, so each host is asked for about its share."""
         self.slots = 0
@@ -79,7 +93,7 @@ class OrderedPage(Group):
         self.replies: list[HostPage] = []
         self.as_of_us = NEVER_US
         """The earliest ``as_of_us`` of any part."""
-        self.adopt([OrderedPart(self, span.start, span.end, consistency) for span in spans])
+        self.adopt([OrderedPart(self, span.start, span.end, options.consistency) for span in spans])
 
     def part_done(self, part: Call) -> bool:
         if part.error is None:
@@ -164,9 +178,9 @@ class SharedRequest:
             page.keys.start,
             page.keys.end,
             page.limit_for(self.parts),
-            page.reverse,
-            page.keys_only,
-            page.count_only,
+            page.options.reverse,
+            page.options.keys_only,
+            page.options.count_only,
         )
         exchange.send(self.link, self, request, now_us)
 
@@ -191,10 +205,10 @@ class SharedRequest:
     def _fits(self, reply: OrderedScanReply) -> bool:
         """Returns whether ``reply`` has a result for each part and the requested columns, and advances the scan."""
         page = self.page
-        rows = 0 if page.count_only else reply.count
+        rows = 0 if page.options.count_only else reply.count
         if reply.boundary and not (page.keys.start < reply.boundary and page.keys.holds(reply.boundary)):
             return False
-        has_columns = len(reply.keys) == rows and len(reply.values) == (0 if page.keys_only else rows)
+        has_columns = len(reply.keys) == rows and len(reply.values) == (0 if page.options.keys_only else rows)
         return has_columns and len(reply.parts) == len(self.parts)
 
     def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:

@@ -11,7 +11,8 @@ from shardraft.requests import Consistency
 from shardraft.shards.keyspace import LOCKS, Partitioning, prefix_range
 from shardraft_router.core.calls import WriteCall
 from shardraft_router.core.core import RouterCore
-from shardraft_router.core.scans import plan_scan
+from shardraft_router.core.ordered_pages import ScanOptions
+from shardraft_router.core.scan_plans import plan_scan
 from shardraft_router.core.tasks import Steps
 
 _LEADING: Final = re.compile(b"(" + re.escape(LOCKS) + rb").*[0-9a-f]{32}", re.DOTALL)
@@ -68,9 +69,8 @@ class PrefixDeletion(Deletion):
         super().__init__(core)
         self._prefix = prefix
         self._partitioning = shard_map.partitioning
-        self._scan = plan_scan(
-            core, shard_map, prefix_range(prefix), False, None, Consistency.LINEARIZABLE, keys_only=True
-        )
+        options = ScanOptions(Consistency.LINEARIZABLE, ordered=False, keys_only=True)
+        self._scan = plan_scan(core, shard_map, prefix_range(prefix), options)
 
     def run(self, next_deadline_us: Callable[[], int]) -> Steps:
         """Delete all keys with the prefix, and raise the first error.

@@ -33,7 +33,9 @@ from shardraft.types import HostId, Index, Revision, ShardId
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.calls import Call, PageCall, ReadCall, WriteCall
 from shardraft_router.core.freshness import Demand, Freshness, decode_token
-from shardraft_router.core.scans import Count, Row, Scan, plan_scan
+from shardraft_router.core.ordered_pages import ScanOptions
+from shardraft_router.core.scan_plans import plan_count, plan_scan
+from shardraft_router.core.scans import Count, Row, ScanCursor
 
 if TYPE_CHECKING:
     from shardraft.sim.world import World
@@ -152,7 +154,7 @@ class _Scanning:
     """A reader's scan or count in progress."""
 
     def __init__(
-        self, scan: Scan, check: ScanCheck, limit: int | None, reverse: bool, keys_only: bool, deadline_us: int
+        self, scan: ScanCursor, check: ScanCheck, limit: int | None, reverse: bool, keys_only: bool, deadline_us: int
     ) -> None:
         self.scan = scan
         self.check = check
@@ -287,11 +289,11 @@ class _ReplicaReader:
         is_linearizable = policy is Consistency.LINEARIZABLE or (isinstance(policy, Demand) and policy.age_us_max == 0)
         wanted, limit = random.choice(_SCANNED), random.choice((None, None, 1, 7))
         reverse, keys_only = random.random() < 0.5, random.random() < 0.3
-        scan: Scan
+        scan: ScanCursor
         if random.random() < 0.25:
-            scan = Count(core, shard_map, wanted, policy)
+            scan = plan_count(core, shard_map, wanted, policy)
         else:
-            scan = plan_scan(core, shard_map, wanted, True, limit, policy, reverse, keys_only)
+            scan = plan_scan(core, shard_map, wanted, ScanOptions(policy, limit, reverse=reverse, keys_only=keys_only))
         check = ScanCheck(self._world, wanted, None if is_linearizable else floors)
         self._continue_scan(_Scanning(scan, check, limit, reverse, keys_only, deadline_us))
 

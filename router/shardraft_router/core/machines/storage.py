@@ -17,6 +17,7 @@ from shardraft_router.core.calls import AtomicCall, Call
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.machines.errors import Diverged
 from shardraft_router.core.machines.format import MachineKeys, Manifest, decode_manifest
+from shardraft_router.core.ordered_pages import ScanOptions
 from shardraft_router.core.scans import PagedScan, Row
 from shardraft_router.core.tasks import Steps
 
@@ -154,7 +155,8 @@ class MachineStorage:
     ) -> Generator[Call, None, list[Row]]:
         shard_map = self._core.shard_map
         assert shard_map is not None, "the shard map must be known once the watch has started"
-        scan = PagedScan(self._core, shard_map, prefix_range(prefix), Consistency.LINEARIZABLE, limit, keys_only)
+        options = ScanOptions(Consistency.LINEARIZABLE, limit, keys_only=keys_only)
+        scan = PagedScan(self._core, shard_map, prefix_range(prefix), options)
         rows: list[Row] = []
         while not scan.finished:
             while (page := scan.step(self.deadline_us())) is not None:

@@ -26,7 +26,8 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import AtomicCall, ReadCall, ReadGroup
 from shardraft_router.core.exchange import Exchange
-from shardraft_router.core.scans import plan_scan
+from shardraft_router.core.ordered_pages import ScanOptions
+from shardraft_router.core.scan_plans import plan_scan
 from shardraft_router.core.tasks import CoreTasks, Steps
 from shardraft_router.core.transactions.key_queues import KeyQueues, KeyTicket
 from shardraft_router.core.transactions.missed_keys import MissedKeys
@@ -168,8 +169,8 @@ class TransactionRun:
 
     def fetch(self, scan: ScannedRange) -> Steps:
         """Fetch the rows of ``scan`` from the shards, between ``Workspace.begin_scan`` and ``finish_scan``."""
-        core, consistency = self._shared.core, Consistency.LINEARIZABLE
-        pages = plan_scan(core, self._shard_map, scan.wanted, True, scan.fetch_limit, consistency, reverse=scan.reverse)
+        options = ScanOptions(Consistency.LINEARIZABLE, scan.fetch_limit, reverse=scan.reverse)
+        pages = plan_scan(self._shared.core, self._shard_map, scan.wanted, options)
         try:
             while not pages.finished:
                 call = pages.step(self.deadline_us)

@@ -1,0 +1,24 @@
+"""Chooses the cursor for a scan or a count."""
+
+from __future__ import annotations
+
+from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.shard_map import ShardMap
+from shardraft_router.core.freshness import Freshness
+from shardraft_router.core.ordered_pages import ScanOptions
+from shardraft_router.core.scan_fallbacks import CountWithFallback, ScanWithFallback
+from shardraft_router.core.scans import Count, PagedScan, PageReader, ScanCursor, is_one_span
+
+
+def plan_scan(core: PageReader, shard_map: ShardMap, wanted: KeyRange, options: ScanOptions) -> ScanCursor:
+    """Return a cursor over the user keys in ``wanted``."""
+    # Routing keys are read directly if their order is the requested one, or if all keys are wanted in any order.
+    is_direct = is_one_span(shard_map, wanted) or (not options.ordered and wanted == KeyRange())
+    if (is_direct and not options.reverse) or wanted.is_empty() or options.limit == 0:
+        return PagedScan(core, shard_map, wanted, options)
+    return ScanWithFallback(core, shard_map, wanted, options)
+
+
+def plan_count(core: PageReader, shard_map: ShardMap, wanted: KeyRange, consistency: Freshness) -> Count:
+    """Return a cursor that counts the user keys in ``wanted``."""
+    return CountWithFallback(core, shard_map, wanted, consistency)
