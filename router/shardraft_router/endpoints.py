@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
@@ -64,7 +65,7 @@ def default_data_dir() -> Path | None:
     """Return the default data directory of ``shardraft dev``; None for a user without a home directory."""
     base = os.environ.get("XDG_DATA_HOME")
     try:
-        return (Path(base) if base else Path.home() / ".local" / "share") / "shardraft" / "dev"
+        return (Path(base).expanduser() if base else Path.home() / ".local" / "share") / "shardraft" / "dev"
     except RuntimeError:
         return None
 
@@ -104,6 +105,13 @@ def parse_endpoints(given: str | Sequence[str]) -> tuple[str, ...]:
 
 def parse_endpoint(text: str) -> Endpoint:
     """Parse one "HOST:PORT". Raises ``InvalidArgument`` if it is malformed."""
+    if not is_url(text) and (found := re.fullmatch(r"([^/?]+)(/[^?]+)?(/?\?.*)?", text)) and found[1] != text:
+        # The query is not repeated, because it may contain a password.
+        part = f"the path {found[2][:60]!r}" if found[2] else "a query"
+        remedy = "use router.bucket() for a prefix" if found[2] else "pass options as arguments"
+        raise InvalidArgument(
+            f"the endpoint {found[1][:60]!r} is followed by {part}: write only HOST:PORT, and {remedy}"
+        )
     try:
         return Endpoint.of(text)
     except ValueError as error:

@@ -56,3 +56,12 @@ def test_a_malformed_endpoint_is_rejected_with_the_reason(given: str | list[str]
 def test_an_endpoint_must_be_text() -> None:
     with pytest.raises(TypeError, match="not bytes"):
         parse_endpoints([b"h1:7001"])  # type: ignore[list-item]
+
+
+@pytest.mark.parametrize(
+    ("rest", "named"), [("/app", "the path '/app'"), ("?x=secret", "a query"), ("/?x=secret", "a query")]
+)
+def test_a_path_or_query_after_an_address_is_named(rest: str, named: str) -> None:
+    with pytest.raises(InvalidArgument, match=f"'h1:7400' is followed by {named}") as raised:
+        parse_endpoints(f"shardraft://h1:7400{rest}")
+    assert "secret" not in str(raised.value)

@@ -5,7 +5,6 @@ import socket
 import threading
 from contextlib import ExitStack, contextmanager
 from random import Random
-from urllib.parse import urlsplit
 
 import anyio
 import pytest
@@ -21,7 +20,6 @@ from shardraft.requests import StatusReply
 from shardraft.types import Endpoint
 from shardraft_router import blocking, open_router
 from shardraft_router.runtime import cluster_view
-from tests.blocking.test_router import driver_of
 from tests.eventually import eventually
 from tests.gateway.calling import Caller, head, read_response, served
 
@@ -85,9 +83,8 @@ def test_a_blocking_client_moves_to_another_url(cluster):
         urls = [url_of(first.enter_context(served(gateways[0]))), url_of(second.enter_context(served(gateways[1])))]
         with blocking.open_router(urls, timeout_seconds=60) as router:
             router.put("moved", LARGE)
-            # The other gateway may still have a connection too, which has served for discovery.
-            _, port = driver_of(router)._connections[cluster.endpoint].socket.getpeername()
-            {urlsplit(urls[0]).port: first, urlsplit(urls[1]).port: second}[port].close()
+            eventually(lambda: router.get("moved") and sum(each.tunnel.connections for each in gateways) == 1)
+            (first if gateways[0].tunnel.connections else second).close()
             assert router.get("moved") == LARGE
 
 
@@ -221,3 +218,13 @@ def test_standard_logging_shows_who_was_refused_and_why(cluster, caplog):
     with served_by_uvicorn(Gateway(cluster.endpoints, tunnel=True)) as call:
         assert call.raw(upgrade("/raft", "Origin: http://page.example")).status == 403
     assert "refused a caller at 127.0.0.1: the tunnel refuses browsers" in caplog.text
+
+
+@pytest.mark.slow
+def test_the_url_of_a_hosts_own_port_works_or_the_error_names_the_scheme():
+    with testing.cluster(shards=3) as three:
+        with blocking.open_router(f"http://{three.endpoints[0]}", timeout_seconds=60) as router:
+            router.put_many({f"key{number}": b"" for number in range(20)})
+            assert [each.host for each in router.status()] == [1, 2, 3]
+        with blocking.open_router(f"http://{three.endpoints[0]}".replace("127.0.0.1", "localhost")) as router:
+            eventually(lambda: "own address without http://" in str(router.status()[-1]))

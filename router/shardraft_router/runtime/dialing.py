@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import attrs
@@ -12,11 +12,12 @@ from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import TlsSession
 from shardraft.tunnel.headers import TunnelHeaders
 from shardraft.tunnel.urls import HOST_PLACEHOLDER, TunnelUrl
-from shardraft.types import Endpoint, is_url
+from shardraft.types import Endpoint, HostId, is_url
 
 if TYPE_CHECKING:
     import socket
 
+    from shardraft.shards.shard_map import ShardMap
     from shardraft.tunnel.websocket import WebSocket
 
 
@@ -80,7 +81,8 @@ class Destination:
         return tls if self.url is None else TunnelSession(self.url.websocket_to(self.member, self.credentials), tls)
 
 
-def _address_of(endpoint: str) -> Endpoint:
+def address_of(endpoint: str) -> Endpoint:
+    """Return the host and port in ``endpoint``, which may be a URL."""
     return TunnelUrl.parse(endpoint).proxy_for(None) if is_url(endpoint) else Endpoint.of(endpoint)
 
 
@@ -88,7 +90,8 @@ class Destinations:
     """Chooses the ``Destination`` for each endpoint.
 
     If the router's endpoints include a URL, all connections go through that tunnel, except those to plain addresses
-    that are also among the endpoints.
+    that are also among the endpoints. A URL such as ``http://HOST:7400`` that names a host's own port is no tunnel:
+    it reaches only that host, so the others are reached directly.
     """
 
     def __init__(
@@ -97,11 +100,17 @@ class Destinations:
         credentials: Credentials | None,
         local: LocalHost | None = None,
         headers: TunnelHeaders | None = None,
+        shard_map: Callable[[], ShardMap | None] = lambda: None,
     ) -> None:
+        self._shard_map = shard_map
+        self._discovered: dict[TunnelUrl, HostId] = {}
+        """The host or learner that last answered a discovery connection to each URL."""
+        self._host_urls: set[TunnelUrl] = set()
+        """The URLs that name a host's own port. They remain here after the host has left the cluster."""
         self.local = local
         self.seeds = tuple(each for each in endpoints if HOST_PLACEHOLDER not in each)
         self._credentials = credentials
-        named = [] if headers is None else list(map(_address_of, self.seeds))
+        named = [] if headers is None else list(map(address_of, self.seeds))
         self._urls = {each: TunnelUrl.parse(each).with_headers(headers, named) for each in endpoints if is_url(each)}
         self._current = next(iter(self._urls.values()), None)
         self._template = next((url for text, url in self._urls.items() if HOST_PLACEHOLDER in text), None)
@@ -124,7 +133,32 @@ class Destinations:
         return Destination(member if url is None else url.proxy_for(member), member, url, self._credentials)
 
     def _url_for(self, endpoint: str) -> TunnelUrl | None:
-        return None if endpoint in self.seeds else self._template or self._current
+        url = None if endpoint in self.seeds else self._template or self._current
+        if url is None or url.scheme != "http" or url.path or url.authority == endpoint:
+            return url
+        if self._discovered.get(url) in self._hosts_at(url.authority):
+            self._host_urls.add(url)
+        return None if url in self._host_urls else url
+
+    def _hosts_at(self, endpoint: str) -> list[HostId]:
+        shard_map = self._shard_map()
+        return [] if shard_map is None else [each.host for each in shard_map.hosts if each.endpoint == endpoint]
+
+    def check_host(self, endpoint: str, host: HostId) -> None:
+        """Raise ``ProtocolError`` if a URL leads to the same ``host`` whichever member is requested.
+
+        That is a member's own port under an address that the shard map lacks, or a proxy that ignores the path.
+        """
+        if endpoint in self._urls:
+            self._discovered[self._urls[endpoint]] = host
+        elif (url := self._url_for(endpoint)) is not None and self._discovered.get(url) == host:
+            expected = self._hosts_at(endpoint)
+            if expected and host not in expected:
+                raise ProtocolError(
+                    ErrorCode.UNAVAILABLE,
+                    f"{url} leads to host {host} instead of host {expected[0]}: write a host's own address without "
+                    f"{url.scheme}://, or use the URL of a gateway with --http-tunnel",
+                )
 
     def describe(self, endpoint: str, reason: str) -> str:
         """Add the tunnel's URL to ``reason``, so that a proxy failure does not look like a failure of the host."""

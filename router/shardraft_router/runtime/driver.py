@@ -119,8 +119,10 @@ class Driver(ABC):
 
     def __init__(self, settings: Settings, waiting: Waiting, flush: Callable[[], object]) -> None:
         self._random = Random()
-        self.destinations = Destinations(settings.endpoints, settings.credentials, settings.local, settings.headers)
-        self.core = RouterCore(
+        self.destinations = Destinations(
+            settings.endpoints, settings.credentials, settings.local, settings.headers, lambda: core.shard_map
+        )
+        self.core = core = RouterCore(
             session=os.urandom(16),
             random=Random(),
             limits=settings.limits,
@@ -422,6 +424,7 @@ class Driver(ABC):
         if tls is not None:
             tls.principal.check_answer(reply)
         self.core.check_founding(endpoint, reply.founding_id)
+        self.destinations.check_host(endpoint, reply.host)
         return reply.host, reply.tier
 
     def retry_seconds(self, failures: int) -> float:

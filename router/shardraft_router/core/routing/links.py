@@ -209,6 +209,8 @@ class Links:
         """
         addresses = {address.host: address for address in received.hosts}
         self._listed[source.endpoint] = set(addresses)
+        if source in self.seeds and self.by_host.get(source.host) is not source:
+            self.changed = True  # The seed may have stayed connected only for this map.
         joined = known.joined_with(received)
         hosts = []
         for address in joined.hosts:
