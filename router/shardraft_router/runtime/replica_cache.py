@@ -25,7 +25,8 @@ from shardraft.shards.founding import may_match
 from shardraft_router.core import RouterCore
 from shardraft_router.core.watches.replica_store import KEY_OVERHEAD_BYTES, ReplicaShard
 
-_FORMAT: Final = b"shardraft replica cache 1"
+_MAGIC: Final = b"shardraft replica cache "
+_FORMAT: Final = _MAGIC + b"1"
 _RECORD: Final = struct.Struct("<IIQ")
 """The lengths of a key and its value, and the key's revision. The key and the value follow."""
 _CRC_BYTES: Final = 4
@@ -100,8 +101,7 @@ class CacheFile:
             if serial < self._saved_serial or serial == self._written_serial:
                 return
             is_first, self._saved_serial = not self._saved_serial, serial
-            if self.path.exists() and not self.path.is_file():
-                raise OSError("it is not a regular file")
+            self._check_replaceable()
             if state is None:
                 self.path.unlink(missing_ok=True)
                 return
@@ -110,6 +110,15 @@ class CacheFile:
                 self._delete_abandoned_files()
             self._replace(self._encode(state))
             self._written_serial = serial
+
+    def _check_replaceable(self) -> None:
+        """Raise OSError unless the file is absent, empty or a cache of any version. Any other file is the user's."""
+        with suppress(FileNotFoundError):
+            if not stat.S_ISREG(self.path.stat().st_mode):
+                raise OSError("it is not a regular file")
+            with self.path.open("rb") as file:
+                if file.read(len(_MAGIC)) not in (b"", _MAGIC):
+                    raise OSError("it is not a cache file, so it is left unchanged: delete it, or choose another path")
 
     def _replace(self, content: bytes) -> None:
         descriptor, temporary = tempfile.mkstemp(prefix=self._temporary_prefix, dir=self.path.parent)  # Mode 0600.
