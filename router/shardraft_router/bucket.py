@@ -196,6 +196,28 @@ class Bucket(Generic[Value]):
         keys = self._encoding.selection(prefix, start, end)
         return await self._router.count(**keys, policy=policy, timeout_seconds=timeout_seconds)
 
+    async def children(
+        self,
+        prefix: str = "",
+        separator: str = "/",
+        *,
+        after: str | None = None,
+        limit: int | None = None,
+        policy: ReadPolicy = LINEARIZABLE,
+        timeout_seconds: float | None = None,
+    ) -> list[str]:
+        """Return one level of the bucket's keys, like a directory. See ``Router.children``."""
+        raw_after = None if after is None else self.raw_key(after)
+        raw = await self._router.children(
+            self.raw_key(prefix),
+            separator,
+            after=raw_after,
+            limit=limit,
+            policy=policy,
+            timeout_seconds=timeout_seconds,
+        )
+        return list(map(self._encoding.text_key, raw))
+
     def watch(
         self,
         *,

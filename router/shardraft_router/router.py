@@ -12,6 +12,7 @@ from shardraft.requests import Consistency, LearnerAddress, StatusReply, StatusR
 from shardraft.shards.shard_map import ShardMap
 from shardraft_router.bucket import Bucket
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
+from shardraft_router.children import list_children
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision, condition_of, warn_if_unconditional
 from shardraft_router.core import Call, HostCall, WriteGroup
 from shardraft_router.core.keys import Key, encode_items, encode_key, encode_keys, encode_range
@@ -385,6 +386,27 @@ class Router:
         check_scan(prefix, start, end, None)
         consistency = consistency_of(policy, self._core)
         return await count_keys(self._driver, wanted_range(prefix, start, end), consistency, timeout_seconds)
+
+    async def children(
+        self,
+        prefix: Key = b"",
+        separator: Key = "/",
+        *,
+        after: Key | None = None,
+        limit: int | None = None,
+        policy: ReadPolicy = LINEARIZABLE,
+        timeout_seconds: float | None = None,
+    ) -> list[bytes]:
+        """Return one level of the keys that begin with ``prefix``, like a directory, in ascending order.
+
+        Keys that have ``separator`` after the prefix are cut off behind it and listed once, and the rest of that
+        subtree is skipped. For the next page of ``limit`` children, pass the last one as ``after``. As in a scan, the
+        result is not a snapshot, and the timeout applies to each request.
+        """
+        prefix, separator = encode_key(prefix, "prefix"), encode_key(separator, "separator")
+        after = None if after is None else encode_key(after, "key for after")
+        check_scan(prefix, after, None, limit)
+        return await list_children(self, prefix, separator, after, limit, policy, timeout_seconds)
 
     async def delete_prefix(self, prefix: Key, *, timeout_seconds: float | None = None) -> int:
         """Delete the keys that begin with ``prefix``, which must not be empty, and return their number.

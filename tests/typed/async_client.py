@@ -91,6 +91,7 @@ async def keys(router: Router) -> None:
     assert_type(await router.batch([Put("a", b""), Delete(b"b"), Keep(b"c", if_absent=True)]), tuple[int, ...])
     assert_type(await router.scan_page(prefix="prefix/", reverse=True, keys_only=True), ScanPage)
     assert_type(await router.count(prefix="prefix/"), int)
+    assert_type(await router.children("prefix/"), list[bytes])
     assert_type(await router.transact(count), int)
     await router.put("key", "text")  # type: ignore[arg-type]
     await router.get("key", timeout=1)  # type: ignore[call-arg]
@@ -228,6 +229,7 @@ async def buckets(bucket: Bucket[str]) -> None:
     assert_type(await bucket.add("key"), int)
     assert_type(await bucket.scan_page(reverse=True), BucketPage[str])
     assert_type(await bucket.count(), int)
+    assert_type(await bucket.children(), list[str])
     assert_type(await bucket.transact(rename), int)
     assert_type(bucket.scan(), BucketScan[str])
     assert_type(bucket.scan(reverse=True, keys_only=True), BucketScan[str])

@@ -91,6 +91,7 @@ def keys(router: Router) -> None:
     assert_type(router.batch([Put("a", b""), Delete(b"b"), Keep(b"c", if_absent=True)]), tuple[int, ...])
     assert_type(router.scan_page(prefix="prefix/", reverse=True, keys_only=True), ScanPage)
     assert_type(router.count(prefix="prefix/"), int)
+    assert_type(router.children("prefix/"), list[bytes])
     assert_type(router.transact(count), int)
     router.put("key", "text")  # type: ignore[arg-type]
     router.get("key", timeout=1)  # type: ignore[call-arg]
@@ -227,6 +228,7 @@ def buckets(bucket: Bucket[str]) -> None:
     assert_type(bucket.add("key"), int)
     assert_type(bucket.scan_page(reverse=True), BucketPage[str])
     assert_type(bucket.count(), int)
+    assert_type(bucket.children(), list[str])
     assert_type(bucket.transact(rename), int)
     assert_type(bucket.scan(), BucketScan[str])
     assert_type(bucket.scan(reverse=True, keys_only=True), BucketScan[str])

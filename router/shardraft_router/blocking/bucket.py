@@ -261,6 +261,7 @@ class Bucket(Generic[Value]):
     put_many = _blocking(original.Bucket[Value].put_many)
     scan_page = _blocking(original.Bucket[Value].scan_page)
     count = _blocking(original.Bucket.count)
+    children = _blocking(original.Bucket.children)
     scan = _streaming(BucketScan[Value], original.Bucket[Value].scan)
     watch = _streaming(BucketWatch[Value], original.Bucket[Value].watch)
     follow = _streaming(BucketWatch[Value], original.Bucket[Value].follow)

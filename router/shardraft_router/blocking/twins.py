@@ -321,6 +321,7 @@ class BlockingRouter(Twin[original.Router]):
     scan = wrapping_result(BlockingScan, original.Router.scan)
     scan_page = blocking(original.Router.scan_page)
     count = blocking(original.Router.count)
+    children = blocking(original.Router.children)
     delete_prefix = blocking(original.Router.delete_prefix)
     delete_many = blocking(original.Router.delete_many)
     add = fast_calls.add
