@@ -34,6 +34,7 @@ def python_api() -> Iterator[str]:
         ("Errors and warnings", "shardraft_router"): dict(sorted(errors.items())),
         ("Embedding", "shardraft"): _exports("shardraft", _SERVER_NAMES),
         ("Test clusters", "shardraft.testing"): _exports("shardraft.testing"),
+        ("OpenTelemetry", "shardraft_router.telemetry"): _exports("shardraft_router.telemetry"),
         ("HTTP gateway", "shardraft.gateway"): _exports("shardraft.gateway"),
     }
     for (title, package), exports in sections.items():

@@ -50,6 +50,7 @@ PUBLIC_MODULES = {
     "shardraft.testing": None,
     "shardraft_router": None,
     "shardraft_router.blocking": None,
+    "shardraft_router.telemetry": None,
 }
 """The public names of each module. None stands for ``__all__``, or else for everything that the module defines."""
 

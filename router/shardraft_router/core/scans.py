@@ -222,6 +222,7 @@ class PagedScan(ScanCursor):
                 return
         if page.next_start is not None:
             self._pages.appendleft(self._page(page.next_start, page.end, page.within, deadline_us))
+        self.finished = not self._pages and not self._ranges
 
     def _page(self, start: bytes, end: bytes, within: KeyRange | None, deadline_us: int) -> PageCall:
         limits = self._core.limits
