@@ -74,7 +74,10 @@ class AdmissionPolicy:
         if request.method == "POST" and headers.get(b"content-type", b"").lower().startswith(_FORMS):
             if route.touches is Touches.BODY:
                 raise Problem(415, "form", "forms are refused: send the body with Content-Type: application/json")
-            raise Problem(415, "form", "forms are refused: put the parameters into the query, and send no body")
+            # These routes refuse any body, and libraries such as axios label even an empty POST as a form. An old
+            # browser sends no Origin with a form, but it asks for a page or names the one that it comes from.
+            if b"text/html" in headers.get(b"accept", b"").lower() or (origin is None and b"referer" in headers):
+                raise Problem(415, "form", "forms are refused: send this request without the header Content-Type")
 
     def _authorize(self, request: HttpRequest, route: HttpRoute, body_keys: Sequence[bytes]) -> None:
         if self.credentials is not None and route.path not in _WITHOUT_CERTIFICATE:

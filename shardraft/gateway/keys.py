@@ -25,6 +25,7 @@ from shardraft_router import (
     ReadPolicy,
     Stale,
 )
+from shardraft_router.children import child_of_cursor, cursor_after_child
 
 _SLOT_WAIT_SECONDS_MAX: Final = 10.0
 
@@ -85,6 +86,23 @@ async def list_keys(request: HttpRequest) -> HttpResponse:
         for item in page.items
     ]
     return json_response({"items": items, "cursor": page.cursor}, headers=_age_header(page.age_seconds))
+
+
+async def list_children(request: HttpRequest) -> HttpResponse:
+    arguments = request.arguments
+    limit = arguments.get("limit", 1000)
+    after = child_of_cursor(arguments["cursor"], request.key) if "cursor" in arguments else None
+    async with listing_slot(request):
+        children = await request.router.children(
+            request.key,
+            arguments.get("separator", b"/"),
+            after=after,
+            limit=limit + 1,  # The additional child shows whether another page follows.
+            policy=_policy(request),
+            timeout_seconds=request.timeout_seconds,
+        )
+    cursor = cursor_after_child(children[limit - 1]) if len(children) > limit else None
+    return json_response({"items": [text_field("key", child) for child in children[:limit]], "cursor": cursor})
 
 
 async def count_keys(request: HttpRequest) -> HttpResponse:

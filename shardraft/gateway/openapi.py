@@ -58,6 +58,8 @@ SCHEMAS: Final[dict[str, Json]] = {
         {"revision": _INTEGER}, key=_TEXT, key_base64=_TEXT, value=_TEXT, value_base64=_TEXT, ttl_seconds=_NUMBER
     ),
     "Page": _object({"items": _list(_named("Item")), "cursor": _or_null(_TEXT)}),
+    "Child": _object({}, key=_TEXT, key_base64=_TEXT),
+    "Children": _object({"items": _list(_named("Child")), "cursor": _or_null(_TEXT)}),
     "Lease": _object({"fencing": _INTEGER, "ttl_seconds": _NUMBER}),
     "Holder": _object({"fencing": _INTEGER, "waiting": _INTEGER}, holder=_TEXT, holder_base64=_TEXT),
     "Node": _object(
@@ -129,6 +131,10 @@ RESPONSES: Final = {
     "Written": _response("A majority has it on disk.", _named("Written"), *_REVISION, "Shardraft-Token"),
     "Deleted": _response("The key is gone; `deleted` says whether it was there.", _named("Deleted"), "Shardraft-Token"),
     "Page": _response("Keys in order; `cursor` is null on the last page.", _named("Page"), "Shardraft-Age"),
+    "Children": _response(
+        "Keys in order; one that ends with the separator stands for a subtree. `cursor` is null on the last page.",
+        _named("Children"),
+    ),
     "Count": _response("The number of keys.", _object({"count": _INTEGER})),
     "Revisions": _response(
         "The batch was applied; one revision per operation.", _object({"revisions": _list(_INTEGER)}), "Shardraft-Token"

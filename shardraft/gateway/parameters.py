@@ -90,6 +90,7 @@ KEY: Final = Parameter(
 PREFIX: Final = Parameter("prefix", _BYTES, "Only keys that begin with this.")
 START: Final = Parameter("start", _BYTES, "Only keys from this one on.")
 END: Final = Parameter("end", _BYTES, "Only keys below this one.")
+SEPARATOR: Final = Parameter("separator", _NAME, "What separates the levels of a key, `/` by default.")
 TIMEOUT: Final = Parameter(
     "timeout", _seconds(0.1, CLIENT_TIMEOUT_MS_MAX // 1000), "Seconds to keep trying, 10 by default."
 )
@@ -101,6 +102,7 @@ AT_LEAST: Final = Parameter("at_least", _OPAQUE, "Not older than the write whose
 LIMIT: Final = Parameter(
     "limit", _integer(1, 10_000), "The maximum number of keys in a page, 1,000 by default; fewer if values are large."
 )
+CHILDREN_LIMIT: Final = attrs.evolve(LIMIT, description="The maximum number of children in a page, 1,000 by default.")
 CURSOR: Final = Parameter("cursor", _OPAQUE, "Continue after the page that returned this cursor.")
 KEYS_ONLY: Final = Parameter("keys_only", _FLAG, "Leave the values out.")
 REVERSE: Final = Parameter("reverse", _FLAG, "List in descending order. `start` remains the lower bound.")

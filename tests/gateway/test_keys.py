@@ -88,7 +88,11 @@ def test_a_key_expires_after_the_ttl_that_keep_sets(call: Caller) -> None:
 def test_add_updates_a_counter_and_rejects_forms_and_bodies(call: Caller) -> None:
     assert call("POST", "/v1/add/hits").json == {"value": 1}
     for kind in ("application/x-www-form-urlencoded", "multipart/form-data; boundary=x", "Text/Plain"):
-        assert call("POST", "/v1/add/hits", content_type=kind).problem(415)["code"] == "form"
+        for old_browser in ({"accept": "text/html,*/*"}, {"referer": "https://other.example/"}):
+            assert call("POST", "/v1/add/hits", content_type=kind, **old_browser).problem(415)["code"] == "form"
+        for browser in ({"origin": "https://other.example"}, {"origin": "null"}, {"sec_fetch_site": "cross-site"}):
+            assert call("POST", "/v1/add/hits", content_type=kind, **browser).status == 403
+        assert call("POST", "/v1/add/hits", b"by=5", content_type=kind).status == 415
     assert call("POST", "/v1/add/hits", b'{"by": 5}', content_type="application/json").status == 415
     assert call("POST", "/v1/add/hits?by=-3").json == {"value": -2}
 
@@ -167,3 +171,21 @@ def test_only_probes_need_no_host_header(call: Caller) -> None:
 
 def test_exactly_the_get_routes_are_read_only() -> None:
     assert all((route.method == "GET") == (route.access in (Access.READ, Access.PROBE)) for route in ROUTES)
+
+
+def test_an_empty_post_with_the_headers_of_axios_is_accepted(call: Caller) -> None:
+    headers = {"content_type": "application/x-www-form-urlencoded", "accept": "application/json, text/plain, */*"}
+    for path in ("/v1/add/axios", "/v1/keep/axios?ttl=60"):
+        assert call("POST", path, **headers).status == 200
+
+
+def test_children_are_listed_a_page_at_a_time(call: Caller) -> None:
+    for key in ("a", "b:1", "b:2", "%FF"):
+        call("PUT", f"/v1/kv/level:{key}", b"")
+    path = "/v1/children?prefix=level:&separator=:"
+    first = call("GET", f"{path}&limit=2").json
+    assert first["items"] == [{"key": "level:a"}, {"key": "level:b:"}]
+    last = call("GET", f"{path}&limit=1&cursor={first['cursor']}").json
+    assert last == {"items": [{"key_base64": "bGV2ZWw6/w=="}], "cursor": None}
+    assert "other keys" in call("GET", f"/v1/children?prefix=x&cursor={first['cursor']}").problem(400)["detail"]
+    assert "limit" in call("GET", f"{path}&limit=10001").problem(400)["detail"]
