@@ -45,7 +45,20 @@ def line_of(error: BaseException) -> str:
 def shown(data: bytes) -> str:
     """Format ``data`` as one line of text, with escapes for invalid UTF-8 and unprintable characters."""
     text = data.decode("utf-8", "backslashreplace")
-    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+    if text.isprintable():
+        return text
+    return "".join(
+        each if _is_ordinary(text, at) else each.encode("unicode_escape").decode() for at, each in enumerate(text)
+    )
+
+
+def _is_ordinary(text: str, at: int) -> bool:
+    """Returns whether the character at index ``at`` needs no escape. The status page has the same rule for joiners."""
+    if text[at] not in "\N{ZERO WIDTH NON-JOINER}\N{ZERO WIDTH JOINER}":
+        return text[at].isprintable() or text[at] == "\N{IDEOGRAPHIC SPACE}"
+    # Joiners are part of Persian and Indic words and of emoji. Elsewhere they only make different keys look equal.
+    neighbors = text[at - 1] + text[at + 1] if 0 < at < len(text) - 1 else ""
+    return neighbors.isprintable() and not neighbors.isascii()
 
 
 def counted(count: int, noun: str, plural: str = "") -> str:

@@ -70,7 +70,7 @@ def write_file(directory: Path, name: bytes, value: bytes) -> bool:
 
     Returns False if ``name`` is not a valid relative path, or conflicts with an existing file or directory.
     """
-    if b"\0" in name or {b"", b".", b".."} & set(name.split(b"/")):
+    if not _is_relative_path(name):
         return False
     path = directory / os.fsdecode(name)
     try:
@@ -82,3 +82,20 @@ def write_file(directory: Path, name: bytes, value: bytes) -> bool:
             raise
         return False
     return True
+
+
+def make_directory(directory: Path, name: bytes) -> bool:
+    """Create the directory ``name`` below ``directory``, unless it exists. Returns False as ``write_file`` does."""
+    if name and not _is_relative_path(name.removesuffix(b"/")):
+        return False
+    try:
+        (directory / os.fsdecode(name)).mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        if error.errno not in _BAD_NAME:
+            raise
+        return False
+    return True
+
+
+def _is_relative_path(name: bytes) -> bool:
+    return b"\0" not in name and not {b"", b".", b".."} & set(name.split(b"/"))

@@ -45,7 +45,7 @@ def records_of_document(start: str, rest: TextIO, reading: FileReading) -> Itera
     An array is read element by element, so it may be of any size.
     """
     reading.detected_format = "JSON"
-    scanner = JsonScanner(start, rest)
+    scanner = JsonScanner(start, rest, reading.warnings)
     is_first = True
     while char := scanner.peek():
         if char == "[":

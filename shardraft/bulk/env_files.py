@@ -46,7 +46,15 @@ def records_of_env(lines: Iterable[str | None], reading: FileReading) -> Iterato
                 f"line {number}: this is TOML or INI, whose sections are not read: convert it to JSON"
             )
         elif line.strip(" \t\r\n\ufeff\x1a")[:1] not in ("", "#"):
-            yield BadRecord(number, "expected NAME=value")
+            yield BadRecord(number, _why_no_assignment(line))
+
+
+def _why_no_assignment(line: str) -> str:
+    name, equals, _ = line.partition("=")
+    found = re.search(r"[^\w./-]", re.sub(r"^(export|declare -x)[ \t]+", "", name.strip(" \t\ufeff")))
+    if not equals or found is None:
+        return "expected NAME=value"
+    return f"expected NAME=value, but the name contains {found[0]!r}: use JSON or CSV for such keys"
 
 
 def _value(name: str, text: str, number: int, rest: Iterator[tuple[int, str | None]], reading: FileReading) -> str:
@@ -65,7 +73,9 @@ def _value(name: str, text: str, number: int, rest: Iterator[tuple[int, str | No
     if quote == '"':
         if re.match(r"[A-Za-z]:\\(?!\\)", value) and re.search(r"\\[nrt]", value):
             raise ValueError(f"the backslashes in {name} could be escapes or part of a path: use single quotes")
-        value = re.sub(r"\\(.)", lambda found: _ESCAPES.get(found[1], found[0]), value)
+        written, value = value, re.sub(r"\\(.)", lambda found: _ESCAPES.get(found[1], found[0]), value)
+        if value != written:
+            reading.warnings.add("note: escapes changed these values; single quotes keep backslashes", name)
     return value
 
 

@@ -14,14 +14,19 @@ from shardraft.bulk.env_files import ASSIGNMENT, records_of_env
 from shardraft.bulk.json_values import PIECE_CHARACTERS
 from shardraft.bulk.properties_files import records_of_properties
 from shardraft.bulk.records import BadRecord, FileReading, Record, UnreadableSource
-from shardraft.bulk.tables import header_of, records_of_table
+from shardraft.bulk.tables import TableHeader, header_of, records_of_table
 
 TITLE_LINES_MAX: Final = 100
-"""Format detection gives up if neither a table header nor JSON appears within this many non-blank lines."""
+"""Format detection gives up if neither a table header nor JSON appears within this many lines.
+
+Blank lines and comments do not count.
+"""
 LEADING_LINES_MAX: Final = 1000
 """The maximum number of lines, including blank lines, that are buffered while the format is detected."""
 _ENV_NAME: Final = re.compile(r"\.env(\.(?!(csv|tsv|json|jsonl|ndjson)$)\w+)*$")
 _LINE_ENDS: Final = ("\n", "\r")
+_COMMENT: Final = re.compile(r"[\s\ufeff]*(#(?! ?[,;|]|\t)|//|[;!] )")
+"""Matches the start of a comment, but not a header whose first column is named "#" or has no name."""
 _ARRAY: Final = re.compile(r'\s*\[\s*([\[\]{"]|$)')
 _OBJECT: Final = re.compile(r"""[\s\ufeff]*\{\s*(["'}]|$)""")
 _OTHER_FORMATS: Final = {
@@ -55,28 +60,32 @@ def _recognize(text: TextIO, reading: FileReading, name: str) -> Iterator[Record
     # read. A table header further down still makes the file a table.
     is_env: bool | None = None
     is_named_env = _ENV_NAME.search(name) is not None
-    while len(titles) < TITLE_LINES_MAX and (line := _read_ahead(seen, text)):
+    comments = 0
+    commented: tuple[TableHeader, int] | None = None
+    while len(titles) - comments < TITLE_LINES_MAX and (line := _read_ahead(seen, text)):
+        if _COMMENT.match(line):
+            titles[len(seen)], comments = line.strip(), comments + 1
+            if (header := header_of(line, reading)) is not None:
+                commented = header, len(seen)
+            if is_named_env and comments >= TITLE_LINES_MAX:
+                break
+            continue
+        if not line.strip():
+            continue
         is_assignment = ASSIGNMENT.match(line) is not None and not re.fullmatch(r"(?i)sep=.\s*", line)
-        if is_env is None and line.strip()[:1] not in ("", "#"):
+        if is_env is None and not line.lstrip().startswith("#"):
             is_env = is_assignment
         if is_env and is_named_env:
             break
-        is_object = _OBJECT.match(line) is not None
-        if not is_env and (is_object or _ARRAY.match(line)):
+        if not is_env and (_OBJECT.match(line) or _ARRAY.match(line)):
             if titles and name.endswith((".yaml", ".yml")):
                 break
-            above = len(seen) - 1
-            is_etcd = ETCD_HEADER.match(line) or ETCD_V2_START.match(line)
-            is_document = not is_object or reading.format == "object" or is_etcd
-            if not is_document and _is_json_lines(seen, text, name.endswith(".json") or bool(reading.format)):
-                return records_of_lines(_lines(seen, text), reading)
-            _leave_out(titles, reading)
-            return records_of_document("\n" * above + "".join(seen[above:]), text, reading)
-        if not is_assignment and (header := header_of(line, reading)) is not None:
-            _leave_out(titles, reading)
-            return records_of_table(header, len(seen), _lines([], text), reading)
-        if line.strip():
-            titles[len(seen)] = line.strip()
+            return _records_of_json(seen, text, titles, reading, name)
+        if not is_assignment and (found := _find_header(line, len(seen), commented, reading)) is not None:
+            header, number = found
+            _leave_out({above: title for above, title in titles.items() if above < number}, reading)
+            return records_of_table(header, number, _lines(seen[number:], text), reading)
+        titles[len(seen)], commented = line.strip(), None
     if reading.format is None and (is_env or is_named_env):
         whole_lines = io.StringIO("".join(seen), newline="").readlines()  # A long line was read in pieces.
         return records_of_env(_lines(whole_lines, text), reading)
@@ -90,9 +99,40 @@ def _recognize(text: TextIO, reading: FileReading, name: str) -> Iterator[Record
     return iter(())
 
 
+def _records_of_json(
+    seen: list[str], text: TextIO, titles: dict[int, str], reading: FileReading, name: str
+) -> Iterator[Record | BadRecord]:
+    """Return the records of the JSON that begins in the last line of ``seen``."""
+    above, line = len(seen) - 1, seen[-1]
+    is_etcd = ETCD_HEADER.match(line) or ETCD_V2_START.match(line)
+    is_document = not _OBJECT.match(line) or reading.format == "object" or is_etcd
+    if not is_document and _is_json_lines(seen, text, name.endswith(".json") or bool(reading.format)):
+        return records_of_lines(_lines(seen, text), reading)
+    _leave_out(titles, reading)
+    return records_of_document("\n" * above + "".join(seen[above:]), text, reading)
+
+
+def _find_header(
+    line: str, number: int, commented: tuple[TableHeader, int] | None, reading: FileReading
+) -> tuple[TableHeader, int] | None:
+    """Return a table's header and its line number, if ``line`` is that header or the table's first row.
+
+    ``commented`` is a header in the comments right above ``line``, where programs such as NumPy write it. It counts
+    only if ``line`` is a row of that table, because a comment in any format may list the words "key" and "value".
+    """
+    uncommented = line.partition(" #")[0].strip()
+    is_other_format = any(re.match(start, uncommented) for _, start in _OTHER_FORMATS.values())
+    if (header := header_of(uncommented if is_other_format else line, reading)) is not None:
+        return header, number
+    if commented is None or is_other_format:
+        return None
+    return commented if line.count(commented[0].delimiter) >= len(commented[0].names) - 1 else None
+
+
 def _refuse_other_formats(titles: dict[int, str], name: str) -> None:
     """Raise ``UnreadableSource`` if the leading lines ``titles`` or the file's name show a format that is not read."""
-    first = next((line for line in titles.values() if not line.startswith(("#", ";"))), "")
+    first = next((line for line in titles.values() if not line.startswith(("#", ";", "//"))), "")
+    first = first.partition(" #")[0].rstrip()
     named = [what for what, (suffixes, _) in _OTHER_FORMATS.items() if name.endswith(suffixes)]
     matched = [what for what, (_, start) in _OTHER_FORMATS.items() if re.match(start, first)]
     if first and (found := named or matched):
@@ -101,7 +141,9 @@ def _refuse_other_formats(titles: dict[int, str], name: str) -> None:
 
 def _read_ahead(seen: list[str], text: TextIO) -> str:
     if len(seen) >= LEADING_LINES_MAX:
-        raise UnreadableSource(f"no format found within the limit of {LEADING_LINES_MAX} lines: remove the blank lines")
+        raise UnreadableSource(
+            f"no format found within the limit of {LEADING_LINES_MAX} lines: remove the blank lines and comments"
+        )
     if line := text.readline(PIECE_CHARACTERS):
         seen.append(line)
     return line
@@ -115,7 +157,7 @@ def _leave_out(titles: dict[int, str], reading: FileReading) -> None:
 def _is_json_lines(seen: list[str], text: TextIO, is_named_json: bool) -> bool:
     """Returns whether the object that begins in the last line of ``seen`` starts a JSON lines file.
 
-    The line itself need not be valid JSON. This reads ahead to the next non-blank line, appending to ``seen``.
+    The line itself need not be valid JSON. This reads ahead past blank lines and comments, appending to ``seen``.
     """
     if not seen[-1].endswith(_LINE_ENDS):
         seen[-1] += text.readline(records.RECORD_CHARACTERS_MAX)
@@ -123,7 +165,7 @@ def _is_json_lines(seen: list[str], text: TextIO, is_named_json: bool) -> bool:
     if len(first) > records.RECORD_CHARACTERS_MAX:
         return True
     while line := _read_ahead(seen, text):
-        if line.strip():
+        if line.strip() and not _COMMENT.match(line):
             return first.endswith("}") or (line.lstrip().startswith("{") and not first.endswith(("[", ":")))
     return not is_named_json
 

@@ -9,13 +9,14 @@ from itertools import accumulate
 from typing import Any, Final, TextIO
 
 from shardraft.bulk import records
-from shardraft.bulk.records import BadRecord, UnreadableSource
+from shardraft.bulk.records import BadRecord, ImportWarnings, UnreadableSource
 
 PIECE_CHARACTERS: Final = 64 << 10
 JSON_DEPTH_MAX: Final = 256
 _LOOKAHEAD_CHARACTERS: Final = 1024
 _STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 _TOKEN: Final = re.compile(r'"(?:[^"\\\n]++|\\.)*+"|["\[\]{},]')
+_COMMENT: Final = re.compile(r"(?:#|//)[^\r\n]*")
 _NOT_SPACE: Final = re.compile(r"[^\s\ufeff\x1a]")
 
 
@@ -34,7 +35,8 @@ _DECODER: Final = json.JSONDecoder(
 class JsonScanner:
     """Splits a stream into JSON values by matching brackets, so that a syntax error affects only one value."""
 
-    def __init__(self, start: str, rest: TextIO) -> None:
+    def __init__(self, start: str, rest: TextIO, warnings: ImportWarnings) -> None:
+        self._warnings = warnings
         self._text = start
         self._rest = rest
         self._at = 0
@@ -55,7 +57,12 @@ class JsonScanner:
         self._at += count
 
     def peek(self) -> str:
-        """Skip whitespace and return the next character without consuming it, or "" at the end of the input."""
+        """Skip whitespace and comments, and return the next character without consuming it, or "" at the end."""
+        while (char := self._skip_whitespace()) in ("#", "/") and self.take(_COMMENT):
+            self._warnings.add("left out: comments", f"line {self._line}")
+        return char
+
+    def _skip_whitespace(self) -> str:
         while (found := _NOT_SPACE.search(self._text, self._at)) is None:
             if not self._read_more():
                 return ""
@@ -85,7 +92,8 @@ class JsonScanner:
     def take_value(self) -> tuple[int, Any]:
         while (end := self._end_of_value()) is None:
             if not self._read_more():
-                raise UnreadableSource(f"line {self._line}: what begins here is not JSON, or is cut short")
+                problem = _exceeded_limit(self._text) or "what begins here is not JSON, or is cut short"
+                raise UnreadableSource(f"line {self._line}: {problem}")
         line, text = self._line, self._text[self._at : end]
         self.advance(len(text))
         return line, parse_json(text, line)

@@ -23,6 +23,8 @@ def records_of_properties(lines: Iterable[str | None], reading: FileReading) -> 
         assert found is not None
         try:
             key, value = _ESCAPE.sub(_unescape, found[1]), _ESCAPE.sub(_unescape, line[found.end() :])
+            if "\\" in line[found.end() :]:
+                reading.warnings.add("note: escapes changed these values; write \\\\ for a backslash", key)
             if len(value) > 1 and value[0] == value[-1] in "\"'":
                 reading.warnings.add("note: quotes are part of a value in .properties; --format env removes them", key)
             yield record_of({"key": key, "value_base64" if reading.values == "base64" else "value": value})

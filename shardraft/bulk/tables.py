@@ -20,6 +20,8 @@ QUOTINGS: Final[dict[str, dict[str, Any]]] = {
     "backslash": {"escapechar": "\\"},
     "none": {"quoting": csv.QUOTE_NONE},
 }
+_RULE: Final = re.compile(r"(?=.*(?:--|:-|\| ?- ?\|))[-|:+\s]+")
+"""Matches the line below the header of a Markdown table, or of a table that a database shell has printed."""
 _NEEDLESSLY_QUOTED: Final = re.compile(r'(?:^|\t)"[^"\t\r\n,;]+"(?:[\t\r\n]|$)')
 
 
@@ -86,6 +88,8 @@ def records_of_table(
             cells = next(rows, None)
             if cells is None:
                 return
+            if header.delimiter == "|" and number == header_line + 1 and _RULE.fullmatch(written[0]):
+                raise UnreadableSource("this is a Markdown or text table, whose cells are padded: convert it to CSV")
             if _is_data(cells, header, number, reading):
                 _check_quotes(cells, written, header)
                 yield _record(cells, header, reading)

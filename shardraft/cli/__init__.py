@@ -8,10 +8,11 @@ Start with ``main``, whose ``SECTIONS`` maps each command to its module. Most mo
 others are:
 
 - ``main``: the entry point, the list of commands, and error handling.
-- ``data``: ``get``, ``put``, ``delete`` and ``scan``.
+- ``data``: ``get``, ``put``, ``add``, ``keep``, ``delete``, ``scan`` and ``ls``.
 - ``serve``: ``host`` and ``learner``.
 - ``import_export``: ``import`` and ``export``.
 - ``common``: shared parameter types and options, opening a router, and printing results.
+- ``paths``: parameter types that expand ``~``.
 - ``operating``: progress reports and concurrency for the commands that change a cluster.
 - ``environment``: option defaults from environment variables.
 - ``explaining``, ``outages``: saying why a command is still waiting, and diagnosing the cause.

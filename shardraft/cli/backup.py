@@ -25,6 +25,7 @@ from shardraft.cli.common import (
     target_options,
 )
 from shardraft.cli.failures import discard_output
+from shardraft.cli.paths import UserPath
 from shardraft.cli.terminal import progress
 from shardraft.errors import ShardraftError, StorageError
 from shardraft.reporting import counted, size_in_words
@@ -71,7 +72,7 @@ def taken_at(backup: Backup) -> str:
 
 
 @click.command("backup")
-@click.argument("path", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path), metavar="FILE")
+@click.argument("path", type=UserPath(dir_okay=False, allow_dash=True, path_type=Path), metavar="FILE")
 @click.option("--check", is_flag=True, help="Verify an existing FILE and summarize its contents.")
 @click.option(
     "--stale",

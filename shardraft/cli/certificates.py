@@ -10,12 +10,13 @@ from pathlib import Path
 import click
 
 from shardraft.cli.common import json_flag, print_done, print_json
+from shardraft.cli.paths import UserPath
 from shardraft.reporting import EXIT_REFUSED
 from shardraft.tls.authority import CA_KEY, Authority
 from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of, joined_warnings
 
 _DAYS = click.IntRange(1, 36_500)
-_FOLDER = click.Path(file_okay=False, path_type=Path)
+_FOLDER = UserPath(file_okay=False, path_type=Path)
 _folder_option = click.option(
     "--dir",
     "folder",

@@ -16,6 +16,7 @@ import attrs
 import click
 
 from shardraft.cli.failures import discard_output, most_severe
+from shardraft.cli.paths import UserPath
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import check_host_count
 from shardraft.types import Endpoint, HostId
@@ -119,7 +120,7 @@ def target_options(command: Decorated) -> Decorated:
     for option in (
         click.option(
             "--certificates",
-            type=click.Path(exists=True, file_okay=False),
+            type=UserPath(exists=True, file_okay=False),
             expose_value=False,
             callback=_use_certificates,
             metavar="DIR",

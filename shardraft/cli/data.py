@@ -1,4 +1,4 @@
-"""``shardraft get``, ``put``, ``add``, ``delete`` and ``scan``: read and write keys from the command line."""
+"""``shardraft get``, ``put``, ``add``, ``keep``, ``delete``, ``scan`` and ``ls``: read and write keys."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
@@ -27,13 +27,17 @@ from shardraft.cli.common import (
     with_router,
 )
 from shardraft.cli.escaping import escape_if_terminal
-from shardraft.errors import TooLarge
+from shardraft.cli.paths import UserFile, UserPath
+from shardraft.errors import Conflict, TooLarge
 from shardraft.reporting import EXIT_REFUSED, shown
 
 if TYPE_CHECKING:
     from shardraft_router import ReadPolicy, Router
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+
+LS_PAGE_CHILDREN: Final = 10_000
+"""How many children ``ls`` holds in memory before it prints them."""
 
 base64_option = click.option("--base64", "is_base64", is_flag=True, help="Keys and values are in base64.")
 stale_option = click.option(
@@ -61,7 +65,7 @@ if_revision_option = click.option(
 @click.option(
     "--file",
     "path",
-    type=click.Path(dir_okay=False, allow_dash=True),
+    type=UserPath(dir_okay=False, allow_dash=True),
     metavar="PATH|-",
     help="Write the exact value to this file (- for standard output), without a trailing newline.",
 )
@@ -142,7 +146,7 @@ def _print_value(value: bytes, path: str | None, *, is_base64: bool) -> int:
 @click.option(
     "--file",
     "source",
-    type=click.File("rb"),
+    type=UserFile("rb"),
     metavar="PATH|-",
     help="Read the value from this file (- for standard input).",
 )
@@ -207,6 +211,36 @@ def add_command(
     with blocking_router(target_of(endpoints, timeout_seconds)) as router:
         total = router.add(wanted, amount, ttl_seconds=ttl_seconds)
     _print_written({**fields_of(wanted), "total": total}, str(total), None, as_json=as_json)
+    return 0
+
+
+@click.command("keep")
+@click.argument("key")
+@click.argument("ttl_seconds", type=float, metavar="SECONDS")
+@if_revision_option
+@base64_option
+@json_option
+@target_options
+def keep_command(
+    key: str,
+    ttl_seconds: float,
+    if_revision: int | None,
+    is_base64: bool,
+    as_json: bool,
+    endpoints: tuple[str, ...],
+    timeout_seconds: float,
+) -> int:
+    """Let KEY expire SECONDS from now. Its value and revision stay. The exit code is 1 if the key does not exist."""
+    wanted = bytes_of(key, is_base64=is_base64)
+    with blocking_router(target_of(endpoints, timeout_seconds)) as router:
+        try:
+            router.keep(wanted, ttl_seconds, if_revision=_condition(if_revision))
+        except Conflict as conflict:
+            if conflict.found_revision:
+                raise
+            return _refuse(f"no such key: {shown(wanted)}")
+    fields = {**fields_of(wanted), "ttl_seconds": ttl_seconds}
+    _print_written(fields, f"expires in {ttl_seconds:.15g} s", None, as_json=as_json)
     return 0
 
 
@@ -332,6 +366,43 @@ def scan_command(
                 output.write(_line(key, None if keys_only else value, as_json=as_json, is_base64=is_base64))
 
     with_router(target_of(endpoints, timeout_seconds), count if only_count else scan)
+    return 0
+
+
+@click.command("ls")
+@click.argument("prefix", default="")
+@click.option("--separator", metavar="TEXT", help="What separates the levels of a key.  [default: /]")
+@click.option("--after", metavar="KEY", help="Continue after this line of an earlier listing.")
+@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="The maximum number of lines.")
+@base64_option
+@stale_option
+@max_age_option
+@at_least_option
+@json_option
+@target_options
+def ls_command(prefix: str, limit: int | None, is_base64: bool, as_json: bool, **options: Any) -> int:
+    """List one level of the keys that begin with PREFIX, like a directory.
+
+    \b
+    shardraft ls
+    shardraft ls config/
+    shardraft ls user: --separator :
+
+    A line that ends with the separator stands for all keys that begin with it. Unprintable characters are escaped.
+    For exact data use --json, which prints one record per line.
+    """
+    head = bytes_of(prefix, is_base64=is_base64)
+    separator = b"/" if options["separator"] is None else bytes_of(options["separator"], is_base64=is_base64)
+    after = None if options["after"] is None else bytes_of(options["after"], is_base64=is_base64)
+    policy = _policy_of(options["stale"], options["max_age"], options["at_least"])
+    remaining = limit or sys.maxsize
+    with blocking_router(target_of(options["endpoints"], options["timeout_seconds"])) as router:
+        while remaining:
+            page = router.children(head, separator, after=after, limit=min(remaining, LS_PAGE_CHILDREN), policy=policy)
+            standard_output().write(b"".join(_line(each, None, as_json=as_json, is_base64=is_base64) for each in page))
+            if len(page) < LS_PAGE_CHILDREN:
+                break
+            after, remaining = page[-1], remaining - len(page)
     return 0
 
 

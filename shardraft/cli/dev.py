@@ -19,6 +19,7 @@ import trio
 
 from shardraft import why_plain
 from shardraft.cli.common import endpoint, host_count, log_format_option, log_level_option
+from shardraft.cli.paths import UserPath
 from shardraft.cli.serve import config_of
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.local.layout import (
@@ -88,14 +89,14 @@ class DevOptions:
 )
 @click.option(
     "--config",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=UserPath(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
     help="A TOML file with limits and timeouts for all processes of this run.",
 )
 @click.option("--fresh", is_flag=True, help="Delete the cluster in the data directory, and make a new one.")
 @click.option(
     "--data-dir",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=UserPath(file_okay=False, path_type=Path),
     metavar="DIR",
     help="The directory for the cluster's data.  [default: shardraft/dev in the user's data directory]",
 )
@@ -116,7 +117,7 @@ class DevOptions:
 @click.option("--no-http", is_flag=True, help="Serve no HTTP.")
 @click.option(
     "--ready-file",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=UserPath(dir_okay=False, path_type=Path),
     metavar="PATH",
     help="Write the cluster's addresses and process ids to this file, as JSON, once it is ready.",
 )

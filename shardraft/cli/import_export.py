@@ -18,7 +18,14 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import click
 
-from shardraft.bulk.directories import EXCLUDED, files_below, is_excluded, records_of_directory, write_file
+from shardraft.bulk.directories import (
+    EXCLUDED,
+    files_below,
+    is_excluded,
+    make_directory,
+    records_of_directory,
+    write_file,
+)
 from shardraft.bulk.formats import records_of_file
 from shardraft.bulk.importing import NOT_WRITTEN, UNKNOWN, Import, Pipe, prepared
 from shardraft.bulk.records import (
@@ -35,6 +42,7 @@ from shardraft.bulk.tables import QUOTINGS
 from shardraft.cli.common import Target, bytes_of, print_done, standard_output, target_of, target_options, with_router
 from shardraft.cli.escaping import escape_if_terminal
 from shardraft.cli.output_files import replace_on_success
+from shardraft.cli.paths import UserPath
 from shardraft.cli.terminal import progress
 from shardraft.reporting import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, line_of, shown, size_in_words
 from shardraft.shards.keyspace import LOCKS
@@ -72,7 +80,7 @@ def text_encoding(name: str) -> str:
 
 
 @click.command("import")
-@click.argument("source", type=click.Path(exists=True, allow_dash=True), metavar="FILE|DIR|-")
+@click.argument("source", type=UserPath(exists=True, allow_dash=True), metavar="FILE|DIR|-")
 @click.option("--prefix", default="", metavar="TEXT", help="Prepend this to each key.")
 @exclude_option
 @click.option("--dry-run", is_flag=True, help="Show what would be stored and what would not; needs no cluster.")
@@ -111,7 +119,7 @@ def text_encoding(name: str) -> str:
 @click.option(
     "--failed",
     "failed_path",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=UserPath(dir_okay=False, path_type=Path),
     metavar="PATH",
     help="Write the records that failed or have an unknown outcome to this file, as JSON lines.",
 )
@@ -194,7 +202,9 @@ def _named(source: str) -> str:
 def _preview(key: bytes, value: bytes, ttl_seconds: float | None) -> None:
     more = f"... ({len(value)} bytes)" if len(value) > _PREVIEW_BYTES else ""
     expiry = "" if ttl_seconds is None else f"\tfor {ttl_seconds:.15g} s"
-    print(f"{shown(key)}\t{shown(value[:_PREVIEW_BYTES])}{more}{expiry}")
+    # Backslashes are doubled, so that a tab does not look like the "\t" in a Windows path.
+    cells = (shown(data.replace(b"\\", b"\\\\")) for data in (key, value[:_PREVIEW_BYTES]))
+    print("\t".join(cells) + more + expiry)
 
 
 def _write_failures(task: Import, path: Path) -> None:
@@ -248,7 +258,7 @@ def _report_failures(task: Import, written: str) -> int:
 
 
 @click.command("export")
-@click.argument("file", type=click.Path(allow_dash=True), default="-", metavar="[FILE|DIR/|-]")
+@click.argument("file", type=UserPath(allow_dash=True), default="-", metavar="[FILE|DIR/|-]")
 @click.option("--prefix", default="", metavar="TEXT", help="Only keys that begin with this.")
 @exclude_option
 @click.option(
@@ -257,7 +267,7 @@ def _report_failures(task: Import, written: str) -> int:
 @click.option(
     "--from",
     "source",
-    type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path),
+    type=UserPath(exists=True, dir_okay=False, allow_dash=True, path_type=Path),
     metavar="BACKUP",
     help="Read the keys from this backup file, or - for standard input; needs no cluster.",
 )
@@ -371,7 +381,10 @@ def _into_directory(path: Path, prefix: bytes, warnings: ImportWarnings) -> Iter
     skipped = prefix.rfind(b"/") + 1 if os.fsdecode(prefix)[-1:].isalnum() else len(prefix)
 
     def write(key: bytes, value: bytes, ttl_seconds: float | None) -> bool:
-        is_written = write_file(directory, key[skipped:], value)
+        if key.endswith(b"/") and not value:  # Consul stores a folder as such a key.
+            is_written = make_directory(directory, key[skipped:])
+        else:
+            is_written = write_file(directory, key[skipped:], value)
         if not is_written:
             warnings.add("left out: keys that are not relative paths, or that are both a file and a directory", key)
         elif ttl_seconds is not None:

@@ -32,8 +32,10 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "get": ("data", "Print the value of a key."),
         "put": ("data", "Store a value under a key."),
         "add": ("data", "Add to a counter."),
+        "keep": ("data", "Set the TTL of an existing key."),
         "delete": ("data", "Delete a key, or all keys with a prefix."),
         "scan": ("data", "List keys and values."),
+        "ls": ("data", "List one level of keys, like a directory."),
         "watch": ("watch", "Print changes as they happen."),
         "lock": ("lock", "Run a command while holding a lock."),
         "import": ("import_export", "Import a directory, JSON, CSV, .env, or a store's dump."),
@@ -73,12 +75,12 @@ SYNONYMS: Final = {
     "set": "put",
     "write": "put",
     "incr": "add",
+    "expire": "keep",
     "del": "delete",
     "rm": "delete",
     "remove": "delete",
     "read": "get",
     "list": "scan",
-    "ls": "scan",
     "keys": "scan",
     "start": "dev",
 }
@@ -197,6 +199,9 @@ def main() -> NoReturn:
 def _usage_line(error: click.ClickException) -> str:
     message = error.format_message().rstrip(".")
     context = error.ctx if isinstance(error, click.UsageError) else None
+    if isinstance(error, click.NoSuchOption) and context is not None and not error.option_name.startswith("--"):
+        takes_arguments = any(isinstance(each, click.Argument) for each in context.command.params)
+        message += "; put -- before an argument that begins with a dash" if takes_arguments else ""
     return f"{message} (see {context.command_path} --help)" if context is not None else message
 
 

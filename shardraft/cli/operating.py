@@ -56,7 +56,8 @@ class Report:
         """Record and print the failure of one operation. The command continues with its other operations."""
         self.exit_code = max(self.exit_code, exit_code_of(error))
         self._failed.append({**value, "error": line_of(error), "outcome": error.applied})
-        print(f"error: {what}: {line_of(error)}", file=sys.stderr, flush=True)
+        reason = line_of(error).removeprefix(f"{what}: ")  # The error of a connection begins with its address.
+        print(f"error: {what}: {reason}", file=sys.stderr, flush=True)
 
     def end(self) -> int:
         """Print the JSON result if it was requested, and return the exit code."""

@@ -15,6 +15,7 @@ from shardraft.admin.recover import RecoveryPlan, ShardRecovery
 from shardraft.cli.backup import checked_backup, taken_at
 from shardraft.cli.common import json_option, target_of, target_options
 from shardraft.cli.operating import Done, Report
+from shardraft.cli.paths import UserPath
 from shardraft.cli.terminal import progress
 from shardraft.errors import ShardraftError
 from shardraft.storage.backup_file import Backup
@@ -41,7 +42,7 @@ def host_ids(text: str) -> tuple[HostId, ...]:
 @click.option(
     "--backup",
     "path",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=UserPath(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
     help="A backup of this cluster, used for shards where it is newer than every surviving replica.",
 )

@@ -23,6 +23,7 @@ from shardraft.cli.common import (
     positive_id,
     print_done,
 )
+from shardraft.cli.paths import UserPath
 from shardraft.cli.terminal import progress
 from shardraft.config import Limits
 from shardraft.errors import StorageError
@@ -36,10 +37,10 @@ from shardraft.types import Endpoint, HostId
 
 
 @click.command("restore")
-@click.argument("path", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path), metavar="FILE")
+@click.argument("path", type=UserPath(exists=True, dir_okay=False, allow_dash=True, path_type=Path), metavar="FILE")
 @click.option(
     "--data-dir",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=UserPath(file_okay=False, path_type=Path),
     required=True,
     metavar="DIR",
     help="An empty directory. Without --id, each host gets a subdirectory in it.",
@@ -58,7 +59,7 @@ from shardraft.types import Endpoint, HostId
 @click.option(
     "--config",
     "config_path",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    type=UserPath(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
     help="The configuration of the hosts, if it changes the limits of disk or state.",
 )

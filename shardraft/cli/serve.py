@@ -11,6 +11,7 @@ import click
 
 from shardraft.cli.common import endpoint, log_format_option, log_level_option, peer, require_assertions
 from shardraft.cli.environment import EnvironmentCommand
+from shardraft.cli.paths import UserPath
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import check_host_count
 from shardraft.shards.shard_map import Partitioning
@@ -37,7 +38,7 @@ allowed_hosts_option = click.option(
 insecure_option = click.option(
     "--insecure", is_flag=True, help="Allow listening on a non-loopback address without requiring TLS."
 )
-_FOLDER = click.Path(exists=True, file_okay=False, path_type=Path)
+_FOLDER = UserPath(exists=True, file_okay=False, path_type=Path)
 _TLS_OPTIONS = (
     insecure_option,
     click.option("--http-certificates", type=_FOLDER, metavar="DIR", help="The certificate of the HTTP gateway."),
@@ -110,7 +111,7 @@ def serve_options(command: Decorated) -> Decorated:
         click.option(
             "--config",
             "config_path",
-            type=click.Path(exists=True, dir_okay=False, path_type=Path),
+            type=UserPath(exists=True, dir_okay=False, path_type=Path),
             metavar="FILE",
             help="A TOML file with limits and timeouts, in the tables [raft], [limits], [transport] and "
             "[planner]. The manual's reference lists all settings.",
@@ -137,7 +138,7 @@ def serve_options(command: Decorated) -> Decorated:
         ),
         click.option(
             "--data-dir",
-            type=click.Path(file_okay=False, path_type=Path),
+            type=UserPath(file_okay=False, path_type=Path),
             required=True,
             metavar="DIR",
             help="The data directory; each process needs its own.",

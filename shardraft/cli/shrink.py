@@ -8,13 +8,14 @@ from pathlib import Path
 import click
 
 from shardraft.cli.common import json_of, json_option, print_done
+from shardraft.cli.paths import UserPath
 from shardraft.reporting import size_in_words
 
 
 @click.command("shrink")
 @click.option(
     "--data-dir",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=UserPath(exists=True, file_okay=False, path_type=Path),
     required=True,
     metavar="DIR",
     help="The data directory of a host or learner that is stopped.",

@@ -107,6 +107,15 @@ def as_value(view: ClusterView) -> dict[str, Any]:
     }
 
 
+def _host_rows(view: ClusterView) -> list[tuple[str, ...]]:
+    leads = Counter(shard.leader for shard in view.shards)
+    cells = {host.host: (str(leads[host.host]), *_host_cells(host)) for host in view.hosts}
+    for each in view.unreachable:
+        if each.host != NO_HOST and not each.is_learner:
+            cells.setdefault(each.host, (*"???", "[red]unreachable[/red]", *"??"))
+    return [(str(host), *cells[host]) for host in sorted(cells)]
+
+
 def _host_cells(host: StatusReply) -> tuple[str, ...]:
     ready = {True: "yes", False: "no", None: "unknown"}[host.readiness.ready]
     return host.version, host.build or "unknown", ready, _duration(host.uptime_ms), _free(host)
@@ -137,9 +146,7 @@ def _print_tables(view: ClusterView) -> None:
     from shardraft.cli.terminal import SafeConsole, print_table
 
     console = SafeConsole()
-    leads = Counter(shard.leader for shard in view.shards)
-    hosts = [(str(host.host), str(leads[host.host]), *_host_cells(host)) for host in view.hosts]
-    print_table(console, ("host", "leads", "version", "build", "ready", "up", "free"), hosts)
+    print_table(console, ("host", "leads", "version", "build", "ready", "up", "free"), _host_rows(view))
     level = level_in_words(view.level) if view.hosts else "the feature level is unknown"
     console.print(f"{level}\n", highlight=False, soft_wrap=True)
     for host in view.hosts:

@@ -56,10 +56,17 @@ def _bar(*columns: ProgressColumn) -> Iterator[Progress]:
 def print_table(console: Console, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print a table.
 
-    If the terminal is too narrow, the remaining columns continue in further tables, each of which repeats the first
-    column. Output to a pipe or file has each row on one line.
+    If the terminal is too narrow, the columns move closer together. If that is not enough, the remaining columns
+    continue in further tables, each of which repeats the first column. Output to a pipe or file has each row on one
+    line.
     """
     width = console.width if console.is_terminal else WIDTH_MAX
+    whole = _table(columns, rows, range(len(columns)))
+    for padding in ((0, 1, 0, 1), (0, 1, 0, 0)):
+        whole.padding = padding
+        if _width(console, whole) <= width:
+            _print_untruncated(console, whole)
+            return
     shown: list[int] = []
     for number in range(1, len(columns)):
         if shown and _width(console, _table(columns, rows, [0, *shown, number])) > width:

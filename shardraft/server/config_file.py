@@ -6,6 +6,7 @@ import codecs
 import difflib
 import re
 import tomllib
+import unicodedata
 from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final
@@ -54,7 +55,9 @@ def read_config(path: Path) -> HostConfig:
         parts = {table: attrs.evolve(getattr(_DEFAULTS, table), **values) for table, values in tables.items()}
         return attrs.evolve(_DEFAULTS, **parts)
     except tomllib.TOMLDecodeError as error:
-        raise InvalidArgument(f"{path}: {_unit_in_line(text, error) or error}") from error
+        raise InvalidArgument(
+            f"{path}: {_character_in_line(text, error) or _unit_in_line(text, error) or error}"
+        ) from error
     except RecursionError:  # Multi-line strings can hide brackets from _check_depth.
         raise InvalidArgument(f"{path}: {_TOO_DEEP}") from None
     except (OSError, ValueError) as error:
@@ -143,6 +146,19 @@ def _write_instead(name: str, amount: str) -> str:
     if unit not in _UNITS or _family(unit) != family:
         return f"; the unit is {family}"
     return f"; the unit is {family}: write {name} = {round(float(found[1]) * _UNITS[unit][1]):_}"
+
+
+def _character_in_line(text: str, error: tomllib.TOMLDecodeError) -> str:
+    """Return a hint if the line of the TOML error has a character that is not ASCII, or else "".
+
+    Text that is copied from a web page may have no-break spaces or dashes, which look like their ASCII counterparts.
+    """
+    position = re.search(r"at line (\d+)", str(error))
+    found = position and re.match(r"[^#]*?([^\x00-\x7f])", text.split("\n")[int(position[1]) - 1])
+    if not position or not found:
+        return ""
+    character = f"U+{ord(found[1]):04X} {unicodedata.name(found[1], '')}".rstrip()
+    return f"line {position[1]}, column {found.end()}: the character {character} is not allowed: retype it in ASCII"
 
 
 def _unit_in_line(text: str, error: tomllib.TOMLDecodeError) -> str:

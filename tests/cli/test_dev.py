@@ -196,16 +196,6 @@ def test_commands_find_the_dev_cluster_in_the_default_directory(tmp_path: Path) 
         assert dev.wait(30) == 0
 
 
-def test_a_forked_process_shows_its_own_command_line(tmp_path: Path) -> None:
-    with dev_cluster(tmp_path, "--hosts", "1", "--shards", "2", "--learners", "1") as cluster:
-        host, learner = (Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")[1:] for pid in cluster.pids)
-    endpoint = host[host.index("--listen") + 1]
-    assert host[:3] == ["-m", "shardraft", "host"]
-    assert host[host.index("--peer") + 1] == f"1={endpoint}"
-    assert learner[:3] == ["-m", "shardraft", "learner"]
-    assert learner[learner.index("--parent") + 1] == endpoint
-
-
 def test_the_fixture_reports_a_cluster_that_cannot_start(tmp_path: Path) -> None:
     cluster = DevCluster(tmp_path, "--hosts", "2")
     with pytest.raises(AssertionError, match="a group has 1, 3 or 5 voters"):

@@ -190,3 +190,62 @@ def test_an_export_to_a_directory_stays_inside_it(
     assert {path for path in tmp_path.rglob("*") if path.is_file()} == {source, tmp_path / "out/deep/ä"}
     assert (tmp_path / "out/deep/ä").read_text() == "1"
     assert run(["export", f"{tmp_path}/out", *target]) == 2
+
+
+@pytest.mark.parametrize(
+    "comment", ["# columns: name, key, value\n", "#ORDER=id,key,value\n", "# more\n" * 150], ids=len
+)
+@pytest.mark.parametrize("text", ["k=a,b,c\n", '{"key": "k", "value": "a,b,c"}\n', 'key,value\nk,"a,b,c"\n'])
+def test_a_comment_does_not_decide_the_format(comment: str, text: str) -> None:
+    assert read((comment + text).encode()) == [Record(b"k", b"a,b,c")]
+
+
+def test_comments_around_a_json_object_do_not_change_its_format() -> None:
+    file = io.BytesIO(b'//mode=json\n{"k": "v"}\n// the end\n')
+    assert list(records_of_file(file, FileReading(), "a.json")) == [Record(b"k", b"v")]
+
+
+@pytest.mark.parametrize("header", ["#,key,value", "# id,key,value", "#id,key,value\n"])
+def test_a_header_may_look_like_a_comment_if_its_rows_follow(header: str) -> None:
+    assert read(f"{header}\n1,k,v\n2,l,w".encode()) == [Record(b"k", b"v"), Record(b"l", b"w")]
+
+
+@pytest.mark.parametrize(
+    ("text", "named"),
+    [
+        ("# name, key, value\nsizes: [1, 2, 3]\n", "YAML"),
+        ("size: 1  # name, key, value\n", "YAML"),
+        ("| key | value |\n|---|:-:|\n| a | b |\n", "Markdown"),
+        pytest.param("[" * 100_000, "limit of 256 nesting levels", id="deep"),
+    ],
+)
+def test_the_reason_why_a_file_is_not_read_is_named(text: str, named: str) -> None:
+    with pytest.raises(UnreadableSource, match=named):
+        read(text.encode())
+
+
+def test_an_invalid_character_in_the_name_of_a_variable_is_named() -> None:
+    assert "the name contains ':'" in read(b"A=1\nexport Logging:Level=Debug\n")[1].reason
+
+
+@pytest.mark.parametrize(
+    ("name", "text"), [("a.properties", "a=.\\temp\nb=.\\\\temp"), ("a.env", "a=\".\\temp\"\nb='.\\temp'")]
+)
+def test_the_preview_shows_where_escapes_changed_a_value(tmp_path, capsys, name, text) -> None:
+    (tmp_path / name).write_text(text)
+    assert run(["import", str(tmp_path / name), "--dry-run"]) == 0
+    output = capsys.readouterr()
+    assert output.out.split()[:4] == ["a", r".\temp", "b", r".\\temp"]
+    assert "escapes changed these values" in output.err
+    assert "): a" in output.err
+
+
+def test_an_empty_folder_key_is_exported_as_a_directory(cluster: DevCluster, tmp_path: Path) -> None:
+    target = ["--endpoint", cluster.endpoints[0]]
+    for key in ("", "empty/", "full/", "full/file"):
+        assert run(["put", f"folders/{key}", "", *target]) == 0
+    assert run(["export", f"{tmp_path}/a/", "--prefix", "folders/", *target]) == 0
+    assert ((tmp_path / "a/empty").is_dir(), (tmp_path / "a/full/file").is_file()) == (True, True)
+    assert run(["put", "folders/../outside/", "", *target]) == 0
+    assert run(["export", f"{tmp_path}/b/", "--prefix", "folders/", *target]) == 1
+    assert not (tmp_path / "outside").exists()

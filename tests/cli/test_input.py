@@ -165,7 +165,8 @@ empty
         "path": "C:\\tmp\\",
         "empty": "",
     }
-    assert load(text, "app.properties") == load(text, format="properties") == (pairs, "")
+    note = r"note: escapes changed these values; write \\ for a backslash (3): url, city, path"
+    assert load(text, "app.properties") == load(text, format="properties") == (pairs, note)
     assert "four hexadecimal digits" in load(r"a=C:\users", "app.properties")[1]
 
 
@@ -190,7 +191,7 @@ empty
 def test_env_quoting_is_decoded_or_named_in_a_warning(text, value, is_disputed):
     pairs, said = load(f"declare -x NAME={text}\nNEXT=1\n")
     assert pairs == {"NAME": value, "NEXT": "1"}
-    assert (said.startswith("warning: backslashes") and said.endswith("NAME")) if is_disputed else not said
+    assert (said.startswith("warning: backslashes") and said.endswith("NAME")) if is_disputed else "warning" not in said
 
 
 def test_consul_records_without_flags():

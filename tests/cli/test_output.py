@@ -10,11 +10,15 @@ from contextlib import suppress
 
 import pytest
 
+from shardraft.admin.view import Unreachable, view_of
 from shardraft.cli.colour import print_coloured
 from shardraft.cli.escaping import EscapingStream, escape_controls
 from shardraft.cli.main import run
+from shardraft.cli.operating import Report
 from shardraft.cli.output_files import replace_on_success
+from shardraft.cli.status import _print_tables
 from shardraft.cli.terminal import SafeConsole
+from shardraft.errors import Unavailable
 from shardraft.reporting import size_in_words
 
 TEXT = "a\x1b]0;title\x07\x9b\rb"
@@ -115,3 +119,13 @@ def test_a_failed_export_keeps_the_old_file(tmp_path):
         file.write(b"new")
         raise KeyError
     assert [each.read_text() for each in tmp_path.iterdir()] == ["old"]
+
+
+def test_an_unreachable_address_is_printed_once(capsys):
+    Report(as_json=False).failed("h:1", {}, Unavailable("h:1: Connection refused"))
+    assert capsys.readouterr().err == "error: h:1: Connection refused\n"
+
+
+def test_an_unreachable_host_has_a_row_in_the_status(capsys):
+    _print_tables(view_of([], None, [Unreachable(1, "h:1", "refused"), Unreachable(101, "h:2", "refused", True)]))
+    assert re.findall(r"(\d+)[ ?]+unreachable", capsys.readouterr().out) == ["1"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+from itertools import filterfalse
 
 import pytest
 from hypothesis import given
@@ -64,4 +65,10 @@ def test_an_invalid_record_is_rejected_with_a_reason(line: bytes, said: str) -> 
 
 @given(st.binary())
 def test_displayed_bytes_are_one_printable_line(data: bytes) -> None:
-    assert shown(data).isprintable()
+    assert set(filterfalse(str.isprintable, shown(data))) <= set("\u200c\u200d\u3000")
+
+
+def test_joiners_are_escaped_only_outside_words_and_emoji() -> None:
+    for text in ("\u0645\u06cc\u200c\u0631\u0648\u0645", "👩\u200d💻", "山田\u3000太郎"):
+        assert shown(text.encode()) == text
+    assert shown("\u200dé ad\u200dmin é\u202eé\u200c".encode()) == r"\u200dé ad\u200dmin é\u202eé\u200c"

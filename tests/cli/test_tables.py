@@ -37,3 +37,10 @@ def test_a_pipe_gets_each_row_on_one_line() -> None:
 @pytest.mark.parametrize("is_terminal", [True, False])
 def test_lines_are_not_padded_beyond_their_content(is_terminal: bool) -> None:
     assert all(len(line) < 130 for line in printed(is_terminal=is_terminal))
+
+
+def test_a_table_that_is_slightly_too_wide_stays_in_one_piece() -> None:
+    columns = ["shard", "leader", "voters", "term", "commit", "applied", "revision", "log", "behind"]
+    row = ["1", "2", "1 2 3", "2", "1,000", "1,000", "1,000", "100.5 KiB", "1: unknown"]
+    print_table(Console(file=(output := StringIO()), width=80, force_terminal=True, color_system=None), columns, [row])
+    assert columns in [line.split() for line in output.getvalue().splitlines()]

@@ -94,3 +94,10 @@ def test_the_error_for_a_wrong_unit_suggests_the_converted_value(path: Path, lin
 def test_a_file_from_windows_reads_like_any_other(path: Path, encoding: str) -> None:
     path.write_bytes("# größer\r\n[limits]\r\nlog_bytes_max = 1_000_000\r\n".encode(encoding))
     assert read_config(path) == HostConfig(limits=Limits(log_bytes_max=1_000_000))
+
+
+@pytest.mark.parametrize("line", ["heartbeat_ms =\xa0100", "\xa0heartbeat_ms = 100", "heartbeat_ms = 1\xa0000"])
+def test_a_character_that_looks_like_ascii_is_named(path: Path, line: str) -> None:
+    path.write_bytes(f"[raft]  # größer\n{line}\n".encode())
+    with pytest.raises(InvalidArgument, match=r"line 2, column \d+: the character U\+00A0 NO-BREAK SPACE"):
+        read_config(path)

@@ -37,13 +37,20 @@ export const sentence = (text) =>
 const WHITESPACE = { "\n": "\\n", "\r": "\\r", "\t": "\\t" };
 const hex = (character) => character.codePointAt(0).toString(16).padStart(2, "0");
 
+/** Whether the character at `at` is a joiner inside a word, as in Persian, or inside an emoji. */
+function isOrdinaryJoiner(text, at) {
+  if (!"\u200c\u200d".includes(text[at]) || at === 0 || at === text.length - 1) return false;
+  const neighbors = `${text[at - 1]} ${text[at + 1]}`;
+  return /[^ -~]/.test(neighbors) && !/[\p{Cc}\p{Cf}]/u.test(neighbors);
+}
+
 /** The bytes that the API sends as `name` or `name_base64`. Invisible and direction-changing characters are escaped. */
 export function bytesAsText(item, name, lengthMax = Infinity, { multiline = false } = {}) {
   const text = item[name] ?? atob(item[`${name}_base64`]);
   const start = text.slice(0, lengthMax);
   const escape = (each) => (multiline && each in WHITESPACE ? each : WHITESPACE[each] ?? `\\u{${hex(each)}}`);
   const shown = name in item
-    ? start.replace(/[\p{Cc}\p{Cf}]/gu, escape)
+    ? start.replace(/[\p{Cc}\p{Cf}]/gu, (each, at) => (isOrdinaryJoiner(start, at) ? each : escape(each)))
     : start.replace(/[^ -~]/g, (byte) => `\\x${hex(byte)}`);
   return text.length > lengthMax ? `${shown}…` : shown;
 }
