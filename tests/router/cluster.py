@@ -30,7 +30,7 @@ from shardraft.kv.commands import (
 )
 from shardraft.kv.machine import MachineState, ShardStateMachine
 from shardraft.kv.records import encode_record
-from shardraft.kv.scan import Scan
+from shardraft.kv.scan import RowIterator
 from shardraft.requests import (
     ClientReply,
     ClientRequest,
@@ -82,7 +82,7 @@ class MemoryReader:
 
     def scan(
         self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
-    ) -> Scan:
+    ) -> RowIterator:
         held = KeyRange(start, end)
         for key in sorted(self._entries, reverse=reverse):
             if held.holds(key) and (within is None or within.holds(key[2:])):
