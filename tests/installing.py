@@ -20,10 +20,10 @@ import pytest
 
 from compiling.client import make_wheel
 from compiling.metadata import source_version
-from shardraft.local.layout import port_is_free
 from shardraft.testing import cluster
 from tests.eventually import eventually
 from tests.platform.imitation import CONDA, MACOS, WINDOWS
+from tests.ports import reserve_ports
 from tests.rules import ROOT
 from tests.test_docs import FENCED, PAGES, README
 
@@ -76,7 +76,7 @@ class NewUser:
 
     def follow_the_readme(self, build: str, cwd: Path) -> str:
         """Run the README's code blocks on free ports, except commands that never exit. Returns the log of host 1."""
-        port = next(first for first in range(17_400, 19_000, 10) if all(map(port_is_free, range(first, first + 10))))
+        port = reserve_ports(10).start
         blocks = FENCED.findall(README.replace("7480", str(port + 9)))
         (start,) = [text for _, text in blocks if text.startswith("shardraft dev")]
         home = self.environment["XDG_DATA_HOME"] = tempfile.mkdtemp(dir=self.folder)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-import random
 import socket
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -20,6 +20,17 @@ from shardraft.local.layout import (
     reserve_preferred_port,
     write_atomically,
 )
+from tests.ports import reserve_port, reserve_ports
+
+
+@pytest.fixture(scope="module", autouse=True)
+def port() -> Iterator[int]:
+    """Make layouts choose among reserved ports, and return one of those that is followed by nine more free ports."""
+    ports = reserve_ports(80)
+    with pytest.MonkeyPatch.context() as patch:
+        # Only every second port, because a layout that starts with consecutive ports counts as requested.
+        patch.setattr("shardraft.local.layout.FREE_PORTS", ports[::2])
+        yield ports.start
 
 
 def test_the_default_layout_has_three_hosts_eight_shards_and_two_tiers_of_two_learners(tmp_path: Path) -> None:
@@ -56,11 +67,11 @@ def test_a_layout_that_cannot_be_synced_is_an_error_and_leaves_no_file(
     assert not (tmp_path / "cluster.json").exists()
 
 
-def test_a_layout_with_a_port_in_use_is_not_persisted(tmp_path: Path) -> None:
+def test_a_layout_with_a_port_in_use_is_not_persisted(tmp_path: Path, port: int) -> None:
     listener = socket.create_server((LOOPBACK, 0))
     with listener, pytest.raises(click.UsageError, match="another program listens there"):
         ensure_layout(tmp_path, LayoutOptions(port=listener.getsockname()[1]))
-    assert ensure_layout(tmp_path, LayoutOptions(port=21000)).hosts[0].endpoint.port == 21000
+    assert ensure_layout(tmp_path, LayoutOptions(port=port)).hosts[0].endpoint.port == port
 
 
 def test_no_two_processes_share_a_port(tmp_path: Path) -> None:
@@ -69,16 +80,15 @@ def test_no_two_processes_share_a_port(tmp_path: Path) -> None:
     assert len(set(ports)) == len(ports) == 34
 
 
-def test_ports_are_consecutive_from_the_given_port(tmp_path: Path) -> None:
-    layout = ensure_layout(tmp_path, LayoutOptions(port=21000, learners=(1,)))
-    assert [node.endpoint.port for node in layout.nodes] == [21000, 21001, 21002, 21003]
+def test_ports_are_consecutive_from_the_given_port(tmp_path: Path, port: int) -> None:
+    layout = ensure_layout(tmp_path, LayoutOptions(port=port, learners=(1,)))
+    assert [node.endpoint.port for node in layout.nodes] == [port, port + 1, port + 2, port + 3]
 
 
 @pytest.fixture
 def preferred(monkeypatch: pytest.MonkeyPatch) -> int:
     """Replace the preferred port with the first of ten free ones, because a real cluster may be running on it."""
-    candidates = random.SystemRandom().sample(range(10_000, 20_000, 10), 100)
-    port = next(first for first in candidates if all(map(port_is_free, range(first, first + 10))))
+    port = reserve_ports(10).start
     monkeypatch.setattr("shardraft.local.layout.PREFERRED_PORT", port)
     return port
 
@@ -104,8 +114,8 @@ def test_a_cluster_uses_the_preferred_ports_only_while_all_are_free(tmp_path: Pa
     assert ports_of(ensure_layout(tmp_path / "b", LayoutOptions(port=preferred))) == expected
 
 
-def test_a_cluster_with_a_requested_port_does_not_move(tmp_path: Path, preferred: int) -> None:
-    made = ensure_layout(tmp_path, LayoutOptions(port=21000))
+def test_a_cluster_with_a_requested_port_does_not_move(tmp_path: Path, port: int, preferred: int) -> None:
+    made = ensure_layout(tmp_path, LayoutOptions(port=port))
     assert ensure_layout(tmp_path, LayoutOptions(prefers_port=True, moves_to_preferred=True)) == made
 
 
@@ -116,11 +126,11 @@ def test_only_one_cluster_at_a_time_reserves_the_preferred_port(preferred: int) 
         assert later
 
 
-def test_a_learner_may_fall_back_on_the_others_of_its_parents_tier(tmp_path: Path) -> None:
-    layout = ensure_layout(tmp_path, LayoutOptions(port=21000))
+def test_a_learner_may_fall_back_on_the_others_of_its_parents_tier(tmp_path: Path, port: int) -> None:
+    layout = ensure_layout(tmp_path, LayoutOptions(port=port))
     second_of_tier_2 = layout.learners[3]
-    assert [parent.port for parent in layout.parents_of(second_of_tier_2)] == [21004, 21003]
-    assert [parent.port for parent in layout.parents_of(layout.learners[1])] == [21001, 21000, 21002]
+    assert [parent.port for parent in layout.parents_of(second_of_tier_2)] == [port + 4, port + 3]
+    assert [parent.port for parent in layout.parents_of(layout.learners[1])] == [port + 1, port, port + 2]
 
 
 def test_each_cluster_has_its_own_token(tmp_path: Path) -> None:
@@ -131,8 +141,10 @@ def test_each_cluster_has_its_own_token(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("wish", [LayoutOptions(hosts=5), LayoutOptions(shards=9), LayoutOptions(port=1)])
-def test_hosts_shards_and_ports_are_fixed_when_a_cluster_is_made(tmp_path: Path, wish: LayoutOptions) -> None:
-    ensure_layout(tmp_path, LayoutOptions(port=21000))
+def test_hosts_shards_and_ports_are_fixed_when_a_cluster_is_made(
+    tmp_path: Path, port: int, wish: LayoutOptions
+) -> None:
+    ensure_layout(tmp_path, LayoutOptions(port=port))
     with pytest.raises(click.UsageError, match="give another --data-dir"):
         ensure_layout(tmp_path, wish)
 
@@ -161,8 +173,8 @@ def test_a_damaged_layout_is_refused(tmp_path: Path, text: str) -> None:
 
 
 def test_a_port_that_is_listened_on_is_not_free() -> None:
-    with socket.create_server((LOOPBACK, 0)) as listener:
-        port = listener.getsockname()[1]
+    port = reserve_port()
+    with socket.create_server((LOOPBACK, port)):
         assert not port_is_free(port)
     assert port_is_free(port)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import textwrap
@@ -19,6 +18,7 @@ from shardraft.local.supervisor import ChildCommand, Supervisor, describe_exit, 
 from shardraft.types import Endpoint
 from tests.dev_cluster import is_running
 from tests.eventually import eventually, eventually_async
+from tests.ports import reserve_port
 
 pytestmark = pytest.mark.trio
 
@@ -57,12 +57,6 @@ def lock(tmp_path: Path) -> Iterator[int]:
     descriptor = os.open(tmp_path / "lock", os.O_CREAT | os.O_RDWR)
     yield descriptor
     os.close(descriptor)
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port: int = listener.getsockname()[1]
-        return port
 
 
 async def test_stop_terminates_children_gracefully(tmp_path: Path, lock: int) -> None:
@@ -165,7 +159,7 @@ async def test_child_output_is_logged_and_warnings_are_echoed(tmp_path: Path, lo
 
 
 async def test_a_child_starts_after_its_dependency_is_listening(tmp_path: Path, lock: int) -> None:
-    port = free_port()
+    port = reserve_port()
     listening = f"import signal, socket; s = socket.create_server(('127.0.0.1', {port})); print('up', flush=True)"
     commands = [
         ChildCommand("second", (sys.executable, "-c", STEADY), tmp_path / "2", (Endpoint("127.0.0.1", port),)),

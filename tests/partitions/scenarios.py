@@ -41,6 +41,7 @@ def start_cluster(stack, network, directory, hosts):
     stack.callback(cluster.destroy)
     for node, process in cluster.processes.items():
         process.more_arguments = ("--insecure",)
+        process.forks = False  # It must inherit the network namespace.
         with network.inside(node):
             cluster.start(node)
     cluster.wait_until_ready()

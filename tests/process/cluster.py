@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from shardraft.admin.view import ClusterView, view_of
-from shardraft.local.layout import FREE_PORTS, LOOPBACK, port_is_free
+from shardraft.local.layout import LOOPBACK
 from shardraft.requests import MapReply, MapRequest, ShardStatus, StatusReply, StatusRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import Endpoint, HostId, ShardId
 from tests.eventually import eventually
+from tests.ports import reserve_port
 from tests.process.server_process import ServerProcess
 from tests.process.wire_client import ask
 
@@ -22,9 +22,8 @@ BEHIND_UNDER_LOAD_MAX = 100
 
 
 def free_endpoint() -> Endpoint:
-    """Return an unused loopback address whose port the kernel will not assign to an outgoing connection."""
-    ports = (random.SystemRandom().choice(FREE_PORTS) for _ in range(1000))
-    return Endpoint(LOOPBACK, next(port for port in ports if port_is_free(port)))
+    """Return an unused loopback address that no other test receives."""
+    return Endpoint(LOOPBACK, reserve_port())
 
 
 class ProcessCluster:

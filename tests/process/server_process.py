@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import os
 import signal
 import subprocess
 import sys
 import threading
+import weakref
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from shardraft.local.fork_server import ForkServer
 from shardraft.types import Endpoint, HostId
 
 Event: TypeAlias = dict[str, Any]
 """One line of the process's log: time, level, event and its fields."""
 WAIT_SECONDS_MAX = 20.0
+
+# The shared fork server would keep the environment of whichever test uses it first.
+_FORK_SERVER = ForkServer()
+atexit.register(_FORK_SERVER.close)
 
 
 def python_of(source_tree: Path | None) -> list[str]:
@@ -28,6 +35,37 @@ def environment_of(source_tree: Path | None) -> dict[str, str] | None:
     if source_tree is None:
         return None
     return {**os.environ, "PYTHONPATH": os.pathsep.join([str(source_tree), str(source_tree / "router")])}
+
+
+class _ForkedProcess:
+    """A child of the fork server, with the part of ``Popen``'s interface that ``ServerProcess`` uses."""
+
+    def __init__(self, command: list[str]) -> None:
+        reader, writer = os.pipe()
+        self.stderr = os.fdopen(reader, "rb")
+        try:
+            self._fork = _FORK_SERVER.start(command, writer)
+        finally:
+            os.close(writer)
+        self.pid = self._fork.pid
+        self._lock = threading.Lock()  # Only one thread may read the exit code from the pipe.
+        # Also kills the process at exit: it has its own process group, so Ctrl-C does not reach it.
+        self._close = weakref.finalize(self, self._fork.close)
+
+    def poll(self, seconds: float | None = 0) -> int | None:
+        with self._lock:
+            if (code := self._fork.wait(seconds)) is not None:
+                self._close()
+        return code
+
+    def wait(self, seconds: float | None = None) -> int:
+        if (code := self.poll(seconds)) is None:
+            raise subprocess.TimeoutExpired(f"process {self.pid}", seconds)
+        return code
+
+    def kill(self) -> None:
+        with self._lock:
+            self._fork.send_signal(signal.SIGKILL)
 
 
 class ServerProcess:
@@ -46,10 +84,12 @@ class ServerProcess:
         """The source tree that the next ``start`` runs; None means this checkout."""
         self.more_arguments: tuple[str, ...] = ()
         """Additional command-line arguments for the next ``start``."""
+        self.forks = True
+        """Whether to save the time of the imports by forking. A fork inherits nothing from the test's own process."""
         self._command = ["-m", "shardraft", kind, "--id", str(host), "--listen", str(endpoint)]
         self._command += ["--data-dir", str(data_dir), "--log-format", "json", *arguments]
         self._log_changed = threading.Condition()
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | _ForkedProcess | None = None
         self._log_reader: threading.Thread | None = None
         self._log_ended = False
 
@@ -66,13 +106,16 @@ class ServerProcess:
         assert not self.runs, "it runs already"
         self.events, self._log_ended = [], False
         command = [*python_of(self.source_tree), *self._command, *self.more_arguments]
-        self._process = subprocess.Popen(
-            command, env=environment_of(self.source_tree), stdin=subprocess.DEVNULL, stderr=subprocess.PIPE
-        )
-        self._log_reader = threading.Thread(target=self._read_log, args=(self._process,))
+        if self.forks and self.source_tree is None:
+            self._process = _ForkedProcess(command)
+        else:
+            self._process = subprocess.Popen(
+                command, env=environment_of(self.source_tree), stdin=subprocess.DEVNULL, stderr=subprocess.PIPE
+            )
+        self._log_reader = threading.Thread(target=self._read_log, args=(self._process,), daemon=True)
         self._log_reader.start()
 
-    def _read_log(self, process: subprocess.Popen[bytes]) -> None:
+    def _read_log(self, process: subprocess.Popen[bytes] | _ForkedProcess) -> None:
         assert process.stderr is not None
         with process.stderr:
             for line in process.stderr:

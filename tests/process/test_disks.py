@@ -13,6 +13,7 @@ import trio
 
 from shardraft.types import HostId
 from shardraft_router import Delete, Router, ShardraftError, open_router
+from tests.ports import reserve_port
 from tests.process.cluster import ProcessCluster, process_cluster
 from tests.process.server_process import ServerProcess
 from tests.process.workload import workload
@@ -196,7 +197,9 @@ def test_a_port_in_use_is_reported_before_the_data_directory_is_created(tmp_path
 def test_listening_on_a_non_loopback_address_without_tls_requires_insecure(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path, hosts=1)
     for kind, more in (("host", f"--peer=1={cluster.endpoints[1]}"), ("learner", "--parent=127.0.0.1:1")):
-        process = ServerProcess(kind, 1, cluster.endpoints[1], tmp_path / "data", more, "--listen", "0.0.0.0:27400")
+        process = ServerProcess(
+            kind, 1, cluster.endpoints[1], tmp_path / "data", more, "--listen", f"0.0.0.0:{reserve_port()}"
+        )
         try:
             process.start()
             assert process.exit_code() == 2

@@ -7,16 +7,16 @@ import socket
 import pytest
 
 from shardraft.cli import main
-from shardraft.types import Endpoint
 from shardraft_router.blocking import open_router
+from tests.process.cluster import free_endpoint
 from tests.process.server_process import ServerProcess
 
 
 @pytest.fixture
 def host(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        address = Endpoint(*probe.getsockname())
+    address = free_endpoint()
     process = ServerProcess("host", 1, address, tmp_path / "data", f"--peer=1={address}", "--shards=1")
+    process.forks = False
     yield process
     process.destroy()
 
