@@ -1,11 +1,17 @@
-"""Process-wide setup for all tests: Hypothesis, SIGINT and the garbage collector."""
+"""Setup for all tests: plugins, Hypothesis, SIGINT, timeouts, the environment and the garbage collector."""
 
 from __future__ import annotations
 
 import gc
 import signal
 
+import pytest
 from hypothesis import HealthCheck, settings
+
+pytest_plugins = ["tests.checks.shuffling", "tests.checks.skips"]
+
+SCENARIO_SECONDS_MAX = 3600
+"""The timeout in files that are not named ``test_*.py``. Their tests compile, install, or run for many rounds."""
 
 # Hypothesis must generate the same examples in each run, and must not fail because the machine is busy.
 settings.register_profile("seeded", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -15,6 +21,21 @@ settings.load_profile("seeded")
 # child would then wait forever.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _hide_the_developers_cluster(tmp_path_factory):
+    """A client without an endpoint would otherwise use the cluster of the shell, or of a running ``shardraft dev``."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_DATA_HOME", str(tmp_path_factory.mktemp("data-home")))
+        for name in ("SHARDRAFT_ENDPOINT", "SHARDRAFT_CERTIFICATES"):
+            patch.delenv(name, raising=False)
+        yield
+
+
+def pytest_itemcollected(item):
+    if not item.path.name.startswith("test_"):
+        item.add_marker(pytest.mark.timeout(SCENARIO_SECONDS_MAX))
 
 
 def pytest_collection_finish():

@@ -16,20 +16,48 @@ concurrency:
 
 jobs:
   test:
+    name: ${{ matrix.stages }}
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - stages: venv check docs
+          - stages: test
+          - stages: slow
+          - stages: planted
+          - stages: compile compiled heavy seeds
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 60
+    env:
+      BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
+      SHARDRAFT_CONFORMANCE_DIR: ${{ github.workspace }}/build/conformance
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
         with:
           fetch-depth: 0 # The upgrade tests run earlier commits.
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
         with:
-          # The last one becomes python3; .ci/newest-python finds the other.
-          python-version: |
-            3.14
-            3.11
-      - run: .ci/run
+          repository: etcd-io/raft
+          ref: cdfbeed3149e6dd1c7881853d8ed5993ffcd6be2
+          path: build/conformance/etcd-raft
+          persist-credentials: false
+      - id: python
+        uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - if: startsWith(matrix.stages, 'compile')
+        uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
+        with:
+          path: |
+            build/compiled
+            build/compiling
+          key: >-
+            compiled-${{ steps.python.outputs.python-version }}-${{ hashFiles('shardraft/**', 'router/**', 'schema/**',
+            'compiling/**', 'pyproject.toml', 'hatch_build.py', 'constraints.txt') }}
+      - run: .ci/run ${{ matrix.stages }}
 
   wheels:
     # Each wheel is a full compilation, so pull requests skip this.
@@ -42,11 +70,11 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
         with:
           persist-credentials: false
       - run: pipx run --spec 'cibuildwheel>=3.2,<4' cibuildwheel --output-dir dist
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: wheels-${{ matrix.runner }}
           path: dist/*.whl

@@ -28,8 +28,9 @@ from tests.compiling import atomicity, public_classes
 from tests.compiling.borrowed import functions_that_use_released_objects
 from tests.rules import ROOT
 
-TREE = ROOT / "build" / "compiled"
-COMPILE_SECONDS_MAX = 1200
+TREE = Path(os.environ.get("SHARDRAFT_BUILD_CACHE") or ROOT / "build").resolve() / "compiled"
+SCRATCH = TREE.with_name("compiling")
+COMPILE_SECONDS_MAX = 3000
 WORLDS = (
     SimulationOptions(seed=1, seconds=6),
     SimulationOptions(seed=2, seconds=6, hosts=5, shards=5, spares=1),
@@ -116,7 +117,7 @@ def run(arguments: Sequence[str], given: str = "") -> subprocess.CompletedProces
 def _compiled() -> None:
     """Recompile what changed. If several processes do so at once, one compiles and the others wait."""
     made = subprocess.run(
-        [sys.executable, "-m", "compiling", str(TREE)],
+        [sys.executable, "-m", "compiling", str(TREE), "--scratch", str(SCRATCH)],
         cwd=ROOT,
         capture_output=True,
         text=True,
@@ -143,7 +144,8 @@ def test_compiled_and_plain_simulations_have_the_same_trace_hashes() -> None:
 @pytest.mark.slow
 def test_the_compiled_packages_pass_their_tests() -> None:
     tests = [f"tests/{package}" for package in UNIT_TESTS]
-    options = ["-q", "-o", "pythonpath=", "-p", "no:cacheprovider", "-m", "not replaces_code"]
+    markers = "not replaces_code and not heavy and not seeds and not nightly"  # Those tests have their own stages.
+    options = ["-q", "-o", "pythonpath=", "-p", "no:cacheprovider", "-m", markers]
     ran = run(["-m", "pytest", "-n", "2", *options, *tests])
     assert ran.returncode == 0, ran.stdout[-4000:]
     # These tests use a fake Raft group, which compiled code rejects. Their failure shows that the run above used the
@@ -269,7 +271,7 @@ def test_the_atomic_methods_of_the_fast_path_can_run_no_other_code() -> None:
 
 
 def _generated_lines() -> list[str]:
-    newest = max((ROOT / "build" / "compiling").glob("*/c"), key=lambda path: path.stat().st_mtime)
+    newest = max(SCRATCH.glob("*/c"), key=lambda path: path.stat().st_mtime)
     lines = [line for path in newest.glob("*.c") for line in path.read_text().splitlines()]
     assert lines
     return lines

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import sysconfig
 import zipfile
+from pathlib import Path
 
 import pytest
 
@@ -44,6 +45,7 @@ def build_wheel(**variables):
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not Path(sysconfig.get_path("include"), "Python.h").exists(), reason="needs Python's C headers")
 def test_a_failed_compilation_gives_a_plain_wheel_that_records_the_reason(project, tmp_path):
     done = build_wheel()
     assert done.returncode == 0, done.stderr
@@ -67,6 +69,8 @@ def test_a_wheel_that_must_be_compiled_does_not_fall_back(project):
     [("SHARDRAFT_PLAIN", "1", "SHARDRAFT_PLAIN"), ("CC", "missing", "no C compiler"), ("CC", "false", "does not work")],
 )
 def test_mypy_is_only_required_when_it_will_be_used(project, monkeypatch, name, value, reason):
+    (project / "Python.h").touch()  # The machine may have no headers.
+    monkeypatch.setattr(sysconfig, "get_path", lambda _: str(project))
     assert "mypy" in str(backend.get_requires_for_build_wheel())
     assert "mypy" not in str(backend.get_requires_for_build_editable())
     monkeypatch.setenv(name, value)

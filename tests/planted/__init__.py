@@ -5,6 +5,7 @@ bug: each patch is applied to a temporary copy of the source tree.
 
 - ``patches``: the format of the patch files, and how they are applied.
 - ``finder``: the search for a seed that finds each bug (``make planted-bugs``).
+- ``changes``: the selection of the bugs that a change affects.
 - ``seeds``: the subprocess that runs simulations in a patched tree.
 - ``test_planted``: checks that every patch applies, and that the simulator finds its bug.
 

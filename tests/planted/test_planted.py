@@ -9,6 +9,7 @@ import attrs
 import pytest
 
 from shardraft.sim.options import SimulationOptions
+from tests.planted.changes import is_affected
 from tests.planted.finder import find, load
 from tests.planted.patches import TREE, Hunk, PatchRefused, PlantedBug, apply, planted_bugs, read
 
@@ -230,8 +231,11 @@ def test_the_patch_still_applies(bug: PlantedBug, tmp_path: Path) -> None:
 
 @pytest.mark.planted
 @pytest.mark.parametrize("bug", BUGS, ids=NAMES)
-def test_the_simulator_finds_the_bug(bug: PlantedBug) -> None:
-    found = find(bug, load().get(bug.name), SEEDS_TRIED)
+def test_the_simulator_finds_the_bug(bug: PlantedBug, record_property) -> None:
+    saved = load().get(bug.name)
+    found = find(bug, saved, SEEDS_TRIED)
+    if found.seed != saved:
+        record_property("stale seed", bug.name)
     assert found.seed is not None, (
         f"{bug.name} hides from its kept seed and from {SEEDS_TRIED} others; what they see instead: {found.other};"
         " see how `make planted-bugs` fares, which tries 500"
@@ -248,6 +252,21 @@ def harmless(old: str, new: str) -> PlantedBug:
 
 
 DOCSTRING = '    """The outcome of an election, given the votes received so far."""'
+
+
+@pytest.mark.parametrize(
+    ("changed", "expected"),
+    [
+        (None, True),
+        ({"README.md", "shardraft/raft/membership.py"}, True),
+        ({"shardraft/sim/world.py"}, True),
+        ({"tests/planted/harmless.patch"}, True),
+        ({"shardraft/raft/log.py", "tests/planted/other.patch", "tests/sim/split_scenarios.py"}, False),
+    ],
+)
+def test_a_bug_is_affected_by_its_own_files_and_by_the_simulator(changed, expected) -> None:
+    assert is_affected(harmless(DOCSTRING, ""), changed) == expected
+    assert is_affected(attrs.evolve(harmless(DOCSTRING, ""), scenario="split"), changed)
 
 
 def test_a_patch_for_other_lines_is_refused(tmp_path: Path) -> None:

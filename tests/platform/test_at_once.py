@@ -146,6 +146,7 @@ def test_a_wait_returns_the_readable_and_the_closed_sockets(functions: Functions
         theirs.close()
 
 
+@pytest.mark.timeout(method="thread")  # The default method needs SIGALRM.
 def test_a_wait_runs_signal_handlers_and_passes_on_their_exceptions(functions: Functions, pair) -> None:
     def interrupt(*_: object) -> None:
         raise InterruptedError

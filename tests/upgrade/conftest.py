@@ -6,8 +6,11 @@ import pytest
 
 from tests.upgrade.released import LEVELS, unpack
 
+_OLDEST, *_BETWEEN, _LAST = LEVELS
+COMMITS = [_OLDEST, *(pytest.param(commit, marks=pytest.mark.nightly) for commit in _BETWEEN), _LAST]
 
-@pytest.fixture(params=LEVELS, ids=lambda commit: commit[:7])
+
+@pytest.fixture(params=COMMITS, ids=lambda commit: commit[:7])
 def commit(request: pytest.FixtureRequest) -> str:
     return request.param
 

@@ -13,6 +13,7 @@ LEVELS = {
     "7388d5c131e9f5e5252c19ef96062543df442cff": 1,  # 0.1.0
     "7a4c35419aed54d902cb8b12d9147767ab079631": 2,  # 0.2.0
     "4c69c0484887c71b7452e868954761f554e746f1": 3,  # A development version before 0.3.0.
+    "8e4f59a98a6c883bbc03cc5bcf59c4dcb0f95890": 4,  # 0.3.0
 }
 """The commits that clusters are upgraded from, and their feature levels. Each release adds its own."""
 
@@ -30,7 +31,7 @@ def unpack(directory: Path, commit: str = OLDEST) -> str:
     except FileNotFoundError:
         return "there is no git to take the released program from history with"
     if archive.returncode:
-        return f"the released program is not in this tree's history: {archive.stderr.decode().strip()}"
+        return f"needs the Git history, for the earlier version {commit[:7]}"
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tree:
         tree.extractall(directory, filter="data")
     return ""

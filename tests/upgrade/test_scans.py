@@ -25,9 +25,11 @@ def check_scans(router: Router) -> None:
     assert router.count(prefix="list/", start="list/0020") == 380
 
 
-# 0.1.0 and 0.2.0. The router has one fallback, so further versions would only repeat it.
+# Only releases. The router has one fallback, so development versions would only repeat it.
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", [each for each in LEVELS if LEVELS[each] in (1, 2)], ids=lambda commit: commit[:7])
+@pytest.mark.parametrize(
+    "commit", [each for each in LEVELS if LEVELS[each] in (1, 2, 4)], ids=lambda commit: commit[:7]
+)
 def test_scans_keep_their_order_through_a_rolling_upgrade(tmp_path: Path, released: Path) -> None:
     cluster = ProcessCluster(tmp_path, shards=3)
     for process in cluster.processes.values():

@@ -162,6 +162,7 @@ def running(upgrade: Upgrade) -> Iterator[Upgrade]:
         upgrade.cluster.destroy()
 
 
+@pytest.mark.timeout(600 * ROUNDS)
 def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade: Upgrade, commit: str) -> None:
     cluster, released = upgrade.cluster, upgrade.released
     old_level = LEVELS[commit]

@@ -1,0 +1,58 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  list:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      stages: ${{ steps.list.outputs.stages }}
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+        with:
+          persist-credentials: false
+      - id: list
+        run: echo "stages=$(.ci/nightly --list | jq -cRn '[inputs | split(" ")[0]]')" >>"$GITHUB_OUTPUT"
+
+  stage:
+    name: ${{ matrix.stage }}
+    needs: list
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: ${{ fromJSON(needs.list.outputs.stages) }}
+    runs-on: ubuntu-24.04
+    # The stages need root and Debian's packages. Two of them create loop devices and network namespaces.
+    container:
+      image: python:${{ matrix.stage == 'python3.15' && '3.15' || matrix.stage == 'python3.14' && '3.14' || '3.11' }}-bookworm
+      options: --init --shm-size=1g ${{ (matrix.stage == 'mounts' || matrix.stage == 'partitions') && '--privileged --volume /dev:/dev' || '' }}
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+        with:
+          fetch-depth: 0 # The upgrade tests run earlier commits.
+          persist-credentials: false
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+        with:
+          repository: etcd-io/raft
+          ref: cdfbeed3149e6dd1c7881853d8ed5993ffcd6be2
+          path: build/conformance/etcd-raft
+          persist-credentials: false
+      - run: git config --system safe.directory '*' # The workspace belongs to a user outside the container.
+      - run: SHARDRAFT_CONFORMANCE_DIR="$PWD/build/conformance" .ci/nightly "$STAGE"
+        env:
+          STAGE: ${{ matrix.stage }}
+      - if: failure() && (matrix.stage == 'soak' || matrix.stage == 'ui')
+        uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
+        with:
+          name: ${{ matrix.stage }}
+          path: |
+            tests/sim/regressions
+            build/screenshots

@@ -1,0 +1,133 @@
+"""Every test belongs to a tier, every stage runs on GitHub, and the development tools are pinned."""
+
+import argparse
+import os
+import re
+import shlex
+import subprocess
+import tomllib
+from collections import defaultdict
+from functools import cache
+from importlib import import_module
+from itertools import combinations
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from tests.rules import ROOT
+
+TIER_MARKERS = ("slow", "heavy", "seeds", "planted", "nightly", "replaces_code")
+TEST_NAME = re.compile(r"^ *(?:async )?def (test_\w+)", re.MULTILINE)
+CONTRACTS = ROOT / "tests/contracts"
+
+
+def output_of(*command):
+    """Run a command without the variables of a surrounding make, such as TESTS."""
+    return subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
+
+
+def stages_of(script):
+    return dict(line.split(maxsplit=1) for line in output_of("bash", f".ci/{script}", "--list").splitlines())
+
+
+@cache
+def pytest_runs(script):
+    """Return the parsed arguments of each pytest command that the stages of ``script`` run."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("paths", nargs="*")
+    parser.add_argument("-s", action="store_true")
+    for option in ("-m", "-k", "-n", "-o", "--dist", "--durations", "--shuffle", "--ignore"):
+        parser.add_argument(option)
+    recipes = "".join(output_of(*command.split(), "--dry-run") for command in stages_of(script).values())
+    lines = re.findall(r"(?:-m |/)pytest ([^;|\n]*)", recipes.replace("\\\n", " "))
+    runs = [parser.parse_args(shlex.split(line)) for line in lines]
+    for run in runs:
+        paths = [path for pattern in run.paths or ["tests"] for path in ROOT.glob(pattern)]
+        assert len(paths) >= len(run.paths), f"one of {run.paths} does not exist"
+        run.files = {file for path in paths for file in ([path] if path.is_file() else path.rglob("test_*.py"))}
+        run.files -= set((ROOT / run.ignore).rglob("*.py") if run.ignore else ())
+    return runs
+
+
+def holds(expression, true_words):
+    return not expression or eval(expression, {}, defaultdict(bool, dict.fromkeys(true_words, True)))
+
+
+def is_run(file, names, markers, scripts=("run", "nightly")):
+    """Returns whether the stages select all tests ``names`` in ``file``, if they have exactly these markers."""
+    runs = [run for script in scripts for run in pytest_runs(script) if file in run.files and holds(run.m, markers)]
+    return all(any(holds(run.k, name.split("_")) for run in runs) for name in names)
+
+
+def test_every_test_belongs_to_a_tier():
+    """Collection would need the packages of all stages, so this tries each combination of a file's markers instead."""
+    missed = []
+    for file in sorted(set(ROOT.glob("tests/**/*.py")) - set(CONTRACTS.glob("store_*.py"))):
+        text = file.read_text()
+        names = TEST_NAME.findall(text)
+        text += "".join(path.read_text() for path in file.parent.glob("conftest.py"))
+        used = [marker for marker in TIER_MARKERS if f"mark.{marker}" in text]
+        subsets = [subset for size in range(len(used) + 1) for subset in combinations(used, size)]
+        missed += [(str(file), subset) for subset in subsets if not is_run(file, names, subset)]
+    assert missed == []
+
+
+@pytest.mark.parametrize("module", ["tests.sim.test_store", "tests.storage.test_disk_contract"])
+def test_each_store_inherits_every_test_of_the_contract(module):
+    classes = [value for name, value in vars(import_module(module)).items() if name.startswith("Test")]
+    names = {name for file in CONTRACTS.glob("store_*.py") for name in TEST_NAME.findall(file.read_text())}
+    assert names - {name for each in classes for name in dir(each)} == set()
+
+
+def test_a_test_outside_the_tiers_is_found():
+    assert not is_run(ROOT / "tests/ports.py", ["test_new"], [])
+    assert not is_run(ROOT / "tests/test_errors.py", ["test_new"], ["planted"])
+    assert not is_run(ROOT / "tests/test_errors.py", ["test_new"], ["nightly"], scripts=["run"])
+
+
+def test_every_test_target_is_a_stage():
+    words = " ".join([*stages_of("run").values(), *stages_of("nightly").values()]).split()
+    targets = re.findall(r"^(test[\w-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert set(targets) - set(words) == {"test-newest"}  # test-python runs the same script.
+
+
+def test_github_runs_every_stage_of_a_landing():
+    """The nightly workflow needs no such test, because it asks its script for the stages."""
+    jobs = re.findall(r"- stages: (.+)", (ROOT / ".github/workflows/ci.yml").read_text())
+    assert sorted(" ".join(jobs).split()) == sorted(stages_of("run"))
+
+
+def test_actions_are_pinned_by_hash():
+    actions = re.findall(r"uses: (\S+)", "".join(path.read_text() for path in ROOT.glob(".github/workflows/*")))
+    assert actions
+    assert [action for action in actions if not re.search("@[0-9a-f]{40}$", action)] == []
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "summary"),
+    [
+        ([], 1, [("bad", "FAILED"), ("good", "passed"), ("total", "FAILED")]),
+        (["good"], 0, [("good", "passed"), ("total", "passed")]),
+        (["good", "unknown"], 2, []),
+    ],
+)
+def test_the_runner_reports_each_stage_and_fails_if_one_does(tmp_path, arguments, code, summary):
+    script = 'set -euo pipefail; source "$0"; stage bad false; stage good true; run_stages "$@"'
+    command = ["bash", "-c", script, ROOT / ".ci/stages.sh", *arguments]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode, re.findall(r"(?m)^(\w+) +\d+:\d\d  (\w+)$", done.stdout)) == (code, summary)
+
+
+def test_the_constraints_pin_every_requirement_and_name_no_index():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    groups = project["dependency-groups"] | {"bench-peers": []}  # Comparisons use the newest release of each system.
+    lists = [project["project"]["dependencies"], *project["project"]["optional-dependencies"].values()]
+    pins = defaultdict(list)
+    for line in re.findall(r"(?m)^[^#\n].*", (ROOT / "constraints.txt").read_text()):
+        pin = re.fullmatch(r"([\w-]+)==([\w.]+)( ; .+)?", line)
+        assert pin, line
+        pins[pin[1]].append(pin[2])
+    for wanted in [Requirement(line) for lines in (*lists, *groups.values()) for line in lines if type(line) is str]:
+        versions = pins[canonicalize_name(wanted.name)]
+        assert {version in wanted.specifier for version in versions} == {True}, f"{wanted}: run make constraints"
