@@ -125,7 +125,8 @@ def imports_of(module: Module) -> Iterator[tuple[int, str]]:
                 package = module.name.split(".")
                 keep = len(package) - node.level + (1 if module.is_package else 0)
                 origin = ".".join([*package[:keep], *([origin] if origin else [])])
-            yield node.lineno, origin
+            if origin != "datetime":  # Only some of its names read the clock.
+                yield node.lineno, origin
             yield from ((node.lineno, f"{origin}.{alias.name}") for alias in node.names)
 
 
@@ -149,7 +150,7 @@ def impurities(module: Module) -> list[str]:
     has_random = any(alias.name == "random" for node in imports for alias in node.names)
     for line, name in imports_of(module):
         top, _, rest = name.partition(".")
-        if top in IMPURE_MODULES or (top == "random" and rest not in ("", "Random")):
+        if (top in IMPURE_MODULES and name != "datetime.timedelta") or (top == "random" and rest not in ("", "Random")):
             problems.append(f"{module.name}:{line} imports {name}")
     for node in ast.walk(module.tree):
         if isinstance(node, ast.AsyncFunctionDef | ast.Await | ast.AsyncFor | ast.AsyncWith):

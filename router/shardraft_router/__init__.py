@@ -13,6 +13,7 @@ values implicitly, and never retries a write in a way that could apply it twice.
 - ``shared_router``: ``open_router``, and routers that several event loops can use.
 - ``values``: the writes of a batch, and the read policies.
 - ``conditions``: the conditions of a write.
+- ``arguments``: checks paths, and other arguments of ``open_local`` and ``open_host``.
 - ``readings``: the results of reads.
 - ``scan``: scans, and deleting a prefix.
 - ``watch``: streams of changes.

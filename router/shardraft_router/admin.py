@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 from contextlib import closing
+from decimal import Decimal
+from typing import SupportsFloat
 
 from shardraft.admin import checks, operations, splits
 from shardraft.admin.backup import BackupSink, back_up
@@ -27,8 +29,10 @@ from shardraft.requests.placement import HostReport
 from shardraft.shards.marks import MAINTENANCE_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
+from shardraft_router.core.arguments import Duration, check_callable, iterator_of, plain, seconds_of, text_of
 from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import check_key
+from shardraft_router.endpoints import parse_endpoint
 from shardraft_router.runtime.cluster_view import collect_state, collect_view, discover
 from shardraft_router.runtime.driver import Driver
 from shardraft_router.runtime.procedures import ProcedureRunner
@@ -38,20 +42,46 @@ _NEW_MAP_SECONDS = 1.0
 _ID_MAX = 2**32 - 1
 
 
-def _check_number(name: str, value: object, lowest: int = 0, highest: int = _ID_MAX) -> None:
-    """Raise ``InvalidArgument`` unless ``value`` is an int in the range that a request can encode.
+def _number_of(given: object, name: str, lowest: int = 0, highest: int = _ID_MAX) -> int:
+    """Return an id or a level as an exact int. Raises ``InvalidArgument`` unless a request can encode it.
 
     An id that is given as text is rejected too, because it would match no host or shard.
     """
-    if not isinstance(value, int) or not lowest <= value <= highest:
-        raise InvalidArgument(f"{name} must be an int from {lowest} to {highest}, not {value!r}")
+    number = plain(given)
+    if not isinstance(number, int) or not lowest <= number <= highest:
+        raise InvalidArgument(f"{name} must be an int from {lowest} to {highest}, not {number!r}")
+    return int(number)
 
 
-def _check_ids(**ids: object) -> None:
-    """Check each host or shard id, skipping None, which stands for an omitted argument."""
-    for name, value in ids.items():
-        if value is not None:
-            _check_number(name, value)
+def _address_of(given: object, name: str) -> str:
+    """Return a "HOST:PORT", or an empty address, as an exact str."""
+    address = text_of(given, name)
+    if address:
+        try:
+            parse_endpoint(address)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"{name}: {error}") from None
+    return address
+
+
+def _check_progress(on_progress: OnProgress) -> None:
+    """Refuse an invalid callback now. Its first call would interrupt an operation that has already started."""
+    if on_progress is not None:
+        check_callable(on_progress, "on_progress")
+
+
+def _change_hosts(
+    change: MemberChange, shard: ShardId | None, address: str | None, within_seconds: Duration, on_progress: OnProgress
+) -> Procedure[tuple[ShardChange, ...]]:
+    """Check the arguments that adding, removing and replacing a host share, and return the procedure."""
+    _check_progress(on_progress)
+    return change_hosts(
+        change,
+        shard=None if shard is None else _number_of(shard, "shard"),
+        address=None if address is None else _address_of(address, "address"),
+        within_seconds=seconds_of(within_seconds, "within_seconds"),
+        on_progress=on_progress,
+    )
 
 
 class Admin:
@@ -72,38 +102,38 @@ class Admin:
         return f"<Admin for {self._driver}>"
 
     async def view(
-        self, *, prove_ages: bool = False, learners: bool = True, timeout_seconds: float | None = None
+        self, *, prove_ages: bool = False, learners: bool = True, timeout_seconds: Duration | None = None
     ) -> ClusterView:
         """Leaders, lag and missing replicas of every shard. Unreachable hosts are listed and raise no error.
 
         With ``prove_ages`` learners refresh their age first; with ``learners=False`` they are not asked at all.
         """
         deadline_us = self._driver.begin(timeout_seconds)
-        return await collect_view(self._driver, deadline_us, prove_ages=prove_ages, learners=learners)
+        return await collect_view(self._driver, deadline_us, prove_ages=bool(prove_ages), learners=bool(learners))
 
-    async def health(self, *, can_stop: HostId | None = None, timeout_seconds: float | None = None) -> Health:
+    async def health(self, *, can_stop: HostId | None = None, timeout_seconds: Duration | None = None) -> Health:
         """Return the cluster's health, with reasons and remedies. An unreachable cluster is reported, not raised.
 
         With ``can_stop``, the result's ``can_stop.safe`` says whether that host can be stopped now.
         """
-        _check_ids(can_stop=can_stop)
+        can_stop = None if can_stop is None else _number_of(can_stop, "can_stop")
         deadline_us = self._driver.begin(timeout_seconds)
         view = await collect_view(self._driver, deadline_us, prove_ages=True, learners=True)
         state = await collect_state(self._driver, view, deadline_us) if needs_planner_state(view) else None
         return health_of(view, can_stop, state)
 
-    async def transfer(self, shard: ShardId, host: HostId, *, timeout_seconds: float | None = None) -> TransferReply:
+    async def transfer(self, shard: ShardId, host: HostId, *, timeout_seconds: Duration | None = None) -> TransferReply:
         """Transfer the leadership of ``shard`` to ``host``. The planner may rebalance it after two minutes.
 
         Returns the new leader, which may be another host that won the election. Raises ``Conflict`` if ``host`` does
         not take over within an election timeout (the old leader then continues), or another transfer is in progress.
         """
-        _check_ids(shard=shard, host=host)
+        shard, host = _number_of(shard, "shard"), _number_of(host, "host")
         return await self._run(operations.transfer(shard, host), timeout_seconds)
 
-    async def compact(self, shard: ShardId, host: HostId, *, timeout_seconds: float | None = None) -> CompactReply:
+    async def compact(self, shard: ShardId, host: HostId, *, timeout_seconds: Duration | None = None) -> CompactReply:
         """Make ``host`` flush the state of ``shard`` to disk and compact its log."""
-        _check_ids(shard=shard, host=host)
+        shard, host = _number_of(shard, "shard"), _number_of(host, "host")
         return await self._run(operations.compact(shard, host), timeout_seconds)
 
     async def change_members(
@@ -112,7 +142,7 @@ class Admin:
         *,
         add: HostId = NO_HOST,
         remove: HostId = NO_HOST,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> ChangeMembersReply:
         """Start adding a voter to ``shard``, removing one, or both; 0 means none.
 
@@ -120,23 +150,23 @@ class Admin:
         Raises ``Conflict`` if another change is in progress or the new voters would have no quorum, and
         ``InvalidArgument`` for an impossible change, such as removing the last voter.
         """
-        _check_ids(shard=shard, add=add, remove=remove)
+        shard, add, remove = _number_of(shard, "shard"), _number_of(add, "add"), _number_of(remove, "remove")
         return await self._run(operations.change_members(shard, add, remove), timeout_seconds)
 
-    async def shard_of(self, key: Key, *, timeout_seconds: float | None = None) -> ShardId:
+    async def shard_of(self, key: Key, *, timeout_seconds: Duration | None = None) -> ShardId:
         """Return the shard that holds ``key``, according to this router's shard map."""
         key = encode_key(key)
         check_key(key, self._driver.limits)
         shard_map = await self._map(self._driver.begin(timeout_seconds))
         return shard_map.locate(key)[0].shard
 
-    async def addresses(self, *, timeout_seconds: float | None = None) -> dict[HostId, str]:
+    async def addresses(self, *, timeout_seconds: Duration | None = None) -> dict[HostId, str]:
         """The address of every voter host, including those that are down."""
         shard_map = await self._map(self._driver.begin(timeout_seconds))
         return {address.host: address.endpoint for address in shard_map.hosts}
 
     async def set_address(
-        self, host: HostId, endpoint: str, *, timeout_seconds: float | None = None
+        self, host: HostId, endpoint: str, *, timeout_seconds: Duration | None = None
     ) -> tuple[HostUnreachable, ...]:
         """Set the address of ``host`` on every voter host. An empty ``endpoint`` removes it from the shard map.
 
@@ -144,12 +174,12 @@ class Admin:
         address when ``host`` connects to them. Raises ``Conflict`` if a different host responds at ``endpoint``, or if
         the host to remove may still hold a replica.
         """
-        _check_ids(host=host)
-        missed = await self._run(operations.set_address(host, endpoint), timeout_seconds)
+        host = _number_of(host, "host")
+        missed = await self._run(operations.set_address(host, _address_of(endpoint, "endpoint")), timeout_seconds)
         return tuple(HostUnreachable(*each) for each in missed.items())
 
     async def hold_level(
-        self, level: int | None, *, timeout_seconds: float | None = None
+        self, level: int | None, *, timeout_seconds: Duration | None = None
     ) -> tuple[HostUnreachable, ...]:
         """Keep all voter hosts at or below feature level ``level``; None releases the hold.
 
@@ -157,11 +187,11 @@ class Admin:
         ``Conflict`` if a host is already above ``level``.
         """
         if level is not None:
-            _check_number("level", level, highest=LEVEL_NOT_HELD)
+            level = _number_of(level, "level", highest=LEVEL_NOT_HELD)
         missed = await self._run(operations.hold_level(LEVEL_NOT_HELD if level is None else level), timeout_seconds)
         return tuple(HostUnreachable(*each) for each in missed.items())
 
-    async def survey(self, *, timeout_seconds: float | None = None) -> tuple[HostReport, ...]:
+    async def survey(self, *, timeout_seconds: Duration | None = None) -> tuple[HostReport, ...]:
         """The reports of all reachable voter hosts. ``shardraft.placement.state.state_of`` merges them.
 
         Raises ``Conflict`` until feature level 1 is in use.
@@ -169,27 +199,28 @@ class Admin:
         return await self._run(operations.host_reports(), timeout_seconds)
 
     async def drain(
-        self, host: HostId, *, undo: bool = False, check: bool = False, timeout_seconds: float | None = None
+        self, host: HostId, *, undo: bool = False, check: bool = False, timeout_seconds: Duration | None = None
     ) -> None:
         """Tell the planner to move all replicas off ``host``, or with ``undo`` to use it again. Does not wait.
 
         With ``check``, raises ``Conflict`` if the planner is off or too few hosts would remain. Without it, the drain
         is accepted and waits until it becomes possible.
         """
-        _check_ids(host=host)
+        host = _number_of(host, "host")
         precondition = checks.check_drain if check and not undo else None
         await self._run(operations.set_mark(MarkKind.DRAIN, host, int(not undo), precondition), timeout_seconds)
 
     async def away(
-        self, host: HostId, seconds: float, *, check: bool = False, timeout_seconds: float | None = None
+        self, host: HostId, seconds: Duration, *, check: bool = False, timeout_seconds: Duration | None = None
     ) -> None:
         """Put ``host`` into maintenance mode for ``seconds``: it leads no shard and is not replaced. 0 ends that.
 
         With ``check``, raises ``Conflict`` if a shard would lose its quorum while the host is down.
         """
-        _check_ids(host=host)
-        if seconds < 0:
-            raise InvalidArgument(f"seconds must be 0 or more, not {seconds}")
+        host = _number_of(host, "host")
+        seconds = float(seconds) if isinstance(seconds, Decimal) else seconds_of(seconds, "seconds")
+        if not seconds >= 0:
+            raise InvalidArgument(f"seconds must be 0 or more, not {seconds:g}")
         if not seconds * 1000 <= MAINTENANCE_MS_MAX:
             raise InvalidArgument(
                 f"maintenance can last at most {MAINTENANCE_MS_MAX // 86_400_000} days: drain the host instead"
@@ -197,7 +228,7 @@ class Admin:
         precondition = checks.check_maintenance if check and seconds else None
         await self._run(operations.set_mark(MarkKind.AWAY, host, round(seconds * 1000), precondition), timeout_seconds)
 
-    async def switch_planner(self, *, on: bool, timeout_seconds: float | None = None) -> None:
+    async def switch_planner(self, *, on: bool, timeout_seconds: Duration | None = None) -> None:
         """Turn the planner on or off. While it is off it starts no moves; those in progress continue."""
         await self._run(operations.set_mark(MarkKind.PLANNER_OFF, NO_HOST, int(not on)), timeout_seconds)
 
@@ -207,7 +238,7 @@ class Admin:
         at: Key | None = None,
         *,
         on_progress: OnProgress = None,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> ShardSplit:
         """Split ``shard`` online, without copying its data. A new shard gets the keys from the boundary on.
 
@@ -218,20 +249,25 @@ class Admin:
         Raises ``InvalidArgument`` for a boundary that is not inside the shard. Raises ``Conflict`` if reshaping is off,
         an upgrade is unfinished, the cluster has 1,024 shards, or the shard cannot be split at the moment.
         """
-        _check_ids(shard=shard)
-        key = None if at is None else encode_key(at)
+        shard = _number_of(shard, "shard")
+        _check_progress(on_progress)
+        key = None if at is None else encode_key(at, "key to split at")
         if key is not None:
             check_key(key, self._driver.limits)
         result = await self._run(splits.split(shard, key, on_progress), timeout_seconds)
         await discover(self._driver, self._driver.begin(_NEW_MAP_SECONDS))  # So that ``shard_of`` knows the new shard.
         return result
 
-    async def reshape(self, on: bool | None = None, *, timeout_seconds: float | None = None) -> Reshaping:
+    async def reshape(self, on: bool | None = None, *, timeout_seconds: Duration | None = None) -> Reshaping:
         """Allow or forbid new splits, both manual and automatic. None changes nothing and only returns the setting.
 
         After a split, routers of version 0.1.0 refuse a batch of untagged keys that crosses the new boundary. Switching
         on raises ``Conflict`` until all hosts are upgraded.
         """
+        if on is not None:
+            if not isinstance(on, SupportsFloat):  # Text such as "off" would count as true.
+                raise TypeError(f"on must be True, False or None, not {type(on).__name__}")
+            on = bool(on)
         is_on = await self._run(splits.reshape(on), timeout_seconds)
         if not on:
             return Reshaping(is_on)
@@ -243,20 +279,17 @@ class Admin:
         *,
         shard: ShardId | None = None,
         address: str | None = None,
-        within_seconds: float = WITHIN_SECONDS,
+        within_seconds: Duration = WITHIN_SECONDS,
         on_progress: OnProgress = None,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> tuple[ShardChange, ...]:
         """Make ``host`` a voter of every shard, or of ``shard``, and wait up to ``within_seconds`` for that.
 
         The host must be running; give ``address`` only if it has moved. Returns the shards that changed. If some
         shards fail, the others continue and the first error is raised at the end.
         """
-        _check_number("host", host, lowest=1)
-        _check_ids(shard=shard)
-        procedure = change_hosts(
-            MemberChange(add=host), shard=shard, address=address, within_seconds=within_seconds, on_progress=on_progress
-        )
+        change = MemberChange(add=_number_of(host, "host", lowest=1))
+        procedure = _change_hosts(change, shard, address, within_seconds, on_progress)
         return await self._run(procedure, timeout_seconds)
 
     async def remove_host(
@@ -264,16 +297,13 @@ class Admin:
         host: HostId,
         *,
         shard: ShardId | None = None,
-        within_seconds: float = WITHIN_SECONDS,
+        within_seconds: Duration = WITHIN_SECONDS,
         on_progress: OnProgress = None,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> tuple[ShardChange, ...]:
         """Remove ``host`` from ``shard``, or from all shards and from the cluster. Otherwise like ``add_host``."""
-        _check_number("host", host, lowest=1)
-        _check_ids(shard=shard)
-        procedure = change_hosts(
-            MemberChange(remove=host), shard=shard, within_seconds=within_seconds, on_progress=on_progress
-        )
+        change = MemberChange(remove=_number_of(host, "host", lowest=1))
+        procedure = _change_hosts(change, shard, None, within_seconds, on_progress)
         return await self._run(procedure, timeout_seconds)
 
     async def replace_host(
@@ -283,17 +313,14 @@ class Admin:
         *,
         shard: ShardId | None = None,
         address: str | None = None,
-        within_seconds: float = WITHIN_SECONDS,
+        within_seconds: Duration = WITHIN_SECONDS,
         on_progress: OnProgress = None,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> tuple[ShardChange, ...]:
         """Move the replicas of ``host``, which may be dead, to the host ``by``. Otherwise like ``add_host``."""
-        _check_number("host", host, lowest=1)
-        _check_number("by", by, lowest=1)  # 0 means "no host", so the old host would be removed without a replacement.
-        _check_ids(shard=shard)
-        procedure = change_hosts(
-            MemberChange(by, host), shard=shard, address=address, within_seconds=within_seconds, on_progress=on_progress
-        )
+        # 0 means "no host", so with it the old host would be removed without a replacement.
+        change = MemberChange(remove=_number_of(host, "host", lowest=1), add=_number_of(by, "by", lowest=1))
+        procedure = _change_hosts(change, shard, address, within_seconds, on_progress)
         return await self._run(procedure, timeout_seconds)
 
     async def backup(
@@ -302,7 +329,7 @@ class Admin:
         *,
         stale: bool = False,
         on_progress: OnProgress = None,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> Result:
         """Back up all shards to ``file``, a ``shardraft.storage.backup_file.BackupFile``, and describe the result.
 
@@ -311,11 +338,12 @@ class Admin:
         """
         if not hasattr(file, "commit_shard"):
             raise TypeError(f"file must be a shardraft.storage.backup_file.BackupFile, not {type(file).__name__}")
+        _check_progress(on_progress)
         procedure = back_up(
             self._snapshot_endpoints(),
             file,
             time.time_ns() // 1000,
-            stale=stale,
+            stale=bool(stale),
             on_progress=on_progress,
             founding_id=lambda: self._driver.core.founding_id,
         )
@@ -330,7 +358,7 @@ class Admin:
         allow_empty: bool = False,
         repair: bool = False,
         on_progress: OnProgress = None,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> RecoveryPlan:
         """Force-recover the shards that permanently lost their quorum. Acknowledged writes may be lost.
 
@@ -340,9 +368,8 @@ class Admin:
 
         Shards that an earlier recovery left out of the shard map are added again. ``repair`` does so without ``lost``.
         """
-        lost = list(lost)
-        for host in lost:
-            _check_number("each host in lost", host, lowest=1)
+        lost = [_number_of(host, "each host in lost", lowest=1) for host in iterator_of(lost, "lost")]
+        _check_progress(on_progress)
         if backup is not None and not hasattr(backup, "read_shard"):
             raise TypeError(f"backup must come from shardraft.storage.backup_file.read_backup, not {backup!r}")
         procedure = recover(
@@ -350,8 +377,8 @@ class Admin:
             sorted(set(lost)),
             time.time_ns() // 1000,
             backup=backup,
-            allow_empty=allow_empty,
-            repair=repair,
+            allow_empty=bool(allow_empty),
+            repair=bool(repair),
             founding_id=lambda: self._driver.core.founding_id,
             on_progress=on_progress,
         )
@@ -362,7 +389,7 @@ class Admin:
     places = addresses
     place = set_address
 
-    async def _run(self, procedure: Procedure[Result], timeout_seconds: float | None) -> Result:
+    async def _run(self, procedure: Procedure[Result], timeout_seconds: Duration | None) -> Result:
         return await ProcedureRunner(self._driver, timeout_seconds).run(procedure)
 
     def _snapshot_endpoints(self) -> list[str]:

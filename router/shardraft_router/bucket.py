@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Generic, Self
+from typing import TYPE_CHECKING, Generic, Self, overload
 
 from shardraft_router.bucket_replica import BucketReplica
 from shardraft_router.bucket_values import BucketChange, BucketEncoding, BucketItem, BucketPage, BucketReading, Value
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision
+from shardraft_router.core.arguments import Default, Duration, check_callable
 from shardraft_router.core.watches.local_replica import REPLICA_BYTES_MAX
 from shardraft_router.scan import Scan, ScanItems
 from shardraft_router.transaction import Other, Result, Transaction, TransactionScan, foreign_bucket
@@ -37,13 +38,20 @@ class Bucket(Generic[Value]):
         """Return the full key that the router uses for ``key``: the bucket's prefix, followed by ``key``."""
         return self._encoding.raw_key(key)
 
-    async def get(self, key: str, *, timeout_seconds: float | None = None) -> Value | None:
-        """The value of ``key``, or None if it is absent."""
-        raw_key = self.raw_key(key)
-        return self._encoding.decode_optional(raw_key, await self._router.get(raw_key, timeout_seconds=timeout_seconds))
+    @overload
+    async def get(self, key: str, *, default: None = ..., timeout_seconds: Duration | None = ...) -> Value | None: ...
+
+    @overload
+    async def get(self, key: str, *, default: Default, timeout_seconds: Duration | None = ...) -> Value | Default: ...
+
+    async def get(self, key: str, *, default: object = None, timeout_seconds: Duration | None = None) -> object:
+        """The value of ``key``, or ``default`` if it is absent."""
+        raw_key = self._encoding.raw_key(key)
+        raw = await self._router.get(raw_key, timeout_seconds=timeout_seconds)
+        return default if raw is None else self._encoding.decode(raw_key, raw)
 
     async def read(
-        self, key: str, policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: float | None = None
+        self, key: str, policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: Duration | None = None
     ) -> BucketReading[Value]:
         """The value of ``key`` with its revision and remaining TTL."""
         raw_key = self.raw_key(key)
@@ -51,7 +59,7 @@ class Bucket(Generic[Value]):
         return BucketReading(self._encoding.decode_optional(raw_key, raw.value), raw.revision, raw)
 
     async def get_many(
-        self, keys: Iterable[str], policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: float | None = None
+        self, keys: Iterable[str], policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: Duration | None = None
     ) -> dict[str, Value]:
         """The values of those ``keys`` that exist."""
         found = await self._router.get_many(self._encoding.raw_keys(keys), policy, timeout_seconds=timeout_seconds)
@@ -65,8 +73,8 @@ class Bucket(Generic[Value]):
         if_unchanged: HasRevision = UNCONDITIONAL,
         if_revision: int | None = UNCONDITIONAL,
         if_absent: bool = False,
-        ttl_seconds: float | None = None,
-        timeout_seconds: float | None = None,
+        ttl_seconds: Duration | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> int:
         """Write ``value`` and return the key's new revision."""
         return await self._router.put(
@@ -80,9 +88,15 @@ class Bucket(Generic[Value]):
         )
 
     async def put_many(
-        self, items: Mapping[str, Value], *, ttl_seconds: float | None = None, timeout_seconds: float | None = None
+        self,
+        items: Mapping[str, Value],
+        *,
+        ttl_seconds: Duration | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> dict[str, int]:
         """Write every item, not atomically, and return their revisions."""
+        if not hasattr(items, "items"):
+            raise TypeError(f"items must be a mapping of keys to values, not {type(items).__name__}")
         raw = {self.raw_key(key): self._encoding.encode(value) for key, value in items.items()}
         revisions = await self._router.put_many(raw, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds)
         return {self._encoding.text_key(key): revision for key, revision in revisions.items()}
@@ -93,25 +107,25 @@ class Bucket(Generic[Value]):
         *,
         if_unchanged: HasRevision = UNCONDITIONAL,
         if_revision: int | None = UNCONDITIONAL,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> int | None:
         """Delete ``key``. Returns the revision of the deletion, or None if the key was absent."""
         return await self._router.delete(
             self.raw_key(key), if_unchanged=if_unchanged, if_revision=if_revision, timeout_seconds=timeout_seconds
         )
 
-    async def delete_many(self, keys: Iterable[str], *, timeout_seconds: float | None = None) -> int:
+    async def delete_many(self, keys: Iterable[str], *, timeout_seconds: Duration | None = None) -> int:
         """Delete ``keys``, not atomically, and return how many existed."""
         return await self._router.delete_many(self._encoding.raw_keys(keys), timeout_seconds=timeout_seconds)
 
     async def keep(
         self,
         key: str,
-        ttl_seconds: float,
+        ttl_seconds: Duration,
         *,
         if_unchanged: HasRevision = UNCONDITIONAL,
         if_revision: int | None = UNCONDITIONAL,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> None:
         """Let ``key`` expire ``ttl_seconds`` from now."""
         await self._router.keep(
@@ -128,17 +142,19 @@ class Bucket(Generic[Value]):
         amount: int = 1,
         *,
         if_present: bool = False,
-        ttl_seconds: float | None = None,
-        timeout_seconds: float | None = None,
+        ttl_seconds: Duration | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> int:
         """Add to a counter and return the total. It bypasses the codec: a counter is decimal text, and valid JSON."""
         return await self._router.add(
             self.raw_key(key), amount, if_present=if_present, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds
         )
 
-    async def delete_prefix(self, prefix: str, *, timeout_seconds: float | None = None) -> int:
+    async def delete_prefix(self, prefix: str, *, timeout_seconds: Duration | None = None) -> int:
         """Delete the keys that begin with ``prefix`` and return their number. An empty prefix empties the bucket."""
-        return await self._router.delete_prefix(self.raw_key(prefix), timeout_seconds=timeout_seconds)
+        return await self._router.delete_prefix(
+            self._encoding.raw_key(prefix, "prefix"), timeout_seconds=timeout_seconds
+        )
 
     def scan(
         self,
@@ -151,7 +167,7 @@ class Bucket(Generic[Value]):
         reverse: bool = False,
         keys_only: bool = False,
         policy: ReadPolicy = LINEARIZABLE,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> BucketScan[Value]:
         """Iterate over ``(key, value)`` pairs. With ``keys_only``, each value is None."""
         keys = self._encoding.selection(prefix, start, end)
@@ -172,7 +188,7 @@ class Bucket(Generic[Value]):
         reverse: bool = False,
         keys_only: bool = False,
         policy: ReadPolicy = LINEARIZABLE,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> BucketPage[Value]:
         """Return one page of an ordered scan. Pass its ``cursor`` to get the next page."""
         keys = self._encoding.selection(prefix, start, end)
@@ -190,7 +206,7 @@ class Bucket(Generic[Value]):
         start: str | None = None,
         end: str | None = None,
         policy: ReadPolicy = LINEARIZABLE,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> int:
         """Return the number of keys in the bucket, or in a prefix or range of it."""
         keys = self._encoding.selection(prefix, start, end)
@@ -204,12 +220,12 @@ class Bucket(Generic[Value]):
         after: str | None = None,
         limit: int | None = None,
         policy: ReadPolicy = LINEARIZABLE,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> list[str]:
         """Return one level of the bucket's keys, like a directory. See ``Router.children``."""
-        raw_after = None if after is None else self.raw_key(after)
+        raw_after = None if after is None else self._encoding.raw_key(after, "key for after")
         raw = await self._router.children(
-            self.raw_key(prefix),
+            self._encoding.raw_key(prefix, "prefix"),
             separator,
             after=raw_after,
             limit=limit,
@@ -226,8 +242,8 @@ class Bucket(Generic[Value]):
         start: str | None = None,
         end: str | None = None,
         token: str | bytes | None = None,
-        timeout_seconds: float | None = None,
-        outage_seconds_max: float | None = 60,
+        timeout_seconds: Duration | None = None,
+        outage_seconds_max: Duration | None = 60,
     ) -> BucketWatch[Value]:
         """Watch the bucket's keys for changes, from the moment the watch is entered or from ``token``."""
         keys = self._encoding.selection(prefix, start, end, key)
@@ -243,8 +259,8 @@ class Bucket(Generic[Value]):
         prefix: str = "",
         start: str | None = None,
         end: str | None = None,
-        timeout_seconds: float | None = None,
-        outage_seconds_max: float | None = 60,
+        timeout_seconds: Duration | None = None,
+        outage_seconds_max: Duration | None = 60,
     ) -> BucketWatch[Value]:
         """Like ``watch``, but first yields the current keys as changes."""
         keys = self._encoding.selection(prefix, start, end, key)
@@ -256,14 +272,14 @@ class Bucket(Generic[Value]):
         policy: ReadPolicy | None = None,
         *,
         prefix: str = "",
-        age_seconds_max: float = 1.0,
+        age_seconds_max: Duration = 1.0,
         bytes_max: int = REPLICA_BYTES_MAX,
         cache_file: str | os.PathLike[str] | None = None,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> BucketReplica[Value]:
         """Keep the bucket's keys, or those that begin with ``prefix``, in memory. See ``Router.open_replica``."""
         raw = self._router.open_replica(
-            self.raw_key(prefix),
+            self._encoding.raw_key(prefix, "prefix"),
             policy,
             age_seconds_max=age_seconds_max,
             bytes_max=bytes_max,
@@ -273,9 +289,13 @@ class Bucket(Generic[Value]):
         return BucketReplica(raw, self._encoding)
 
     async def transact(
-        self, function: Callable[[BucketTransaction[Value]], Awaitable[Result]], *, timeout_seconds: float | None = None
+        self,
+        function: Callable[[BucketTransaction[Value]], Awaitable[Result]],
+        *,
+        timeout_seconds: Duration | None = None,
     ) -> Result:
         """Run ``function`` as a transaction. See ``Router.transact``."""
+        check_callable(function, "function")
         return await self._router.transact(
             lambda raw: function(BucketTransaction(raw, self._encoding)), timeout_seconds=timeout_seconds
         )
@@ -296,16 +316,23 @@ class BucketTransaction(Generic[Value]):
     def __repr__(self) -> str:
         return repr(self._raw)
 
-    async def get(self, key: str) -> Value | None:
-        """The value of ``key``, or None if it is absent."""
+    @overload
+    async def get(self, key: str, *, default: None = ...) -> Value | None: ...
+
+    @overload
+    async def get(self, key: str, *, default: Default) -> Value | Default: ...
+
+    async def get(self, key: str, *, default: object = None) -> object:
+        """The value of ``key``, or ``default`` if it is absent."""
         raw_key = self._encoding.raw_key(key)
-        return self._encoding.decode_optional(raw_key, await self._raw.get(raw_key))
+        raw = await self._raw.get(raw_key)
+        return default if raw is None else self._encoding.decode(raw_key, raw)
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Value]:
         """The values of those ``keys`` that exist, in one round trip."""
         return self._encoding.decode_many(await self._raw.get_many(self._encoding.raw_keys(keys)))
 
-    def put(self, key: str, value: Value, *, ttl_seconds: float | None = None) -> None:
+    def put(self, key: str, value: Value, *, ttl_seconds: Duration | None = None) -> None:
         """Write ``value`` at the commit. Without ``ttl_seconds`` the key keeps its remaining TTL."""
         self._raw.put(self._encoding.raw_key(key), self._encoding.encode(value), ttl_seconds=ttl_seconds)
 
@@ -402,7 +429,7 @@ class BucketWatch(Generic[Value]):
     async def __anext__(self) -> BucketChange[Value]:
         return BucketChange(self._encoding, await anext(self._raw))
 
-    async def next(self, timeout_seconds: float | None = None) -> BucketChange[Value] | None:
+    async def next(self, timeout_seconds: Duration | None = None) -> BucketChange[Value] | None:
         """The next change, or None after ``timeout_seconds`` or once the watch is closed."""
         raw = await self._raw.next(timeout_seconds)
         return None if raw is None else BucketChange(self._encoding, raw)

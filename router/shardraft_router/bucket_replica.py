@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Generic, Self
+from typing import Generic, Self, overload
 
 from shardraft_router.bucket_values import BucketEncoding, BucketReading, Value
+from shardraft_router.core.arguments import Default, Duration
 from shardraft_router.replica import Replica
 from shardraft_router.values import ReadPolicy
 from shardraft_router.wrong_client import async_only
@@ -52,20 +53,35 @@ class BucketReplica(Generic[Value]):
         """See ``Replica.version``."""
         return self._raw.version
 
-    async def wait_for_change(self, since: int | None = None, *, timeout_seconds: float | None = None) -> bool:
+    async def wait_for_change(self, since: int | None = None, *, timeout_seconds: Duration | None = None) -> bool:
         """See ``Replica.wait_for_change``."""
         return await self._raw.wait_for_change(since, timeout_seconds=timeout_seconds)
 
+    @overload
     async def get(
-        self, key: str, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
-    ) -> Value | None:
-        """The value of ``key``, or None if it is absent. ``policy`` defaults to that of the replica."""
+        self, key: str, policy: ReadPolicy | None = ..., *, default: None = ..., timeout_seconds: Duration | None = ...
+    ) -> Value | None: ...
+
+    @overload
+    async def get(
+        self, key: str, policy: ReadPolicy | None = ..., *, default: Default, timeout_seconds: Duration | None = ...
+    ) -> Value | Default: ...
+
+    async def get(
+        self,
+        key: str,
+        policy: ReadPolicy | None = None,
+        *,
+        default: object = None,
+        timeout_seconds: Duration | None = None,
+    ) -> object:
+        """The value of ``key``, or ``default`` if it is absent. ``policy`` defaults to that of the replica."""
         raw_key = self._encoding.raw_key(key)
         raw = await self._raw.get(raw_key, policy, timeout_seconds=timeout_seconds)
-        return self._encoding.decode_optional(raw_key, raw)
+        return default if raw is None else self._encoding.decode(raw_key, raw)
 
     async def read(
-        self, key: str, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
+        self, key: str, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
     ) -> BucketReading[Value]:
         """The value of ``key`` with its revision."""
         raw_key = self._encoding.raw_key(key)
@@ -73,14 +89,14 @@ class BucketReplica(Generic[Value]):
         return BucketReading(self._encoding.decode_optional(raw_key, raw.value), raw.revision, raw)
 
     async def get_many(
-        self, keys: Iterable[str], policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
+        self, keys: Iterable[str], policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
     ) -> dict[str, Value]:
         """The values of those ``keys`` that exist."""
         found = await self._raw.get_many(self._encoding.raw_keys(keys), policy, timeout_seconds=timeout_seconds)
         return self._encoding.decode_many(found)
 
     async def get_all(
-        self, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
+        self, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
     ) -> dict[str, Value]:
         """All keys of the replica with their values, in no particular order."""
         return self._encoding.decode_many(await self._raw.get_all(policy, timeout_seconds=timeout_seconds))

@@ -10,6 +10,7 @@ from typing import Any, Final, Generic, TypeVar
 import attrs
 
 from shardraft.errors import InvalidArgument
+from shardraft_router.core.arguments import iterator_of, plain
 from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.scans import ScanItem
 from shardraft_router.core.watches.cohorts import Change
@@ -113,11 +114,15 @@ class BucketEncoding(Generic[Value]):
         """Return the encoding for a scan with ``keys_only``, which decodes each omitted value as None."""
         return BucketEncoding(self.prefix, _NO_VALUES)
 
-    def raw_key(self, key: str) -> bytes:
-        if not isinstance(key, str):
-            raise TypeError(f"a bucket's key must be str, not {type(key).__name__}")
-        # With surrogateescape, a binary key that was written through the router can still be listed and deleted.
-        return self.prefix + key.encode(errors="surrogateescape")
+    def raw_key(self, key: str, what: str = "key") -> bytes:
+        """Return ``key`` with the bucket's prefix. ``what`` names the argument in errors."""
+        if type(key) is not str and type(key := plain(key)) is not str:
+            raise TypeError(f"a bucket's {what} must be str, not {type(key).__name__}")
+        try:
+            # With surrogateescape, a binary key that was written through the router can still be listed and deleted.
+            return self.prefix + key.encode(errors="surrogateescape")
+        except UnicodeEncodeError:
+            raise InvalidArgument(f"the {what} {key[:64]!r} cannot be encoded as UTF-8") from None
 
     def text_key(self, raw_key: bytes) -> str:
         return raw_key[len(self.prefix) :].decode(errors="surrogateescape")
@@ -125,16 +130,24 @@ class BucketEncoding(Generic[Value]):
     def raw_keys(self, keys: Iterable[str]) -> list[bytes]:
         if isinstance(keys, str):
             raise TypeError("keys must be a collection of str, not a single str")
-        return [self.raw_key(key) for key in keys]
+        return [self.raw_key(key) for key in iterator_of(keys, "keys")]
 
-    def selection(self, prefix: str, start: str | None, end: str | None, key: str | None = None) -> dict[str, Any]:
+    def selection(
+        self, prefix: str | None, start: str | None, end: str | None, key: str | None = None
+    ) -> dict[str, Any]:
         """Return the keyword arguments that select the same keys in the router's scan or watch."""
+        if prefix is None:
+            prefix = ""  # Omitting the prefix would select the keys outside the bucket too.
         bounds = {"prefix": prefix if key is None else prefix or None, "start": start, "end": end or None, "key": key}
-        return {name: self.raw_key(bound) for name, bound in bounds.items() if bound is not None}
+        return {name: self.raw_key(bound, name) for name, bound in bounds.items() if bound is not None}
 
     def encode(self, value: Value) -> bytes:
-        encoded = self._codec.encode(value)
-        return encoded.encode() if isinstance(encoded, str) else encoded
+        try:
+            encoded = self._codec.encode(value)
+            return encoded.encode() if isinstance(encoded, str) else encoded
+        except Exception as error:
+            error.add_note(f"while encoding a value with the codec of the bucket {self.prefix!r}")
+            raise
 
     def decode(self, raw_key: bytes, value: bytes) -> Value:
         try:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from shardraft.errors import InvalidArgument
 from shardraft.shards.keyspace import prefix_range
+from shardraft_router.core.arguments import Duration
 from shardraft_router.core.watches.positions import seal, unseal
 from shardraft_router.values import ReadPolicy
 
@@ -30,7 +31,7 @@ async def list_children(
     after: bytes | None,
     limit: int | None,
     policy: ReadPolicy,
-    timeout_seconds: float | None,
+    timeout_seconds: Duration | None,
 ) -> list[bytes]:
     """See ``Router.children``."""
     if not separator:

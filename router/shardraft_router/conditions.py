@@ -8,6 +8,7 @@ from typing import Final, Protocol
 
 from shardraft.errors import InvalidArgument
 from shardraft.kv.commands import ABSENT, ANY_REVISION
+from shardraft_router.core.arguments import int_of
 
 
 class HasRevision(Protocol):
@@ -77,8 +78,8 @@ def condition_of(key: bytes, if_revision: int | None, if_absent: bool, if_unchan
         if_revision = if_unchanged.revision or ABSENT
     if if_revision is None:
         return ABSENT if if_absent else ANY_REVISION
-    if isinstance(if_revision, bool) or not isinstance(if_revision, int):
-        raise TypeError(f"if_revision must be an int, not {type(if_revision).__name__}")
+    if type(if_revision) is not int:
+        if_revision = int_of(if_revision, "if_revision" if if_unchanged is UNCONDITIONAL else "if_unchanged.revision")
     if if_absent and if_revision != ABSENT:
         raise InvalidArgument("if_absent and if_revision contradict each other")
     if not 0 <= if_revision < ANY_REVISION:

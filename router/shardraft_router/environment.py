@@ -12,7 +12,10 @@ from typing import Final, Protocol
 import attrs
 
 from shardraft.errors import InvalidArgument
+from shardraft.tunnel.headers import GivenHeaders, find_headers
 from shardraft_router import endpoints as lookup
+from shardraft_router.arguments import path_of
+from shardraft_router.core.arguments import Duration, iterator_of, plain
 from shardraft_router.endpoints import Certificates, find_credentials, find_endpoints
 from shardraft_router.runtime.driver import Settings
 
@@ -33,7 +36,28 @@ _BLOCKED: Final[dict[str, frozenset[str]]] = {}
 """The endpoints that tracked routers must not connect to at present, keyed by the error message to raise."""
 
 
-def initial_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
+def initial_settings(
+    endpoints: str | Sequence[str] | None,
+    timeout_seconds: Duration,
+    in_flight_max: int,
+    zone: str | None,
+    certificates: Certificates,
+    tunnel_headers: GivenHeaders,
+) -> Settings:
+    """Check the arguments of ``open_router``, and take the omitted ones from the environment."""
+    if endpoints is not None:
+        given = [endpoints] if isinstance(endpoints, str) else iterator_of(endpoints, "endpoints")
+        endpoints = [plain(each) for each in given]
+    if certificates is not None and certificates is not False:
+        certificates = path_of(certificates, "certificates")
+    if tunnel_headers is not None and not isinstance(tunnel_headers, Mapping):
+        tunnel_headers = path_of(tunnel_headers, "tunnel_headers, unless it is a mapping,")
+    credentials, found = find_credentials(certificates), _initial_endpoints(endpoints)
+    headers = find_headers(tunnel_headers)
+    return Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials, headers=headers)
+
+
+def _initial_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
     """As ``find_endpoints``, but empty if there is no cluster and a test fixture may still provide one."""
     try:
         return find_endpoints(given)

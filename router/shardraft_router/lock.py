@@ -8,12 +8,15 @@ import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from copy import copy
+from math import inf
+from numbers import Real
 from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
 from shardraft.errors import InvalidArgument, LeaseLost, ShardraftError
 from shardraft.types import NEVER_US
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision
+from shardraft_router.core.arguments import Duration, check_callable, int_of, iterator_of, seconds_of
 from shardraft_router.core.keys import Key
 from shardraft_router.core.limits import ttl_ms_of
 from shardraft_router.core.locks.claims import Claim
@@ -52,17 +55,18 @@ class Lease:
         lock: bytes,
         name: bytes,
         *,
-        ttl_seconds: float,
-        wait_seconds: float | None,
-        timeout_seconds: float | None,
+        ttl_seconds: Duration,
+        wait_seconds: Duration | None,
+        timeout_seconds: Duration | None,
     ) -> None:
-        if wait_seconds is not None and not wait_seconds >= 0:
-            raise InvalidArgument(f"wait_seconds must be at least 0, or None, not {wait_seconds!r}")
+        wait_seconds = inf if wait_seconds is None else seconds_of(wait_seconds, "wait_seconds")
+        if not wait_seconds >= 0:
+            raise InvalidArgument(f"wait_seconds must be at least 0, or None, not {wait_seconds:g}")
         self._driver = driver
         self._lock = driver.core.locks.tagged(lock)
         self._name = name
         self._ttl_ms = ttl_ms_of(ttl_seconds)
-        self._wait_us = NEVER_US if wait_seconds is None else round(min(wait_seconds * 1e6, NEVER_US))
+        self._wait_us = round(min(wait_seconds * 1e6, NEVER_US))
         self._timeout_seconds = timeout_seconds
         self._process = os.getpid()
         self._changed = driver.signal()
@@ -126,8 +130,8 @@ class Lease:
         if_unchanged: HasRevision = UNCONDITIONAL,
         if_revision: int | None = UNCONDITIONAL,
         if_absent: bool = False,
-        ttl_seconds: float | None = None,
-        timeout_seconds: float | None = None,
+        ttl_seconds: Duration | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> int:
         """Like ``Router.put``, but raises ``LeaseLost`` instead of writing once another client holds the lock."""
         write = Put(
@@ -136,11 +140,11 @@ class Lease:
         return (await self.batch([write], timeout_seconds=timeout_seconds))[0]
 
     async def batch(
-        self, writes: Sequence[Put | Delete | Keep], *, timeout_seconds: float | None = None
+        self, writes: Sequence[Put | Delete | Keep], *, timeout_seconds: Duration | None = None
     ) -> tuple[int, ...]:
         """Like ``Router.batch``, but raises ``LeaseLost`` instead of writing once another client holds the lock."""
         self.check()
-        operations = [operation_of(write) for write in writes]
+        operations = [operation_of(write) for write in iterator_of(writes, "writes")]
         claim, dispatcher = self._acquired(), self._driver.dispatcher
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
         call = claim.write(operations, deadline_us)
@@ -153,9 +157,10 @@ class Lease:
         return call.revisions[1:]
 
     async def transact(
-        self, function: Callable[[Transaction], Awaitable[Result]], *, timeout_seconds: float | None = None
+        self, function: Callable[[Transaction], Awaitable[Result]], *, timeout_seconds: Duration | None = None
     ) -> Result:
         """Like ``Router.transact``, but raises ``LeaseLost`` instead of committing once another client has the lock."""
+        check_callable(function, "function")
         self.check()
         claim = self._acquired()
 
@@ -244,6 +249,10 @@ class Lease:
 
         The holder may lose the lock at any time, so use the key only with ``if_revision=fencing``, or to delete it.
         """
+        given: object = fencing
+        if isinstance(given, Real) and fencing % 1 == 0:
+            fencing = int(fencing)  # A fencing number that has passed through JSON or numpy may have another type.
+        fencing = int_of(fencing, "fencing")
         dispatcher, timeout_seconds = self._driver.dispatcher, self._timeout_seconds
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
         call = self._driver.core.locks.queue(self._lock, deadline_us, fencing)

@@ -6,9 +6,12 @@ import os
 from collections.abc import Callable
 from contextlib import closing
 from copy import deepcopy
+from types import CoroutineType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, TypeVarTuple, overload
 
 from shardraft.errors import DeadlineExceeded, InvalidArgument, TooStale, Unavailable
+from shardraft_router.core.arguments import Duration, plain
+from shardraft_router.core.keys import encode_key
 from shardraft_router.core.machines.definition import Definition
 from shardraft_router.core.machines.format import CHECKED, MachineKeys
 from shardraft_router.core.machines.local_copy import LocalCopy
@@ -42,13 +45,14 @@ class Machine(Generic[State]):
         cls: type[State],
         state_bytes_max: int,
         repair: bool,
-        timeout_seconds: float | None,
+        timeout_seconds: Duration | None,
     ) -> None:
+        state_bytes_max = plain(state_bytes_max)
         if not isinstance(name, str | bytes):
             raise TypeError(f"a machine's name must be str or bytes, not {type(name).__name__}")
         if type(state_bytes_max) is not int or state_bytes_max < 1:
             raise InvalidArgument(f"state_bytes_max must be a positive int, not {state_bytes_max!r}")
-        keys = MachineKeys(name.encode() if isinstance(name, str) else name)
+        keys = MachineKeys(encode_key(name, "name"))
         timeout_us = driver.begin(timeout_seconds) - now_us()
         self._driver = driver
         self._definition = Definition(cls)
@@ -97,7 +101,7 @@ class Machine(Generic[State]):
         /,
         *arguments: *CommandArguments,
         call_id: str | None = None,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> Result: ...
 
     @overload
@@ -107,7 +111,12 @@ class Machine(Generic[State]):
 
     @overload
     async def do(
-        self, command: Callable[..., Result], /, *arguments: object, timeout_seconds: float | None, **keywords: object
+        self,
+        command: Callable[..., Result],
+        /,
+        *arguments: object,
+        timeout_seconds: Duration | None,
+        **keywords: object,
     ) -> Result: ...
 
     @overload
@@ -125,7 +134,7 @@ class Machine(Generic[State]):
         /,
         *arguments: Any,
         call_id: str | None = None,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
         **keywords: Any,
     ) -> Any:
         """Apply a ``@command`` method in every copy, and return its result or raise its exception.
@@ -147,7 +156,7 @@ class Machine(Generic[State]):
         function: Callable[[State], Result],
         policy: ReadPolicy = LINEARIZABLE,
         *,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> Result:
         """Return a copy of ``function(state)``, on a state as fresh as ``policy`` requires.
 
@@ -155,19 +164,19 @@ class Machine(Generic[State]):
         """
         driver, local = self._driver, self._local
         self._check_open()
-        self._definition.check_query(function)
+        self._definition.check_query(function, "function")
         freshness = consistency_of(policy, driver.core)
         deadline_us = driver.dispatcher.begin(timeout_seconds)
         if not local.is_fresh(freshness, now_us()):
             await self._run(local.catch_up(freshness, deadline_us or await driver.wait_for_slot(timeout_seconds)))
-        return _copy_of(function(local.state.instance))
+        return _copy_of(function(local.state.instance), "function")
 
     async def wait_for(
         self,
         predicate: Callable[[State], Result],
         policy: ReadPolicy = LINEARIZABLE,
         *,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> Result:
         """Wait until ``predicate(state)`` is true, and return a copy of that result.
 
@@ -177,7 +186,7 @@ class Machine(Generic[State]):
         """
         driver, local = self._driver, self._local
         self._check_open()
-        self._definition.check_query(predicate)
+        self._definition.check_query(predicate, "predicate")
         freshness, deadline_us = consistency_of(policy, driver.core), wait_deadline_us(timeout_seconds)
         driver.begin(None)
         while not local.is_fresh(freshness, now_us()):
@@ -195,14 +204,14 @@ class Machine(Generic[State]):
         while local.error is None:
             current = local.loads, local.state.position
             if current != tested and (found := predicate(local.state.instance)):
-                return _copy_of(found)
+                return _copy_of(found, "predicate")
             tested = current
             if now_us() >= deadline_us:
                 raise local.failure(DeadlineExceeded("timed out waiting for the predicate to become true"))
             await self._changed.wait(deadline_us)
         raise local.failure(local.error)
 
-    async def snapshot(self, *, timeout_seconds: float | None = None) -> None:
+    async def snapshot(self, *, timeout_seconds: Duration | None = None) -> None:
         """Store a snapshot now. After a rollback, the earlier release then need not replay commands that it lacks.
 
         Raises ``InvalidArgument`` if the snapshot would lose state.
@@ -232,9 +241,13 @@ class Machine(Generic[State]):
                     raise call.error
 
 
-def _copy_of(result: Result) -> Result:
+def _copy_of(result: Result, name: str) -> Result:
+    """Copy the result of the function that was passed as the argument ``name``."""
     if type(result) in IMMUTABLE_SCALARS:
         return result
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise TypeError(f"{name} must be a plain function: write def, without async")
     try:
         return deepcopy(result)
     except TypeError as error:

@@ -8,8 +8,10 @@ import attrs
 
 from shardraft.errors import Unimplemented
 from shardraft.types import NEVER_US
+from shardraft_router.core.arguments import Given
 from shardraft_router.core.calls import UNPROVED_US, ReadCall, ReadGroup
 from shardraft_router.core.freshness import Freshness
+from shardraft_router.core.keys import encode_key
 from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.scans import Item
 from shardraft_router.core.watches.local_replica import LocalReplica
@@ -115,12 +117,13 @@ def direct_reading(local: LocalReplica | None, key: bytes, freshness: Freshness 
     return read_locally(local, key, freshness, now) if local.is_loaded and not local.is_starved(now) else None
 
 
-def direct_value(local: LocalReplica | None, key: bytes) -> bytes | Literal[False] | None:
-    """Return the value of ``key`` from an in-memory replica, under the replica's own policy.
+def direct_value(local: LocalReplica | None, given: Given) -> bytes | Literal[False] | None:
+    """Return the value of the key ``given`` from an in-memory replica, under the replica's own policy.
 
     Returns None if the key is absent, and False if the read must go through the driver. Any thread may call this.
     """
     if local is not None:
+        key = encode_key(given)
         # Fetch the dictionary before checking ``direct_until_ns``, because another thread may close the replica right
         # after the check.
         values = local.store.values

@@ -7,6 +7,7 @@ import os
 from typing import TYPE_CHECKING
 
 from shardraft.errors import InvalidArgument
+from shardraft_router.core.arguments import Duration
 from shardraft_router.core.limits import ttl_ms_of
 from shardraft_router.core.locks.renewals import KeyRenewal
 from shardraft_router.runtime.dispatcher import now_us
@@ -25,7 +26,7 @@ class Registration:
     """
 
     def __init__(
-        self, router: Router, key: bytes, value: bytes, ttl_seconds: float, timeout_seconds: float | None
+        self, router: Router, key: bytes, value: bytes, ttl_seconds: Duration, timeout_seconds: Duration | None
     ) -> None:
         self._router = router
         self._driver = router._driver

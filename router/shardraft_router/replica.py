@@ -8,10 +8,12 @@ from collections.abc import Iterable
 from copy import copy
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Final, Self, overload
 
 from shardraft.errors import InvalidArgument, Unreachable
 from shardraft.requests import Consistency
+from shardraft_router.arguments import path_of
+from shardraft_router.core.arguments import Default, Duration, plain
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.core.watches.local_replica import REPLICA_AGE_US_MIN, LocalReplica, ReplicaOptions
@@ -49,20 +51,21 @@ class Replica:
         router: Router,
         prefix: Key,
         policy: ReadPolicy | None,
-        age_seconds_max: float,
+        age_seconds_max: Duration,
         bytes_max: int,
-        timeout_seconds: float | None,
+        timeout_seconds: Duration | None,
         cache_file: str | os.PathLike[str] | None = None,
     ) -> None:
         self._prefix = encode_key(prefix, "prefix")
         self._policy = Bounded(age_seconds_max) if policy is None else policy
         self._age_us_max = _age_to_maintain(age_seconds_max, self._policy)
+        bytes_max = plain(bytes_max)
         if type(bytes_max) is not int or bytes_max < 1:
             raise InvalidArgument(f"bytes_max must be a positive int, not {bytes_max!r}")
         self._router = router
         self._bytes_max = bytes_max
         self._timeout_seconds = timeout_seconds
-        self._cache_path = None if cache_file is None else Path(cache_file).absolute()
+        self._cache_path = None if cache_file is None else Path(path_of(cache_file, "cache_file")).absolute()
         self._local: LocalReplica | None = None
         self._saver: ReplicaSaver | None = None
         self._cached: CachedState | None = None
@@ -109,7 +112,7 @@ class Replica:
                 driver.log(logging.WARNING, "%s serves its cache file until it can load from a host", local.label)
                 return
         if not await driver.wait_until(self._changed, deadline_us):
-            raise _open_timeout(local) from local.load_error
+            raise _open_timeout(local, has_cache=cached is not None) from local.load_error
 
     async def _read_cache_file(self, driver: Driver) -> CachedState | None:
         if self._cache_path is None:
@@ -208,15 +211,21 @@ class Replica:
         """A number that grows whenever the keys in memory change. Pass it to ``wait_for_change``."""
         return self._version
 
-    async def wait_for_change(self, since: int | None = None, *, timeout_seconds: float | None = None) -> bool:
+    async def wait_for_change(self, since: int | None = None, *, timeout_seconds: Duration | None = None) -> bool:
         """Wait until the keys in memory change. Returns False after ``timeout_seconds``; None waits without a limit.
 
         With ``since``, an earlier ``version``, it returns at once if they have changed since then. It also returns
-        False if the replica is closed meanwhile, and raises ``RuntimeError`` if it is closed already.
+        False if the replica is closed meanwhile, and raises ``RuntimeError`` if it is closed already. A ``since`` above
+        the current version raises ``InvalidArgument``.
         """
+        since = plain(since)
         if since is not None and type(since) is not int:
             raise TypeError(f"since must be a replica's version, not {since!r}: pass a timeout as timeout_seconds")
         local, deadline_us = self._check_open(), wait_deadline_us(timeout_seconds)
+        if since is not None and since > self._version:
+            raise InvalidArgument(
+                f"since is above the replica's version, {self._version}: pass a timeout as timeout_seconds"
+            )
         seen, updates = self._version if since is None else since, self._updates
         while self._version == seen and not local.is_closed:
             await updates.wait(deadline_us)
@@ -226,18 +235,35 @@ class Replica:
             raise copy(local.error)
         return self._version != seen
 
+    @overload
     async def get(
-        self, key: Key, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
-    ) -> bytes | None:
-        """The value of ``key``, or None if it is absent. ``policy`` defaults to that of the replica."""
-        if type(key) is not bytes:
-            key = encode_key(key)
-        if policy is None and (value := direct_value(self._local, key)) is not False:
-            return value
-        return (await self.read(key, policy, timeout_seconds=timeout_seconds)).value
+        self, key: Key, policy: ReadPolicy | None = ..., *, default: None = ..., timeout_seconds: Duration | None = ...
+    ) -> bytes | None: ...
+
+    @overload
+    async def get(
+        self, key: Key, policy: ReadPolicy | None = ..., *, default: Default, timeout_seconds: Duration | None = ...
+    ) -> bytes | Default: ...
+
+    async def get(
+        self,
+        key: Key,
+        policy: ReadPolicy | None = None,
+        *,
+        default: object = None,
+        timeout_seconds: Duration | None = None,
+    ) -> object:
+        """The value of ``key``, or ``default`` if it is absent. ``policy`` defaults to that of the replica."""
+        if policy is not None or (value := direct_value(self._local, key)) is False:
+            try:
+                value = (await self.read(key, policy, timeout_seconds=timeout_seconds)).value
+            except TypeError:
+                refuse_default_as_policy(policy)
+                raise
+        return default if value is None else value
 
     async def read(
-        self, key: Key, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
+        self, key: Key, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
     ) -> Reading:
         """The value of ``key`` with its revision and age. ``served_by`` is "local" if it came from memory."""
         key = encode_key(key)
@@ -253,7 +279,7 @@ class Replica:
         return reading
 
     async def get_many(
-        self, keys: Iterable[Key], policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
+        self, keys: Iterable[Key], policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
     ) -> dict[bytes, bytes]:
         """The values of those ``keys`` that exist. They come either all from memory or all from the cluster."""
         wanted = encode_keys(keys)
@@ -265,7 +291,7 @@ class Replica:
         return await self._router.get_many(wanted, policy or self._policy, timeout_seconds=timeout_seconds)
 
     async def get_all(
-        self, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
+        self, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
     ) -> dict[bytes, bytes]:
         """All keys under the prefix with their values, as a new dictionary in no particular order."""
         local, freshness = await self._begin(policy, timeout_seconds)
@@ -279,7 +305,9 @@ class Replica:
         ) as scan:
             return {key: value async for key, value in scan}
 
-    async def _begin(self, policy: ReadPolicy | None, timeout_seconds: float | None) -> tuple[LocalReplica, Freshness]:
+    async def _begin(
+        self, policy: ReadPolicy | None, timeout_seconds: Duration | None
+    ) -> tuple[LocalReplica, Freshness]:
         local = self._check_open()
         deadline_us = self._driver.begin(timeout_seconds)
         if local.is_starved(now_us()):  # Otherwise a task that reads in a loop would never see a change.
@@ -318,7 +346,15 @@ class Replica:
         return local
 
 
-def _age_to_maintain(age_seconds_max: float, policy: ReadPolicy) -> int:
+def refuse_default_as_policy(policy: object) -> None:
+    """Name the remedy if ``get`` was called like that of a dictionary, with a default as its second argument."""
+    if policy is not None and not isinstance(policy, ReadPolicy):
+        raise TypeError(
+            f"a read policy is the second argument of get, not {type(policy).__name__}: pass a default as default=..."
+        ) from None
+
+
+def _age_to_maintain(age_seconds_max: Duration, policy: ReadPolicy) -> int:
     """Return the age bound that the replica must maintain, in microseconds.
 
     This is the lower of ``age_seconds_max`` and the default policy's bound. A lower bound makes the replica poll more
@@ -334,11 +370,13 @@ def _age_to_maintain(age_seconds_max: float, policy: ReadPolicy) -> int:
     return age_us
 
 
-def _open_timeout(local: LocalReplica) -> Unreachable:
-    message = f"timed out loading {local.label}"
-    if local.load_error is None:
-        return Unreachable(f"{message}: raise timeout_seconds", applied="no")
-    message += f": {local.load_error.__cause__ or local.load_error}"
-    if local.shards and local.options.policy is not Consistency.STALE:
-        message += "; pass policy=Stale() to open it without a quorum"
+def _open_timeout(local: LocalReplica, *, has_cache: bool) -> Unreachable:
+    error = local.load_error
+    message = f"timed out loading {local.label}: "
+    message += "raise timeout_seconds" if error is None else str(error.__cause__ or error)
+    if local.options.policy is not Consistency.STALE:
+        if has_cache:
+            message += "; pass policy=Stale() to open it from its cache_file"
+        elif error is not None and local.shards:
+            message += "; pass policy=Stale() to open it without a quorum"
     return Unreachable(message, applied="no")

@@ -15,7 +15,8 @@ from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
 from shardraft_router.children import list_children
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision, condition_of, warn_if_unconditional
 from shardraft_router.core import Call, HostCall, WriteGroup
-from shardraft_router.core.keys import Key, encode_items, encode_key, encode_keys, encode_range
+from shardraft_router.core.arguments import Default, Duration, check_callable, iterator_of, plain, text_of
+from shardraft_router.core.keys import Key, encode_bound, encode_items, encode_key, encode_keys, encode_range
 from shardraft_router.core.limits import STATE_BYTES_MAX, check_scan, expiring, ttl_ms_of
 from shardraft_router.core.locks.claims import Contender
 from shardraft_router.core.ordered_pages import ScanOptions
@@ -56,7 +57,7 @@ class Router:
     """A client for a cluster's keys and values. Created by ``open_router``; all tasks of its event loop may share it.
 
     Keys are bytes, or text that is encoded as UTF-8. Values are bytes, and so is every key that a call returns.
-    ``bucket`` offers text keys and typed values.
+    ``bucket`` offers text keys and typed values. A duration is a number of seconds or a ``timedelta``.
 
     A call retries until ``timeout_seconds`` or the caller's cancel scope ends, and never applies a write twice. A write
     that fails raises a ``ShardraftError`` whose ``applied`` is "no" or "unknown". A cancelled call is dropped if it was
@@ -92,8 +93,14 @@ class Router:
 
     # --- single keys
 
-    async def get(self, key: Key, *, timeout_seconds: float | None = None) -> bytes | None:
-        """Return the value of ``key``, or None if it is absent. The read is linearizable."""
+    @overload
+    async def get(self, key: Key, *, default: None = ..., timeout_seconds: Duration | None = ...) -> bytes | None: ...
+
+    @overload
+    async def get(self, key: Key, *, default: Default, timeout_seconds: Duration | None = ...) -> bytes | Default: ...
+
+    async def get(self, key: Key, *, default: object = None, timeout_seconds: Duration | None = None) -> object:
+        """Return the value of ``key``, or ``default`` if it is absent. The read is linearizable."""
         if type(key) is not bytes:
             key = encode_key(key)
         dispatcher = self._dispatcher
@@ -102,14 +109,15 @@ class Router:
         await dispatcher.wait(call)
         if call.error is not None:
             raise call.error
-        return call.values[0]
+        value = call.values[0]
+        return default if value is None else value
 
     async def read(
         self,
         key: Key,
         policy: ReadPolicy = LINEARIZABLE,
         *,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> Reading:
         """Return the value of ``key`` with its revision, remaining TTL and origin, as fresh as ``policy`` requires."""
         if type(key) is not bytes:
@@ -132,8 +140,8 @@ class Router:
         if_unchanged: HasRevision = UNCONDITIONAL,
         if_revision: int | None = UNCONDITIONAL,
         if_absent: bool = False,
-        ttl_seconds: float | None = None,
-        timeout_seconds: float | None = None,
+        ttl_seconds: Duration | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> int:
         """Write ``value`` under ``key``, and return the key's new revision.
 
@@ -168,7 +176,7 @@ class Router:
         *,
         if_unchanged: HasRevision = UNCONDITIONAL,
         if_revision: int | None = UNCONDITIONAL,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> int | None:
         """Delete ``key``. Returns the revision of the deletion, or None if the key was absent.
 
@@ -188,11 +196,11 @@ class Router:
     async def keep(
         self,
         key: Key,
-        ttl_seconds: float,
+        ttl_seconds: Duration,
         *,
         if_unchanged: HasRevision = UNCONDITIONAL,
         if_revision: int | None = UNCONDITIONAL,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> None:
         """Set the TTL of ``key`` to ``ttl_seconds``. Its value and revision stay, and watchers see no change.
 
@@ -217,7 +225,7 @@ class Router:
         policy: ReadPolicy = ...,
         *,
         revisions: Literal[False] = ...,
-        timeout_seconds: float | None = ...,
+        timeout_seconds: Duration | None = ...,
     ) -> dict[bytes, bytes]: ...
 
     @overload
@@ -227,7 +235,7 @@ class Router:
         policy: ReadPolicy = ...,
         *,
         revisions: Literal[True],
-        timeout_seconds: float | None = ...,
+        timeout_seconds: Duration | None = ...,
     ) -> dict[bytes, Item]: ...
 
     async def get_many(
@@ -236,7 +244,7 @@ class Router:
         policy: ReadPolicy = LINEARIZABLE,
         *,
         revisions: bool = False,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> dict[bytes, bytes] | dict[bytes, Item]:
         """Return the values of those ``keys`` that exist, in the order given. The result is not a snapshot.
 
@@ -259,8 +267,8 @@ class Router:
         self,
         items: Mapping[bytes, bytes] | Mapping[str, bytes] | Mapping[Key, bytes],
         *,
-        ttl_seconds: float | None = None,
-        timeout_seconds: float | None = None,
+        ttl_seconds: Duration | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> dict[bytes, int]:
         """Write every item, not atomically, and return their revisions.
 
@@ -268,7 +276,7 @@ class Router:
         outcome. Nothing is sent unless every key and value is valid.
         """
         if not isinstance(items, Mapping):
-            raise TypeError(f"put_many takes a mapping of keys to values, not {type(items).__name__}")
+            raise TypeError(f"put_many takes a mapping of keys to values as its items, not {type(items).__name__}")
         dispatcher = self._dispatcher
         deadline_us = dispatcher.begin(timeout_seconds)
         if not items:
@@ -283,7 +291,7 @@ class Router:
             raise _partial_write(group)
         return revisions
 
-    async def delete_many(self, keys: Iterable[Key], *, timeout_seconds: float | None = None) -> int:
+    async def delete_many(self, keys: Iterable[Key], *, timeout_seconds: Duration | None = None) -> int:
         """Delete ``keys``, not atomically, and return how many existed. After an error, some may have been deleted.
 
         Nothing is sent unless every key is valid.
@@ -291,14 +299,14 @@ class Router:
         return await delete_many(self._driver, encode_keys(keys), timeout_seconds)
 
     async def batch(
-        self, writes: Sequence[Put | Delete | Keep], *, timeout_seconds: float | None = None
+        self, writes: Sequence[Put | Delete | Keep], *, timeout_seconds: Duration | None = None
     ) -> tuple[int, ...]:
         """Apply all ``writes`` or none, in order, and return their revisions (for a ``Keep``, the one it names).
 
         The keys may be in any shards; a common ``{tag}`` keeps them in one, which is faster. Raises ``Conflict`` when a
         condition does not hold, and ``TooLarge`` for more than 4,096 writes or 4 MiB.
         """
-        operations = [operation_of(write) for write in writes]
+        operations = [operation_of(write) for write in iterator_of(writes, "writes")]
         dispatcher = self._dispatcher
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
         await self._learn_limits([value for _, _, value, _ in operations], deadline_us)
@@ -319,7 +327,7 @@ class Router:
         reverse: bool = False,
         keys_only: bool = False,
         policy: ReadPolicy = LINEARIZABLE,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> Scan:
         """Iterate over up to ``limit`` keys that begin with ``prefix`` and are in [``start``, ``end``), with values.
 
@@ -328,7 +336,7 @@ class Router:
         order, which is faster for a scan of all keys.
         """
         prefix, start, end = encode_range(prefix, start, end)
-        check_scan(prefix, start, end, limit)
+        limit = check_scan(prefix, start, end, limit)
         consistency = consistency_of(policy, self._core)
         self._driver.begin(timeout_seconds)
         core, wanted = self._core, wanted_range(prefix, start, end)
@@ -352,16 +360,16 @@ class Router:
         reverse: bool = False,
         keys_only: bool = False,
         policy: ReadPolicy = LINEARIZABLE,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> ScanPage:
         """Return one page of an ordered ``scan``, about 4 MiB at most. Its ``cursor`` works with any router."""
         prefix, start, end = encode_range(prefix, start, end)
-        check_scan(prefix, start, end, limit)
+        limit = check_scan(prefix, start, end, limit) or 0
         if not limit:
             raise InvalidArgument("a page needs a limit of at least 1")
         keys = wanted_range(prefix, start, end)
         if cursor is not None:
-            keys = after_cursor(cursor, keys, bool(reverse))
+            keys = after_cursor(plain(cursor), keys, bool(reverse))
         scan = self.scan(
             start=keys.start, end=keys.end, limit=limit + 1, reverse=reverse, keys_only=keys_only, policy=policy,
             timeout_seconds=timeout_seconds,
@@ -375,7 +383,7 @@ class Router:
         start: Key | None = None,
         end: Key | None = None,
         policy: ReadPolicy = LINEARIZABLE,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> int:
         """Return the number of keys that begin with ``prefix`` and are in [``start``, ``end``).
 
@@ -395,7 +403,7 @@ class Router:
         after: Key | None = None,
         limit: int | None = None,
         policy: ReadPolicy = LINEARIZABLE,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> list[bytes]:
         """Return one level of the keys that begin with ``prefix``, like a directory, in ascending order.
 
@@ -405,21 +413,21 @@ class Router:
         """
         prefix, separator = encode_key(prefix, "prefix"), encode_key(separator, "separator")
         after = None if after is None else encode_key(after, "key for after")
-        check_scan(prefix, after, None, limit)
+        limit = check_scan(prefix, after, None, limit)
         return await list_children(self, prefix, separator, after, limit, policy, timeout_seconds)
 
-    async def delete_prefix(self, prefix: Key, *, timeout_seconds: float | None = None) -> int:
+    async def delete_prefix(self, prefix: Key, *, timeout_seconds: Duration | None = None) -> int:
         """Delete the keys that begin with ``prefix``, which must not be empty, and return their number.
 
         This is not atomic: a key that is written meanwhile may remain. The timeout applies to each page. After an
         error, call it again. The keys of locks are skipped unless ``prefix`` includes their ``.locks/``.
         """
-        return await delete_prefix(self._driver, encode_key(prefix, "prefix"), timeout_seconds)
+        return await delete_prefix(self._driver, encode_bound(prefix, "prefix"), timeout_seconds)
 
     # --- read, compute, write
 
     async def transact(
-        self, function: Callable[[Transaction], Awaitable[Result]], *, timeout_seconds: float | None = None
+        self, function: Callable[[Transaction], Awaitable[Result]], *, timeout_seconds: Duration | None = None
     ) -> Result:
         """Run ``await function(transaction)`` and return its result. Its writes commit if nothing it read has changed.
 
@@ -427,6 +435,7 @@ class Router:
         nothing is written. Its keys may be in any shards. Conflicting transactions take turns; one that is nested in
         another bypasses the queue.
         """
+        check_callable(function, "function")
         return await transact(self._driver, function, timeout_seconds)
 
     async def add(
@@ -435,8 +444,8 @@ class Router:
         amount: int = 1,
         *,
         if_present: bool = False,
-        ttl_seconds: float | None = None,
-        timeout_seconds: float | None = None,
+        ttl_seconds: Duration | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> int:
         """Add ``amount`` to the decimal counter at ``key`` (0 if absent), and return the new total.
 
@@ -462,8 +471,8 @@ class Router:
         start: Key | None = None,
         end: Key | None = None,
         token: str | bytes | None = None,
-        timeout_seconds: float | None = None,
-        outage_seconds_max: float | None = 60,
+        timeout_seconds: Duration | None = None,
+        outage_seconds_max: Duration | None = 60,
     ) -> Watch:
         """Watch one ``key``, or a prefix or range as in ``scan``, from the moment the watch is entered.
 
@@ -482,8 +491,8 @@ class Router:
         prefix: Key = b"",
         start: Key | None = None,
         end: Key | None = None,
-        timeout_seconds: float | None = None,
-        outage_seconds_max: float | None = 60,
+        timeout_seconds: Duration | None = None,
+        outage_seconds_max: Duration | None = 60,
     ) -> Watch:
         """Like ``watch``, but first yields the current keys as changes, and never raises ``Compacted``.
 
@@ -504,17 +513,17 @@ class Router:
 
     def prefer(self, endpoint: str | None) -> None:
         """Send reads that need no leader to the learner or host at "HOST:PORT", and to others only if it fails."""
-        self._core.prefer(None if endpoint is None else parse_endpoints([endpoint])[0])
+        self._core.prefer(None if endpoint is None else parse_endpoints([plain(endpoint)])[0])
 
     def open_replica(
         self,
         prefix: Key,
         policy: ReadPolicy | None = None,
         *,
-        age_seconds_max: float = 1.0,
+        age_seconds_max: Duration = 1.0,
         bytes_max: int = REPLICA_BYTES_MAX,
         cache_file: str | os.PathLike[str] | None = None,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> Replica:
         """Keep the keys under ``prefix`` in memory: ``async with router.open_replica("flags/") as flags``.
 
@@ -534,7 +543,7 @@ class Router:
         *,
         state_bytes_max: int = STATE_BYTES_MAX,
         repair: bool = False,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> Machine[State]:
         """Replicate an instance of ``cls``: ``async with router.machine("stock", Stock) as stock``.
 
@@ -552,10 +561,10 @@ class Router:
         self,
         lock: Key,
         *,
-        ttl_seconds: float = 10.0,
-        wait_seconds: float | None = None,
+        ttl_seconds: Duration = 10.0,
+        wait_seconds: Duration | None = None,
         name: Key = b"",
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> Lease:
         """Return a lease on ``lock``: ``async with router.lock(b"reports") as lease``. Locks are not reentrant.
 
@@ -573,12 +582,13 @@ class Router:
         )
 
     def election(
-        self, election: Key, *, name: Key, ttl_seconds: float = 10.0, timeout_seconds: float | None = None
+        self, election: Key, *, name: Key, ttl_seconds: Duration = 10.0, timeout_seconds: Duration | None = None
     ) -> Lease:
         """Campaign in ``election`` as ``name``; the body runs while this candidate leads. It works like ``lock``."""
+        election = encode_key(election, "election")
         return self.lock(election, name=name, ttl_seconds=ttl_seconds, timeout_seconds=timeout_seconds)
 
-    async def contenders(self, lock: Key, *, timeout_seconds: float | None = None) -> list[Contender]:
+    async def contenders(self, lock: Key, *, timeout_seconds: Duration | None = None) -> list[Contender]:
         """List the holder of a lock or leader of an election, then the waiters in order. Empty if it is free."""
         lock = encode_key(lock, "lock")
         dispatcher = self._dispatcher
@@ -590,13 +600,13 @@ class Router:
         return call.contenders
 
     def register(
-        self, key: Key, value: bytes, *, ttl_seconds: float = 10.0, timeout_seconds: float | None = None
+        self, key: Key, value: bytes, *, ttl_seconds: Duration = 10.0, timeout_seconds: Duration | None = None
     ) -> Registration:
         """A key that the router keeps renewing: ``async with router.register("workers/7", b"10.0.0.7")``.
 
         It is deleted at the end of the block, or at most ``ttl_seconds`` after the program dies.
         """
-        return Registration(self, encode_key(key), value, ttl_seconds, timeout_seconds)
+        return Registration(self, encode_key(key), plain(value), ttl_seconds, timeout_seconds)
 
     # --- the cluster
 
@@ -608,7 +618,7 @@ class Router:
         return Admin(self._driver)
 
     async def status(
-        self, *, prove_ages: bool = False, timeout_seconds: float | None = None
+        self, *, prove_ages: bool = False, timeout_seconds: Duration | None = None
     ) -> tuple[StatusReply | HostUnreachable, ...]:
         """Return the status of each voter host, then of each learner; ``HostUnreachable`` for one that does not reply.
 
@@ -616,14 +626,14 @@ class Router:
         first; otherwise they report the bound that they last obtained for a read.
         """
         deadline_us = self._driver.begin(timeout_seconds)
-        _, calls = await request_statuses(self._driver, deadline_us, prove_ages=prove_ages)
+        _, calls = await request_statuses(self._driver, deadline_us, prove_ages=bool(prove_ages))
         return tuple(map(_status_of, calls))
 
     async def status_of(
-        self, endpoint: str, *, prove_ages: bool = False, timeout_seconds: float | None = None
+        self, endpoint: str, *, prove_ages: bool = False, timeout_seconds: Duration | None = None
     ) -> StatusReply | HostUnreachable:
         """Return the status of the host or learner at ``endpoint``, without contacting any other."""
-        address, deadline_us = str(parse_endpoint(endpoint)), self._driver.begin(timeout_seconds)
+        address, deadline_us = str(parse_endpoint(text_of(endpoint, "endpoint"))), self._driver.begin(timeout_seconds)
         timeout_ms = PROVE_AGES_MS if prove_ages else 0
         (call,) = await call_hosts(
             self._driver, [address], lambda number: StatusRequest(number, timeout_ms), deadline_us
@@ -635,12 +645,12 @@ class Router:
         """The number of times that this router has resent a write operation."""
         return self._driver.core.writes_retried
 
-    async def learners(self, *, timeout_seconds: float | None = None) -> tuple[LearnerAddress, ...]:
+    async def learners(self, *, timeout_seconds: Duration | None = None) -> tuple[LearnerAddress, ...]:
         """The learners below all reachable voter hosts, in order of tier and host id."""
         await discover(self._driver, self._driver.begin(timeout_seconds))
         return self._driver.core.learners
 
-    async def value_bytes_max(self, *, timeout_seconds: float | None = None) -> int:
+    async def value_bytes_max(self, *, timeout_seconds: Duration | None = None) -> int:
         """The largest value that this router sends, in bytes: 1 MiB, unless the hosts are configured for more."""
         await self._driver.await_map(self._driver.begin(timeout_seconds))
         return self._core.limits.value_bytes_max

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
+from shardraft_router.core.arguments import Duration
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import check_key, check_scan
 from shardraft_router.core.prefix_deletion import Deletion, PrefixDeletion
@@ -41,7 +42,7 @@ class Scan:
     """
 
     def __init__(
-        self, driver: Driver, keys: KeyRange, plan: Callable[[ShardMap], ScanCursor], timeout_seconds: float | None
+        self, driver: Driver, keys: KeyRange, plan: Callable[[ShardMap], ScanCursor], timeout_seconds: Duration | None
     ) -> None:
         self._driver = driver
         self._keys = keys
@@ -156,7 +157,7 @@ async def first_page(scan: Scan, limit: int, reverse: bool) -> ScanPage:
     return ScanPage(tuple(items), None, scan.age_seconds)
 
 
-async def count_keys(driver: Driver, keys: KeyRange, consistency: Freshness, timeout_seconds: float | None) -> int:
+async def count_keys(driver: Driver, keys: KeyRange, consistency: Freshness, timeout_seconds: Duration | None) -> int:
     """See ``Router.count``."""
     deadline_us = driver.dispatcher.begin(timeout_seconds) or await driver.wait_for_slot(timeout_seconds)
     count = plan_count(driver.core, await _shard_map(driver, deadline_us), keys, consistency)
@@ -180,7 +181,7 @@ async def _shard_map(driver: Driver, deadline_us: int) -> ShardMap:
     return core.shard_map
 
 
-async def delete_prefix(driver: Driver, prefix: bytes, timeout_seconds: float | None) -> int:
+async def delete_prefix(driver: Driver, prefix: bytes, timeout_seconds: Duration | None) -> int:
     """See ``Router.delete_prefix``."""
     check_scan(prefix, None, None, None)
     if not prefix:
@@ -190,7 +191,7 @@ async def delete_prefix(driver: Driver, prefix: bytes, timeout_seconds: float | 
     return await _run_deletion(driver, deletion, deletion.run(lambda: driver.begin(timeout_seconds)))
 
 
-async def delete_many(driver: Driver, keys: Sequence[bytes], timeout_seconds: float | None) -> int:
+async def delete_many(driver: Driver, keys: Sequence[bytes], timeout_seconds: Duration | None) -> int:
     """See ``Router.delete_many``."""
     for key in keys:
         check_key(key, driver.limits)

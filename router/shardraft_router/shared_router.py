@@ -7,9 +7,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from shardraft.tunnel.headers import GivenHeaders, find_headers
+from shardraft.tunnel.headers import GivenHeaders
 from shardraft_router import environment
-from shardraft_router.endpoints import Certificates, find_credentials, parse_endpoints
+from shardraft_router.core.arguments import Duration, plain
+from shardraft_router.endpoints import Certificates, parse_endpoints
 from shardraft_router.router import Router
 from shardraft_router.runtime.async_driver import AsyncDriver
 from shardraft_router.runtime.driver import Settings
@@ -20,7 +21,7 @@ from shardraft_router.wrong_client import async_only, refuse_await
 def open_router(
     endpoints: str | Sequence[str] | None = None,
     *,
-    timeout_seconds: float = 10.0,
+    timeout_seconds: Duration = 10.0,
     in_flight_max: int = 4096,
     zone: str | None = None,
     certificates: Certificates = None,
@@ -43,11 +44,10 @@ def open_router(
     An error in the body is never wrapped in an ExceptionGroup. Raises ``InvalidArgument`` for invalid arguments.
     """
     refuse_await("open_router", "is not a coroutine: remove `await`, or write `async with open_router(...) as router`")
-    credentials, found = find_credentials(certificates), environment.initial_endpoints(endpoints)
-    headers = find_headers(tunnel_headers)
-    drivers = LoopDrivers(
-        Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials, headers=headers)
+    settings = environment.initial_settings(
+        endpoints, timeout_seconds, in_flight_max, zone, certificates, tunnel_headers
     )
+    drivers = LoopDrivers(settings)
     if endpoints is None:
         environment.track(drivers, certificates)
     return SharedRouter(drivers)
@@ -134,7 +134,7 @@ class SharedRouter(Router):
     def prefer(self, endpoint: str | None) -> None:
         """As ``Router.prefer``, for all event loops."""
         drivers = self._drivers
-        drivers.preferred = None if endpoint is None else parse_endpoints([endpoint])[0]
+        drivers.preferred = None if endpoint is None else parse_endpoints([plain(endpoint)])[0]
         for driver in drivers.by_loop.copy().values():
             if driver.can_call():
                 driver.core.prefer(drivers.preferred)

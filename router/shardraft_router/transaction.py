@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Iterator
 from contextvars import ContextVar
 from inspect import isawaitable
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 from shardraft.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from shardraft.reporting import counted
 from shardraft.shards.keyspace import KeyRange
+from shardraft_router.core.arguments import Default, Duration
 from shardraft_router.core.keys import Key, encode_key, encode_keys, encode_range
 from shardraft_router.core.limits import check_key, check_scan, check_value, ttl_ms_of
 from shardraft_router.core.scans import wanted_range
@@ -71,9 +72,15 @@ class Transaction:
         counts = f"{counted(len(self._workspace.reads), 'key')} read, {len(self._workspace.writes)} written"
         return f"<Transaction, {counts}{', finished' if self._is_over else ''}>"
 
-    async def get(self, key: Key) -> bytes | None:
-        """Return the value of ``key``, or None if it is absent. The commit fails if the key changes meanwhile."""
-        return (await self.get_many((key,))).get(encode_key(key))
+    @overload
+    async def get(self, key: Key, *, default: None = ...) -> bytes | None: ...
+
+    @overload
+    async def get(self, key: Key, *, default: Default) -> bytes | Default: ...
+
+    async def get(self, key: Key, *, default: object = None) -> object:
+        """Return the value of ``key``, or ``default`` if it is absent. The commit fails if it changes meanwhile."""
+        return (await self.get_many((key,))).get(encode_key(key), default)
 
     async def get_many(self, keys: Iterable[Key]) -> dict[bytes, bytes]:
         """Return the values of those ``keys`` that exist. Like ``get`` for each, but in one round trip."""
@@ -99,11 +106,11 @@ class Transaction:
     def _values_of(self, keys: list[bytes]) -> dict[bytes, bytes]:
         return {key: value for key in keys if (value := self._workspace.value_of(key)) is not None}
 
-    def put(self, key: Key, value: bytes, *, ttl_seconds: float | None = None) -> None:
+    def put(self, key: Key, value: bytes, *, ttl_seconds: Duration | None = None) -> None:
         """Write ``value`` at the commit. Without ``ttl_seconds``, the key keeps its remaining TTL."""
         key = encode_key(key)
         self._check(key)
-        check_value(value, self._driver.limits)
+        value = check_value(value, self._driver.limits)
         self._workspace.put(key, value, 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds))
 
     def delete(self, key: Key) -> None:
@@ -129,7 +136,7 @@ class Transaction:
         """
         self._check_open()
         prefix, start, end = encode_range(prefix, start, end)
-        check_scan(prefix, start, end, limit)
+        limit = check_scan(prefix, start, end, limit)
         wanted, bytes_max = wanted_range(prefix, start, end).overlap(ALL_KEYS), self._driver.limits.key_bytes_max
         # One more byte is allowed, so that a scan can continue after the longest key.
         if max(len(wanted.start), len(wanted.end)) > bytes_max + 1:
@@ -234,7 +241,7 @@ def foreign_bucket(other: object) -> InvalidArgument:
 
 
 async def transact(
-    driver: Driver, function: Callable[[Transaction], Awaitable[Result]], timeout_seconds: float | None
+    driver: Driver, function: Callable[[Transaction], Awaitable[Result]], timeout_seconds: Duration | None
 ) -> Result:
     """See ``Router.transact``."""
     deadline_us = driver.begin(timeout_seconds)

@@ -12,6 +12,7 @@ from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_E
 from shardraft.requests import Consistency
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision, condition_of, warn_if_unconditional
 from shardraft_router.core import RouterCore
+from shardraft_router.core.arguments import Duration, plain, strict_seconds_of
 from shardraft_router.core.freshness import Demand, Freshness, decode_token
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.core.limits import expiring, ttl_ms_of
@@ -46,7 +47,7 @@ class Put:
     if_unchanged: HasRevision = attrs.field(default=UNCONDITIONAL, kw_only=True)
     if_revision: int | None = attrs.field(default=UNCONDITIONAL, kw_only=True)
     if_absent: bool = attrs.field(default=False, kw_only=True)
-    ttl_seconds: float | None = attrs.field(default=None, kw_only=True)
+    ttl_seconds: Duration | None = attrs.field(default=None, kw_only=True)
     keep_ttl: bool = attrs.field(default=False, kw_only=True)
 
     def __init__(
@@ -57,7 +58,7 @@ class Put:
         if_unchanged: HasRevision = UNCONDITIONAL,
         if_revision: int | None = UNCONDITIONAL,
         if_absent: bool = False,
-        ttl_seconds: float | None = None,
+        ttl_seconds: Duration | None = None,
         keep_ttl: bool = False,
     ) -> None:
         # Written by hand because attrs' converter and hook made large batches a fifth slower in the client.
@@ -93,7 +94,7 @@ class Keep(_Write):
     if_unchanged: HasRevision = attrs.field(default=UNCONDITIONAL, kw_only=True)
     if_revision: int | None = attrs.field(default=UNCONDITIONAL, kw_only=True)
     if_absent: bool = attrs.field(default=False, kw_only=True)
-    ttl_seconds: float | None = attrs.field(default=None, kw_only=True)
+    ttl_seconds: Duration | None = attrs.field(default=None, kw_only=True)
 
 
 class UntaggedBatchWarning(UserWarning):
@@ -118,7 +119,7 @@ class Bounded:
     the bound before the deadline.
     """
 
-    age_seconds_max: float
+    age_seconds_max: Duration
 
 
 @attrs.frozen(slots=True)
@@ -175,7 +176,10 @@ def consistency_of(policy: ReadPolicy, core: RouterCore | None = None) -> Freshn
     if consistency is not None:
         return consistency
     if isinstance(policy, Bounded):
-        return _bounded(policy.age_seconds_max)
+        try:
+            return _bounded(policy.age_seconds_max)
+        except TypeError:  # The cache's error for an unhashable value would not name the argument.
+            return _bounded(strict_seconds_of(policy.age_seconds_max, "age_seconds_max"))
     if isinstance(policy, Causal):
         # A causal policy that belongs to another router is converted through its token.
         return policy._demand if policy._core is core else decode_token(policy.token, is_causal=True)
@@ -190,15 +194,15 @@ def consistency_of(policy: ReadPolicy, core: RouterCore | None = None) -> Freshn
 
 
 @lru_cache(maxsize=64, typed=True)
-def _bounded(seconds: float) -> Demand:
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
-        raise TypeError(f"age_seconds_max must be a number of seconds, not {type(seconds).__name__}")
+def _bounded(age: Duration) -> Demand:
+    seconds = strict_seconds_of(age, "age_seconds_max")
     if not seconds >= 0:
-        raise InvalidArgument(f"an age must be 0 seconds or more, not {seconds}")
+        raise InvalidArgument(f"an age must be 0 seconds or more, not {seconds:g}")
     return Demand(int(min(seconds, _AGE_SECONDS_MAX) * 1e6))
 
 
 def _text_of(token: str | bytes) -> str:
+    token = plain(token)
     if isinstance(token, bytes):
         return token.decode(errors="replace")
     if not isinstance(token, str):

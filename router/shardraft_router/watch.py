@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING
 from shardraft.errors import InvalidArgument
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NEVER_US
+from shardraft_router.core.arguments import Duration, plain, seconds_of
 from shardraft_router.core.keys import Key, encode_key, encode_range
 from shardraft_router.core.limits import check_key
 from shardraft_router.core.scans import wanted_range
 from shardraft_router.core.watches.cohorts import Change, Watcher
+from shardraft_router.runtime.broadcast import wait_deadline_us
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.wrong_client import async_only
 
@@ -34,16 +36,17 @@ class Watch:
         driver: Driver,
         keys: KeyRange,
         token: str | bytes | None,
-        timeout_seconds: float | None,
-        outage_seconds_max: float | None,
+        timeout_seconds: Duration | None,
+        outage_seconds_max: Duration | None,
         *,
         follows: bool,
     ) -> None:
+        token = plain(token)
         if not isinstance(token, str | bytes | None):
             raise TypeError(f"a token must be the str from Watch.token or Change.token, not {type(token).__name__}")
-        outage_seconds = inf if outage_seconds_max is None else outage_seconds_max
+        outage_seconds = inf if outage_seconds_max is None else seconds_of(outage_seconds_max, "outage_seconds_max")
         if not outage_seconds > 0:
-            raise InvalidArgument(f"outage_seconds_max must be above 0 or None, not {outage_seconds_max!r}")
+            raise InvalidArgument(f"outage_seconds_max must be above 0 or None, not {outage_seconds:g}")
         self._driver = driver
         self._keys = keys
         self._token = token
@@ -124,10 +127,13 @@ class Watch:
             raise StopAsyncIteration
         return change
 
-    async def next(self, timeout_seconds: float | None = None) -> Change | None:
+    async def next(self, timeout_seconds: Duration | None = None) -> Change | None:
         """Return the next change, or None if none arrives within ``timeout_seconds`` or the watch is closed."""
         watcher = self._entered()
-        deadline_us = None if timeout_seconds is None else now_us() + round(min(timeout_seconds * 1e6, NEVER_US))
+        deadline_us = None
+        if timeout_seconds is not None:
+            # A negative timeout counts as 0, because callers pass the time that remains until their own deadline.
+            deadline_us = wait_deadline_us(max(seconds_of(timeout_seconds, "timeout_seconds"), 0))
         while not self._is_closed:
             if watcher.backlog:
                 return self._pop(watcher)

@@ -13,6 +13,7 @@ from shardraft.embedding.directory import STOP_SECONDS_MAX, Directory, Status
 from shardraft.embedding.options import Options
 from shardraft.errors import DeadlineExceeded, InvalidArgument, Unavailable
 from shardraft.platform.processes import process_exists
+from shardraft_router.arguments import Duration, iterator_of, path_of, plain, seconds_of, text_of
 from shardraft_router.endpoints import parse_endpoint, parse_endpoints
 
 StrPath: TypeAlias = str | os.PathLike[str]
@@ -43,7 +44,7 @@ def open_host(
     http_certificates: StrPath | None = None,
     hold_feature_level: int | None = None,
     config: StrPath | None = None,
-    start_timeout_seconds: float = 60.0,
+    start_timeout_seconds: Duration = 60.0,
 ) -> EmbeddedHost:
     """Return a handle on a host that runs in a separate process, and is shared by all processes that open ``path``.
 
@@ -62,18 +63,21 @@ def open_host(
     if peers:
         if not isinstance(peers, Mapping):
             raise TypeError(f'peers must be a mapping such as {{1: "HOST:PORT"}}, not {type(peers).__name__}')
-        options["peers"] = sorted(f"{number}={_address('peers', address)}" for number, address in peers.items())
+        options["peers"] = sorted(f"{plain(number)}={_address('peers', address)}" for number, address in peers.items())
         options |= {"shards": shards, "partitioning": partitioning, "cluster": cluster}
     elif join:
-        options["join"] = list(parse_endpoints(join))
+        options["join"] = _addresses("join", join)
     elif parents:
         if domain or no_bootstrap or rejoin_if_empty:
             raise InvalidArgument("domain, no_bootstrap and rejoin_if_empty apply only to voters: omit them")
-        options["parents"] = list(parse_endpoints(parents))
+        options["parents"] = _addresses("parents", parents)
     options |= {"advertise": advertise, "domain": domain, "http": http, "tls": tls, "insecure": insecure}
     options |= {"no_bootstrap": no_bootstrap, "rejoin_if_empty": rejoin_if_empty}
-    options |= {"certificates": absolute(certificates), "http_certificates": absolute(http_certificates)}
-    options |= {"hold_feature_level": hold_feature_level, "config": absolute(config)}
+    options |= {
+        "certificates": absolute(certificates, "certificates"),
+        "http_certificates": absolute(http_certificates, "http_certificates"),
+    }
+    options |= {"hold_feature_level": hold_feature_level, "config": absolute(config, "config")}
     return EmbeddedHost(path, options, start_timeout_seconds)
 
 
@@ -81,26 +85,54 @@ def _address(argument: str, text: str) -> str:
     if not isinstance(text, str):
         raise TypeError(f'{argument}: an address must be a "HOST:PORT" string, not {type(text).__name__}')
     try:
-        return str(parse_endpoint(text))
+        return str(parse_endpoint(plain(text)))
     except InvalidArgument as error:
         raise InvalidArgument(f"{argument}: {error}") from None
 
 
-def absolute(path: StrPath | None) -> str | None:
+def _addresses(argument: str, given: str | Sequence[str]) -> list[str]:
+    texts = [given] if isinstance(given, str) else iterator_of(given, argument)
+    try:
+        return list(parse_endpoints([text_of(text, f"each address in {argument}") for text in texts]))
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{argument}: {error}") from None
+
+
+def _option_of(given: object, argument: str) -> object:
+    """Return an option as a value that both ``options.json`` and the host's command line can hold."""
+    option = plain(given)
+    if isinstance(option, list):
+        return [_option_of(each, argument) for each in option]
+    if not isinstance(option, str | int | float | None):
+        raise TypeError(f"{argument} must be a str, an int or a bool, not {type(given).__name__}")
+    if isinstance(option, str) and "\0" in option:
+        raise InvalidArgument(f"{argument} must not contain a null character")
+    return option
+
+
+def _expanded(given: StrPath, argument: str) -> Path:
+    path = path_of(given, argument)
+    if path.startswith("~"):
+        raise InvalidArgument(f"{argument}: the home directory in {path!r} is unknown: give an absolute path")
+    return Path(path)
+
+
+def absolute(path: StrPath | None, argument: str) -> str | None:
     """Make ``path`` absolute without resolving symlinks, because certificates are often renewed by replacing a link."""
-    return None if path is None else str(Path(path).expanduser().absolute())
+    return None if path is None else str(_expanded(path, argument).absolute())
 
 
 class EmbeddedHost:
     """This process's handle on an embedded host. The host stops when the last handle is closed or its process ends."""
 
-    def __init__(self, path: StrPath, options: Options, start_timeout_seconds: float) -> None:
-        if not os.fspath(path):
+    def __init__(self, path: StrPath, options: Options, start_timeout_seconds: Duration) -> None:
+        if not path_of(path, "path"):
             raise InvalidArgument("path is empty: name the directory in which the host keeps its data")
+        start_timeout_seconds = seconds_of(start_timeout_seconds, "start_timeout_seconds")
         if not start_timeout_seconds > 0:
-            raise InvalidArgument(f"start_timeout_seconds must be above 0, not {start_timeout_seconds}")
-        self._directory = Directory(Path(path).expanduser().resolve())
-        self._options = options
+            raise InvalidArgument(f"start_timeout_seconds must be above 0, not {start_timeout_seconds:g}")
+        self._directory = Directory(_expanded(path, "path").resolve())
+        self._options = {name: _option_of(option, name) for name, option in options.items()}
         self._start_timeout_seconds = start_timeout_seconds
         self._attachment: Attachment | None = None
 

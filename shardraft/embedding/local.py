@@ -14,6 +14,7 @@ from shardraft.embedding.attachment import CHECK_SECONDS, HostFailed
 from shardraft.embedding.connector import Connector
 from shardraft.embedding.host import EmbeddedHost, StrPath, absolute
 from shardraft_router import Router
+from shardraft_router.arguments import Duration
 from shardraft_router.blocking.driver import BlockingDriver
 from shardraft_router.blocking.driver_owner import DriverOwner
 from shardraft_router.blocking.twins import BlockingRouter
@@ -26,9 +27,9 @@ def open_local(
     *,
     shards: int = 1,
     config: StrPath | None = None,
-    timeout_seconds: float = 10.0,
+    timeout_seconds: Duration = 10.0,
     in_flight_max: int = 4096,
-    start_timeout_seconds: float = 60.0,
+    start_timeout_seconds: Duration = 60.0,
 ) -> LocalStore:
     """Open a durable store in the directory ``path``, which any number of processes on this machine may share.
 
@@ -42,7 +43,8 @@ def open_local(
     with the host's reason if it cannot start.
     """
     refuse_await("open_local")
-    host = EmbeddedHost(path, {"kind": "local", "shards": shards, "config": absolute(config)}, start_timeout_seconds)
+    options = {"kind": "local", "shards": shards, "config": absolute(config, "config")}
+    host = EmbeddedHost(path, options, start_timeout_seconds)
     return LocalStore(host, Settings((), timeout_seconds, in_flight_max))
 
 

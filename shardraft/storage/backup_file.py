@@ -147,7 +147,7 @@ class BackupFile:
     """
 
     def __init__(self, path: str | os.PathLike[str], on_verified: Advance = lambda count: None) -> None:
-        self._path = Path(path)
+        self._path = Path(os.path.expanduser(path))
         self._on_verified = on_verified
         self._cleanup = ExitStack()
         self._flags = 0
@@ -232,7 +232,7 @@ def read_backup(path: str | os.PathLike[str], advance: Advance = lambda count: N
 
     Raises ``StorageError`` if the file is corrupt, too new or not a backup, and ``OSError`` if it cannot be read.
     """
-    path = Path(path)
+    path = Path(os.path.expanduser(path))
     with path.open("rb") as file:
         lead = file.read(len(MAGIC) + _VERSION.size)
         if lead.startswith(_GZIP_MAGIC):

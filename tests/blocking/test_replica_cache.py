@@ -44,7 +44,7 @@ def test_a_replica_opens_from_its_file_answers_only_stale_reads_and_catches_up(c
     router.put("outage/a", b"current")
     with open_router(cluster.endpoints, timeout_seconds=60) as other:
         with paused(cluster):
-            with pytest.raises(DeadlineExceeded):
+            with pytest.raises(DeadlineExceeded, match=r"policy=Stale\(\) to open it from its cache_file"):
                 other.open_replica("outage/", cache_file=path, timeout_seconds=0.05).open()
             empty_token = other.causal().token
             flags = other.open_replica("outage/", Stale(), cache_file=path).open()

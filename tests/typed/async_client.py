@@ -1,6 +1,7 @@
 """Each public call of the async client, with the type of its result."""
 
 from collections.abc import AsyncIterator
+from datetime import timedelta
 from typing import Any, assert_type
 
 import shardraft
@@ -78,6 +79,8 @@ async def opening() -> None:
 
 async def keys(router: Router) -> None:
     assert_type(await router.get("key"), bytes | None)
+    assert_type(await router.get("key", default=b""), bytes)
+    assert_type(await router.get("key", default=0.5), bytes | float)
     assert_type(await router.read("key", Bounded(1)), Reading)
     assert_type(await router.put("key", b"value", if_unchanged=await router.read("key"), ttl_seconds=1), int)
     assert_type(await router.delete("key", if_revision=7), int | None)
@@ -94,7 +97,8 @@ async def keys(router: Router) -> None:
     assert_type(await router.children("prefix/"), list[bytes])
     assert_type(await router.transact(count), int)
     await router.put("key", "text")  # type: ignore[arg-type]
-    await router.get("key", timeout=1)  # type: ignore[call-arg]
+    await router.put("key", b"", ttl_seconds=timedelta(days=1), timeout_seconds=timedelta(seconds=1))
+    await router.get("key", timeout=1)  # type: ignore[call-overload]
 
 
 async def objects(router: Router) -> None:
@@ -128,6 +132,8 @@ async def cluster(router: Router, causal: Causal) -> None:
 
 async def count(transaction: Transaction) -> int:
     assert_type(await transaction.get("key"), bytes | None)
+    assert_type(await transaction.get("key", default=b""), bytes)
+    assert_type(await transaction.get("key", default=0.5), bytes | float)
     assert_type(await transaction.get_many(["key"]), dict[bytes, bytes])
     assert_type(transaction.put("key", b"value"), None)
     assert_type(transaction.delete("key"), None)
@@ -187,6 +193,8 @@ async def replicas(replica: Replica, names: BucketReplica[str]) -> None:
         assert_type(opened_names, BucketReplica[str])
     assert_type(await replica.open(), Replica)
     assert_type(await replica.get("key"), bytes | None)
+    assert_type(await replica.get("key", default=b""), bytes)
+    assert_type(await replica.get("key", default=0.5), bytes | float)
     assert_type(await replica.read("key"), Reading)
     assert_type(await replica.get_many(["key"]), dict[bytes, bytes])
     assert_type(await replica.get_all(), dict[bytes, bytes])
@@ -195,6 +203,8 @@ async def replicas(replica: Replica, names: BucketReplica[str]) -> None:
     assert_type(await replica.aclose(), None)
     assert_type(await names.open(), BucketReplica[str])
     assert_type(await names.get("key"), str | None)
+    assert_type(await names.get("key", default=""), str)
+    assert_type(await names.get("key", default=0.5), str | float)
     assert_type(await names.read("key"), BucketReading[str])
     assert_type(await names.get_many(["key"]), dict[str, str])
     assert_type(await names.get_all(), dict[str, str])
@@ -218,6 +228,8 @@ async def machines(machine: Machine[Stock]) -> None:
 
 async def buckets(bucket: Bucket[str]) -> None:
     assert_type(await bucket.get("key"), str | None)
+    assert_type(await bucket.get("key", default=""), str)
+    assert_type(await bucket.get("key", default=0.5), str | float)
     assert_type(await bucket.read("key"), BucketReading[str])
     assert_type(await bucket.get_many(["key"]), dict[str, str])
     assert_type(await bucket.put("key", "value", if_unchanged=await bucket.read("key")), int)
@@ -242,6 +254,8 @@ async def buckets(bucket: Bucket[str]) -> None:
 
 async def rename(transaction: BucketTransaction[str]) -> int:
     assert_type(await transaction.get("key"), str | None)
+    assert_type(await transaction.get("key", default=""), str)
+    assert_type(await transaction.get("key", default=0.5), str | float)
     assert_type(await transaction.get_many(["key"]), dict[str, str])
     assert_type(transaction.put("key", "value"), None)
     assert_type(transaction.delete("key"), None)

@@ -1,6 +1,7 @@
 """Each public call of the blocking client, with the type of its result."""
 
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Any, assert_type
 
 import shardraft
@@ -78,6 +79,8 @@ def opening() -> None:
 
 def keys(router: Router) -> None:
     assert_type(router.get("key"), bytes | None)
+    assert_type(router.get("key", default=b""), bytes)
+    assert_type(router.get("key", default=0.5), bytes | float)
     assert_type(router.read("key", Bounded(1)), Reading)
     assert_type(router.put("key", b"value", if_unchanged=router.read("key"), ttl_seconds=1), int)
     assert_type(router.delete("key", if_revision=7), int | None)
@@ -94,7 +97,8 @@ def keys(router: Router) -> None:
     assert_type(router.children("prefix/"), list[bytes])
     assert_type(router.transact(count), int)
     router.put("key", "text")  # type: ignore[arg-type]
-    router.get("key", timeout=1)  # type: ignore[call-arg]
+    router.put("key", b"", ttl_seconds=timedelta(days=1), timeout_seconds=timedelta(seconds=1))
+    router.get("key", timeout=1)  # type: ignore[call-overload]
 
 
 def objects(router: Router) -> None:
@@ -129,6 +133,8 @@ def cluster(router: Router, causal: Causal) -> None:
 
 def count(transaction: Transaction) -> int:
     assert_type(transaction.get("key"), bytes | None)
+    assert_type(transaction.get("key", default=b""), bytes)
+    assert_type(transaction.get("key", default=0.5), bytes | float)
     assert_type(transaction.get_many(["key"]), dict[bytes, bytes])
     assert_type(transaction.put("key", b"value"), None)
     assert_type(transaction.delete("key"), None)
@@ -186,6 +192,8 @@ def replicas(replica: Replica, names: BucketReplica[str]) -> None:
         assert_type(opened_names, BucketReplica[str])
     assert_type(replica.open(), Replica)
     assert_type(replica.get("key"), bytes | None)
+    assert_type(replica.get("key", default=b""), bytes)
+    assert_type(replica.get("key", default=0.5), bytes | float)
     assert_type(replica.read("key"), Reading)
     assert_type(replica.get_many(["key"]), dict[bytes, bytes])
     assert_type(replica.get_all(), dict[bytes, bytes])
@@ -194,6 +202,8 @@ def replicas(replica: Replica, names: BucketReplica[str]) -> None:
     assert_type(replica.close(), None)
     assert_type(names.open(), BucketReplica[str])
     assert_type(names.get("key"), str | None)
+    assert_type(names.get("key", default=""), str)
+    assert_type(names.get("key", default=0.5), str | float)
     assert_type(names.read("key"), BucketReading[str])
     assert_type(names.get_many(["key"]), dict[str, str])
     assert_type(names.get_all(), dict[str, str])
@@ -217,6 +227,8 @@ def machines(machine: Machine[Stock]) -> None:
 
 def buckets(bucket: Bucket[str]) -> None:
     assert_type(bucket.get("key"), str | None)
+    assert_type(bucket.get("key", default=""), str)
+    assert_type(bucket.get("key", default=0.5), str | float)
     assert_type(bucket.read("key"), BucketReading[str])
     assert_type(bucket.get_many(["key"]), dict[str, str])
     assert_type(bucket.put("key", "value", if_unchanged=bucket.read("key")), int)
@@ -241,6 +253,8 @@ def buckets(bucket: Bucket[str]) -> None:
 
 def rename(transaction: BucketTransaction[str]) -> int:
     assert_type(transaction.get("key"), str | None)
+    assert_type(transaction.get("key", default=""), str)
+    assert_type(transaction.get("key", default=0.5), str | float)
     assert_type(transaction.get_many(["key"]), dict[str, str])
     assert_type(transaction.put("key", "value"), None)
     assert_type(transaction.delete("key"), None)

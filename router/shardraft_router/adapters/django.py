@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import timedelta
 from functools import cached_property, partial, wraps
 from inspect import signature
 from typing import Any, Final, TypeVar, cast
@@ -87,6 +88,8 @@ class ShardraftCache(BaseCache):
 
     def __init__(self, location: str | Sequence[str], params: dict[str, Any]) -> None:
         super().__init__(params)
+        if isinstance(timeout := params.get("TIMEOUT"), timedelta):  # Django would replace it with 300 seconds.
+            self.default_timeout = timeout.total_seconds()
         self._urls = [location] if isinstance(location, str) else location
         self._options = dict(params.get("OPTIONS", {}))
         serializer = self._options.pop("serializer", PickleSerializer)
@@ -129,6 +132,8 @@ class ShardraftCache(BaseCache):
         """The TTL in seconds: None for no expiry, 0 for a key that expires at once."""
         if timeout is DEFAULT_TIMEOUT:
             timeout = self.default_timeout
+        if isinstance(timeout, timedelta):
+            timeout = timeout.total_seconds()
         return None if timeout is None or float(timeout) > TIMEOUT_SECONDS_MAX else max(0.0, float(timeout))
 
     @_during_an_outage(lambda arguments: arguments.get("default"))

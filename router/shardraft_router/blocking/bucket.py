@@ -17,11 +17,12 @@ from inspect import (
     isgeneratorfunction,
 )
 from types import CoroutineType, FunctionType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, cast, overload
 
 from shardraft_router import bucket as original
 from shardraft_router.blocking.replica import BucketReplica
 from shardraft_router.bucket_values import BucketChange, BucketEncoding, BucketItem, Value
+from shardraft_router.core.arguments import Default, Duration, check_callable
 from shardraft_router.transaction import Other, Result
 from shardraft_router.wrong_client import blocking_only, refuse_await
 
@@ -41,6 +42,7 @@ def check_plain_function(function: Callable[..., object]) -> None:
     """
     if type(function) is FunctionType and not function.__code__.co_flags & _NOT_PLAIN:
         return  # The checks below also unwrap methods and partial functions, which takes a dozen calls.
+    check_callable(function, "function")
     if iscoroutinefunction(function) or isgeneratorfunction(function) or isasyncgenfunction(function):
         raise TypeError(_NEEDS_PLAIN_FUNCTION)
 
@@ -133,16 +135,23 @@ class BucketTransaction(Generic[Value]):
     def __repr__(self) -> str:
         return repr(self._raw)
 
-    def get(self, key: str) -> Value | None:
-        """The value of ``key``, or None if it is absent."""
+    @overload
+    def get(self, key: str, *, default: None = ...) -> Value | None: ...
+
+    @overload
+    def get(self, key: str, *, default: Default) -> Value | Default: ...
+
+    def get(self, key: str, *, default: object = None) -> object:
+        """The value of ``key``, or ``default`` if it is absent."""
         raw_key = self._encoding.raw_key(key)
-        return self._encoding.decode_optional(raw_key, self._raw.get(raw_key))
+        raw = self._raw.get(raw_key)
+        return default if raw is None else self._encoding.decode(raw_key, raw)
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Value]:
         """The values of those ``keys`` that exist, in one round trip."""
         return self._encoding.decode_many(self._raw.get_many(self._encoding.raw_keys(keys)))
 
-    def put(self, key: str, value: Value, *, ttl_seconds: float | None = None) -> None:
+    def put(self, key: str, value: Value, *, ttl_seconds: Duration | None = None) -> None:
         """Write ``value`` at the commit. Without ``ttl_seconds`` the key keeps its remaining TTL."""
         self._raw.put(self._encoding.raw_key(key), self._encoding.encode(value), ttl_seconds=ttl_seconds)
 
@@ -216,7 +225,7 @@ class BucketWatch(Iterator[BucketChange[Value]]):
     def __next__(self) -> BucketChange[Value]:
         return BucketChange(self._encoding, next(self._raw))
 
-    def next(self, timeout_seconds: float | None = None) -> BucketChange[Value] | None:
+    def next(self, timeout_seconds: Duration | None = None) -> BucketChange[Value] | None:
         """The next change, or None after ``timeout_seconds`` or once the watch is closed."""
         refuse_await("next")
         raw = self._raw.next(timeout_seconds)
@@ -254,7 +263,19 @@ class Bucket(Generic[Value]):
     def __repr__(self) -> str:
         return f"<Bucket {self._encoding.prefix!r} of {self._router!r}>"
 
-    get = _blocking(original.Bucket[Value].get)
+    if TYPE_CHECKING:  # Repeat the overloads here, because a decorator does not preserve them.
+
+        @overload
+        def get(self, key: str, *, default: None = ..., timeout_seconds: Duration | None = ...) -> Value | None: ...
+
+        @overload
+        def get(self, key: str, *, default: Default, timeout_seconds: Duration | None = ...) -> Value | Default: ...
+
+        def get(self, *arguments: Any, **named: Any) -> Any: ...
+
+    else:
+        get = _blocking(original.Bucket.get)
+
     read = _blocking(original.Bucket[Value].read)
     get_many = _blocking(original.Bucket[Value].get_many)
     put = _blocking(original.Bucket[Value].put)
@@ -277,7 +298,7 @@ class Bucket(Generic[Value]):
         return self._encoding.raw_key(key)
 
     def transact(
-        self, function: Callable[[BucketTransaction[Value]], Result], *, timeout_seconds: float | None = None
+        self, function: Callable[[BucketTransaction[Value]], Result], *, timeout_seconds: Duration | None = None
     ) -> Result:
         """Run ``function`` as a transaction. See ``Router.transact``."""
         refuse_await("transact")

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import update_wrapper
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from shardraft_router.blocking.fast_path import DECLINED
 from shardraft_router.conditions import UNCONDITIONAL, HasRevision
+from shardraft_router.core.arguments import Default, Duration
 from shardraft_router.core.keys import Key
 from shardraft_router.readings import Reading
 from shardraft_router.router import Router
@@ -34,20 +35,32 @@ def twin_of(original: Callable[..., Any]) -> Callable[[Method], Method]:
     return decorate
 
 
+@overload
+def get(
+    self: BlockingRouter, key: Key, *, default: None = ..., timeout_seconds: Duration | None = ...
+) -> bytes | None: ...
+
+
+@overload
+def get(
+    self: BlockingRouter, key: Key, *, default: Default, timeout_seconds: Duration | None = ...
+) -> bytes | Default: ...
+
+
 @twin_of(Router.get)
-def get(self: BlockingRouter, key: Key, *, timeout_seconds: float | None = None) -> bytes | None:
+def get(self: BlockingRouter, key: Key, *, default: object = None, timeout_seconds: Duration | None = None) -> object:
     fast_path = self._opened.fast_path
     result: bytes | None = DECLINED if fast_path is None else fast_path.get(key, timeout_seconds)
-    if result is not DECLINED:
-        return result
-    refuse_await("get")
-    driver, router = self._find()
-    return driver.run(router.get, key, timeout_seconds=timeout_seconds)
+    if result is DECLINED:
+        refuse_await("get")
+        driver, router = self._find()
+        result = driver.run(router.get, key, timeout_seconds=timeout_seconds)
+    return default if result is None else result
 
 
 @twin_of(Router.read)
 def read(
-    self: BlockingRouter, key: Key, policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: float | None = None
+    self: BlockingRouter, key: Key, policy: ReadPolicy = LINEARIZABLE, *, timeout_seconds: Duration | None = None
 ) -> Reading:
     if isinstance(policy, Causal) and (follow := getattr(policy, "follow", None)) is not None:
         follow()  # A blocking router's policy switches to the new core after a fork.
@@ -69,8 +82,8 @@ def put(
     if_unchanged: HasRevision = UNCONDITIONAL,
     if_revision: int | None = UNCONDITIONAL,
     if_absent: bool = False,
-    ttl_seconds: float | None = None,
-    timeout_seconds: float | None = None,
+    ttl_seconds: Duration | None = None,
+    timeout_seconds: Duration | None = None,
 ) -> int:
     if (fast_path := self._opened.fast_path) is not None:
         result: int = fast_path.put(key, value, if_unchanged, if_revision, if_absent, ttl_seconds, timeout_seconds)
@@ -97,7 +110,7 @@ def delete(
     *,
     if_unchanged: HasRevision = UNCONDITIONAL,
     if_revision: int | None = UNCONDITIONAL,
-    timeout_seconds: float | None = None,
+    timeout_seconds: Duration | None = None,
 ) -> int | None:
     if (fast_path := self._opened.fast_path) is not None:
         result: int | None = fast_path.delete(key, if_unchanged, if_revision, timeout_seconds)
@@ -117,8 +130,8 @@ def add(
     amount: int = 1,
     *,
     if_present: bool = False,
-    ttl_seconds: float | None = None,
-    timeout_seconds: float | None = None,
+    ttl_seconds: Duration | None = None,
+    timeout_seconds: Duration | None = None,
 ) -> int:
     if (fast_path := self._opened.fast_path) is not None:
         result: int = fast_path.add(key, amount, if_present, ttl_seconds, timeout_seconds)

@@ -29,11 +29,12 @@ from shardraft.wire.reads import decode_read_reply
 from shardraft.wire.requests import encode_request
 from shardraft.wire.writes import decode_write_reply
 from shardraft_router.conditions import UNCONDITIONAL, condition_of
+from shardraft_router.core.arguments import Given
 from shardraft_router.core.calls import AtomicCall, Call, ReadCall, ReadGroup, WriteCall
 from shardraft_router.core.counters import AddCall
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.keys import encode_key
-from shardraft_router.core.limits import Given, expiring, ttl_ms_of
+from shardraft_router.core.limits import expiring, ttl_ms_of
 from shardraft_router.core.speculation import (
     WRITE_BYTES_MAX,
     Addition,
@@ -211,8 +212,8 @@ class FastPath:
         ttl_seconds: Given,
         timeout_seconds: Given,
     ) -> Any:
-        # The ordinary path issues the warning for ``if_revision=None``.
-        if not isinstance(value, bytes) or len(value) > WRITE_BYTES_MAX or if_revision is None:
+        # The ordinary path converts a subclass of bytes, and issues the warning for ``if_revision=None``.
+        if type(value) is not bytes or len(value) > WRITE_BYTES_MAX or if_revision is None:
             return DECLINED
         generation, now = self._generation, now_us()
         if not self._admits(now):

@@ -11,13 +11,14 @@ from collections.abc import Callable, Iterable
 
 from shardraft.errors import Conflict
 from shardraft_router.blocking.driver import BlockingDriver, run_to_end
+from shardraft_router.core.arguments import Duration
 from shardraft_router.core.keys import Key, encode_keys
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.transaction import Result, Transaction, first_attempt, run_attempts
 
 
 def transact(
-    driver: BlockingDriver, function: Callable[[Transaction], Result], timeout_seconds: float | None
+    driver: BlockingDriver, function: Callable[[Transaction], Result], timeout_seconds: Duration | None
 ) -> Result:
     """Like ``Router.transact``, for a plain function. The fast path of ``driver`` must have been open just now."""
     first = first_attempt(driver, driver.fast_path.deadline_us(timeout_seconds, now_us()))

@@ -8,6 +8,7 @@ from typing import Any, Concatenate, Self, overload
 
 import shardraft_router as original
 from shardraft_router.blocking.wrappers import Arguments, Result, Twin, blocking, enter_or_undo, evaluated
+from shardraft_router.core.arguments import Duration
 from shardraft_router.machine import CommandArguments, State
 from shardraft_router.values import LINEARIZABLE
 from shardraft_router.wrong_client import blocking_only, refuse_await
@@ -27,7 +28,7 @@ class BlockingMachine(Twin[original.Machine[State]]):
         /,
         *arguments: *CommandArguments,
         call_id: str | None = None,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> Result: ...
 
     @overload
@@ -37,7 +38,12 @@ class BlockingMachine(Twin[original.Machine[State]]):
 
     @overload
     def do(
-        self, command: Callable[..., Result], /, *arguments: object, timeout_seconds: float | None, **keywords: object
+        self,
+        command: Callable[..., Result],
+        /,
+        *arguments: object,
+        timeout_seconds: Duration | None,
+        **keywords: object,
     ) -> Result: ...
 
     @overload
@@ -55,7 +61,7 @@ class BlockingMachine(Twin[original.Machine[State]]):
         /,
         *arguments: Any,
         call_id: str | None = None,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
         **keywords: Any,
     ) -> Any:
         """Apply a ``@command`` method in every local copy, and return its result or raise its exception."""
@@ -69,7 +75,7 @@ class BlockingMachine(Twin[original.Machine[State]]):
         function: Callable[[State], Result],
         policy: original.ReadPolicy = LINEARIZABLE,
         *,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> Result:
         """Return a copy of ``function(state)``, on a state as fresh as ``policy`` requires.
 
@@ -86,7 +92,7 @@ class BlockingMachine(Twin[original.Machine[State]]):
         predicate: Callable[[State], Result],
         policy: original.ReadPolicy = LINEARIZABLE,
         *,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> Result:
         """Wait until ``predicate(state)`` is true, and return a copy of that result. None waits without a limit."""
         refuse_await("wait_for")

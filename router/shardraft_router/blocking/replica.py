@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Generic, NoReturn, Self
+from typing import TYPE_CHECKING, Generic, NoReturn, Self, overload
 
 from shardraft_router import replica
 from shardraft_router.bucket_values import BucketEncoding, BucketReading, Value
+from shardraft_router.core.arguments import Default, Duration
 from shardraft_router.core.keys import Key, encode_key, encode_keys
 from shardraft_router.readings import direct_reading, direct_value
 from shardraft_router.values import Causal, consistency_of
@@ -97,15 +98,34 @@ class Replica:
         """The estimated memory use that counts towards ``bytes_max``."""
         return self._inner.size_bytes
 
-    def get(self, key: Key, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> bytes | None:
-        """The value of ``key``, or None if it is absent. ``policy`` defaults to that of the replica."""
-        if type(key) is not bytes:
-            key = encode_key(key)
-        if policy is None and (value := direct_value(self._inner._local, key)) is not False:
-            return value
-        return self.read(key, policy, timeout_seconds=timeout_seconds).value
+    @overload
+    def get(
+        self, key: Key, policy: ReadPolicy | None = ..., *, default: None = ..., timeout_seconds: Duration | None = ...
+    ) -> bytes | None: ...
 
-    def read(self, key: Key, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> Reading:
+    @overload
+    def get(
+        self, key: Key, policy: ReadPolicy | None = ..., *, default: Default, timeout_seconds: Duration | None = ...
+    ) -> bytes | Default: ...
+
+    def get(
+        self,
+        key: Key,
+        policy: ReadPolicy | None = None,
+        *,
+        default: object = None,
+        timeout_seconds: Duration | None = None,
+    ) -> object:
+        """The value of ``key``, or ``default`` if it is absent. ``policy`` defaults to that of the replica."""
+        if policy is not None or (value := direct_value(self._inner._local, key)) is False:
+            try:
+                value = self.read(key, policy, timeout_seconds=timeout_seconds).value
+            except TypeError:
+                replica.refuse_default_as_policy(policy)
+                raise
+        return default if value is None else value
+
+    def read(self, key: Key, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None) -> Reading:
         """The value of ``key`` with its revision and age. ``served_by`` is "local" if it came from memory."""
         if type(key) is not bytes:
             key = encode_key(key)
@@ -118,13 +138,15 @@ class Replica:
         return self._driver(policy).run(self._inner.read, key, policy, timeout_seconds=timeout_seconds)
 
     def get_many(
-        self, keys: Iterable[Key], policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
+        self, keys: Iterable[Key], policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
     ) -> dict[bytes, bytes]:
         """The values of those ``keys`` that exist. They come either all from memory or all from the cluster."""
         wanted = encode_keys(keys)  # A generator may use the router, so it must not run inside the driver.
         return self._driver(policy).run(self._inner.get_many, wanted, policy, timeout_seconds=timeout_seconds)
 
-    def get_all(self, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> dict[bytes, bytes]:
+    def get_all(
+        self, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
+    ) -> dict[bytes, bytes]:
         """All keys under the prefix with their values, as a new dictionary in no particular order."""
         return self._driver(policy).run(self._inner.get_all, policy, timeout_seconds=timeout_seconds)
 
@@ -133,7 +155,7 @@ class Replica:
         """A number that grows whenever the keys in memory change. Pass it to ``wait_for_change``."""
         return self._inner.version
 
-    def wait_for_change(self, since: int | None = None, *, timeout_seconds: float | None = None) -> bool:
+    def wait_for_change(self, since: int | None = None, *, timeout_seconds: Duration | None = None) -> bool:
         """Wait until the keys in memory change. See ``shardraft_router.Replica.wait_for_change``."""
         refuse_await("wait_for_change")
         return self._driver().run(self._inner.wait_for_change, since, timeout_seconds=timeout_seconds)
@@ -181,19 +203,36 @@ class BucketReplica(Generic[Value]):
         """See ``Replica.version``."""
         return self._raw.version
 
-    def wait_for_change(self, since: int | None = None, *, timeout_seconds: float | None = None) -> bool:
+    def wait_for_change(self, since: int | None = None, *, timeout_seconds: Duration | None = None) -> bool:
         """See ``Replica.wait_for_change``."""
         refuse_await("wait_for_change")
         return self._raw.wait_for_change(since, timeout_seconds=timeout_seconds)
 
-    def get(self, key: str, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> Value | None:
-        """The value of ``key``, or None if it is absent. ``policy`` defaults to that of the replica."""
+    @overload
+    def get(
+        self, key: str, policy: ReadPolicy | None = ..., *, default: None = ..., timeout_seconds: Duration | None = ...
+    ) -> Value | None: ...
+
+    @overload
+    def get(
+        self, key: str, policy: ReadPolicy | None = ..., *, default: Default, timeout_seconds: Duration | None = ...
+    ) -> Value | Default: ...
+
+    def get(
+        self,
+        key: str,
+        policy: ReadPolicy | None = None,
+        *,
+        default: object = None,
+        timeout_seconds: Duration | None = None,
+    ) -> object:
+        """The value of ``key``, or ``default`` if it is absent. ``policy`` defaults to that of the replica."""
         raw_key = self._encoding.raw_key(key)
         raw = self._raw.get(raw_key, policy, timeout_seconds=timeout_seconds)
-        return self._encoding.decode_optional(raw_key, raw)
+        return default if raw is None else self._encoding.decode(raw_key, raw)
 
     def read(
-        self, key: str, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
+        self, key: str, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
     ) -> BucketReading[Value]:
         """The value of ``key`` with its revision."""
         raw_key = self._encoding.raw_key(key)
@@ -201,12 +240,12 @@ class BucketReplica(Generic[Value]):
         return BucketReading(self._encoding.decode_optional(raw_key, raw.value), raw.revision, raw)
 
     def get_many(
-        self, keys: Iterable[str], policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None
+        self, keys: Iterable[str], policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None
     ) -> dict[str, Value]:
         """The values of those ``keys`` that exist."""
         found = self._raw.get_many(self._encoding.raw_keys(keys), policy, timeout_seconds=timeout_seconds)
         return self._encoding.decode_many(found)
 
-    def get_all(self, policy: ReadPolicy | None = None, *, timeout_seconds: float | None = None) -> dict[str, Value]:
+    def get_all(self, policy: ReadPolicy | None = None, *, timeout_seconds: Duration | None = None) -> dict[str, Value]:
         """All keys of the replica with their values, in no particular order."""
         return self._encoding.decode_many(self._raw.get_all(policy, timeout_seconds=timeout_seconds))

@@ -12,7 +12,7 @@ from typing import (
 )
 
 import shardraft_router as original
-from shardraft.tunnel.headers import GivenHeaders, find_headers
+from shardraft.tunnel.headers import GivenHeaders
 from shardraft_router import environment
 from shardraft_router.blocking import fast_calls, fast_transactions
 from shardraft_router.blocking.bucket import (
@@ -37,10 +37,10 @@ from shardraft_router.blocking.wrappers import (
     wrapping_result,
 )
 from shardraft_router.bucket_values import JSON, BucketEncoding, Codec, Value
+from shardraft_router.core.arguments import Default, Duration
 from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import STATE_BYTES_MAX
-from shardraft_router.endpoints import Certificates, find_credentials
-from shardraft_router.runtime.driver import Settings
+from shardraft_router.endpoints import Certificates
 from shardraft_router.runtime.waiting import Signal
 from shardraft_router.transaction import foreign_bucket, not_a_bucket
 from shardraft_router.wrong_client import blocking_only, refuse_await
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 def open_router(
     endpoints: str | Sequence[str] | None = None,
     *,
-    timeout_seconds: float = 10.0,
+    timeout_seconds: Duration = 10.0,
     in_flight_max: int = 4096,
     zone: str | None = None,
     certificates: Certificates = None,
@@ -66,11 +66,10 @@ def open_router(
     when the program exits.
     """
     refuse_await("open_router")
-    credentials, found = find_credentials(certificates), environment.initial_endpoints(endpoints)
-    headers = find_headers(tunnel_headers)
-    opened = DriverOwner(
-        Settings(found, timeout_seconds, in_flight_max, zone, credentials=credentials, headers=headers)
+    settings = environment.initial_settings(
+        endpoints, timeout_seconds, in_flight_max, zone, certificates, tunnel_headers
     )
+    opened = DriverOwner(settings)
     if endpoints is None:
         environment.track(opened, certificates)
     return BlockingRouter(opened, opened.current)
@@ -149,9 +148,15 @@ class BlockingWatch(Stream[original.Change]):
 class BlockingTransaction(Twin[original.Transaction]):
     """One attempt of ``transact``. See ``shardraft_router.Transaction``."""
 
+    @overload
+    def get(self, key: Key, *, default: None = ...) -> bytes | None: ...
+
+    @overload
+    def get(self, key: Key, *, default: Default) -> bytes | Default: ...
+
     @fast_calls.twin_of(original.Transaction.get)
-    def get(self, key: Key) -> bytes | None:
-        return self.get_many((key,)).get(encode_key(key))
+    def get(self, key: Key, *, default: object = None) -> object:
+        return self.get_many((key,)).get(encode_key(key), default)
 
     @fast_calls.twin_of(original.Transaction.get_many)
     def get_many(self, keys: Iterable[Key]) -> dict[bytes, bytes]:
@@ -189,7 +194,7 @@ class BlockingTransaction(Twin[original.Transaction]):
 
 
 def _transact(
-    twin: Twin[Any], function: Callable[[BlockingTransaction], Result], timeout_seconds: float | None
+    twin: Twin[Any], function: Callable[[BlockingTransaction], Result], timeout_seconds: Duration | None
 ) -> Result:
     check_plain_function(function)
     driver, inner = twin._find()
@@ -241,7 +246,7 @@ class BlockingLease(Twin[original.Lease]):
         self._find()[1].check()
 
     def transact(
-        self, function: Callable[[BlockingTransaction], Result], *, timeout_seconds: float | None = None
+        self, function: Callable[[BlockingTransaction], Result], *, timeout_seconds: Duration | None = None
     ) -> Result:
         """Like ``Router.transact``, but raises ``LeaseLost`` instead of committing once another client has the lock."""
         refuse_await("transact")
@@ -346,7 +351,7 @@ class BlockingRouter(Twin[original.Router]):
             policy: original.ReadPolicy = ...,
             *,
             revisions: Literal[False] = ...,
-            timeout_seconds: float | None = ...,
+            timeout_seconds: Duration | None = ...,
         ) -> dict[bytes, bytes]: ...
 
         @overload
@@ -356,7 +361,7 @@ class BlockingRouter(Twin[original.Router]):
             policy: original.ReadPolicy = ...,
             *,
             revisions: Literal[True],
-            timeout_seconds: float | None = ...,
+            timeout_seconds: Duration | None = ...,
         ) -> dict[bytes, original.Item]: ...
 
         def get_many(self, *arguments: Any, **named: Any) -> Any: ...
@@ -375,7 +380,7 @@ class BlockingRouter(Twin[original.Router]):
         return Bucket(self, BucketEncoding(prefix, codec))
 
     def transact(
-        self, function: Callable[[BlockingTransaction], Result], *, timeout_seconds: float | None = None
+        self, function: Callable[[BlockingTransaction], Result], *, timeout_seconds: Duration | None = None
     ) -> Result:
         """Run ``function(transaction)``, again on each conflict. See ``shardraft_router.Router.transact``."""
         refuse_await("transact")
@@ -388,7 +393,7 @@ class BlockingRouter(Twin[original.Router]):
         *,
         state_bytes_max: int = STATE_BYTES_MAX,
         repair: bool = False,
-        timeout_seconds: float | None = None,
+        timeout_seconds: Duration | None = None,
     ) -> BlockingMachine[State]:
         """Replicate an instance of ``cls``. See ``shardraft_router.Router.machine``."""
         from shardraft_router.blocking.machine import BlockingMachine

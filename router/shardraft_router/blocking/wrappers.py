@@ -23,8 +23,8 @@ Inner = TypeVar("Inner")
 Result = TypeVar("Result")
 Arguments = ParamSpec("Arguments")
 
-_PLAIN: Final = (bytes, str, dict, list, tuple)
-_PLAIN_TYPES: Final = frozenset((*_PLAIN, int))
+_PLAIN: Final = (bytes, str, int, float, dict, list, tuple)
+_PLAIN_TYPES: Final = frozenset(_PLAIN)
 
 
 class Twin(Generic[Inner]):

@@ -70,6 +70,7 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``counters``: ``add``.
 - ``prefix_deletion``: ``delete_prefix`` and ``delete_many``.
 - ``tasks``: multi-step background work, as generators.
+- ``arguments``: converting callers' arguments to exact built-in types.
 - ``keys``: converting text keys to bytes.
 - ``limits``: limits, timeouts and argument checks.
 - ``routing``: connections, and choosing the host for a request.

@@ -12,6 +12,7 @@ from shardraft.requests import ClientReply, Consistency, LearnerAddress, MapRepl
 from shardraft.requests.error_texts import ANOTHER_CLUSTER
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId
+from shardraft_router.core.arguments import Given, plain
 from shardraft_router.core.batches import FrozenBatch, SessionSource
 from shardraft_router.core.calls import (
     AtomicCall,
@@ -31,7 +32,7 @@ from shardraft_router.core.counters import AddCall, Additions
 from shardraft_router.core.exchange import Exchange, Output, expire_batch, expire_calls
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.lanes import Lanes, to_routing_keys
-from shardraft_router.core.limits import Given, RouterLimits, check_key, check_keys, check_puts, check_value
+from shardraft_router.core.limits import RouterLimits, check_key, check_keys, check_puts, check_value
 from shardraft_router.core.locks.claims import Locks
 from shardraft_router.core.locks.queries import LockQuery
 from shardraft_router.core.pacing import Pacing
@@ -135,8 +136,8 @@ class RouterCore:
         limits = self.limits
         if not isinstance(key, bytes) or not 0 < len(key) <= limits.key_bytes_max:
             check_key(key, limits)
-        if not isinstance(value, bytes) or len(value) > limits.value_bytes_max:
-            check_value(value, limits, kind)
+        if type(value) is not bytes or len(value) > limits.value_bytes_max:
+            value = check_value(value, limits, kind)
         lanes = self._lanes
         if deadline_us < self._exchange.expiry_us:
             self._exchange.expiry_us = deadline_us
@@ -158,8 +159,7 @@ class RouterCore:
 
         Raises, and sends nothing, if any is invalid.
         """
-        check_puts(keys, values, self.limits)
-        group = WriteGroup(keys, values, deadline_us)
+        group = WriteGroup(keys, check_puts(keys, values, self.limits), deadline_us)
         group.ttl_ms = ttl_ms
         self._start(group)
         return group
@@ -175,9 +175,13 @@ class RouterCore:
         The range ``checks`` precede them in the batch. They have routing keys, so they need a known shard map.
         """
         limits = self.limits
+        has_subclass = False
         for kind, key, value, _ in writes:
             check_key(key, limits)
-            check_value(value, limits, kind)
+            if check_value(value, limits, kind) is not value:
+                has_subclass = True
+        if has_subclass:
+            writes = [(each[0], each[1], plain(each[2]), each[3]) for each in writes]
         if not writes:
             raise InvalidArgument("a batch must not be empty")
         if len(writes) > limits.batch_operations_max:
@@ -491,11 +495,13 @@ class RouterCore:
     def close(self) -> None:
         """Shut down the core, and fail every unfinished call as if its deadline had passed."""
         self.locks.close()
-        self._expire(NEVER_US - 1)
-        self.watches.close()
-        for replica in self._local_replicas:
-            replica.close()
-        self.tasks.close()
+        try:
+            self._expire(NEVER_US - 1)
+        finally:  # After a fault, the queues may be inconsistent. The watches must still end.
+            self.watches.close()
+            for replica in self._local_replicas:
+                replica.close()
+            self.tasks.close()
 
     # --- internals
 

@@ -17,9 +17,10 @@ from shardraft.levels import ADD_LEVEL, PRESENT_LEVEL
 from shardraft.requests import Consistency
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US
+from shardraft_router.core.arguments import Given, int_of
 from shardraft_router.core.calls import Call, ReadCall, WriteCall
 from shardraft_router.core.exchange import Exchange, deadline_exceeded, refusal
-from shardraft_router.core.limits import Given, check_key
+from shardraft_router.core.limits import check_key
 from shardraft_router.core.tasks import CoreTasks, Steps
 
 
@@ -106,11 +107,10 @@ class Additions:
     def add(self, key: Given, amount: Given, ttl_ms: int, deadline_us: int, if_present: bool = False) -> AddCall:
         """Start an addition. ``ttl_ms`` applies only if this addition creates the key; 0 means no expiry."""
         check_key(key, self._exchange.limits)
-        if isinstance(amount, bool) or not isinstance(amount, int):
-            raise TypeError(f"an amount must be an int, not {type(amount).__name__}")
-        if abs(amount) > AMOUNT_MAX:
+        number = int_of(amount, "an amount")
+        if abs(number) > AMOUNT_MAX:
             raise InvalidArgument("an amount must fit in 64 bits")
-        call = AddCall(amount, ttl_ms, deadline_us, if_present)
+        call = AddCall(number, ttl_ms, deadline_us, if_present)
         self._exchange.expiry_us = min(self._exchange.expiry_us, deadline_us)
         if key not in self._waiting:
             self._waiting[key] = []

@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, TypeAlias
+from typing import Final
 
 import attrs
 
 from shardraft.config import CLIENT_BATCH_BYTES_MAX, CLIENT_OPERATIONS_MAX, CLIENT_TIMEOUT_MS_MAX, check_numbers
 from shardraft.errors import InvalidArgument, TooLarge
 from shardraft.kv.commands import PUT, PUT_EXPIRING, TTL_BYTES, TTL_MS_MAX, with_ttl
+from shardraft_router.core.arguments import Given, int_of, plain, strict_seconds_of
 
 STATE_BYTES_MAX: Final = 64 << 20
 """The default limit on the size of a machine's snapshot."""
-
-Given: TypeAlias = Any
-"""An argument from a caller that has not been checked yet.
-
-It is ``Any`` because a compiled function that is declared to take bytes rejects other types by itself, with an
-unhelpful error message.
-"""
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -141,40 +135,45 @@ def check_keys(keys: Sequence[Given], limits: RouterLimits) -> None:
             check_key(key, limits)
 
 
-def check_value(value: object, limits: RouterLimits, kind: int = PUT) -> None:
-    """Raise TypeError unless ``value`` is bytes, TooLarge when it is above ``value_bytes_max``."""
-    if not isinstance(value, bytes):
-        raise not_bytes("value", value)
+def check_value(given: Given, limits: RouterLimits, kind: int = PUT) -> bytes:
+    """Return a value as exact bytes. Raises TypeError for another type, and TooLarge above ``value_bytes_max``."""
+    value = _value_of(given)
     size = len(value) - (TTL_BYTES if kind == PUT_EXPIRING else 0)
     if size > limits.value_bytes_max:
         raise TooLarge(f"a value of {size} bytes is above the limit of {limits.value_bytes_max}")
+    return value
+
+
+def _value_of(given: Given) -> bytes:
+    value = given if type(given) is bytes else plain(given)
+    if type(value) is not bytes:
+        raise not_bytes("value", value)
+    return value
 
 
 def ttl_ms_of(ttl_seconds: Given) -> int:
     """Convert a TTL to milliseconds, rounded up. Raises TypeError or InvalidArgument for an invalid TTL."""
-    if isinstance(ttl_seconds, bool) or not isinstance(ttl_seconds, int | float):
-        raise TypeError(f"ttl_seconds must be a number, not {type(ttl_seconds).__name__}")
-    if not 0 < ttl_seconds <= TTL_MS_MAX // 1000:
-        raise InvalidArgument(f"a time to live must be above 0 and at most 100 years, not {ttl_seconds!r} seconds")
-    return max(1, (round(ttl_seconds * 1_000_000) + 999) // 1000)
+    seconds = strict_seconds_of(ttl_seconds, "ttl_seconds")
+    if not 0 < seconds <= TTL_MS_MAX // 1000:
+        raise InvalidArgument(f"a time to live must be above 0 and at most 100 years, not {seconds:.15g} seconds")
+    return max(1, (round(seconds * 1_000_000) + 999) // 1000)
 
 
 def expiring(value: Given, ttl_ms: int) -> bytes:
     """Encode ``value`` and its TTL as the value of a ``PUT_EXPIRING``. Raises TypeError unless ``value`` is bytes."""
-    if not isinstance(value, bytes):
-        raise not_bytes("value", value)
-    return with_ttl(ttl_ms, value)
+    return with_ttl(ttl_ms, _value_of(value))
 
 
-def check_puts(keys: Sequence[Given], values: Sequence[Given], limits: RouterLimits) -> None:
-    """Apply ``check_key`` and ``check_value`` to each pair. Raises InvalidArgument if ``keys`` is empty."""
+def check_puts(keys: Sequence[Given], values: Sequence[Given], limits: RouterLimits) -> Sequence[bytes]:
+    """Check each key and value, and return the values as exact bytes. Raises InvalidArgument if ``keys`` is empty."""
     if not keys:
         raise InvalidArgument("there is nothing to put")
     check_keys(keys, limits)
     bytes_max = limits.value_bytes_max
     for value in values:
-        if not isinstance(value, bytes) or len(value) > bytes_max:
-            check_value(value, limits)
+        if type(value) is not bytes or len(value) > bytes_max:
+            return [check_value(each, limits) for each in values]
+    return values
 
 
 def not_bytes(what: str, given: object) -> TypeError:
@@ -184,17 +183,17 @@ def not_bytes(what: str, given: object) -> TypeError:
     return TypeError(f"a {what} must be bytes, not {type(given).__name__}")
 
 
-def check_scan(prefix: object, start: object, end: object, limit: object) -> None:
+def check_scan(prefix: object, start: object, end: object, limit: object) -> int | None:
     """Raise TypeError for a bound that is not bytes or a limit that is not an int, and InvalidArgument for a limit < 0.
 
-    ``start``, ``end`` and ``limit`` may be None.
+    ``start``, ``end`` and ``limit`` may be None. Returns the limit as an exact int.
     """
     for what, bound in (("prefix", prefix), ("start", start), ("end", end)):
         if not isinstance(bound, bytes) and (bound is not None or what == "prefix"):
             raise not_bytes(what, bound)
     if limit is None:
-        return
-    if isinstance(limit, bool) or not isinstance(limit, int):
-        raise TypeError(f"a limit must be an int, not {type(limit).__name__}")
-    if limit < 0:
-        raise InvalidArgument(f"a limit of {limit} is below 0")
+        return None
+    number = int_of(limit, "a limit")
+    if number < 0:
+        raise InvalidArgument(f"a limit of {number} is below 0")
+    return number

@@ -18,9 +18,10 @@ from shardraft.requests import OrderedScanReply
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, Partitioning, prefix_range, slot_of
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, Revision
+from shardraft_router.core.arguments import Given
 from shardraft_router.core.calls import Call, PageCall
 from shardraft_router.core.freshness import Freshness
-from shardraft_router.core.limits import Given, RouterLimits
+from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.ordered_pages import OrderedPage, ScanOptions
 from shardraft_router.core.watches.positions import seal, unseal
 

@@ -24,6 +24,7 @@ from shardraft.wire.client import decode_reply
 from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
+from shardraft_router.core import Call
 from shardraft_router.runtime.connecting import connect_to_any, find_addresses
 from shardraft_router.runtime.dialing import Destination, Session, TunnelSession
 from shardraft_router.runtime.dispatcher import now_us
@@ -50,7 +51,6 @@ class AsyncDriver(Driver):
         """The coroutines of spawned tasks that may not have started. Those that never start are closed at shutdown."""
         self._scope = anyio.CancelScope()
         self._finished = anyio.Event()
-        self._has_failed = False
 
     def open(self) -> None:
         """Start the tasks; connections are made in the background."""
@@ -80,7 +80,7 @@ class AsyncDriver(Driver):
 
         Called when the event loop cancels all tasks of a router that was never closed.
         """
-        if not (self.is_closing or self.dispatcher.closed or self._has_failed):
+        if not (self.is_closing or self.dispatcher.closed):
             self._start_leaving()
             self.pump()
             self.core.close_sessions(now_us())
@@ -133,9 +133,25 @@ class AsyncDriver(Driver):
     async def _run_child(self, work: Child) -> None:
         try:
             await work()
-        except Exception:
-            self._has_failed = True  # The other tasks are cancelled next, and must not send from a broken core.
+        except Exception as fault:
+            # Fail the calls now: the task group may take long to end, as when a task waits for a worker thread.
+            self.dispatcher.fault = fault
+            self._end()
             raise
+
+    def _end(self) -> None:
+        super()._end()
+        if self.fault is None:
+            return
+        own = self._flush_wanted, self._time_changed, self._close_wanted
+        # The core cannot fail a call that it was moving between two queues when the fault occurred.
+        for awaited in self._loop.awaited():
+            if isinstance(awaited, Call):
+                if not awaited.done:
+                    awaited.done, awaited.error = True, self._ended("unknown")
+                self.dispatcher.wake([awaited])
+            elif isinstance(awaited, Signal) and awaited not in own:
+                awaited.set()
 
     def channel(self, stream: ByteStream) -> Channel:
         return self._loop.channel(stream)
@@ -245,6 +261,7 @@ class Outbox:
             while self.frames:
                 frames, self.frames = self.frames, []
                 await self.channel.send(b"".join(frames))
+                del frames  # An idle connection would keep its last request in memory.
             self.busy = False
 
 
@@ -415,6 +432,7 @@ class AsyncConnection:
                     self._owner.received(self, [decode_reply(frame) for frame in frames])
                 else:
                     self._owner.bytes_received(self)
+                del data, frames  # An idle connection would keep its last reply in memory.
         except (anyio.EndOfStream, anyio.BrokenResourceError, ProtocolError) as error:
             self._reason = _describe(error)
 

@@ -6,6 +6,7 @@ from typing import Final
 
 from shardraft.errors import InvalidArgument
 from shardraft.types import NEVER_US
+from shardraft_router.core.arguments import Duration, seconds_of
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import Driver
 from shardraft_router.runtime.waiting import Signal
@@ -36,10 +37,11 @@ class Broadcast:
             del self._signals[signal]
 
 
-def wait_deadline_us(timeout_seconds: float | None) -> int:
+def wait_deadline_us(timeout_seconds: Duration | None) -> int:
     """Return the deadline of a wait that starts now. None means no limit."""
     if timeout_seconds is None:
         return NEVER_US
-    if not timeout_seconds >= 0:
-        raise InvalidArgument(f"timeout_seconds must be None or at least 0, not {timeout_seconds!r}")
-    return round(min(now_us() + timeout_seconds * 1e6, NEVER_US))
+    seconds = seconds_of(timeout_seconds, "timeout_seconds")
+    if not seconds >= 0:
+        raise InvalidArgument(f"timeout_seconds must be None or at least 0, not {seconds:g}")
+    return round(min(now_us() + seconds * 1e6, NEVER_US))

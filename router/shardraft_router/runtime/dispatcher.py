@@ -14,11 +14,11 @@ from shardraft.errors import InvalidArgument
 from shardraft.platform import clock
 from shardraft.platform.processes import after_fork_in_child
 from shardraft.requests import Consistency
+from shardraft_router.core.arguments import Given, seconds_of
 from shardraft_router.core.call_slots import CallSlots
 from shardraft_router.core.calls import Call, ReadCall, ReadGroup
 from shardraft_router.core.core import RouterCore
 from shardraft_router.core.exchange import Output
-from shardraft_router.core.limits import Given
 from shardraft_router.runtime.waiting import Waiting
 
 _NOW_US: Final = clock.now_us
@@ -129,9 +129,10 @@ class Dispatcher:
     def check_timeout(self, timeout_seconds: Given) -> int:
         """Convert a timeout to microseconds. Raises ``InvalidArgument`` unless it is in (0, ``timeout_ms_max``]."""
         longest = self.core.limits.timeout_ms_max / 1000
-        if not 0 < timeout_seconds <= longest:
-            raise InvalidArgument(f"timeout_seconds must be above 0 and at most {longest:g}, not {timeout_seconds!r}")
-        timeout_us: int = round(timeout_seconds * 1e6)
+        seconds = seconds_of(timeout_seconds, "timeout_seconds")
+        if not 0 < seconds <= longest:
+            raise InvalidArgument(f"timeout_seconds must be above 0 and at most {longest:g}, not {seconds:.15g}")
+        timeout_us: int = round(seconds * 1e6)
         return max(1, timeout_us)
 
     def closed_error(self) -> RuntimeError:

@@ -26,6 +26,7 @@ from shardraft.tunnel.headers import TunnelHeaders
 from shardraft.wire.client import CapnpBatchCodec, encode_requests
 from shardraft.wire.hello import Hello, Role, decode_hello_reply, encode_hello
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
+from shardraft_router.core.arguments import Duration, plain, seconds_of
 from shardraft_router.core.locks.renewals import KeyRenewal
 from shardraft_router.runtime.dialing import Destinations, LocalHost, Session, TunnelSession
 from shardraft_router.runtime.dispatcher import Dispatcher, now_us
@@ -46,13 +47,17 @@ LOGGER: Final = logging.getLogger("shardraft_router")
 LOGGER.addHandler(logging.NullHandler())
 
 
+def _timeout_of(given: Duration) -> float:
+    return seconds_of(given, "timeout_seconds")
+
+
 @attrs.frozen(slots=True)
 class Settings:
     """The arguments with which a router was opened."""
 
     endpoints: tuple[str, ...]
-    timeout_seconds: float
-    in_flight_max: int
+    timeout_seconds: float = attrs.field(converter=_timeout_of)
+    in_flight_max: int = attrs.field(converter=plain)
     zone: str | None = None
     limits: RouterLimits = attrs.field(factory=RouterLimits)
     credentials: Credentials | None = None
@@ -163,7 +168,7 @@ class Driver(ABC):
 
     # --- calls
 
-    def begin(self, timeout_seconds: float | None) -> int:
+    def begin(self, timeout_seconds: Duration | None) -> int:
         """Return the deadline of a new call, without waiting for a call slot. Raises as ``Dispatcher.deadline_us``."""
         return self.dispatcher.deadline_us(timeout_seconds)
 
@@ -190,7 +195,7 @@ class Driver(ABC):
             is_unknown = any(call.error is not None and call.error.applied == "unknown" for call in calls)
             raise self._ended("unknown" if is_unknown else applied)
 
-    async def wait_for_slot(self, timeout_seconds: float | None) -> int:
+    async def wait_for_slot(self, timeout_seconds: Duration | None) -> int:
         """Wait for a free call slot, and return the call's deadline. Raises ``DeadlineExceeded`` on a timeout.
 
         The caller must submit its call before its next await, or another caller could take the slot.
@@ -337,7 +342,10 @@ class Driver(ABC):
         if self.fault is not None and not self.dispatcher.closed:
             self.log(logging.ERROR, "the router failed, ending its locks, watches and registrations: %r", self.fault)
         self.dispatcher.closed = True
-        self.core.close()
+        try:
+            self.core.close()
+        except Exception as fault:  # An earlier fault may have left the core inconsistent. Callers must still wake.
+            self.dispatcher.fault = self.fault or fault
         failed = self.core.take().completed
         for call in failed:
             if call.error is not None:
@@ -359,8 +367,9 @@ class Driver(ABC):
         self._pump(now_us())
 
     def _pump(self, now: int) -> None:
-        self.core.flush(now)
-        self._carry_out(self.core.take(), now)
+        if self.dispatcher.fault is None:  # A task that was already scheduled must not send from a broken core.
+            self.core.flush(now)
+            self._carry_out(self.core.take(), now)
 
     def _carry_out(self, output: Output, now: int) -> None:
         core = self.core

@@ -150,6 +150,10 @@ class EventLoop(Waiting, Protocol):
         """Return the fastest ``Channel`` that this event loop supports for ``stream``."""
         ...
 
+    def awaited(self) -> list[Awaited]:
+        """Return the calls and signals that tasks are waiting for."""
+        ...
+
     def lease_scope(self) -> LeaseScope: ...
 
     def call_soon(self, callback: Callable[[], object]) -> None:
@@ -163,6 +167,7 @@ class AsyncioWaiting:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
+        self._awaited: set[Awaited] = set()
 
     def check_caller(self) -> None:
         try:
@@ -174,6 +179,7 @@ class AsyncioWaiting:
 
     async def wait(self, call: Awaited, abandon: Callable[[Any], object]) -> None:
         future = call.waiter = self._loop.create_future()
+        self._awaited.add(call)
         try:
             await future
         except asyncio.CancelledError:
@@ -181,6 +187,11 @@ class AsyncioWaiting:
                 call.waiter = None
                 abandon(call)
             raise
+        finally:
+            self._awaited.discard(call)
+
+    def awaited(self) -> list[Awaited]:
+        return [call for call in self._awaited if call.waiter is not None]
 
     def wake(self, call: Awaited) -> None:
         future = call.waiter

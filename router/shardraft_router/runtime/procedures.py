@@ -17,6 +17,7 @@ from shardraft.admin.procedure import (
 from shardraft.errors import Applied, Unavailable
 from shardraft.types import NEVER_US
 from shardraft_router.core import HostCall
+from shardraft_router.core.arguments import Duration
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import Driver
 
@@ -24,7 +25,7 @@ from shardraft_router.runtime.driver import Driver
 class ProcedureRunner:
     """Carries out the effects of one procedure. ``timeout_seconds`` applies to each operation within it."""
 
-    def __init__(self, driver: Driver, timeout_seconds: float | None) -> None:
+    def __init__(self, driver: Driver, timeout_seconds: Duration | None) -> None:
         self._driver = driver
         self._timeout_us = max(1, driver.begin(timeout_seconds) - now_us())
         self._calls: dict[Send, HostCall] = {}

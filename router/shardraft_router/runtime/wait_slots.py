@@ -66,6 +66,7 @@ class WaitSlots:
         self._woken = woken
         self._opened_in = get_ident()
         self._free: list[WaitSlot] = []
+        self._all: list[WaitSlot] = []
 
     def check_caller(self) -> None:
         if _IDENT() != self._opened_in:
@@ -73,12 +74,20 @@ class WaitSlots:
 
     def wait(self, call: Awaited, abandon: Abandon) -> Awaitable[None]:
         free = self._free
-        slot = free.pop() if free else WaitSlot(self)
+        slot = free.pop() if free else self._new_slot()
         slot.task = self._current_task()
         slot.call = call
         slot.abandon = abandon
         call.waiter = slot
         return self._yielding(slot.trap)
+
+    def _new_slot(self) -> WaitSlot:
+        slot = WaitSlot(self)
+        self._all.append(slot)
+        return slot
+
+    def awaited(self) -> list[Awaited]:
+        return [slot.call for slot in self._all if slot.call is not None]
 
     def wake(self, call: Awaited) -> None:
         slot = call.waiter

@@ -91,6 +91,7 @@ class TrioWaiting:
         self.check_caller = slots.check_caller
         self.wait = slots.wait
         self.wake = slots.wake
+        self.awaited = slots.awaited
         self._token = trio.lowlevel.current_trio_token()
 
     def lease_scope(self) -> LeaseScope:

@@ -16,11 +16,12 @@ from shardraft.requests.locks import CLAIM_ID_BYTES, LockReply, LockRequest
 from shardraft.shards.keyspace import LOCKS, KeyRange, Partitioning, prefix_range
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId, Revision
+from shardraft_router.core.arguments import Given
 from shardraft_router.core.batches import Session, SessionSource
 from shardraft_router.core.calls import AtomicCall, Call, PageCall, ReadCall, WriteCall
 from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded
 from shardraft_router.core.freshness import Freshness
-from shardraft_router.core.limits import Given, check_value, not_bytes
+from shardraft_router.core.limits import check_value, not_bytes
 from shardraft_router.core.locks.queries import Contender, LocalWaiters, LockQuery, reply_from_scan
 from shardraft_router.core.tasks import CoreTasks, Steps
 from shardraft_router.core.watches.start import Watches

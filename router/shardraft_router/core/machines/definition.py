@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
 from shardraft.errors import InvalidArgument
+from shardraft_router.core.arguments import check_callable, text_of
 from shardraft_router.core.machines.format import KEYWORDS
 from shardraft_router.core.machines.signatures import CommandSignature
 from shardraft_router.core.machines.snapshots import SnapshotCodec
@@ -55,14 +56,13 @@ class Definition:
         self, method: Any, arguments: tuple[Any, ...], call_id: str | None, keywords: Mapping[str, Any] | None = None
     ) -> str:
         """Return a call as JSON. Raises TypeError if it cannot be encoded, or does not fit the command's signature."""
-        name, owner = self._names.get(method), self.cls.__name__
+        name, owner = self._names.get(method) if callable(method) else None, self.cls.__name__
         if name is None:
             given = getattr(method, "__qualname__", method)
             example = f"{owner}.{next(iter(self.commands))}"
             raise TypeError(f"{given!r} is not a command of {owner}: pass a method with @command, such as {example}")
         if call_id is not None:
-            if not isinstance(call_id, str):
-                raise TypeError(f"call_id must be a str, not {type(call_id).__name__}")
+            call_id = text_of(call_id, "call_id")
             if not 0 < len(call_id) <= CALL_ID_CHARACTERS_MAX:
                 raise InvalidArgument(f"call_id must have 1 to {CALL_ID_CHARACTERS_MAX} characters")
         try:
@@ -83,6 +83,7 @@ class Definition:
         name = self._names[method]
         return (name, len(arguments)) if self.signatures[name].has_optional_parameters else None
 
-    def check_query(self, function: Any) -> None:
+    def check_query(self, function: Any, name: str) -> None:
+        check_callable(function, name)
         if hasattr(function, _MARK):
             raise TypeError(f"{function.__qualname__} is a command and would change only this copy: pass it to do()")
