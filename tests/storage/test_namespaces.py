@@ -10,7 +10,7 @@ from shardraft.kv.commands import Stored
 from shardraft.kv.machine import MachineState
 from shardraft.shards.keyspace import KeyRange
 from shardraft.storage.layout import SHARD_KEY, shard_key
-from shardraft.storage.state import writing as state_module
+from shardraft.storage.state import sweeping
 from shardraft.storage.state.namespaces import AFTER_ALL_KEYS, FIRST_NAMESPACE, KeyNamespace, gaps
 from shardraft.storage.store import DiskStore
 from shardraft.wire.stored import encode_machine_state
@@ -23,7 +23,7 @@ KEYS = {b"%03d" % number: Stored(1, b"value %d" % number) for number in range(50
 @pytest.fixture
 def store(disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch) -> DiskStore:
     """A store raised to level 1 after shard 1 got ``KEYS`` and shard 2 one key. A sweep deletes at most seven rows."""
-    monkeypatch.setattr(state_module, "SWEPT_ROWS_MAX", 7)
+    monkeypatch.setattr(sweeping, "SWEPT_ROWS_MAX", 7)
     store = disk_world.make_store()
     store.save_shard_map(SHARD_MAP)
     store.recover()

@@ -17,7 +17,8 @@ key* is a namespace prefix followed by a routing key. A shard's *machine state* 
 its state except its keys and expiry rows. ``storage.layout`` has the formats.
 
 - ``reading``: ``StateReader``, for gets, scans, and the reads of snapshots and recovery.
-- ``writing``: ``StateEnvironment``, for flushes, merges, snapshot installs, splits and sweeps.
+- ``writing``: ``StateEnvironment``, for flushes, merges, snapshot installs and splits.
+- ``sweeping``: deletes the rows that no shard owns.
 - ``runs``: flushed rows that are not yet merged into the main tree.
 - ``namespaces``: the key prefix and range of each shard, and this host's replica ids.
 - ``key_index``: the keys of all shards in the order of user keys, and reads in that order.

@@ -105,7 +105,7 @@ class StateReader(Environment):
         self._selection: tuple[object, Bounds | None] = (None, None)
         """The arguments and the result of the last ``_select``. Most reads of a host name the same shards."""
 
-    def _expiry_indexes(self, transaction: Transaction) -> ExpiryIndexes:
+    def expiry_indexes(self, transaction: Transaction) -> ExpiryIndexes:
         """Return the list of expiry indexes as of ``transaction``. It is decoded again only if it has changed."""
         record = bytes(transaction.get(EXPIRY_INDEXES_KEY, b"", db=self._expiries))
         indexes = self._decoded_indexes  # Another thread may replace the attribute, so it is read only once.
@@ -305,13 +305,13 @@ class StateReader(Environment):
         """
         namespace = self.namespaces[shard]
         with self.reading(EXPIRIES) as transaction:
-            rows = self._expiry_indexes(transaction).read(transaction, self._expiries, namespace, after)
+            rows = self.expiry_indexes(transaction).read(transaction, self._expiries, namespace, after)
             due = takewhile(lambda expiry: expiry[0] <= until_ms, rows)
             return list(islice(due, rows_max))
 
     def expiries(self, transaction: Transaction, namespace: KeyNamespace) -> Iterator[Expiry]:
         """Return the expiry rows of the keys in one shard's range, as of a read transaction."""
-        rows = self._expiry_indexes(transaction).read(transaction, self._expiries, namespace)
+        rows = self.expiry_indexes(transaction).read(transaction, self._expiries, namespace)
         return (row for row in rows if namespace.holds(row[1]))
 
     def check_namespace(self, transaction: Transaction, namespace: KeyNamespace, pause: Callable[[], None]) -> None:
@@ -332,7 +332,7 @@ class StateReader(Environment):
                     check_namespace(transaction.cursor(self.database(name)), name, namespace.prefix, digests, pause)
                 checked = time.monotonic(), set()
             checked[1].add(namespace.start)
-            separate = map(SHARD_KEY.pack, self._expiry_indexes(transaction).covering(namespace))
+            separate = map(SHARD_KEY.pack, self.expiry_indexes(transaction).covering(namespace))
             for prefix in (EXPIRY_INDEXES_KEY, *separate):
                 if prefix != namespace.prefix:
                     check_namespace(transaction.cursor(self._expiries), EXPIRIES, prefix, stored.expiries, pause)
@@ -360,12 +360,12 @@ class StateReader(Environment):
             stored = transaction.get(SHARD_MAP_KEY)
             with self.error_context("shard map"):
                 shard_map = None if stored is None else decode_shard_map(stored)
-            states = {state.shard: state for state in self._machine_states(transaction)}
+            states = {state.shard: state for state in self.machine_states(transaction)}
             with self.error_context("replicas"):
                 replicas = read_replicas(transaction, self.database(META))
         return shard_map, states, replicas
 
-    def _machine_states(self, transaction: Transaction) -> Iterator[MachineState]:
+    def machine_states(self, transaction: Transaction) -> Iterator[MachineState]:
         for key, value in transaction.cursor(self._machines):
             with self.error_context(f"machine state {key.hex()}"):
                 state = decode_machine_state(value)

@@ -30,14 +30,13 @@ from shardraft.levels import (
     SEPARATE_INDEXES_LEVEL,
 )
 from shardraft.octets.functions import crc32
-from shardraft.shards.keyspace import KeyRange, Partitioning
+from shardraft.shards.keyspace import Partitioning
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.storage.environment import META, Transaction
 from shardraft.storage.layout import (
     DIGESTS_KEY,
     EMPTY_SUM,
-    EXPIRY_INDEXES_KEY,
     FORMAT_KEY,
     IDENTITY_KEY,
     INDEX_END,
@@ -47,7 +46,6 @@ from shardraft.storage.layout import (
     SHARD_KEY,
     SHARD_MAP_KEY,
     Digests,
-    ExpiryIndex,
     NamespaceDigests,
     RunSum,
     are_legacy_runs,
@@ -57,7 +55,6 @@ from shardraft.storage.layout import (
     decode_run_sums,
     decode_runs,
     encode_digests,
-    encode_expiry_indexes,
     encode_format,
     encode_level_hold,
     encode_next_namespace,
@@ -65,21 +62,19 @@ from shardraft.storage.layout import (
     shard_key,
 )
 from shardraft.storage.pacing import Pace
-from shardraft.storage.state.digests import DigestedTree, compare_digests, read_rows
-from shardraft.storage.state.expiries import ExpiryIndexes, expiry_rows
+from shardraft.storage.state.digests import DigestedTree, compare_digests
+from shardraft.storage.state.expiries import expiry_rows
 from shardraft.storage.state.indexing import Indexer, rows_for_run
 from shardraft.storage.state.namespaces import (
     AFTER_ALL_KEYS,
     FIRST_NAMESPACE,
     KeyNamespace,
     delete_replica,
-    gaps,
-    namespace_end,
     put_replica,
     read_replica,
 )
 from shardraft.storage.state.pages import check_pages
-from shardraft.storage.state.reading import EXPIRIES, KEYS, MACHINES, StateReader
+from shardraft.storage.state.reading import EXPIRIES, KEYS, StateReader
 from shardraft.storage.state.renewals import renewed_record
 from shardraft.storage.state.runs import (
     CACHED_SECONDS,
@@ -99,9 +94,9 @@ from shardraft.storage.state.runs import (
     with_deletions,
 )
 from shardraft.storage.state.scrubbing import Scrubbing
+from shardraft.storage.state.sweeping import SWEPT_ROWS_MAX, Sweeper
 from shardraft.types import LEVEL_NOT_HELD, HostId, Identity, ReplicaId, ShardId
 from shardraft.wire.stored import (
-    decode_namespace,
     decode_shard_map,
     encode_identity,
     encode_machine_state,
@@ -125,8 +120,6 @@ SMALL_FLUSH_RECORDS_MAX: Final = 4096
 
 Otherwise it is combined with the newest run, if that run is small.
 """
-SWEPT_ROWS_MAX: Final = 4096
-"""The most rows without an owning shard that one transaction deletes. They are adjacent, so they occupy few pages."""
 _SLICE_BYTES: Final = 128 << 10
 """The size of the leaves packed in one call, which takes about 50 us."""
 _BLOCKS_PER_ROW: Final = 8
@@ -143,7 +136,7 @@ _leaf_in: Final = itemgetter(1)
 
 
 class StateEnvironment(StateReader):
-    """The write side of the state: flushes, merges, snapshot installs and sweeps. Only the state thread may write."""
+    """The write side of the state: flushes, merges and snapshot installs. Only the state thread may write."""
 
     def __init__(self, path: Path, map_bytes: int, *, create: bool = False) -> None:
         """Open the environment and verify its pages and digests, or create it if ``create`` is set.
@@ -158,12 +151,9 @@ class StateEnvironment(StateReader):
             with self.reading(EXPIRIES) as transaction:
                 prefixes = self._digests.expiries
                 self._renewed_prefixes.update(each for each in prefixes if self._renewals(transaction, each).exist())
-            self._narrowed_namespaces = self._split_namespaces()
-            """The namespaces that may have expiry rows without a shard or in the wrong index, as after a split.
-
-            Maps each namespace number to the database key at which ``sweep`` resumes deleting and moving those rows.
-            """
             self._key_tree = DigestedTree(self, KEYS, self._digests.keys)
+            self._expiry_tree = DigestedTree(self, EXPIRIES, self._digests.expiries)
+            self._sweeper = Sweeper(self, self._key_tree, self._expiry_tree, self._changing, self._new_namespace)
             self._indexer = Indexer(self, self._key_tree, self._changing)
             with self.reading(META) as transaction, self.error_context("shard map"):
                 stored = transaction.get(SHARD_MAP_KEY)
@@ -172,14 +162,6 @@ class StateEnvironment(StateReader):
             self.close()
             raise
         self._refresh_runs()
-        self._expiry_tree = DigestedTree(self, EXPIRIES, self._digests.expiries)
-        self._may_be_unowned = True
-        """Whether there may be rows that no shard owns, left by a crash, a replica removal, a split or a snapshot."""
-        self._being_filled: set[int] = set()
-        """The namespaces that incoming snapshots are filling.
-
-        No shard owns their rows yet, but ``sweep`` skips them.
-        """
         self._checked: set[int] = set()
         """The runs that ``_check_next_run`` has verified since they were filled."""
         self._filled_at: dict[int, float] = {}
@@ -193,12 +175,6 @@ class StateEnvironment(StateReader):
         self._blocks_merged_to: bytes | None = None
         """The user key at which the current merge continues with the key index, or None if it has merged all of it."""
 
-    def _split_namespaces(self) -> dict[int, bytes]:
-        """Return the value of ``_narrowed_namespaces`` that sweeps the namespaces of all shards that were split."""
-        with self.reading(MACHINES) as transaction:
-            split = [state.shard for state in self._machine_states(transaction) if state.epoch > FIRST_EPOCH]
-        return {self.namespaces[shard].number: b"" for shard in split}
-
     # Digests
 
     def _checked_digests(self, namespaces: dict[bytes, NamespaceDigests]) -> Digests:
@@ -211,7 +187,7 @@ class StateEnvironment(StateReader):
         with self.reading(META) as transaction:
             listed, stored = transaction.get(RUNS_KEY), transaction.get(DIGESTS_KEY)
             identity_crc = crc32(transaction.get(IDENTITY_KEY, b""))
-            indexes = {state.shard: state.last_applied for state in self._machine_states(transaction)}
+            indexes = {state.shard: state.last_applied for state in self.machine_states(transaction)}
         with self.error_context("runs"):
             runs, known = decode_runs(listed), decode_run_sums(listed)
         if runs and are_legacy_runs(listed):
@@ -265,8 +241,7 @@ class StateEnvironment(StateReader):
                 transaction.put(FORMAT_KEY, encode_format(b"state", level), db=self.database(META))
             self.level = level
             if level >= SEPARATE_INDEXES_LEVEL:
-                self._narrowed_namespaces |= self._split_namespaces()
-                self._may_be_unowned = True
+                self._sweeper.schedule_split_namespaces()
 
     def hold_level(self, level: int) -> None:
         """Persist this host's level hold: the operator's upper limit on the feature level."""
@@ -327,13 +302,7 @@ class StateEnvironment(StateReader):
         namespace = KeyNamespace.of(self.namespaces[state.shard].number, state.key_range)
         if namespace != self.namespaces[state.shard]:
             self.namespaces[state.shard] = namespace
-            self._schedule_sweep(namespace)
-
-    def _schedule_sweep(self, namespace: KeyNamespace) -> None:
-        """Schedule ``sweep`` to search ``namespace`` for rows that no longer belong to a shard, and delete them."""
-        self._may_be_unowned = True
-        if namespace.prefix in self._digests.expiries or self.level >= SEPARATE_INDEXES_LEVEL:
-            self._narrowed_namespaces[namespace.number] = b""
+            self._sweeper.schedule(namespace)
 
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
         """Persist the machine states of both halves of a split atomically. The child shares the parent's namespace."""
@@ -344,7 +313,7 @@ class StateEnvironment(StateReader):
         for state in (parent, child):
             self.namespaces[state.shard] = KeyNamespace.of(namespace, state.key_range)
         if self.level >= SEPARATE_INDEXES_LEVEL:
-            self._schedule_sweep(self.namespaces[parent.shard])
+            self._sweeper.schedule(self.namespaces[parent.shard])
 
     def _add_run(self, images: Sequence[MachineImage], *, is_small: bool) -> None:
         """Write the changes as a new run, which becomes visible together with the machine states.
@@ -402,7 +371,7 @@ class StateEnvironment(StateReader):
         if image.expiries:
             assert self.level >= EXPIRY_LEVEL, "the feature level must be raised before expiring keys are stored"
             namespace = self.namespaces[image.state.shard]
-            rows = self._expiry_indexes(transaction).changes(namespace, image.expiries, self._digests.expiries)
+            rows = self.expiry_indexes(transaction).changes(namespace, image.expiries, self._digests.expiries)
             if self.level >= RENEWALS_LEVEL:
                 rows += self._renewals(transaction, namespace.prefix).changes(image)
                 if image.renewals:
@@ -543,7 +512,7 @@ class StateEnvironment(StateReader):
         if not merged:
             self._refresh_runs()
             self._merging = self._merging[:-1]
-            self._may_be_unowned = True  # The merge may have copied rows of a removed shard into the main tree.
+            self._sweeper.may_be_unowned = True  # The merge may have copied rows of a removed shard.
         return merged
 
     def _refresh_runs(self) -> None:
@@ -589,7 +558,7 @@ class StateEnvironment(StateReader):
         Its keys then have no owner, and ``sweep`` deletes them later. At feature level 0, a new replica of the shard
         would reuse the namespace and see them, so they are all deleted in this transaction.
         """
-        self._schedule_sweep(self.namespaces[shard])
+        self._sweeper.schedule(self.namespaces[shard])
         with self._changing() as transaction:
             put_replica(transaction, self.database(META), shard, replica, is_removed=True)
             if self.level < NAMESPACES_LEVEL:
@@ -608,7 +577,7 @@ class StateEnvironment(StateReader):
         """
         with self.writing() as transaction:
             namespace = self._new_namespace(transaction)
-        self._being_filled.add(namespace)
+        self._sweeper.being_filled.add(namespace)
         return namespace
 
     def fill_namespace(self, namespace: int, records: Sequence[Row], expiries: Sequence[Expiry] = ()) -> None:
@@ -626,18 +595,18 @@ class StateEnvironment(StateReader):
         """Atomically replace a shard's state with ``state`` and the keys in ``namespace``. Its old rows are swept
         later.
         """
-        self._schedule_sweep(self.namespaces[state.shard])
+        self._sweeper.schedule(self.namespaces[state.shard])
         with self._changing() as transaction:
             self._put_machine(transaction, state, namespace)
         self.namespaces[state.shard] = KeyNamespace.of(namespace, state.key_range)
         # A forced recovery may narrow the shard's range to a part of the snapshot. Delete the rows outside that range.
         if state.lineage and state.epoch > FIRST_EPOCH:
-            self._schedule_sweep(self.namespaces[state.shard])
+            self._sweeper.schedule(self.namespaces[state.shard])
 
     def release_namespace(self, namespace: int) -> None:
         """Stop protecting ``namespace`` from sweeps. Its rows are deleted unless a shard has switched to it."""
-        self._being_filled.discard(namespace)
-        self._may_be_unowned = True
+        self._sweeper.being_filled.discard(namespace)
+        self._sweeper.may_be_unowned = True
 
     def replace_shard(self, state: MachineState, records: Iterator[Row]) -> None:
         """Replace a shard's entire state within its existing namespace. This installs a snapshot at feature level 0.
@@ -743,100 +712,7 @@ class StateEnvironment(StateReader):
 
     def sweep(self) -> bool:
         """Delete a batch of rows that no shard owns, or move a batch of expiry rows. Returns whether more remain."""
-        if self.level < NAMESPACES_LEVEL or not self._may_be_unowned:
-            return False
-        namespaces = self._owned()
-        with self.reading(EXPIRIES) as transaction:
-            indexes = self._expiry_indexes(transaction)
-        # Expiry rows are sorted by time, not by key, so a range deletion can only clear an index that no shard uses.
-        # ``_sweep_narrowed`` checks the rows of the other indexes one by one.
-        used = {0, *(namespace.number for namespace in namespaces), *(index[0] for index in indexes.separate)}
-        self._may_be_unowned = (
-            self._sweep(self._key_tree, [KeyNamespace.of(0, KeyRange()), *namespaces])
-            or self._sweep(self._expiry_tree, [KeyNamespace.of(number, KeyRange()) for number in used])
-            or self._sweep_narrowed(namespaces, indexes)
-        )
-        return self._may_be_unowned
-
-    def _sweep_narrowed(self, namespaces: Sequence[KeyNamespace], indexes: ExpiryIndexes) -> bool:
-        """Do one step of putting the expiry rows of ``_narrowed_namespaces`` in order. Returns False if none remains.
-
-        For each namespace, the steps are: give its shards separate indexes, correct the rows of all other indexes, and
-        drop the separate indexes that belong to no shard.
-        """
-        while self._narrowed_namespaces:
-            number = next(iter(self._narrowed_namespaces))
-            owners = [namespace for namespace in namespaces if namespace.number == number]
-            lacking = [owner for owner in owners if indexes.of_shard(owner) == number]
-            if self.level >= SEPARATE_INDEXES_LEVEL and lacking and len(owners) > 1:
-                with self._changing() as transaction:
-                    added = [(self._new_namespace(transaction), owner.start, owner.end) for owner in lacking]
-                    self._put_expiry_indexes(transaction, indexes.separate + added)
-                self._narrowed_namespaces[number] = b""
-                return True
-            covering = indexes.covering(KeyNamespace.of(number, KeyRange()))
-            former = set(covering) - {number, *map(indexes.of_shard, owners)}
-            if owners and self._correct_expiry_rows(sorted([number, *former]), owners, indexes):
-                return True
-            del self._narrowed_namespaces[number]
-            if former:
-                with self._changing() as transaction:
-                    self._put_expiry_indexes(transaction, [each for each in indexes.separate if each[0] not in former])
-                return True
-        return self._drop_orphaned_indexes(namespaces, indexes)
-
-    def _correct_expiry_rows(self, numbers: list[int], owners: list[KeyNamespace], indexes: ExpiryIndexes) -> bool:
-        """Move or delete the next misplaced rows of the indexes ``numbers``. Returns False if all rows were read."""
-        namespace = owners[0].number
-        for number in numbers:
-            start = max(self._narrowed_namespaces[namespace], SHARD_KEY.pack(number))
-            with self.reading(EXPIRIES) as transaction:
-                rows = read_rows(transaction.cursor(), start, namespace_end(number))
-            if rows:
-                self._narrowed_namespaces[namespace] = rows[-1][0] + b"\0"
-                if writes := indexes.corrections(rows, owners):
-                    with self._changing() as transaction:
-                        self._expiry_tree.put(transaction, writes)
-                return True
-        return False
-
-    def _drop_orphaned_indexes(self, namespaces: Sequence[KeyNamespace], indexes: ExpiryIndexes) -> bool:
-        """Drop the separate indexes of namespaces that lost their last shard before a restart. Returns whether any."""
-        prefixes = {namespace.prefix for namespace in namespaces}
-        kept = [index for index in indexes.separate if index[1][: SHARD_KEY.size] in prefixes]
-        if len(kept) == len(indexes.separate):
-            return False
-        with self._changing() as transaction:
-            self._put_expiry_indexes(transaction, kept)
-        return True
-
-    def _put_expiry_indexes(self, transaction: Transaction, separate: list[ExpiryIndex]) -> None:
-        record = encode_expiry_indexes(separate) if separate else DELETED
-        self._expiry_tree.put(transaction, [(EXPIRY_INDEXES_KEY, record)])
-
-    def _owned(self) -> list[KeyNamespace]:
-        """Return the ranges that must not be swept: those of all shards, and the namespaces of incoming snapshots."""
-        namespaces = [KeyNamespace.of(namespace, KeyRange()) for namespace in self._being_filled]
-        with self.reading(MACHINES) as transaction:
-            for key, stored in transaction.cursor():
-                with self.error_context(f"machine state {key.hex()}"):
-                    namespaces.append(KeyNamespace.of(*decode_namespace(stored)))
-        return namespaces
-
-    def _sweep(self, tree: DigestedTree, namespaces: Sequence[KeyNamespace]) -> bool:
-        """Delete a batch of rows from the first non-empty key range that none of ``namespaces`` covers.
-
-        Returns whether there was such a range.
-        """
-        with self.reading(tree.name) as transaction:
-            cursor = transaction.cursor()
-            gap = next(
-                (each for each in gaps(namespaces) if cursor.set_range(each[0]) and cursor.key() < each[1]), None
-            )
-        if gap is not None:
-            with self._changing() as transaction:
-                tree.delete(transaction, *gap, SWEPT_ROWS_MAX)
-        return gap is not None
+        return self._sweeper.sweep()
 
 
 def _rows_of(image: MachineImage, prefix: bytes) -> list[Row]:
