@@ -101,7 +101,7 @@ def take_inventory(endpoints: Sequence[str]) -> Procedure[Inventory]:
             except Unavailable as error:
                 # The router binds to the first cluster that replies, and refuses endpoints of other clusters. Fail, so
                 # that the order of the replies does not decide which cluster is recovered.
-                if endpoint in endpoints and isinstance(outcomes[0], Unavailable) and is_cluster_mismatch(str(error)):
+                if endpoint in endpoints and isinstance(outcomes[0], Unavailable) and is_cluster_mismatch(outcomes[0]):
                     raise Conflict(f"the endpoints belong to different clusters: correct them ({error})") from error
                 failures.append(str(error))
                 continue

@@ -19,7 +19,7 @@ from shardraft.host.transactions.service import Transactions
 from shardraft.host.transactions.status import stuck_transactions, transaction_counters
 from shardraft.host.voter import Voter, followers_of
 from shardraft.kv.commands import RANGES_NOT_IN_USE, TRANSACTIONS_NOT_IN_USE, Batch, level_of
-from shardraft.levels import RANGES_LEVEL, TRANSACTIONS_LEVEL
+from shardraft.levels import EXPIRY_LEVEL, RANGES_LEVEL, TRANSACTIONS_LEVEL
 from shardraft.requests import (
     UNKNOWN_MEMBERSHIP,
     AddressRequest,
@@ -40,7 +40,7 @@ from shardraft.requests import (
     TransferRequest,
     WriteRequest,
 )
-from shardraft.requests.error_texts import LEVEL_NOT_IN_USE
+from shardraft.requests.error_texts import LEVEL_NOT_IN_USE, Reason, with_reason
 from shardraft.requests.placement import HostReportRequest, MoveRequest, PushMapRequest
 from shardraft.shards.splits import FIRST_EPOCH
 from shardraft.types import ShardId
@@ -170,10 +170,10 @@ class Clients:
             text = RANGES_NOT_IN_USE
         elif batch.cross_shard:
             text = TRANSACTIONS_NOT_IN_USE
-        elif needed > 1:
+        elif needed > EXPIRY_LEVEL:
             text = f"this write needs feature level {needed}, which is not in use yet: see `shardraft level`"
         else:
-            text = LEVEL_NOT_IN_USE
+            return with_reason(Reason.LEVEL_NOT_IN_USE, self._level_error(needed, LEVEL_NOT_IN_USE, now_us))
         return self._level_error(needed, text, now_us)
 
     def _level_error(self, needed: int, text: str, now_us: int) -> ShardraftError:

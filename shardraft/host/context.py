@@ -10,7 +10,8 @@ from shardraft.host.flushing import Flusher
 from shardraft.host.outbox import Outbox
 from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Codec, Store
-from shardraft.host.replica import AnswerableReads, Replica
+from shardraft.host.reads.answerable import AnswerableReads
+from shardraft.host.replica import Replica
 from shardraft.raft.log import MemoryMeter
 from shardraft.types import HostId, ShardId
 

@@ -6,22 +6,19 @@ reads, are flushed and compacted in the same way, and can feed children in the r
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final
 
 import attrs
 
 from shardraft.config import Limits
-from shardraft.errors import InvalidArgument, ShardraftError, Unavailable, WrongShard
-from shardraft.host.pending import Pending, PendingRequests, SharedRead
+from shardraft.errors import InvalidArgument, WrongShard
+from shardraft.host.pending import Pending, PendingRequests
 from shardraft.host.reads.scans import scan_page
 from shardraft.host.transactions.held_keys import (
-    HOLD_WAIT_US_MAX,
     blocker_of_get,
     blocker_of_scan,
     is_linearizable,
-    key_held_error,
 )
 from shardraft.host.watches.history import ChangeHistory
 from shardraft.kv.commands import ApplyResult, Batch, BatchCodec, Expiring, Stored
@@ -29,14 +26,13 @@ from shardraft.kv.machine import HASH_CHECKS_MAX, MachineImage, MachineState, Sh
 from shardraft.kv.splits import FLUSH, decode_split_step
 from shardraft.kv.transactions.apply import apply_steps, prefetch_steps
 from shardraft.kv.transactions.steps import Step, StepResult, decode_steps
-from shardraft.kv.transactions.table import Hold
 from shardraft.raft.entry import HEADER_BYTES, Entry, EntryKind
 from shardraft.raft.log import RaftLog
 from shardraft.raft.membership import decode_membership
 from shardraft.raft.ready import HardState, LogWrite
 from shardraft.requests import Consistency, ReadReply, ReadRequest, ScanReply, ScanRequest
 from shardraft.shards.splits import FIRST_EPOCH
-from shardraft.types import NEVER_US, NO_REPLICA, HostId, Index, ShardId, Term
+from shardraft.types import NO_REPLICA, HostId, Index, ShardId, Term
 
 _APPLY_BYTES_MAX: Final = 4 << 20
 """The entry bytes that one shard may apply per turn. The rest waits for the next turn, to keep turns short."""
@@ -378,115 +374,6 @@ class HashChecker:
             if hashes.get(index, applied_hash) != applied_hash:
                 return index, host
         return None
-
-
-class AnswerableReads:
-    """Answers reads in the order in which they became answerable, at a cost of about ``bytes_max`` per turn.
-
-    A request takes about a hundred bytes, but its reply up to ``page_bytes_max``. Without a limit per turn, one
-    connection could exhaust the memory and delay the heartbeats of all shards for seconds. A scan that skips many
-    deleted keys takes several turns.
-    """
-
-    def __init__(self, bytes_max: int, pending: PendingRequests) -> None:
-        self._bytes_max = bytes_max
-        self._pending = pending
-        self._ready: deque[tuple[Replica, Pending]] = deque()
-        self._shared: deque[SharedRead] = deque()
-        """The reads of several shards whose parts are all ready or refused."""
-        self._closed: set[int] = set()
-        """Closed connections that may still have reads in ``_ready`` or ``_shared``."""
-        self._blocked: dict[Hold, tuple[Replica, list[Pending]]] = {}
-        """The reads that wait for each transaction's hold."""
-        self.deadline_us = NEVER_US
-        """The earliest time at which a read that waits for a hold times out."""
-
-    @property
-    def waiting(self) -> bool:
-        """Whether answerable reads are left for the next turn."""
-        return bool(self._ready or self._shared)
-
-    def add(self, replica: Replica, pending: Pending) -> None:
-        if pending.shared is None:
-            self._ready.append((replica, pending))
-        else:
-            pending.shared.part_ready()
-
-    def add_shared(self, read: SharedRead) -> None:
-        self._shared.append(read)
-
-    def waited(self, replica: Replica, pending: Pending, age_us: int | None, error: ShardraftError | None) -> None:
-        """Resume a read that waited for a proof or an index: fail it with ``error``, or else queue it."""
-        if error is not None:
-            self._pending.fail(pending, error)
-        else:
-            pending.age_us = age_us
-            self.add(replica, pending)
-
-    def connection_closed(self, connection: int) -> None:
-        """Mark the queued reads of ``connection`` to be dropped without being executed."""
-        if self.waiting:
-            self._closed.add(connection)
-
-    def _review_blocked(self, now_us: int) -> None:
-        """Resume the reads whose hold has ended, and refuse those whose hold is stuck."""
-        self.deadline_us = NEVER_US
-        for hold, (replica, waiting) in list(self._blocked.items()):
-            has_ended = replica.machine.transactions.holds.get(hold.transaction) is not hold
-            left_us = 0 if has_ended else HOLD_WAIT_US_MAX - hold.age_us(now_us, replica.machine.time_us)
-            if left_us > 0:
-                self.deadline_us = min(self.deadline_us, now_us + left_us)
-                continue
-            del self._blocked[hold]
-            for pending in waiting:
-                pending.blocker = None
-                self.waited(
-                    replica, pending, pending.age_us, None if has_ended else key_held_error(replica.shard, hold)
-                )
-
-    def block(self, replica: Replica, pending: Pending, hold: Hold, now_us: int) -> None:
-        """Make a read wait until ``hold`` has ended. It is then added again, or refused if the hold is stuck."""
-        self._blocked.setdefault(hold, (replica, []))[1].append(pending)
-        left_us = HOLD_WAIT_US_MAX - hold.age_us(now_us, replica.machine.time_us)
-        self.deadline_us = min(self.deadline_us, now_us + max(left_us, 0))
-
-    def turn(self, now_us: int) -> None:
-        """Answer queued reads until this turn's budget is spent."""
-        if self._blocked:
-            self._review_blocked(now_us)
-        if not self.waiting:
-            return
-        ready, bytes_left = self._ready, self._bytes_max
-        while ready and bytes_left > 0:
-            replica, pending = ready.popleft()
-            if pending.answered:
-                continue  # Its deadline passed.
-            if pending.connection in self._closed:
-                self._pending.drop(pending)
-            elif replica.serving:
-                bytes_left -= replica.answer_read(pending)
-                if pending.blocker is not None:
-                    self.block(replica, pending, pending.blocker, now_us)
-                elif not pending.answered:
-                    # Requeue the unfinished scan behind the other reads, which are cheaper.
-                    ready.append((replica, pending))
-            else:
-                error = Unavailable("a snapshot of the shard is being installed here", shard=replica.shard)
-                self._pending.fail(pending, error)
-        if self._shared:
-            self._answer_shared(bytes_left, now_us)
-        if not self.waiting:
-            self._closed.clear()
-
-    def _answer_shared(self, bytes_left: int, now_us: int) -> None:
-        """Spend the rest of the turn's budget on reads of several shards. One runs even if nothing is left."""
-        bytes_left = max(bytes_left, 1)
-        while self._shared and bytes_left > 0:
-            read = self._shared.popleft()
-            if read.whole.connection in self._closed:
-                self._pending.drop(read.whole)
-            elif not read.whole.answered:
-                bytes_left -= read.answer(now_us)
 
 
 class LearnerReplica(Replica):

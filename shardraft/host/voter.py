@@ -12,7 +12,8 @@ from shardraft.host.context import HostContext
 from shardraft.host.expiry import ExpiryTimer
 from shardraft.host.messages import DelegatedChunk, HashCheck, SnapshotChunkReply, SnapshotDelegationReply
 from shardraft.host.pending import Pending
-from shardraft.host.replica import AnswerableReads, HashChecker, Replica
+from shardraft.host.reads.answerable import AnswerableReads
+from shardraft.host.replica import HashChecker, Replica
 from shardraft.host.splits.durations import TransactionDurations
 from shardraft.host.splits.load import Load
 from shardraft.host.turn import ReplicaStopped

@@ -24,7 +24,7 @@ from shardraft.config import CLIENT_OPERATIONS_MAX, EXPIRING_KEY_BYTES_MAX, Limi
 from shardraft.errors import InvalidArgument, TooLarge, WrongShard
 from shardraft.kv.counters import ADD_VALUE
 from shardraft.kv.ranges import RangeQuery, check_query, decode_query
-from shardraft.levels import ADD_LEVEL, GROUPS_LEVEL, PRESENT_LEVEL, RANGES_LEVEL, TRANSACTIONS_LEVEL
+from shardraft.levels import ADD_LEVEL, EXPIRY_LEVEL, GROUPS_LEVEL, PRESENT_LEVEL, RANGES_LEVEL, TRANSACTIONS_LEVEL
 from shardraft.octets.functions import is_all, measure
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.types import INTEGER_MAX, Revision, SessionId, ShardId
@@ -277,7 +277,7 @@ def level_of(batch: Batch) -> int:
         return GROUPS_LEVEL
     if ADD in kinds:
         return ADD_LEVEL
-    return 1 if not kinds or PUT_EXPIRING in kinds or KEEP in kinds else 0
+    return EXPIRY_LEVEL if not kinds or PUT_EXPIRING in kinds or KEEP in kinds else 0
 
 
 def check_batch(

@@ -1,12 +1,16 @@
 """Error texts that the receiver recognizes, because the error code alone does not identify the cause.
 
 They are part of the wire format: released hosts send them and released routers match them, so they must not be
-reworded. ``tests/interface/pinned/error_texts.txt`` pins them.
+reworded. ``tests/interface/pinned/error_texts.txt`` pins them. Only ``wire.errors`` matches them; all other code
+acts on the ``Reason`` that it derives.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from enum import Enum
+from typing import Final, TypeVar
+
+from shardraft.errors import ShardraftError
 
 LEVEL_NOT_IN_USE: Final = "expiry, keep and locks need feature level 1, which is not in use yet: see `shardraft level`"
 """The error text for a batch that needs feature level 1 before that level is in use.
@@ -34,6 +38,34 @@ THIS_IS_CLUSTER: Final = "this is cluster"
 """Part of the error for a connection whose two sides have different cluster ids."""
 
 
-def is_cluster_mismatch(text: str) -> bool:
+class Reason(Enum):
+    """The cause that one of these texts stands for."""
+
+    OTHER = 0
+    LEVEL_NOT_IN_USE = 1
+    KEY_HELD = 2
+    OUTCOME_LOST = 3
+    UNKNOWN_FLAG = 4
+    CLUSTER_MISMATCH = 5
+    """``ANOTHER_CLUSTER`` or ``DIFFERENT_CLUSTER``."""
+    OTHER_CLUSTER_ID = 6
+    """``THIS_IS_CLUSTER``."""
+
+
+AnyError = TypeVar("AnyError", bound=ShardraftError)
+
+
+def with_reason(reason: Reason, error: AnyError) -> AnyError:
+    """Mark ``error``, whose text must include that of ``reason``, and return it."""
+    if reason is not Reason.OTHER:
+        error._reason = reason.value
+    return error
+
+
+def has_reason(error: ShardraftError | None, reason: Reason) -> bool:
+    return error is not None and error._reason == reason.value
+
+
+def is_cluster_mismatch(error: ShardraftError) -> bool:
     """Returns whether a connection failed because its two sides belong to different clusters."""
-    return ANOTHER_CLUSTER in text or DIFFERENT_CLUSTER in text or THIS_IS_CLUSTER in text
+    return has_reason(error, Reason.CLUSTER_MISMATCH) or has_reason(error, Reason.OTHER_CLUSTER_ID)

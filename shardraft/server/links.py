@@ -17,7 +17,7 @@ from shardraft.host.events import ConnectionClosed, ParentConnected, ParentUnrea
 from shardraft.host.silence import Silence
 from shardraft.levels import KEEPALIVE_LEVEL
 from shardraft.requests.admin import PeerStatus
-from shardraft.requests.error_texts import THIS_IS_CLUSTER
+from shardraft.requests.error_texts import Reason
 from shardraft.server.connections import Connections
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import LinkIntake
@@ -33,6 +33,7 @@ from shardraft.transport.flow import nothing
 from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, Record, TransportLogEvent
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import NO_HOST, Endpoint, HostId
+from shardraft.wire.errors import reason_in
 from shardraft.wire.hello import Hello, HelloReply
 from shardraft.wire.peer import KEEPALIVE_FRAME, encode_peer_frame
 
@@ -223,7 +224,7 @@ class PeerLink:
 
 def _is_from_peer(failure: ConnectFailed | ConnectionRefused) -> bool:
     """Returns whether a failed connection shows that the peer may be running, as a rejected certificate does."""
-    if isinstance(failure, ConnectFailed) or THIS_IS_CLUSTER in failure.text:
+    if isinstance(failure, ConnectFailed) or reason_in(failure.text) is Reason.OTHER_CLUSTER_ID:
         return False
     return failure.code in _LASTING_REFUSALS or failure.code is ErrorCode.OVERLOADED
 

@@ -27,10 +27,22 @@ from shardraft.errors import (
     Unimplemented,
     WrongShard,
 )
+from shardraft.requests import error_texts
+from shardraft.requests.error_texts import Reason, with_reason
 from shardraft.types import INTEGER_MAX
 
 TEXT_CHARACTERS_MAX: Final = 1024
 """The sender truncates the text of an error to this length."""
+
+_REASONS: Final = [
+    (error_texts.KEY_HELD, Reason.KEY_HELD),
+    (error_texts.OUTCOME_LOST, Reason.OUTCOME_LOST),
+    (error_texts.LEVEL_NOT_IN_USE, Reason.LEVEL_NOT_IN_USE),
+    (error_texts.UNKNOWN_FLAG, Reason.UNKNOWN_FLAG),
+    (error_texts.THIS_IS_CLUSTER, Reason.OTHER_CLUSTER_ID),
+    (error_texts.ANOTHER_CLUSTER, Reason.CLUSTER_MISMATCH),
+    (error_texts.DIFFERENT_CLUSTER, Reason.CLUSTER_MISMATCH),
+]
 
 
 class _PlainError(Protocol):
@@ -101,9 +113,16 @@ def read_error(reader: Any) -> ShardraftError:
     except ValueError:
         return Unimplemented(f"refused for a reason that is new (code {raw}): {text}", applied=applied, shard=shard)
     numbered = _NUMBERED.get(code)
-    if numbered is not None:
-        return numbered(reader, text, applied, shard)
-    return _PLAIN[code](text, applied=applied, shard=shard)
+    error = numbered(reader, text, applied, shard) if numbered else _PLAIN[code](text, applied=applied, shard=shard)
+    return with_reason(reason_in(text), error)
+
+
+def reason_in(text: str) -> Reason:
+    """Return the cause that the text of a host's error, or of a failed connection, names."""
+    for part, reason in _REASONS:
+        if part in text:
+            return reason
+    return Reason.OTHER
 
 
 def _age_us(age_seconds: float | None) -> int:

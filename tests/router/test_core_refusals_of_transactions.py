@@ -5,7 +5,8 @@ import pytest
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, Unavailable
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.requests import ErrorReply, WriteRequest
-from shardraft.requests.error_texts import KEY_HELD, OUTCOME_LOST
+from shardraft.requests.error_texts import KEY_HELD, OUTCOME_LOST, with_reason
+from shardraft.wire.errors import reason_in
 from tests.router.cluster import FakeCluster, World
 
 
@@ -18,7 +19,7 @@ class Refusing(FakeCluster):
         error = self.errors.pop(0)
         if error.applied == "unknown":
             super().answer(endpoint, request)
-        return ErrorReply(request.request_id, error)
+        return ErrorReply(request.request_id, with_reason(reason_in(str(error)), error))
 
 
 def test_a_blocked_write_that_may_have_been_applied_keeps_its_identity():

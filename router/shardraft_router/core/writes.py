@@ -18,7 +18,7 @@ from shardraft.kv.commands import ANY_REVISION, KEEP, Batch, BatchResult, Outcom
 from shardraft.kv.counters import decode_total
 from shardraft.levels import GROUPS_LEVEL
 from shardraft.requests import ClientReply, ErrorReply, WriteReply, WriteRequest
-from shardraft.requests.error_texts import LEVEL_NOT_IN_USE
+from shardraft.requests.error_texts import Reason, has_reason
 from shardraft_router.core.batches import (
     AtomicMember,
     BatchCalls,
@@ -353,7 +353,7 @@ class WriteLane:
             self._target.reached(link)
             self._set_aside(batch, error, now_us)
         else:
-            waits_for_level = str(error) == LEVEL_NOT_IN_USE
+            waits_for_level = has_reason(error, Reason.LEVEL_NOT_IN_USE)
             if waits_for_level:
                 # Treat this host as the leader. While the leader is unknown, only one batch may be in flight, so this
                 # batch, which waits for a feature level, would block all others.

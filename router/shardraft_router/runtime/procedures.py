@@ -15,7 +15,9 @@ from shardraft.admin.procedure import (
     Sleep,
 )
 from shardraft.errors import Applied, Unavailable
+from shardraft.requests.error_texts import with_reason
 from shardraft.types import NEVER_US
+from shardraft.wire.errors import reason_in
 from shardraft_router.core import HostCall
 from shardraft_router.core.arguments import Duration
 from shardraft_router.runtime.dispatcher import now_us
@@ -87,4 +89,7 @@ class ProcedureRunner:
         await self._driver.wait_for_hosts(calls, self._applied)
         if any(call.error is not None and call.error.applied == "unknown" for call in calls):
             self._applied = "unknown"
+        for call in calls:
+            if isinstance(call.error, Unavailable):  # The core has only the text of a refused connection.
+                with_reason(reason_in(str(call.error)), call.error)
         return [call.error or call.reply or Unavailable(f"{call.endpoint} did not reply") for call in calls]

@@ -35,7 +35,7 @@ from shardraft.kv.transactions.steps import (
 )
 from shardraft.kv.transactions.table import TransactionRecord
 from shardraft.requests import ReadReply, WriteReply
-from shardraft.requests.error_texts import KEY_HELD, OUTCOME_LOST
+from shardraft.requests.error_texts import KEY_HELD, OUTCOME_LOST, Reason, with_reason
 from shardraft.types import NEVER_US, ShardId
 
 RESEND_US: Final = 100_000
@@ -60,8 +60,9 @@ def refusal_error(status: Status, participant: ShardId, voter: Voter) -> Shardra
     if status is Status.WRONG_SHARD:
         return WrongShard(epoch=voter.machine.epoch, shard=voter.shard)
     if status is Status.KEY_HELD:
-        text, retry_ms = f"{KEY_HELD} in shard {participant}: see `shardraft health`", HELD_RETRY_MS
-    elif status is Status.NO_DISK_SPACE:
+        text = f"{KEY_HELD} in shard {participant}: see `shardraft health`"
+        return with_reason(Reason.KEY_HELD, Overloaded(text, retry_after_ms=HELD_RETRY_MS, shard=voter.shard))
+    if status is Status.NO_DISK_SPACE:
         text, retry_ms = f"the hosts of shard {participant} are low on disk space: see `shardraft health`", RETRY_MS
     elif status is Status.FULL:
         text, retry_ms = f"shard {participant} has too many open or waiting transactions: try again", HELD_RETRY_MS
@@ -254,7 +255,8 @@ class Coordinator:
         if result.outcomes:
             pending.answer(client, WriteReply(client.request.request_id, result, self._machine.last_applied))
         else:
-            pending.fail(client, Unavailable(f"{OUTCOME_LOST}: check its keys", applied="unknown", shard=self._shard))
+            error = Unavailable(f"{OUTCOME_LOST}: check its keys", applied="unknown", shard=self._shard)
+            pending.fail(client, with_reason(Reason.OUTCOME_LOST, error))
 
     def _answer_finished(self, progress: _Progress, step: End | Abort, client: Pending) -> None:
         pending, result = self._context.pending, step.result

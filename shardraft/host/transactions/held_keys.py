@@ -7,7 +7,7 @@ from typing import Final
 from shardraft.errors import Overloaded
 from shardraft.kv.transactions.table import Hold, TransactionTable
 from shardraft.requests import Consistency, ReadRequest, ScanRequest
-from shardraft.requests.error_texts import KEY_HELD
+from shardraft.requests.error_texts import KEY_HELD, Reason, with_reason
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.types import Index, ShardId
 
@@ -22,7 +22,7 @@ HELD_RETRY_MS: Final = 100
 
 def key_held_error(shard: ShardId, hold: Hold) -> Overloaded:
     text = f"{KEY_HELD} that shard {hold.transaction[0]} coordinates: see `shardraft health`"
-    return Overloaded(text, retry_after_ms=HELD_RETRY_MS, shard=shard)
+    return with_reason(Reason.KEY_HELD, Overloaded(text, retry_after_ms=HELD_RETRY_MS, shard=shard))
 
 
 def is_linearizable(request: ReadRequest | ScanRequest) -> bool:

@@ -16,7 +16,7 @@ from shardraft.host.context import HostContext
 from shardraft.kv.commands import CHECK_RANGE, KEEP, RANGE_CHECKS_MAX, Batch
 from shardraft.kv.ranges import RangeQuery, SortedKeys
 from shardraft.requests import ErrorReply, WriteRequest
-from shardraft.requests.error_texts import KEY_HELD
+from shardraft.requests.error_texts import KEY_HELD, Reason, with_reason
 from shardraft.requests.reservations import RESERVATION_MS_MAX, ReserveReply, ReserveRequest
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.types import NEVER_US, ShardId
@@ -123,9 +123,9 @@ class Reservations:
             for _, serial in self.queues[key].front(True):
                 holder = self.blocking.get(serial)
                 if holder is not None and not (may_be_commit and holder.connection == connection):
-                    return Overloaded(f"{KEY_HELD}, which reserved it after repeated conflicts", shard=request.shard)
+                    return _reserved_error("it", request.shard)
         if self._writes_reserved_range(connection, batch):
-            return Overloaded(f"{KEY_HELD}, which reserved its range after repeated conflicts", shard=request.shard)
+            return _reserved_error("its range", request.shard)
         return None
 
     def _writes_reserved_range(self, connection: int, batch: Batch) -> bool:
@@ -274,3 +274,8 @@ class Reservations:
             del ranks[bisect_left(ranks, ticket.rank)]
             if not queue.writers and not queue.readers:
                 del self.queues[key]
+
+
+def _reserved_error(reserved: str, shard: ShardId) -> Overloaded:
+    text = f"{KEY_HELD}, which reserved {reserved} after repeated conflicts"
+    return with_reason(Reason.KEY_HELD, Overloaded(text, shard=shard))

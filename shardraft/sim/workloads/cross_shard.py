@@ -17,7 +17,7 @@ from shardraft.errors import Conflict, ShardraftError
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.levels import ROUTES_LEVEL, TRANSACTIONS_LEVEL
 from shardraft.requests import Consistency
-from shardraft.requests.error_texts import OUTCOME_LOST
+from shardraft.requests.error_texts import Reason, has_reason
 from shardraft.shards.keyspace import KeyRange, prefix_range
 from shardraft.sim.checks.transactions import Attempt, TransactionHistory
 from shardraft.sim.client import SimClient
@@ -153,7 +153,7 @@ class CrossShardWorkload:
         if error is None:
             self._count(kind)
             return "yes"
-        if OUTCOME_LOST in str(error):
+        if has_reason(error, Reason.OUTCOME_LOST):
             raise SimulationFailure(f"the outcome of one of the {kind} was lost, although no shard was recovered")
         if self._is_healed:
             raise SimulationFailure(f"transaction progress: one of the {kind} failed after healing ({error!r})")

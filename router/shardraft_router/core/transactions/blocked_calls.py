@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.errors import Overloaded, ShardraftError
-from shardraft.requests.error_texts import KEY_HELD
+from shardraft.requests.error_texts import Reason, has_reason
 from shardraft.types import NEVER_US, ShardId
 from shardraft_router.core.batches import FrozenBatch
 from shardraft_router.core.exchange import Exchange, UnroutedCall, expire_calls
@@ -16,7 +16,7 @@ PROBES_MAX: Final = 4
 
 
 def is_key_held(error: ShardraftError | None) -> bool:
-    return isinstance(error, Overloaded) and KEY_HELD in str(error)
+    return isinstance(error, Overloaded) and has_reason(error, Reason.KEY_HELD)
 
 
 def _is_done(item: UnroutedCall) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from shardraft.errors import InvalidArgument, Overloaded, ShardraftError, Unavailable, Unimplemented
 from shardraft.kv.commands import TRANSACTIONS_NOT_IN_USE
 from shardraft.requests import ClientReply, Consistency, ReadReply, ReadRequest, WriteReply
-from shardraft.requests.error_texts import OUTCOME_LOST, UNKNOWN_FLAG
+from shardraft.requests.error_texts import Reason, has_reason
 from shardraft_router.core.batches import FrozenBatch, SessionSource
 from shardraft_router.core.calls import AtomicCall, PageCall, ReadCall, SnapshotReadCall
 from shardraft_router.core.exchange import Exchange, refusal
@@ -27,7 +27,7 @@ def _explained(error: ShardraftError) -> ShardraftError:
 
     A host of version 0.1.0 reports only that a batch flag or a read consistency is unknown.
     """
-    if isinstance(error, Unimplemented) or UNKNOWN_FLAG in str(error):
+    if isinstance(error, Unimplemented) or has_reason(error, Reason.UNKNOWN_FLAG):
         return InvalidArgument(TRANSACTIONS_NOT_IN_USE, shard=error.shard)
     return error
 
@@ -66,7 +66,7 @@ class TransactionLane(WriteLane):
         super().batch_answered(batch, link, reply, now_us)
 
     def _refused(self, batch: FrozenBatch, link: Link, error: ShardraftError, now_us: int) -> None:
-        if OUTCOME_LOST in str(error):
+        if has_reason(error, Reason.OUTCOME_LOST):
             self._exchange.fail(batch.calls[0], refusal(error, maybe_applied=True))
             self._settle(batch)
         else:
