@@ -292,7 +292,7 @@ class Limits:
     stored. So a slow disk slows the sender instead of filling memory.
     """
     snapshots_max: int = 2
-    """The maximum number of snapshots that a host sends at once; further transfers wait."""
+    """A host sends at most this many snapshots at once to voters, and as many to learners; further transfers wait."""
     snapshot_bytes_per_second_max: int = 64 << 20
     """The bandwidth of all snapshot transfers from one host; 0 means no limit. Other traffic is not limited."""
     snapshot_retry_ms: int = 1_000

@@ -40,6 +40,8 @@ NO_SHARD: Final = 0
 META_SHARD: Final = 0
 INTEGER_MAX: Final = 2**64 - 1
 """The largest integer that a message field can hold. Some fields use it to mean "none"."""
+NOT_CAUGHT_UP: Final = 2**62 - 1
+"""The mark of a new replica, in place of the index from which it serves reads. No log reaches it."""
 TERM_MAX: Final = 2**62 - 1
 """The highest valid term or index. A message with a higher value is rejected on arrival.
 

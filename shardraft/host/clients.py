@@ -51,6 +51,8 @@ _LEVEL_AGREEMENT_US: Final = 5_000_000
 _NO_MAP: Final = "this learner has not received the shard map yet"
 _PROBES_MAX: Final = 16
 _BUILD: Final = build()
+_AT_LEADER: Final = (Consistency.LINEARIZABLE, Consistency.SNAPSHOT, Consistency.RANGE_SNAPSHOT)
+"""Only a leader answers these, after it has applied all committed entries."""
 
 
 class _AgeProbes:
@@ -280,6 +282,8 @@ class Clients:
             replica.check_read(request)
         except ShardraftError as error:
             return error
+        if not replica.has_caught_up and request.consistency not in _AT_LEADER:
+            return Unavailable("this replica is new, and has not caught up with its leader yet", shard=request.shard)
         return lineage_refusal(replica, request.index_min) if request.index_min else None
 
     def _map(self, connection: int, request: MapRequest, now_us: int) -> None:

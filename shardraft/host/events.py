@@ -226,6 +226,14 @@ class ReplicaCreated:
 
 
 @attrs.frozen(slots=True)
+class ReplicasMarked:
+    """The marks of ``MarkReplicas`` are durable."""
+
+    now_us: int
+    marks: tuple[tuple[ShardId, Index], ...]
+
+
+@attrs.frozen(slots=True)
 class ReplicaRemoved:
     """A ``RemoveReplica`` is complete: the replica's state, log and vote are durably deleted."""
 
@@ -303,6 +311,7 @@ Event: TypeAlias = (
     | SnapshotInstalled
     | SnapshotRejected
     | ReplicaCreated
+    | ReplicasMarked
     | ReplicaRemoved
     | ShardMapPersisted
     | LevelRaised

@@ -38,6 +38,7 @@ from shardraft.host.messages import (
 )
 from shardraft.host.ports import Codec, Recovered, RecoveredShard, Store, first_state
 from shardraft.host.readiness import ReadinessCheck
+from shardraft.host.reads.catch_up import CatchUp
 from shardraft.host.reads.proofs import Proofs
 from shardraft.host.rounds import Rounds
 from shardraft.host.snapshots.outbound import OutboundSnapshots
@@ -149,6 +150,7 @@ class Host:
         self.measuring = context.measuring = Measuring(context)
         self.reporter = context.reporter = HostReporter(context, now_us)
         self.readiness = context.readiness = ReadinessCheck(context)
+        self._catch_up = CatchUp(context, dict(recovered.marks))
         self.clients = Clients(context, now_us)
         self.lock_queues = LockQueues(context)
         self.split_leader = SplitLeader(context)
@@ -219,6 +221,7 @@ class Host:
             events.SnapshotInstalled: self._snapshot_installed,
             events.SnapshotRejected: _either(self.recovery.handles_installed, self.snapshots.rejected),
             events.ReplicaCreated: self._replica_created,
+            events.ReplicasMarked: self._catch_up.marked,
             events.ReplicaRemoved: self._replica_removed,
             events.ShardMapPersisted: self._shard_map_persisted,
             events.LevelRaised: self._level_raised,
@@ -437,6 +440,8 @@ class Host:
         self.tree.turn(now_us)
         self.snapshots.turn(now_us)
         self.proofs.answer(now_us)
+        if self._catch_up.unmarked:
+            self._catch_up.turn(now_us)
         self._piggybacking.turn()
         self.reads.turn(now_us)
         self.polls.turn(now_us)

@@ -19,7 +19,7 @@ from shardraft.host.messages import RemovalNotice, SnapshotChunk, SnapshotChunkR
 from shardraft.host.ports import Recovered, RecoveredShard, empty_state, with_membership
 from shardraft.host.replica import LearnerReplica, Replica
 from shardraft.host.snapshots.service import SnapshotService
-from shardraft.host.turn import CreateReplica, RemoveReplica, ReplicaJoined, ReplicaLeft
+from shardraft.host.turn import CreateReplica, RemoveReplica, ReplicaCommand, ReplicaJoined, ReplicaLeft
 from shardraft.host.voter import Voter
 from shardraft.kv.machine import MachineState, ShardStateMachine
 from shardraft.raft.core import Raft
@@ -55,6 +55,8 @@ class ReplicaMaker:
 
         All replicas share this dictionary as ``Replica.noticed_splits``, and add themselves to it.
         """
+        self.unmarked: dict[ShardId, Replica] = {}
+        """The replicas that were built here, until ``CatchUp`` knows from which index they serve reads."""
 
     def voter(self, shard: Shard, stored: RecoveredShard, now_us: int, slot_bytes: int) -> Voter:
         """Build a voter from its stored data. ``shard`` is its entry in the shard map.
@@ -82,6 +84,7 @@ class ReplicaMaker:
         machine = ShardStateMachine(state, self._store, config.limits)
         voter = Voter(self._context, raft, machine, now_us, slot_bytes)
         voter.history.load(state.history)
+        self.unmarked[voter.shard] = voter
         voter.noticed_splits = self.noticed_splits
         local_time, shard_map = self._context.local_time, self._context.addresses.shard_map
         if local_time is not None and shard_map is not None:
@@ -94,6 +97,7 @@ class ReplicaMaker:
         machine = ShardStateMachine(stored.state, self._store, limits)
         replica = LearnerReplica(self._log_of(stored), machine, self._codec, limits, self._pending)
         replica.history.load(stored.state.history)
+        self.unmarked[replica.shard] = replica
         replica.noticed_splits = self.noticed_splits
         return replica
 
@@ -147,7 +151,8 @@ class ReplicaLifecycle:
         """Creations that wait for ``ReplicaCreated``."""
         self._removing: dict[ShardId, ReplicaId] = {}
         """Removals that wait for ``ReplicaRemoved``, with the replica id for the tombstone."""
-        self._commands: list[CreateReplica | RemoveReplica] = []
+        self.commands: list[ReplicaCommand] = []
+        """The store executes these in order, so a mark never applies to a later replica of its shard."""
 
     # Creating replicas.
 
@@ -245,7 +250,7 @@ class ReplicaLifecycle:
         """
         if shard not in self._voters and self._may_create(shard, replica):
             self._creating[shard] = command = CreateReplica(replica, empty_state(shard_map, shard))
-            self._commands.append(command)
+            self.commands.append(command)
 
     def created(self, event: ReplicaCreated) -> None:
         """Start a new replica, which is now durable. It learns its group's configuration from the leader."""
@@ -413,18 +418,18 @@ class ReplicaLifecycle:
                 if shard in self._withdrawn:
                     continue
                 self._removing[shard] = voter.raft.replica
-                self._commands.append(RemoveReplica(shard, voter.raft.replica))
+                self.commands.append(RemoveReplica(shard, voter.raft.replica))
 
     def discard(self, shard: ShardId) -> None:
         """Delete a learner's stored replica of a shard that its map lacks, because the shard's split was undone."""
         self._removing[shard] = NO_REPLICA
-        self._commands.append(RemoveReplica(shard, NO_REPLICA))
+        self.commands.append(RemoveReplica(shard, NO_REPLICA))
 
-    def take_commands(self) -> tuple[CreateReplica | RemoveReplica, ...]:
+    def take_commands(self) -> tuple[ReplicaCommand, ...]:
         """Return and clear the pending commands for the store."""
-        if not self._commands:
+        if not self.commands:
             return ()
-        taken, self._commands = self._commands, []
+        taken, self.commands = self.commands, []
         return tuple(taken)
 
     def removed(self, event: ReplicaRemoved) -> None:

@@ -60,7 +60,7 @@ class ReadinessCheck:
         self._blocks.pop(code, None)
 
     def status(self, now_us: int) -> Readiness:
-        """Return the current readiness, without side effects."""
+        """Return the current readiness. Sends nothing."""
         for code, reason in self._blocks.items():
             return Readiness(False, code, reason)
         diverged = self._diverged()
@@ -74,10 +74,9 @@ class ReadinessCheck:
             endpoint = min(self.refusals)
             return Readiness(False, REFUSED, f"it is rejected by {endpoint}: {self.refusals[endpoint]}")
         if self._learner is not None:
-            # A learner that has been ready stays ready while it waits for the state of a split's new shard.
-            if self._had_all_shards or self._learner.has_every_shard:
+            if self.has_had_all_shards():
                 return _READY
-            return Readiness(False, CATCHING_UP, "this learner has not received every shard yet")
+            return Readiness(False, CATCHING_UP, "this learner has not caught up with the leader of every shard yet")
         waiting = [voter for voter in self._voters.values() if self._is_awaited(voter, now_us)]
         behind = [voter.shard for voter in waiting if voter.raft.leader]
         if behind:
@@ -94,6 +93,12 @@ class ReadinessCheck:
             return Readiness(False, CATCHING_UP, f"it is waiting for a leader of {shards}")
         return _READY
 
+    def has_had_all_shards(self) -> bool:
+        """Returns whether this learner has caught up on all shards, and remembers it: a split must not undo that."""
+        assert self._learner is not None
+        self._had_all_shards = self._had_all_shards or self._learner.has_every_shard
+        return self._had_all_shards
+
     def probe(self, now_us: int) -> Readiness:
         """Return ``status``, and request proofs for idle replicas that are not known to have caught up.
 
@@ -108,7 +113,6 @@ class ReadinessCheck:
                 self._confirming.add(shard)
                 self._proofs.wait(voter, 0, 0, _CONFIRM_TIMEOUT_MS, now_us, partial(self._confirmed, voter))
         status = self.status(now_us)
-        self._had_all_shards |= status.ready is True
         return Readiness(status.ready, status.code, status.reason, self.conflict)
 
     def needs_peer_status(self, now_us: int) -> bool:

@@ -32,7 +32,7 @@ from shardraft.raft.membership import decode_membership
 from shardraft.raft.ready import HardState, LogWrite
 from shardraft.requests import Consistency, ReadReply, ReadRequest, ScanReply, ScanRequest
 from shardraft.shards.splits import FIRST_EPOCH
-from shardraft.types import NO_REPLICA, HostId, Index, ShardId, Term
+from shardraft.types import NO_REPLICA, NOT_CAUGHT_UP, HostId, Index, ShardId, Term
 
 _APPLY_BYTES_MAX: Final = 4 << 20
 """The entry bytes that one shard may apply per turn. The rest waits for the next turn, to keep turns short."""
@@ -78,6 +78,8 @@ class Replica:
         """Whether reads are answered. False while the replica awaits its state from a split or installs a snapshot, and
         once it has stopped or diverged.
         """
+        self.readable_from: Index = NOT_CAUGHT_UP
+        """The applied index from which reads without a leader are answered (``host.reads.catch_up``)."""
         self.split_entry: Entry | None = None
         """The next entry, if it splits the shard. Nothing is applied until ``host.splits.local`` has carried it out."""
         self.is_being_filled = False
@@ -103,6 +105,11 @@ class Replica:
     @property
     def commit_index(self) -> Index:
         raise NotImplementedError
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether the state includes everything that was committed before this replica was created."""
+        return self.machine.last_applied >= self.readable_from
 
     @property
     def awaits_split_state(self) -> bool:

@@ -163,7 +163,14 @@ class RemoveReplica:
     replica: ReplicaId
 
 
-ReplicaCommand: TypeAlias = CreateReplica | RemoveReplica
+@attrs.frozen(slots=True)
+class MarkReplicas:
+    """Persist the index from which each of these shards serves reads. Answered with ``ReplicasMarked``."""
+
+    marks: tuple[tuple[ShardId, Index], ...]
+
+
+ReplicaCommand: TypeAlias = CreateReplica | RemoveReplica | MarkReplicas
 
 
 @attrs.frozen(slots=True)

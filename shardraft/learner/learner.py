@@ -306,9 +306,14 @@ class Learner:
 
     @property
     def has_every_shard(self) -> bool:
-        """Whether every local shard that is in the map has data, however stale. False if there is no such shard."""
+        """Whether every local shard that is in the map has caught up once. False if there is no such shard."""
         current = [followed for followed in self._shards.values() if not self._sources.is_undone(followed)]
-        return bool(current) and all(followed.replica.last_index for followed in current)
+        return bool(current) and all(followed.replica.has_caught_up for followed in current)
+
+    def parent_commit_index(self, shard: ShardId) -> Index:
+        """Return the highest commit index that a source has reported, or 0 unless ``shard`` is receiving entries."""
+        followed = self._shards[shard]
+        return followed.parent_commit_index if followed.is_replicating else 0
 
     def has_diverged(self, shard: ShardId) -> bool:
         """Returns whether the log of ``shard`` differs from the committed log. Such a shard must not serve reads."""

@@ -66,6 +66,11 @@ class LearnerShard(Protocol):
         ...
 
     @property
+    def has_caught_up(self) -> bool:
+        """Whether the state includes everything that was committed before this replica was created."""
+        ...
+
+    @property
     def installing(self) -> bool:
         """Whether a received snapshot is about to replace the state and the log. No entries are accepted meanwhile."""
         ...

@@ -16,6 +16,7 @@ from shardraft.host.events import (
     LevelRaised,
     ReplicaCreated,
     ReplicaRemoved,
+    ReplicasMarked,
     ShardMapPersisted,
     SnapshotInstalled,
     SnapshotNotSpooled,
@@ -34,6 +35,7 @@ from shardraft.host.turn import (
     InstallSnapshot,
     LevelCommand,
     LevelTurn,
+    MarkReplicas,
     RemoveReplica,
     ReplicaCommand,
     SnapshotCommand,
@@ -222,6 +224,9 @@ class Driver:
             return
 
         def job() -> Callable[[], None]:
+            if isinstance(command, MarkReplicas):
+                self._store.mark_replicas(marks := command.marks)
+                return lambda: self._inbox.put(ReplicasMarked(now_us(), marks))
             self._store.create_replica(command.replica, command.state)
             return lambda: self._inbox.put(ReplicaCreated(now_us(), command.state.shard))
 

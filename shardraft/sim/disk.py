@@ -31,6 +31,7 @@ from shardraft.host.events import (
     LevelRaised,
     ReplicaCreated,
     ReplicaRemoved,
+    ReplicasMarked,
     ShardMapPersisted,
     SnapshotInstalled,
     SnapshotNotSpooled,
@@ -47,6 +48,7 @@ from shardraft.host.turn import (
     InstallSnapshot,
     LevelCommand,
     LogBatch,
+    MarkReplicas,
     RaiseLevel,
     RemoveReplica,
     ReplicaCommand,
@@ -171,7 +173,8 @@ class SimDisk:
         draw_state_us, draw_snapshot_us = make_sampler(random, STATE_COMMIT_US), make_sampler(random, SNAPSHOT_STEP_US)
         self._draws_us: dict[type, Callable[[], int]] = {
             **dict.fromkeys(
-                (StateBatch, InstallSnapshot, CreateReplica, ShardMap, RaiseLevel, HoldLevel), draw_state_us
+                (StateBatch, InstallSnapshot, CreateReplica, MarkReplicas, ShardMap, RaiseLevel, HoldLevel),
+                draw_state_us,
             ),
             **dict.fromkeys((StageChunk, SpoolSnapshot, DropSnapshot), draw_snapshot_us),
         }
@@ -275,6 +278,9 @@ class SimDisk:
         elif isinstance(job, CreateReplica):
             self.store.create_replica(job.replica, job.state)
             self._notify(Point.FLUSHED, ReplicaCreated, job.state.shard)
+        elif isinstance(job, MarkReplicas):
+            self.store.mark_replicas(job.marks)
+            self._notify(Point.FLUSHED, ReplicasMarked, job.marks)
         elif isinstance(job, RemoveReplica):
             self._remove(job)
         elif isinstance(job, RaiseLevel):

@@ -27,7 +27,17 @@ from shardraft.raft.ready import HardState, LogSummary, LogWrite
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, Partitioning
 from shardraft.shards.shard_map import ShardMap
 from shardraft.sim.snapshots import StagedSnapshot, encode_snapshot
-from shardraft.types import INTEGER_MAX, LEVEL_NOT_HELD, NO_REPLICA, Identity, Index, ReplicaId, ShardId, Term
+from shardraft.types import (
+    INTEGER_MAX,
+    LEVEL_NOT_HELD,
+    NO_REPLICA,
+    NOT_CAUGHT_UP,
+    Identity,
+    Index,
+    ReplicaId,
+    ShardId,
+    Term,
+)
 
 COPY_NONCES: Final = 1 << 32
 """The offset that is added to the boot nonces of a copied disk, so that a start from the copy never has the same nonce
@@ -157,6 +167,7 @@ class SimStore:
         self.replicas: dict[ShardId, ReplicaId] = {}
         """The replica id of each local shard. Empty on a learner."""
         self.tombstones: dict[ShardId, ReplicaId] = {}
+        self.marks: dict[ShardId, Index] = {}
         self.on_written: Callable[[LogWrite], None] = lambda write: None
         """Called after each log write, for the invariant checks."""
         self.on_flushed: Callable[[MachineImage], None] = lambda image: None
@@ -242,6 +253,7 @@ class SimStore:
         copy.known_starts = KnownIncarnations(dict(self.known_starts.sorted_starts()))
         copy.logs = {shard: log.copy() for shard, log in self.logs.items()}
         copy.replicas, copy.tombstones = dict(self.replicas), dict(self.tombstones)
+        copy.marks = dict(self.marks)
         copy.states = {shard: kept.copy() for shard, kept in self.states.items()}
         return copy
 
@@ -275,7 +287,8 @@ class SimStore:
             self.logs[shard].reconcile(state.last_applied, state.last_applied_term)
         shards = tuple(self._recovered(shard) for shard in sorted(self.states))
         tombstones = tuple(Tombstone(shard, replica) for shard, replica in sorted(self.tombstones.items()))
-        return Recovered(self.identity, self.shard_map, shards, tombstones, self.level, self.level_hold)
+        marks = tuple(sorted(self.marks.items()))
+        return Recovered(self.identity, self.shard_map, shards, tombstones, self.level, self.level_hold, marks)
 
     def _verify_logs(self) -> None:
         for shard, log in self.logs.items():
@@ -313,6 +326,7 @@ class SimStore:
     def _create(self, shard: ShardId, replica: ReplicaId, state: MachineState) -> None:
         self.logs[shard] = StoredLog()
         self.states[shard] = StoredState(state)
+        self.marks[shard] = NOT_CAUGHT_UP
         if replica:
             self.replicas[shard] = replica
 
@@ -322,9 +336,13 @@ class SimStore:
         assert self.tombstones.pop(state.shard, NO_REPLICA) < replica, "replica ids must never be reused"
         self._create(state.shard, replica, state)
 
+    def mark_replicas(self, marks: Sequence[tuple[ShardId, Index]]) -> None:
+        self.marks.update(marks)
+
     def remove_replica(self, shard: ShardId, replica: ReplicaId) -> None:
         """Replace the replica and its state with a tombstone. This is the first step of a removal."""
         self.replicas.pop(shard, None)
+        self.marks.pop(shard, None)
         self.tombstones[shard] = replica
         self._staged.pop(shard, None)
         del self.states[shard]
@@ -545,6 +563,8 @@ class SimStore:
         assert unsplit.state.last_applied == parent.last_applied - 1, "the parent must be flushed up to the split"
         assert not self.states[child.shard].state.last_applied, "a child shard must be filled only once"
         self.states[parent.shard], self.states[child.shard] = unsplit.part(parent), unsplit.part(child)
+        if self.marks.get(parent.shard, 0) < child.last_applied:
+            self.marks[child.shard] = 0
 
     def close(self) -> None:
         """Do nothing: an in-memory store has no open files."""

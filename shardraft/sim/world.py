@@ -24,6 +24,7 @@ from shardraft.host.events import (
     PeerIsSending,
     ReplicaCreated,
     RequestReceived,
+    ShardMapPersisted,
     SnapshotInstalled,
 )
 from shardraft.host.messages import LevelNotice, PeerMessage, TransactionMessage
@@ -547,6 +548,12 @@ class World:
             process.stopped.discard(event.shard)
         if self.levels is not None:
             self.levels.check_event(process, event)
+        elif kind is ReplicaCreated:  # The guarantee needs proofs, which the oldest simulated version lacks.
+            self.invariants.replica_joined(process.node, event.shard)
+        elif kind is ShardMapPersisted and process.is_learner:
+            for shard in event.shard_map.shards:
+                if shard.shard not in process.host.replicas:
+                    self.invariants.replica_joined(process.node, shard.shard)
         if self.placement is not None:
             self.placement.placement.stepped(process, event)
         self.trace.event(self.agenda.now_us, process.node, event)

@@ -38,7 +38,8 @@ Each method of ``DiskStore`` must be called on the right thread:
 - The main loop: ``begin_commit``, ``end_commit`` and ``pin_snapshots``.
 - The log thread, while no commit from ``begin_commit`` is in flight: ``commit_log``, ``reset_log`` and ``remove_log``.
 - The state thread: ``commit_state``, ``save_shard_map``, ``stage_chunk``, ``install_snapshot``, ``split_shard``,
-  ``create_replica``, ``remove_replica``, ``raise_level``, ``hold_level``, ``sweep`` and ``merge_when_idle``.
+  ``create_replica``, ``mark_replicas``, ``remove_replica``, ``raise_level``, ``hold_level``, ``sweep`` and
+  ``merge_when_idle``.
 - The snapshot thread: ``spool_snapshot`` and ``drop_snapshot``.
 - Any thread: ``get``, ``scan``, ``read_entries`` and ``read_chunk``.
 """

@@ -4,6 +4,7 @@ The databases of the state environment, where *ns* is the number of a key namesp
 
     meta         b"format", b"identity", b"shard_map", b"runs", b"digests", b"level_hold", b"next_home"
                  b"replica" | shard u32 BE                -> this host's replica id for the shard, or its tombstone
+                 b"mark" | shard u32 BE                   -> the index from which the replica serves reads
     machines     shard u32 BE                             -> machine state (``wire.stored``)
     keys         ns u32 BE | routing key                  -> the key's record (``kv.records``); the *main tree*
                  0 u32 BE | 0 u8                          -> a record with the marker of the key index
@@ -47,6 +48,7 @@ RUNS_KEY: Final = b"runs"
 DIGESTS_KEY: Final = b"digests"
 LEVEL_HOLD_KEY: Final = b"level_hold"
 NEXT_NAMESPACE_KEY: Final = b"next_home"
+MARK_PREFIX: Final = b"mark"
 REPLICA_PREFIX: Final = b"replica"
 
 SHARD_KEY: Final = struct.Struct(">I")
@@ -89,6 +91,8 @@ _NEXT_NAMESPACE_KIND: Final = 21
 _DIGESTS_KIND: Final = 22
 _EXPIRY_INDEXES_KIND: Final = 23
 _INDEX_MARKER_KIND: Final = 24
+_MARK_KIND: Final = 25
+_MARK_BODY: Final = struct.Struct("<BBHQ")
 _BASE_BODY: Final = struct.Struct("<BBHQQ")
 _BASE: Final = struct.Struct("<IBBHQQ")
 _FORMAT_BODY: Final = struct.Struct("<BBH8s")
@@ -283,6 +287,19 @@ def decode_replica(record: bytes) -> tuple[ReplicaId, bool]:
     _check(record, _REPLICA.size, _REPLICA_KIND, "number of a replica")
     _, _, _, is_removed, replica = _REPLICA.unpack(record)
     return replica, bool(is_removed)
+
+
+def encode_mark(index: Index) -> bytes:
+    """Encode the index from which a replica serves reads, or ``NOT_CAUGHT_UP``."""
+    body = _MARK_BODY.pack(FORMAT_VERSION, _MARK_KIND, 0, index)
+    return _CHECKSUM.pack(crc32(body)) + body
+
+
+def decode_mark(record: bytes) -> Index:
+    """Return the index in a record of ``encode_mark``. Raises ``StorageError``."""
+    _check(record, _CHECKSUM.size + _MARK_BODY.size, _MARK_KIND, "mark of a replica")
+    index: Index = _MARK_BODY.unpack_from(record, _CHECKSUM.size)[3]
+    return index
 
 
 def encode_level_hold(level: int) -> bytes:

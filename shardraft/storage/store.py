@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import secrets
 import shutil
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -237,7 +238,8 @@ class DiskStore:
             )
             for shard in sorted(states)
         )
-        return Recovered(self.identity, shard_map, shards, tombstones, self.level, self._state.level_hold())
+        marks = self._state.marks(sorted(states))
+        return Recovered(self.identity, shard_map, shards, tombstones, self.level, self._state.level_hold(), marks)
 
     @property
     def level(self) -> int:
@@ -275,6 +277,9 @@ class DiskStore:
     def create_replica(self, replica: ReplicaId, state: MachineState) -> None:
         self._state.create_replica(replica, state)
         self._build_index()
+
+    def mark_replicas(self, marks: Sequence[tuple[ShardId, Index]]) -> None:
+        self._state.mark_replicas(marks)
 
     def remove_replica(self, shard: ShardId, replica: ReplicaId) -> None:
         self._incoming.discard(shard)

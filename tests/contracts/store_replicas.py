@@ -9,6 +9,7 @@ from shardraft.host.ports import RecoveredShard, Store, Tombstone
 from shardraft.kv.commands import Stored
 from shardraft.kv.machine import MachineState
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
+from shardraft.types import NOT_CAUGHT_UP
 from tests.contracts.store_world import (
     LOWER,
     SHARD_MAP,
@@ -46,6 +47,14 @@ class StoreReplicasContract(StoreFixtures):
     def remove(self, store: Store, shard: int = 1, replica: int = 1) -> None:
         store.remove_replica(shard, replica)
         store.remove_log(shard)
+
+    def test_a_replica_has_a_mark_from_its_creation_to_its_removal(self, world, store):
+        store.create_replica(9, THIRD)
+        store = world.crash(store)
+        assert dict(store.recover().marks) == dict.fromkeys((1, 2, 3), NOT_CAUGHT_UP)
+        store.mark_replicas([(1, 5), (2, 7)])
+        self.remove(store)
+        assert world.crash(store).recover().marks == ((2, 7), (3, NOT_CAUGHT_UP))
 
     def test_a_new_replica_is_empty_and_its_id_is_persisted(self, world: StoreWorld, store: Store) -> None:
         store.create_replica(9, THIRD)

@@ -13,6 +13,7 @@ from shardraft.levels import SPLITS_LEVEL
 from shardraft.raft.ready import HardState, LogWrite
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.splits import Split
+from shardraft.types import NOT_CAUGHT_UP
 from tests.contracts.store_world import (
     SHARD_MAP,
     StoreFixtures,
@@ -81,6 +82,11 @@ class StoreSplitsContract(StoreFixtures):
         assert (child.log.first_index, child.hard_state) == (6, HardState(4, 2, 5))
         assert_holds(again, PARENT, LOW)
         assert_holds(again, CHILD, HIGH)
+
+    @pytest.mark.parametrize(("parent", "child"), [(4, 0), (5, NOT_CAUGHT_UP), (NOT_CAUGHT_UP, NOT_CAUGHT_UP)])
+    def test_a_child_has_caught_up_if_its_parent_had_before_the_split(self, world, whole, parent, child):
+        whole.mark_replicas([(1, parent)])
+        assert dict(world.crash(split(whole)).recover().marks)[3] == child
 
     def test_the_halves_are_flushed_together_and_removed_separately(self, world, whole):
         images = (image_of(PARENT, {b"b": LOW[b"a"]}), image_of(CHILD, {b"f": None}))

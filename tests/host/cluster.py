@@ -24,6 +24,7 @@ from shardraft.host.events import (
     PeerFrameReceived,
     ReplicaCreated,
     ReplicaRemoved,
+    ReplicasMarked,
     RequestReceived,
     ShardMapPersisted,
     SnapshotInstalled,
@@ -43,6 +44,7 @@ from shardraft.host.turn import (
     HostLogEvent,
     InstallSnapshot,
     LevelTurn,
+    MarkReplicas,
     ReplicaCommand,
     SnapshotCommand,
     SpoolSnapshot,
@@ -284,6 +286,9 @@ class Cluster:
         if isinstance(command, CreateReplica):
             store.create_replica(command.replica, command.state)
             process.host.step(ReplicaCreated(self.now_us, command.state.shard))
+        elif isinstance(command, MarkReplicas):
+            store.mark_replicas(command.marks)
+            process.host.step(ReplicasMarked(self.now_us, command.marks))
         else:
             self.sync(process)
             store.remove_replica(command.shard, command.replica)

@@ -18,6 +18,7 @@ from shardraft.host.messages import (
     SnapshotDelegationOutcome,
     SnapshotDelegationReply,
 )
+from shardraft.host.snapshots.transfer import SnapshotTarget
 from shardraft.host.voter import Voter
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.core import Raft
@@ -134,11 +135,21 @@ def test_a_target_refuses_chunks_until_it_has_received_the_delegation() -> None:
     assert scenario.senders() == [scenario.source.host.host]
 
 
-def test_the_leader_sends_the_snapshot_at_once_if_the_source_is_at_its_transfer_limit() -> None:
+def test_a_source_that_sends_to_a_slow_learner_accepts_a_delegation() -> None:
     scenario = Delegating(SLOW)
     scenario.cluster.add_learner(9, scenario.source.host.host)
     scenario.cluster.run(1)
     del scenario.cluster.processes[9]
+    scenario.come_back()
+    scenario.cluster.run(1)
+    assert scenario.senders() == [scenario.source.host.host]
+
+
+def test_the_leader_sends_the_snapshot_at_once_if_the_source_is_at_its_transfer_limit() -> None:
+    scenario = Delegating(SLOW)
+    other = SnapshotTarget(1, host=9, term=1, from_replica=1, to_replica=9)
+    scenario.source.host.snapshots._outbound.want(other, scenario.cluster.now_us)
+    scenario.lost.add((SnapshotChunk, scenario.source.host.host, 9))
     scenario.come_back()
     scenario.cluster.run(1)
     assert scenario.senders() == [scenario.leader.host.host]

@@ -367,9 +367,17 @@ def test_chunks_of_a_delegated_transfer_carry_the_delegation_id() -> None:
 
 def test_a_host_is_full_while_another_transfer_would_have_to_wait() -> None:
     source = Source(Limits(snapshots_max=2))
-    source.want(learner(1))
+    source.want(FOLLOWER)
     assert not source.outbound.is_full
     source.want(delegated(1))
     assert source.outbound.is_full
     source.outbound.forget_follower(7, 4, source.now_us)
     assert not source.outbound.is_full
+
+
+def test_a_followers_snapshot_does_not_wait_for_those_of_learners() -> None:
+    source = Source(Limits(snapshots_max=2))
+    source.want(learner(1), learner(2), learner(3))
+    source.turn()
+    assert not source.outbound.is_full
+    assert {target for target, _ in source.want(FOLLOWER).chunks} == {FOLLOWER}

@@ -103,7 +103,7 @@ def test_stale_reads_wait_for_nothing_and_renew_the_proof_once_a_second(chain: C
     for _ in range(30):
         ages.append(chain.answer(chain.leaf, chain.read(chain.leaf)).age_us)
         chain.cluster.run(0.1)
-    assert ages[0] is None
+    assert ages[0] >= 1_000_000, "the proof with which the learner caught up"
     assert all(age is not None and 100_000 < age < 1_002_000 for age in ages[1:])
     assert len(chain.asks) == 3
 
@@ -127,6 +127,7 @@ def test_a_bounded_read_requests_a_new_proof_at_half_its_bound_without_waiting_f
 def test_a_parent_answers_its_children_from_its_own_proof(chain: Chain) -> None:
     leaves = [chain.cluster.add_learner(host, 101) for host in range(110, 114)]
     chain.cluster.run(0.5)
+    chain.asks.clear()
     for leaf in leaves:
         chain.answer(leaf, chain.read(leaf, 200_000))
     assert len(chain.asks) == 1
@@ -188,7 +189,7 @@ def test_a_proof_that_matches_no_request_or_comes_from_a_child_is_ignored(chain:
     chain.prove(number, age_us=2**64 - 1)
     (child,) = chain.follower.links
     chain.follower.host.step(LinkFrameReceived(chain.cluster.now_us, child, (Proof(chain.shard, number, 1, 0),)))
-    assert chain.answer(chain.follower, chain.read(chain.follower)).age_us is None
+    assert chain.answer(chain.follower, chain.read(chain.follower)).age_us >= 1_000_000
 
 
 def test_a_replica_behind_the_token_waits_for_a_quarter_of_the_timeout(chain: Chain) -> None:

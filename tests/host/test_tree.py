@@ -63,7 +63,8 @@ def test_a_learner_learns_the_map_and_follows_every_shard(cluster: Cluster) -> N
     put(cluster, cluster.leader_of(SHARD), 1, b"k", b"v1")
     cluster.settle()
     reply = stale(cluster, learner, 2, b"k")
-    assert (reply.values, reply.revisions, reply.tier, reply.age_us) == ([b"v1"], [1], 1, None)
+    assert (reply.values, reply.revisions, reply.tier) == ([b"v1"], [1], 1)
+    assert reply.age_us >= 1_000_000, "its only proof is the one with which it caught up"
 
 
 def test_a_learner_of_a_learner_is_of_tier_two(cluster: Cluster) -> None:

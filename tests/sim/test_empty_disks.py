@@ -15,7 +15,7 @@ def test_an_intact_disk_keeps_its_entries():
 
 
 def test_a_host_rejoins_at_feature_level_0():
-    assert checked(28)["hosts_rejoined"] > 0
+    assert checked(19)["hosts_rejoined"] > 0
 
 
 @pytest.mark.seeds

@@ -89,6 +89,8 @@ def test_a_replica_opens_from_a_learner_while_the_voters_drop_all_packets():
     cluster.settle()
     client = cluster.world.add_client(RouterLimits(), endpoints=(cluster.process(LEARNER).endpoint,))
     cluster.isolate(LEARNER)
+    cluster.crash(LEARNER)  # It forgets its proofs.
+    cluster.restart(LEARNER)
     cluster.cut_one_way(client.node, 1, 2, 3)
     replica = open_replica(cluster, client, Consistency.STALE)
     assert replica.store.values == {b"w/a": b"1"}

@@ -115,6 +115,8 @@ class _ShardProofs:
 
         Each reader waits until it has been applied.
         """
+        self.first_index: Index = 0
+        """The index of the first proof of age 0, or 0 until there is one."""
         self._applied: _HeldProof | None = None
         """The freshest proof whose index is known to be applied."""
         self._next: _HeldProof | None = None
@@ -184,6 +186,8 @@ class _ShardProofs:
         proof = _HeldProof(number, index, age_us, asked_us, now_us)
         self.asks = [later for later in self.asks if later[0].number > number]
         self.unanswered_since_us = now_us if self.asks else NEVER_US
+        if not (age_us or self.first_index):
+            self.first_index = index
         youngest = self.youngest
         if youngest is None or asked_us - age_us >= youngest.asked_us - youngest.age_us:
             self.applied()
@@ -290,6 +294,13 @@ class Proofs:
         """Return an upper bound on the age of the applied state, or None before the first proof. Sends nothing."""
         shard = self._of(replica)
         return shard.age_us(shard.applied(), now_us)
+
+    def first_index(self, replica: Replica, now_us: int) -> Index:
+        """Return the shard's commit index at some time after ``replica`` was built, or else request it and return 0."""
+        shard = self._of(replica)
+        if not shard.first_index:
+            self._ask_ahead(shard, 0, now_us)
+        return shard.first_index
 
     def keep_fresh(self, replica: Replica, age_us_max: int | None, now_us: int) -> int | None:
         """Return ``age_us``, and request a fresher proof in the background for later readers.

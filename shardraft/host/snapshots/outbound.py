@@ -1,6 +1,7 @@
 """Schedules the snapshot transfers that a host sends, and manages the spooled snapshots that they read.
 
-At most ``snapshots_max`` transfers run at once, and further ones wait in FIFO order. Together they send at most
+At most ``snapshots_max`` transfers to followers run at once, and as many to learners, so that a slow learner never
+delays the repair of a voter. Further ones wait in FIFO order. Together they send at most
 ``snapshot_bytes_per_second_max``, which they share round-robin, one chunk at a time.
 
 Transfers of one shard share a spooled snapshot as long as the log has the entries after it. An unused snapshot is
@@ -253,8 +254,8 @@ class OutboundSnapshots:
 
     @property
     def is_full(self) -> bool:
-        """Whether another transfer would have to wait because of ``snapshots_max``."""
-        return len(self._transfers) + len(self._waiting) >= self._limits.snapshots_max
+        """Whether another transfer to a follower would have to wait because of ``snapshots_max``."""
+        return sum([key[1] != NO_HOST for key in (*self._transfers, *self._waiting)]) >= self._limits.snapshots_max
 
     def needed_above(self, shard: ShardId) -> Index | None:
         """Return the lowest index of a snapshot of ``shard`` that is in use or retained. Later entries must stay in the
@@ -351,13 +352,19 @@ class OutboundSnapshots:
     def _begin_waiting(self, now_us: int) -> list[SnapshotTarget]:
         """Start waiting transfers, up to ``snapshots_max``. Returns the targets for which no snapshot is available."""
         failed = []
-        while self._waiting and len(self._transfers) < self._limits.snapshots_max:
-            key = next(iter(self._waiting))
+        running = {True: 0, False: 0}
+        for key in self._transfers:
+            running[key[1] == NO_HOST] += 1
+        for key in list(self._waiting):
+            is_learner = key[1] == NO_HOST
+            if running[is_learner] >= self._limits.snapshots_max:
+                continue
             target = self._waiting.pop(key)
             snapshot = self._snapshot_for(target, now_us)
             if snapshot is None:
                 failed.append(target)
                 continue
+            running[is_learner] += 1
             snapshot.senders += 1
             sender = SnapshotSender(target, self._limits, self._read_chunk)
             self._transfers[key] = _Transfer(sender, snapshot)

@@ -139,6 +139,8 @@ class LocalSplits:
         if isinstance(child, Voter):
             is_allowed = child.raft.begin_restore(entry.index, entry.term)
             assert is_allowed, "the child replica must be empty before a split fills it"
+        if parent.readable_from < entry.index:
+            child.readable_from = 0  # As in ``Store.split_shard``: the parent already served these keys.
         child.installing = child.is_being_filled = True
         child.machine.adopt_size(child_size)
         narrowed = attrs.evolve(parent.machine.state(), history=parent.history.save())

@@ -313,7 +313,7 @@ class Polls:
             # a lower tier.
             search.awaits_fill = True
             return ChangesStatus.CURRENT
-        if replica is None or not replica.serving or replica.installing:
+        if replica is None or not replica.serving or replica.installing or not replica.has_caught_up:
             return ChangesStatus.NOT_HERE
         if search.awaits_fill:
             search.awaits_fill = False
@@ -384,7 +384,7 @@ class Polls:
 
     def _is_proved(self, shard: ShardId, request: ChangesRequest, now_us: int) -> bool:
         replica = self._replicas.get(shard)
-        if replica is None or not replica.serving:
+        if replica is None or not (replica.serving and replica.has_caught_up):
             return False
         age_us = self._proofs.keep_fresh(replica, request.age_ms_max * 1000, now_us)
         return age_us is not None and age_us <= request.age_ms_max * 1000

@@ -164,6 +164,8 @@ class Invariants:
         """The minimum applied index of the reply to each pending linearizable read, by (host, connection,
         request id).
         """
+        self._created: dict[tuple[HostId, ShardId], Index] = {}
+        """The commit index at the creation of each replica that joined a running shard."""
         self.flushed = FlushedState(self.stores, self.oracle)
         self.pre_votes = PreVotes()
 
@@ -258,6 +260,19 @@ class Invariants:
     def replica_created(self, host: HostId, shard: ShardId) -> None:
         """Forget the indexes of the host's previous replica of ``shard``, because a new replica starts from zero."""
         self._seen[host].pop(shard, None)
+
+    def replica_joined(self, host: HostId, shard: ShardId) -> None:
+        """Record what is committed at the creation of a replica. It must not serve reads before it has applied that."""
+        self._created[host, shard] = self._shards[shard].commit_index if shard in self._shards else 0
+
+    def _check_caught_up(self, host: HostId, replica: Replica) -> None:
+        index, applied = self._created.get((host, replica.shard), 0), replica.machine.last_applied
+        # A child with the mark 0 continues its parent's replica, which was created earlier.
+        if applied < index and replica.has_caught_up and replica.readable_from:
+            raise SimulationFailure(
+                f"new replica: host {host} serves shard {replica.shard} from index {applied}, and {index} was committed"
+                " when the replica was created"
+            )
 
     def check_flushed(self, host: HostId, image: MachineImage) -> None:
         """Check one shard's part of a flush that has just been committed on ``host``."""
@@ -355,6 +370,8 @@ class Invariants:
             now = replica.commit_index, replica.machine.last_applied
             if before.get(shard) != now:
                 self._check_replica(process, replica, now)
+            if self._created and not process.impersonates:
+                self._check_caught_up(process.node, replica)
 
     def _check_replica(self, process: Process, replica: Replica, seen: tuple[Index, Index]) -> None:
         all_seen = self._seen[process.node]
@@ -559,7 +576,11 @@ def is_caught_up(process: Process, shard_map: ShardMap, invariants: Invariants) 
         if not _belongs(process, shard.shard, invariants):
             if isinstance(replica, Voter) and replica.raft.is_electable():
                 return False
-        elif replica is None or replica.machine.last_applied != invariants.commit_index(shard.shard):
+        elif (
+            replica is None
+            or not replica.has_caught_up
+            or replica.machine.last_applied != invariants.commit_index(shard.shard)
+        ):
             return False
     return True
 

@@ -20,7 +20,7 @@ its state except its keys and expiry rows. ``storage.layout`` has the formats.
 - ``writing``: ``StateEnvironment``, for flushes, merges, snapshot installs and splits.
 - ``sweeping``: deletes the rows that no shard owns.
 - ``runs``: flushed rows that are not yet merged into the main tree.
-- ``namespaces``: the key prefix and range of each shard, and this host's replica ids.
+- ``namespaces``: the key prefix and range of each shard, and this host's replica ids and marks.
 - ``key_index``: the keys of all shards in the order of user keys, and reads in that order.
 - ``indexing``: maintains the key index, and builds it in the background.
 - ``block_sizes``: how many keys a block of the key index has.

@@ -19,8 +19,17 @@ import attrs
 
 from shardraft.shards.keyspace import KeyRange
 from shardraft.storage.environment import Database, Transaction
-from shardraft.storage.layout import REPLICA_PREFIX, SHARD_KEY, decode_replica, encode_replica, shard_key
-from shardraft.types import ReplicaId, ShardId
+from shardraft.storage.layout import (
+    MARK_PREFIX,
+    REPLICA_PREFIX,
+    SHARD_KEY,
+    decode_mark,
+    decode_replica,
+    encode_mark,
+    encode_replica,
+    shard_key,
+)
+from shardraft.types import Index, ReplicaId, ShardId
 
 FIRST_NAMESPACE: Final = 1 << 31
 """The first allocated namespace number. It is far above any shard id, so it cannot collide with a level 0 namespace."""
@@ -127,3 +136,17 @@ def read_replicas(transaction: Transaction, meta: Database) -> dict[ShardId, Rep
         found[shard] = ReplicaRecord(*decode_replica(cursor.value()))
         is_there = cursor.next()
     return found
+
+
+def put_mark(transaction: Transaction, meta: Database, shard: ShardId, index: Index) -> None:
+    transaction.put(MARK_PREFIX + shard_key(shard), encode_mark(index), db=meta)
+
+
+def delete_mark(transaction: Transaction, meta: Database, shard: ShardId) -> None:
+    transaction.delete(MARK_PREFIX + shard_key(shard), db=meta)
+
+
+def read_mark(transaction: Transaction, meta: Database, shard: ShardId) -> Index | None:
+    """Return the index from which the replica serves reads, or None if an earlier version created it."""
+    record = transaction.get(MARK_PREFIX + shard_key(shard), db=meta)
+    return None if record is None else decode_mark(record)

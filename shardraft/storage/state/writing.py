@@ -69,8 +69,11 @@ from shardraft.storage.state.namespaces import (
     AFTER_ALL_KEYS,
     FIRST_NAMESPACE,
     KeyNamespace,
+    delete_mark,
     delete_replica,
+    put_mark,
     put_replica,
+    read_mark,
     read_replica,
 )
 from shardraft.storage.state.pages import check_pages
@@ -95,7 +98,7 @@ from shardraft.storage.state.runs import (
 )
 from shardraft.storage.state.scrubbing import Scrubbing
 from shardraft.storage.state.sweeping import SWEPT_ROWS_MAX, Sweeper
-from shardraft.types import LEVEL_NOT_HELD, HostId, Identity, ReplicaId, ShardId
+from shardraft.types import LEVEL_NOT_HELD, NOT_CAUGHT_UP, HostId, Identity, Index, ReplicaId, ShardId
 from shardraft.wire.stored import (
     decode_shard_map,
     encode_identity,
@@ -310,6 +313,8 @@ class StateEnvironment(StateReader):
         with self._changing() as transaction:
             self._put_machine(transaction, parent)
             self._put_machine(transaction, child, namespace)
+            if (read_mark(transaction, self.database(META), parent.shard) or 0) < child.last_applied:
+                put_mark(transaction, self.database(META), child.shard, 0)
         for state in (parent, child):
             self.namespaces[state.shard] = KeyNamespace.of(namespace, state.key_range)
         if self.level >= SEPARATE_INDEXES_LEVEL:
@@ -540,6 +545,7 @@ class StateEnvironment(StateReader):
         if known is None or not known.replica:
             delete_replica(transaction, self.database(META), shard.shard)
             self._put_machine(transaction, first_state(shard_map, shard), self._namespace_for(transaction, shard.shard))
+            put_mark(transaction, self.database(META), shard.shard, NOT_CAUGHT_UP)
             if replica:
                 put_replica(transaction, self.database(META), shard.shard, replica, is_removed=False)
 
@@ -551,6 +557,18 @@ class StateEnvironment(StateReader):
             assert known is None or known.replica < replica, "replica ids must never be reused"
             put_replica(transaction, self.database(META), state.shard, replica, is_removed=False)
             self._put_machine(transaction, state, self._namespace_for(transaction, state.shard))
+            put_mark(transaction, self.database(META), state.shard, NOT_CAUGHT_UP)
+
+    def mark_replicas(self, marks: Sequence[tuple[ShardId, Index]]) -> None:
+        with self.writing() as transaction:
+            for shard, index in marks:
+                put_mark(transaction, self.database(META), shard, index)
+
+    def marks(self, shards: Iterable[ShardId]) -> tuple[tuple[ShardId, Index], ...]:
+        """Return the marks of those ``shards`` that have one."""
+        with self.reading(META) as transaction, self.error_context("marks of replicas"):
+            found = [(shard, read_mark(transaction, self.database(META), shard)) for shard in shards]
+        return tuple((shard, index) for shard, index in found if index is not None)
 
     def remove_replica(self, shard: ShardId, replica: ReplicaId) -> None:
         """Delete a replica's machine state and write its tombstone, in one transaction.
@@ -561,6 +579,7 @@ class StateEnvironment(StateReader):
         self._sweeper.schedule(self.namespaces[shard])
         with self._changing() as transaction:
             put_replica(transaction, self.database(META), shard, replica, is_removed=True)
+            delete_mark(transaction, self.database(META), shard)
             if self.level < NAMESPACES_LEVEL:
                 self._delete_keys(transaction, shard)
             transaction.delete(shard_key(shard), db=self._machines)

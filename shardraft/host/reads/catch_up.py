@@ -1,0 +1,77 @@
+"""Decides when a new replica may begin to serve reads (docs/protocol.md, "New replicas").
+
+A replica has *caught up* once it has applied everything that was committed when it was created. Its parent's commit
+index does not show that, because the parent may be new or cut off too. So the replica obtains a proof of age 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from shardraft.host.context import HostContext
+from shardraft.host.events import ReplicasMarked
+from shardraft.host.replica import Replica
+from shardraft.host.turn import MarkReplicas
+from shardraft.host.voter import Voter
+from shardraft.types import NOT_CAUGHT_UP, Index, ShardId
+
+
+class CatchUp:
+    """Finds and persists ``Replica.readable_from``. ``marks`` has the values that the store held at startup."""
+
+    def __init__(self, context: HostContext, marks: Mapping[ShardId, Index]) -> None:
+        self.unmarked = context.maker.unmarked
+        """The replicas that wait for their mark. Each turn must call ``turn`` while there are any."""
+        self._replicas = context.replicas
+        self._learner = context.tree.learner
+        self._proofs = context.proofs
+        self._lifecycle = context.lifecycle
+        self._readiness = context.readiness
+        self._parent_indexes: dict[ShardId, Index] = {}
+        """For each unmarked replica of a learner, its parent's commit index when it first streamed entries."""
+        for shard, replica in self._replicas.items():
+            # A replica of an earlier version has no mark, and serves unless it is empty.
+            replica.readable_from = marks.get(shard, 0 if replica.log.last_index else NOT_CAUGHT_UP)
+
+    def turn(self, now_us: int) -> None:
+        """Mark the replicas that have caught up. Call this after ``Proofs.answer``."""
+        marks: list[tuple[ShardId, Index]] = []
+        for shard, replica in list(self.unmarked.items()):
+            if replica.readable_from == NOT_CAUGHT_UP and self._replicas.get(shard) is replica:
+                index = self._required_index(replica, now_us) if replica.serving else 0
+                if not index or replica.machine.last_applied < index:
+                    continue
+                if isinstance(replica, Voter):
+                    replica.readable_from = index
+                elif replica.log.persisted_index < index:
+                    continue
+                marks.append((shard, index))
+            del self.unmarked[shard]
+            self._parent_indexes.pop(shard, None)
+        if marks:
+            self._lifecycle.commands.append(MarkReplicas(tuple(marks)))
+
+    def marked(self, event: ReplicasMarked) -> None:
+        """Let a learner serve. It waits for the disk, because it must serve again if it restarts without a parent."""
+        if self._learner is not None:
+            for shard, index in event.marks:
+                self._replicas[shard].readable_from = index
+            self._readiness.has_had_all_shards()
+
+    def _required_index(self, replica: Replica, now_us: int) -> Index:
+        """Return an index that covers all entries that were committed before ``replica`` existed, or 0 if unknown."""
+        if isinstance(replica, Voter):
+            raft, machine = replica.raft, replica.machine
+            if not raft.leader or machine.last_applied_term < raft.term:
+                return 0
+            if raft.leading is not None:
+                return machine.last_applied  # It has applied an entry of its own term, and so all earlier ones.
+            reported = max(1, raft.caught_up_index) if raft.caught_up_term else 0
+        else:
+            assert self._learner is not None
+            current = self._learner.parent_commit_index(replica.shard)
+            reported = self._parent_indexes.setdefault(replica.shard, current) if current else 0
+            if not reported or replica.commit_index < reported:
+                # A proof would queue behind the data, and the delay would make the learner search for another parent.
+                return 0
+        return self._proofs.first_index(replica, now_us) if self._proofs.can_ask else reported
