@@ -363,6 +363,8 @@ def names_of_the_code() -> set[str]:
     known = {"replaces_code"}  # A marker of the tests.
     for module in product():
         known.update(re.findall(r"\w+", module.text))
+        if ".telemetry." in module.name:  # The names of spans and attributes contain dots.
+            known.update(re.findall(r'"([\w.]+)"', module.text))
         parts = module.name.split(".")
         ends = {".".join(parts[start:]) for start in range(len(parts))}
         known |= ends

@@ -16,6 +16,7 @@ values implicitly, and never retries a write in a way that could apply it twice.
 - ``arguments``: checks paths, and other arguments of ``open_local`` and ``open_host``.
 - ``readings``: the results of reads.
 - ``scan``: scans, and deleting a prefix.
+- ``children``: one level of keys, like a directory.
 - ``watch``: streams of changes.
 - ``transaction``: transactions and their retry loop.
 - ``lock``: locks and elections.
@@ -30,6 +31,7 @@ values implicitly, and never retries a write in a way that could apply it twice.
 - ``core``: the client's logic, as pure state machines.
 - ``runtime``: runs the core on an event loop.
 - ``blocking``: the same API without ``await``.
+- ``telemetry``: OpenTelemetry spans and metrics.
 - ``adapters``: backends for Django, ``limits`` and ``py-key-value``.
 
 Start with ``router``. Names are loaded when they are first used, so that ``shardraft_router.core`` can be imported
