@@ -54,6 +54,15 @@ def test_a_childs_new_connection_replaces_its_old_one() -> None:
     assert [child.connection for child in parent.feed.children()] == [2]
 
 
+def test_a_second_child_on_one_connection_is_refused() -> None:
+    feed = Feed(5, Limits(), heartbeat_ms=50)
+    feed.handle_hello(1, ChildHello(6, "six:1", ()))
+    before = feed.children()
+    with pytest.raises(ProtocolError, match="a connection belongs to one child"):
+        feed.handle_hello(1, ChildHello(7, "seven:1", ()))
+    assert feed.children() == before
+
+
 def test_an_ancestor_is_refused_as_a_child() -> None:
     feed = Feed(5, Limits(), heartbeat_ms=50)
     with pytest.raises(ProtocolError):

@@ -131,6 +131,11 @@ def test_a_learner_disconnects_if_it_is_in_its_parents_path() -> None:
     assert child.learner.hello is None
 
 
+def test_a_parent_that_changes_its_id_closes_the_link(child: Child) -> None:
+    child.receive(attrs.evolve(HELLO, parent=60, path=(GRANDPARENT, 60)))
+    assert child.ready.closes == (1,)
+
+
 def test_a_loop_that_arises_later_closes_the_link(child: Child) -> None:
     child.receive(ParentHello(PARENT, 3, (GRANDPARENT, US, 60, PARENT), SHARD_MAP))
     assert child.ready.closes == (1,)
