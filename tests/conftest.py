@@ -12,6 +12,8 @@ pytest_plugins = ["tests.checks.shuffling", "tests.checks.skips"]
 
 SCENARIO_SECONDS_MAX = 3600
 """The timeout in files that are not named ``test_*.py``. Their tests compile, install, or run for many rounds."""
+_first_cases = {}
+"""The first case of each test function that has the marker ``sweep``."""
 
 # Hypothesis must generate the same examples in each run, and must not fail because the machine is busy.
 settings.register_profile("seeded", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -36,6 +38,8 @@ def _hide_the_developers_cluster(tmp_path_factory):
 def pytest_itemcollected(item):
     if not item.path.name.startswith("test_"):
         item.add_marker(pytest.mark.timeout(SCENARIO_SECONDS_MAX))
+    if item.get_closest_marker("sweep") and _first_cases.setdefault(item.function, item) is not item:
+        item.add_marker(pytest.mark.heavy)
 
 
 def pytest_collection_finish():

@@ -388,6 +388,7 @@ def test_every_heading_that_the_code_cites_exists_in_the_docs() -> None:
     assert found
 
 
+@pytest.mark.slow
 def test_the_counter_example_counts(cluster: DevCluster) -> None:
     ran = subprocess.run(
         [sys.executable, "examples/counter.py"],

@@ -17,6 +17,8 @@ from hatch_build import wheel_version
 from shardraft.testing import cluster
 from tests.rules import ROOT
 
+pytestmark = pytest.mark.slow
+
 VERSION = source_version(ROOT)
 
 

@@ -20,6 +20,7 @@ from tests.eventually import eventually
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
+@pytest.mark.slow
 def test_a_cluster_survives_the_loss_of_its_leader_and_cleans_up_on_exit(backend: str) -> None:
     async def main() -> None:
         async with shardraft.testing.cluster() as running, shardraft.open_router(running.endpoints) as router:
@@ -36,6 +37,7 @@ def test_a_cluster_survives_the_loss_of_its_leader_and_cleans_up_on_exit(backend
     anyio.run(main, backend=backend)
 
 
+@pytest.mark.slow
 def test_a_cluster_starts_again_if_a_port_is_taken_before_its_host_listens(monkeypatch) -> None:
     layouts = []
 
@@ -71,6 +73,7 @@ def test_invalid_cluster_arguments_are_refused(arguments: dict[str, Any], said: 
         pass
 
 
+@pytest.mark.slow
 def test_without_a_majority_an_error_is_both_unavailable_and_deadline_exceeded(request: pytest.FixtureRequest) -> None:
     running = request.getfixturevalue("shardraft_cluster")
     with open_router() as router:
@@ -87,6 +90,7 @@ def test_without_a_majority_an_error_is_both_unavailable_and_deadline_exceeded(r
         running.kill_leader()
 
 
+@pytest.mark.slow
 def test_an_increased_value_size_limit_applies_from_the_first_call_of_a_client() -> None:
     value = os.urandom(5 << 20)
     with cluster(learners=1, config={"limits": {"value_bytes_max": len(value)}}) as running:

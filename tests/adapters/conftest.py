@@ -11,9 +11,10 @@ from contextlib import contextmanager
 import pytest
 
 from shardraft import testing
-from shardraft.local.layout import LOOPBACK, free_ports
+from shardraft.local.layout import LOOPBACK
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
+from tests.ports import reserve_port
 
 AWKWARD_KEYS = ["", "a", "a/b", "a%2Fb", "{a}", "{", "}{}", ".locks/a", "é \0\n", "k" * 5000, "k" * 5001, "語" * 200]
 THREADS = 8
@@ -39,7 +40,7 @@ def url(cluster, tmp_path):
 
 @pytest.fixture
 def redis_url(tmp_path):
-    port, log = next(free_ports(())), tmp_path / "redis.log"
+    port, log = reserve_port(), tmp_path / "redis.log"
     with running(["redis-server", "--bind", LOOPBACK, "--port", str(port), "--save", "", "--logfile", log], tmp_path):
         eventually(lambda: log.exists() and "Ready to accept" in log.read_text())
         yield f"redis://{LOOPBACK}:{port}/0"

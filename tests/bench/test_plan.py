@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from bench.harness.plan import FULL, QUICK, make_plan
 from bench.harness.ports import System
 from bench.harness.rows import Kind
@@ -11,6 +13,12 @@ from bench.harness.targets import OWN, TARGETS
 from bench.systems import all_systems
 from shardraft.sim.options import SimulationOptions
 from tests.bench.fake import FakeSystem
+
+
+@pytest.fixture(autouse=True)
+def _with_a_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without a C compiler, a plan omits the rows with a slow disk."""
+    monkeypatch.setattr("bench.harness.plan.find_program", lambda name: name)
 
 
 def planned(quick: bool = False) -> set[tuple[str, str]]:

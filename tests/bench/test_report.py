@@ -125,6 +125,7 @@ def test_the_table_reports_cpu_usage_by_other_processes() -> None:
     assert "others took 50%" in text
 
 
+@pytest.mark.slow
 def test_the_results_are_saved_as_json_and_as_a_plot(tmp_path: Path) -> None:
     rows = [
         outcome(key, "shardraft") for key in ("puts-1", "puts-64", "puts-256", "puts-256-shards-8", "stale-gets-64")

@@ -23,6 +23,7 @@ from shardraft.sim.run import simulate
 SHORT = SimulationOptions(seed=1, seconds=1.0)
 
 
+@pytest.mark.slow
 def test_events_are_summed_over_all_seeds_and_the_first_seed_is_repeated() -> None:
     found = simulating.simulate_events(SHORT, 2)
     reports = [simulate(attrs.evolve(SHORT, seed=seed)) for seed in (1, 2)]

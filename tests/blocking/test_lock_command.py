@@ -45,6 +45,7 @@ def test_the_lock_command_waits_forwards_signals_and_returns_the_exit_code(route
 
 
 @pytest.mark.parametrize("cause", ["deleted", "outage"])
+@pytest.mark.slow
 def test_a_lost_lease_stops_the_command_and_its_children(cluster, router, start, cause):
     process = start(cause, STUBBORN, "--ttl=3")
     assert process.stdout.readline() == "started\n"

@@ -188,6 +188,7 @@ def test_a_forked_child_loads_its_own_replica(cluster):
     run_program(cluster, FORKING)
 
 
+@pytest.mark.slow
 def test_a_replica_opens_from_a_learner_serves_through_an_outage_and_catches_up():
     with testing.cluster(hosts=1, learners=(1,)) as cluster, open_router(cluster.endpoints) as writer:
         learner = max(cluster.pids)

@@ -213,6 +213,7 @@ def test_closing_ends_the_calls_of_other_threads(cluster: BlockingCluster, route
         router.get(b"key")
 
 
+@pytest.mark.slow
 def test_the_router_follows_a_new_leader_and_reconnects_to_a_restarted_host() -> None:
     with testing.cluster() as cluster, open_router(cluster.endpoints, timeout_seconds=60) as router:
         revision = router.put(b"key", b"before")
@@ -276,6 +277,7 @@ def test_forked_children_get_their_own_sessions_even_while_threads_use_the_route
     assert run_program(cluster, program).split() == ["Conflict", "RuntimeError", "31"]
 
 
+@pytest.mark.slow
 def test_both_clients_run_without_assertions_and_docstrings(cluster: BlockingCluster) -> None:
     program = """
         import sys

@@ -89,6 +89,7 @@ def test_a_watch_receives_changes_in_the_background_and_another_thread_can_close
     eventually(lambda: set(threading.enumerate()) <= threads)
 
 
+@pytest.mark.slow
 def test_a_lease_is_renewed_while_the_body_makes_no_call_and_lost_without_a_host(
     cluster: BlockingCluster, router: Router
 ) -> None:

@@ -86,6 +86,7 @@ AWAITED_CALLS = [
 
 @pytest.mark.parametrize("call", AWAITED_CALLS)
 def test_an_awaited_blocking_call_is_refused_before_it_writes(router: Router, cluster, tmp_path, call: str) -> None:
+    router.delete("k")  # Another test writes this key.
     with open_router(cluster.endpoints) as unused:
         names = globals() | {"router": unused, "endpoints": cluster.endpoints, "path": tmp_path}
         exec(f"async def main():\n    await {call}", names)

@@ -64,7 +64,7 @@ def test_every_test_belongs_to_a_tier():
     """Collection would need the packages of all stages, so this tries each combination of a file's markers instead."""
     missed = []
     for file in sorted(set(ROOT.glob("tests/**/*.py")) - set(CONTRACTS.glob("store_*.py"))):
-        text = file.read_text()
+        text = file.read_text().replace("mark.sweep", "mark.heavy")
         names = TEST_NAME.findall(text)
         text += "".join(path.read_text() for path in file.parent.glob("conftest.py"))
         used = [marker for marker in TIER_MARKERS if f"mark.{marker}" in text]

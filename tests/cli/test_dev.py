@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from shardraft.cli.dev import stop_signals
-from shardraft.local.layout import free_ports, port_is_free
 from shardraft_router.blocking import open_router
 from tests.dev_cluster import SHARDRAFT, DevCluster, dev_cluster, is_running
 from tests.eventually import eventually
+from tests.ports import reserve_ports
 
 pytestmark = pytest.mark.slow
 
@@ -150,7 +150,7 @@ def test_a_cluster_on_random_ports_moves_to_a_requested_port_with_its_data(tmp_p
     layout = ("--shards", "2", "--learners", "1", "--no-http")
     with dev_cluster(tmp_path, *layout) as cluster:
         assert cluster.shardraft("put", "kept", "value").returncode == 0
-    port = next(first for first in free_ports(()) if all(map(port_is_free, range(first, first + 4))))
+    port = reserve_ports(4).start
     with dev_cluster(tmp_path, *layout, f"--port={port}") as cluster:
         assert cluster.endpoints == [f"127.0.0.1:{port + offset}" for offset in range(3)]
         assert cluster.shardraft("get", "kept").stdout.strip() == b"value"

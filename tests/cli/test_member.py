@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 import trio
 
-from shardraft.local.layout import free_ports
 from shardraft_router import open_router
 from tests.cli.test_commands import out
 from tests.dev_cluster import SHARDRAFT, DevCluster, dev_cluster
 from tests.eventually import eventually
+from tests.ports import reserve_port
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +27,7 @@ class Newcomer:
 
     def __init__(self, host: int, directory: Path, cluster: DevCluster) -> None:
         self.host = host
-        self.address = f"127.0.0.1:{next(free_ports(()))}"
+        self.address = f"127.0.0.1:{reserve_port()}"
         self.log = directory / f"host-{host}.log"
         data_dir = str(directory / f"host-{host}")
         self._command = [

@@ -104,6 +104,7 @@ def test_sizes_have_binary_units():
 
 
 @pytest.mark.parametrize("command", [["export", "--prefix", "linked"], ["get", "linked", "--file"]])
+@pytest.mark.slow
 def test_an_output_file_keeps_its_mode_and_symlink(command, cluster, tmp_path):
     real, link, target = tmp_path / "real", tmp_path / "link", ["--endpoint", cluster.endpoints[0]]
     real.touch()

@@ -32,6 +32,7 @@ def trace_hash(hash_seed: str) -> str:
     return found
 
 
+@pytest.mark.slow
 def test_the_trace_does_not_depend_on_pythonhashseed() -> None:
     assert trace_hash("1") == trace_hash("2")
 
@@ -93,6 +94,7 @@ def test_only_faults_rejects_anything_but_fault_numbers(text: str, capsys: Captu
     assert "is neither" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_kinds_limits_the_kinds_of_faults(capsys: Captured) -> None:
     assert main.run(["sim", "--seed", "3", "--seconds", "10", "--kinds", "crash leader, flap", "--json"]) == 0
     report = json.loads(capsys.readouterr().out)

@@ -29,6 +29,7 @@ def test_a_narrow_terminal_gets_the_rest_of_the_columns_below() -> None:
     assert [line[0] for line in words if "behind" in line or "leader" in line] == ["shard", "shard"]
 
 
+@pytest.mark.slow
 def test_a_pipe_gets_each_row_on_one_line() -> None:
     words = [line.split() for line in printed(is_terminal=False)]
     assert [line for line in words if line[:1] in (["1"], ["2"])] == [list(row) for row in ROWS]

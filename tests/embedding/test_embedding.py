@@ -16,12 +16,12 @@ from shardraft.embedding import attachment, supervisor
 from shardraft.embedding.directory import Directory, locked
 from shardraft.embedding.options import with_argument_names
 from shardraft.errors import InvalidArgument, ShardraftError
-from shardraft.local.layout import free_ports
 from shardraft.platform.processes import process_exists
 from shardraft_router.blocking import Stale, open_router
 from tests.embedding.processes import status
 from tests.eventually import eventually
 from tests.machines.simulated import Table
+from tests.ports import reserve_port
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,7 @@ def store(tmp_path_factory):
 
 @pytest.fixture
 def address():
-    return f"127.0.0.1:{next(free_ports(()))}"
+    return f"127.0.0.1:{reserve_port()}"
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
@@ -91,6 +91,7 @@ def test_a_version_mismatch_is_logged(store, monkeypatch, caplog):
     assert f"runs shardraft {shardraft.__version__}, but this process has 9.9" in caplog.text
 
 
+@pytest.mark.slow
 def test_data_survives_a_killed_user_a_move_and_the_loss_of_its_port(tmp_path):
     program = "import os, shardraft; shardraft.open_local('old').put(b'k', b'v'); os.kill(os.getpid(), 9)"
     environment = os.environ | {"PYTHONOPTIMIZE": "1", "SHARDRAFT_HOST_NO_BOOTSTRAP": "true"}

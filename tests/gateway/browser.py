@@ -21,13 +21,13 @@ from playwright.sync_api import expect, sync_playwright
 from shardraft import testing
 from shardraft.gateway import Gateway
 from shardraft.gateway.ui.survey import SharedSurvey
-from shardraft.local.layout import free_ports
 from shardraft.tls.authority import Authority
 from shardraft_router import blocking
 from tests.dev_cluster import dev_cluster
 from tests.eventually import eventually
 from tests.gateway.calling import served
 from tests.gateway.reports import ReportedCluster
+from tests.ports import reserve_port
 from tests.rules import ROOT
 
 FLAGS = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update"]
@@ -82,7 +82,7 @@ def tab_to(page, target):
 
 def test_the_page_shows_host_and_learner_failures(browser, tmp_path):
     with (
-        dev_cluster(tmp_path, "--no-restart", f"--http=127.0.0.1:{next(free_ports(()))}") as cluster,
+        dev_cluster(tmp_path, "--no-restart", f"--http=127.0.0.1:{reserve_port()}") as cluster,
         page_of(browser, f"http://{cluster.ready_info['http']}/") as page,
     ):
         pids = {each["id"]: each["pid"] for each in cluster.ready_info["hosts"] + cluster.ready_info["learners"]}

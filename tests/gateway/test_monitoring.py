@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from shardraft import testing
@@ -77,6 +78,7 @@ def test_sync_duration_buckets_are_cumulative() -> None:
     assert [named[f"log_sync_us_{end}"] for end in ("le_125", "le_250", "le_16384000", "count")] == [2, 4, 4, 6]
 
 
+@pytest.mark.slow
 def test_without_a_majority_a_gateway_stays_ready_and_reports_the_shards() -> None:
     with (
         testing.cluster(hosts=3, shards=1) as cluster,

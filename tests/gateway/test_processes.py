@@ -13,14 +13,16 @@ from pathlib import Path
 
 import pytest
 
-from shardraft.local.layout import free_ports
 from shardraft.server.gateway_process import EARLY_EXITS_MAX, GatewayProcess, listen_for_http
 from shardraft.testing import BlockingCluster
 from shardraft.types import Endpoint
 from tests.dev_cluster import SHARDRAFT
 from tests.eventually import eventually
 from tests.gateway.calling import Caller
+from tests.ports import reserve_port
 from tests.rules import ROOT
+
+pytestmark = pytest.mark.slow
 
 
 @contextmanager
@@ -46,8 +48,7 @@ def child_of(parent: int) -> int:
 
 
 def test_a_host_restarts_its_gateway_and_stops_it_on_exit(tmp_path: Path) -> None:
-    ports = free_ports(())
-    address, call = f"127.0.0.1:{next(ports)}", Caller(next(ports))
+    address, call = f"127.0.0.1:{reserve_port()}", Caller(reserve_port())
     command = f"host --id 1 --listen {address} --peer 1={address} --shards 1 --http 127.0.0.1:{call.port}".split()
     with running(*command, "--data-dir", str(tmp_path)) as host:
         eventually(lambda: status_of(call, "/readyz") == 200)
@@ -66,10 +67,9 @@ def test_a_host_restarts_its_gateway_and_stops_it_on_exit(tmp_path: Path) -> Non
 
 
 def test_a_starting_learner_is_healthy_but_not_ready(tmp_path: Path) -> None:
-    ports = free_ports(())
-    call = Caller(next(ports))
+    call = Caller(reserve_port())
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        command = f"learner --id 9 --listen 127.0.0.1:{next(ports)} --parent 127.0.0.1:{silent.getsockname()[1]}"
+        command = f"learner --id 9 --listen 127.0.0.1:{reserve_port()} --parent 127.0.0.1:{silent.getsockname()[1]}"
         with running(*command.split(), "--data-dir", str(tmp_path), "--http", f"127.0.0.1:{call.port}"):
             eventually(lambda: status_of(call, "/healthz") == 200)
             assert "does not answer" in call("GET", "/readyz").problem(503)["detail"]
@@ -87,7 +87,7 @@ async def test_the_port_of_a_gateway_that_keeps_dying_is_closed() -> None:
 
 
 def test_the_example_mounts_the_app_in_fastapi(cluster: BlockingCluster) -> None:
-    call = Caller(next(free_ports(())))
+    call = Caller(reserve_port())
     command = [sys.executable, "-m", "uvicorn", "--app-dir", "examples", "mounted_gateway:app", f"--port={call.port}"]
     with subprocess.Popen(command, cwd=ROOT, env=os.environ | {"SHARDRAFT_ENDPOINT": cluster.endpoint}) as program:
         try:

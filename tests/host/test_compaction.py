@@ -132,6 +132,7 @@ def test_a_log_with_retained_entries_is_not_compacted_entry_by_entry() -> None:
 
 
 @pytest.mark.parametrize("from_the_leader", [True, False])
+@pytest.mark.sweep
 def test_entries_are_retained_during_a_snapshot_transfer_and_until_the_target_catches_up(from_the_leader: bool) -> None:
     """``log_held_bytes_max``, the limit for a follower that only lags, does not apply during that time."""
     limits = Limits(

@@ -189,6 +189,7 @@ def test_deletes_and_expiry_reduce_the_size_before_and_after_a_flush():
 
 
 @BOTH
+@pytest.mark.sweep
 def test_the_size_does_not_jump_at_flushes_measurements_and_splits(partitioning):
     planned, keys = Planned(partitioning, hosts=3, split_bytes=5000 * ROW_BYTES), names(8000)
     for end in range(1000, 8001, 1000):
@@ -254,6 +255,7 @@ def cancel(planned, request):
 
 
 @pytest.mark.parametrize(("keys", "shards"), [(100, 2), (1, 1)])
+@pytest.mark.sweep
 def test_reads_split_a_shard_unless_they_are_for_one_key(keys, shards):
     planned, random = Planned(hosts=3, load_window_ms=500, busy_operations_per_second=100), Random(1)
     for _ in range(7):

@@ -145,6 +145,7 @@ layer_changes = st.dictionaries(keys, values, max_size=20)
     entries_max=st.integers(1, 12),
     bytes_max=st.integers(1, 40),
 )
+@pytest.mark.heavy
 def test_paged_scans_match_a_full_merge_of_all_layers(
     stored: dict[bytes, Stored],
     changes: list[dict[bytes, Stored | None]],

@@ -239,6 +239,7 @@ def test_damaged_or_newer_records_are_refused(cluster, prefix, value, error):
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.seeds) for seed in range(2, 8))])
+@pytest.mark.heavy
 def test_machines_pass_the_simulators_checks_under_faults(seed):
     report = simulate(SimulationOptions(seed=seed, seconds=6.0, machines=True))
     assert all(report.checked[f"machine_{kind}"] for kind in ("commands", "queries", "snapshots"))

@@ -109,6 +109,7 @@ def test_packed_items_round_trip(items: list[bytes], before: bytes) -> None:
         assert octets.unpack_items(message, start, len(items) + 1, []) == -1
 
 
+@pytest.mark.heavy
 def test_items_that_overflow_a_pointer_are_rejected(octets: Any) -> None:
     large = memoryview(bytearray(1 << 29))
     assert len(octets.pack_items([large[1:]])) == 8 + large.nbytes

@@ -95,6 +95,7 @@ if "gateway" in sys.argv:
 """
 
 
+@pytest.mark.slow
 def test_dev_starts_its_gateway_after_the_hosts_so_that_it_does_not_warn(tmp_path, monkeypatch):
     run_at_startup(REPORT_LISTENING, tmp_path, monkeypatch)
     with dev_cluster(tmp_path, "--hosts=1", "--shards=1", "--learners=0") as cluster:

@@ -30,7 +30,7 @@ from shardraft_router import (
     open_router,
 )
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 LONG = 600.0
 """A TTL long enough never to expire during a test."""
 

@@ -12,6 +12,8 @@ import trio
 from shardraft.testing import cluster
 from shardraft_router import AtLeast, Bounded, Stale, TooStale, open_router
 
+pytestmark = pytest.mark.slow
+
 
 def command(endpoint: str, *words: str) -> str:
     line = [sys.executable, "-m", "shardraft", *words, "--endpoint", endpoint, "--timeout", "60"]

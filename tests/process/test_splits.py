@@ -15,6 +15,8 @@ from tests.process.cluster import ProcessCluster, process_cluster
 from tests.process.test_growing import Operator
 from tests.upgrade import released
 
+pytestmark = pytest.mark.slow
+
 DATA = {b"{user%03d}/name" % number: b"%d" % number for number in range(200)}
 
 

@@ -33,7 +33,7 @@ from shardraft_router import (
 )
 from shardraft_router.runtime import driver
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
 
 @pytest.fixture

@@ -133,6 +133,7 @@ class Storm:
 
 
 @pytest.mark.parametrize("seed", range(40))
+@pytest.mark.sweep
 def test_under_random_faults_outcomes_are_true_and_operations_apply_at_most_once(seed: int) -> None:
     storm = Storm.of(seed)
     for _ in range(120):

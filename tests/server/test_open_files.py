@@ -31,6 +31,7 @@ print(config.limits.connections_max, resource.getrlimit(resource.RLIMIT_NOFILE)[
         (64, 64, 1, 64),
     ],
 )
+@pytest.mark.slow
 def test_open_files_fit_the_connections(soft: int, hard: int, connections_max: int, open_files_max: int) -> None:
     ran = subprocess.run(
         [sys.executable, "-c", FIT, str(soft), str(hard)], capture_output=True, text=True, cwd=ROOT, check=True

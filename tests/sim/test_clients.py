@@ -9,6 +9,7 @@ from shardraft.sim.run import Simulation
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.sweep
 def test_without_faults_calls_are_admitted_in_order_and_no_host_is_disconnected(seed: int) -> None:
     simulation = Simulation(SimulationOptions(seed=seed, seconds=2.0, only_faults=(), crowded=True))
     report = simulation.run()
@@ -23,6 +24,7 @@ def test_only_some_seeds_have_slow_links_and_low_limits() -> None:
     assert len({world.config.limits.batch_operations_max for world in worlds}) == 3
 
 
+@pytest.mark.heavy
 def test_invariants_hold_for_crowded_clients_under_faults() -> None:
     for seed in range(3):
         report = Simulation(SimulationOptions(seed=seed, seconds=5.0, crowded=True)).run()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from shardraft.config import HostConfig, Limits, RaftConfig
 from shardraft.errors import DeadlineExceeded
 from shardraft.kv.commands import ANY_REVISION, PUT
@@ -220,6 +222,7 @@ def test_a_write_in_flight_when_its_leader_dies_is_retried_and_applies_once() ->
     assert cluster.write(b"next", b"3") == 3
 
 
+@pytest.mark.heavy
 def test_a_retry_is_deduplicated_by_a_leader_that_got_its_state_from_a_snapshot() -> None:
     """A snapshot includes the sessions. The next leader is random, so the test tries several seeds."""
     successors = [retry_after_a_snapshot(seed) for seed in range(10)]
@@ -341,6 +344,7 @@ def test_the_log_is_compacted_at_its_limit_and_never_past_what_is_flushed() -> N
         assert log.first_index - 1 <= flushed(cluster, node)
 
 
+@pytest.mark.heavy
 def test_a_snapshot_is_installed_after_log_writes_that_wait_for_a_slow_disk() -> None:
     """At the in-flight limit, log writes queue in the host. The log must not be reset before they reach the disk."""
     config = HostConfig(

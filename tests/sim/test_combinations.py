@@ -16,6 +16,7 @@ from shardraft.sim.run import simulate
         (["--kinds=reuse address"], "reuse address"),
     ],
 )
+@pytest.mark.sweep
 def test_an_impossible_combination_is_refused_before_any_event(flags, problem, capsys):
     assert main.run(["sim", "--trace", *flags]) == 2
     output = capsys.readouterr()

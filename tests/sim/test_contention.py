@@ -42,6 +42,7 @@ def finish(cluster, transactions):
     return sum(each.run.committed for each in transactions) / (cluster.now_ms - began_ms)
 
 
+@pytest.mark.heavy
 def test_a_thousand_contenders_keep_the_throughput_of_ten(cluster):
     few = finish(cluster, start(cluster.client(), [increment] * 10))
     crowd = start(cluster.client(), [increment] * 1000)

@@ -6,6 +6,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
@@ -20,10 +22,12 @@ def trace_hash(seed: int, hash_seed: str) -> str:
     return done.stdout.strip()
 
 
+@pytest.mark.slow
 def test_one_seed_gives_one_trace_under_two_hash_seeds() -> None:
     for seed in (7, 8):
         assert trace_hash(seed, "1") == trace_hash(seed, "2")
 
 
+@pytest.mark.slow
 def test_two_seeds_give_two_traces() -> None:
     assert trace_hash(7, "1") != trace_hash(8, "1")

@@ -40,6 +40,7 @@ def crashes(cluster: Cluster, point: Point) -> int:
 
 @pytest.mark.parametrize("point", [point for point in Point if point not in SNAPSHOT_POINTS])
 @pytest.mark.parametrize("times", [1, 3])
+@pytest.mark.sweep
 def test_a_process_recovers_from_a_crash_at_any_crash_point(point: Point, times: int) -> None:
     cluster = Cluster(config=SMALL_LOG)
     leader = cluster.elect()

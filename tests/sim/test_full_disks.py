@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import attrs
+import pytest
 
 from shardraft.config import HostConfig, Limits, RaftConfig
 from shardraft.errors import DeadlineExceeded, Overloaded
@@ -98,6 +99,7 @@ def test_deletes_free_disk_space_when_all_hosts_are_low_on_it() -> None:
     cluster.write(b"more", b"." * 1_000)
 
 
+@pytest.mark.heavy
 def test_invariants_hold_when_disks_fill_up() -> None:
     for seed in (8, 12):
         world = SimulationOptions(seed=seed, seconds=8.0, kinds=("shrink disk", "crash any", "isolate"))

@@ -61,6 +61,7 @@ def test_a_leader_is_brought_back_while_its_successor_is_cut_off() -> None:
     assert position_of("uncut ", log_events, cut) == cut + 1, "the first is connected again at once"
 
 
+@pytest.mark.heavy
 def test_a_leader_and_its_successor_are_asked_to_remove_different_voters() -> None:
     log_events = log_events_of("remove twice", spares=1, seed=4)
     stranded = position_of("strand ", log_events)
@@ -72,6 +73,7 @@ def test_a_leader_and_its_successor_are_asked_to_remove_different_voters() -> No
     assert "host none is to join" in log_events[unheard - 1]
 
 
+@pytest.mark.heavy
 def test_two_voters_change_at_once() -> None:
     log_events = log_events_of("change several members", spares=2)
     assert any("are to join" in event for event in log_events)

@@ -51,6 +51,7 @@ def test_membership_faults_are_enabled_only_in_worlds_with_spares() -> None:
 
 
 @pytest.mark.parametrize("kind", MOVES)
+@pytest.mark.heavy
 def test_the_cluster_recovers_after_voters_move_while_a_host_is_partitioned(kind: str) -> None:
     for kinds in ((kind,), (*MOVES, *MEANWHILE, "transfer leadership")):
         options = SimulationOptions(seed=MOVES.index(kind), spares=3, learners=(), seconds=10.0, kinds=kinds)
@@ -65,6 +66,7 @@ def test_move_faults_are_injected_only_when_kinds_names_them() -> None:
     assert set(MOVES).isdisjoint(map(name_of, faults.kinds()))
 
 
+@pytest.mark.heavy
 def test_one_seed_gives_one_trace() -> None:
     assert simulation(5, seconds=5.0).run().trace_hash == simulation(5, seconds=5.0).run().trace_hash
 

@@ -87,9 +87,11 @@ def lines_of(kind: str, *, spares: int = 0) -> list[str]:
     return [line for line in lines if line.rstrip().endswith("alone")]
 
 
+@pytest.mark.heavy
 def test_new_leaders_are_cut_off() -> None:
     assert lines_of("cut new leaders")
 
 
+@pytest.mark.heavy
 def test_leaders_are_cut_off_in_the_middle_of_a_change() -> None:
     assert lines_of("strand change", spares=2)

@@ -53,6 +53,7 @@ def host_report(world: World, host: int) -> HostReport:
 
 
 @pytest.mark.parametrize(("seed", "hosts"), [(0, 3), (3, 1), (6, 5)])
+@pytest.mark.heavy
 def test_the_planner_converges_to_a_balanced_placement(seed: int, hosts: int) -> None:
     simulate(SimulationOptions(seed=seed, hosts=hosts, spares=2, shards=3, learners=(1,), seconds=10.0, planner=True))
 

@@ -80,11 +80,13 @@ def test_invariants_hold_and_the_seeds_together_cover_every_kind_of_fault(first:
         assert not missing, "no seed met these faults"
 
 
+@pytest.mark.heavy
 def test_invariants_hold_with_five_voters() -> None:
     for seed in range(3):
         must_have_been_tested(simulate(SimulationOptions(seed=seed, hosts=5, shards=3, learners=(2, 2), seconds=10.0)))
 
 
+@pytest.mark.heavy
 def test_invariants_hold_with_a_single_voter() -> None:
     for seed in range(3):
         assert simulate(SimulationOptions(seed=seed, hosts=1, shards=1, learners=(1,), seconds=10.0)).acknowledged > 0

@@ -35,6 +35,7 @@ def plant(monkeypatch: pytest.MonkeyPatch) -> Plant:
 
 
 @pytest.mark.replaces_code
+@pytest.mark.heavy
 def test_shrinking_leaves_only_the_faults_that_the_failure_needs(plant: Plant) -> None:
     plant(2, 4)
     heard: list[tuple[int, int]] = []
@@ -48,6 +49,7 @@ def test_shrinking_leaves_only_the_faults_that_the_failure_needs(plant: Plant) -
 
 
 @pytest.mark.replaces_code
+@pytest.mark.heavy
 def test_a_failure_that_needs_no_fault_is_shrunk_to_no_faults(plant: Plant) -> None:
     plant()
     shrunk = shrink(OPTIONS)
@@ -61,6 +63,7 @@ def test_a_passing_seed_is_not_shrunk() -> None:
 
 
 @pytest.mark.replaces_code
+@pytest.mark.heavy
 def test_shrinking_stops_at_the_limit_on_runs(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shrinking, "RUNS_MAX", 3)
     plant(2, 4)
@@ -75,6 +78,7 @@ def test_selecting_all_faults_by_number_gives_the_same_trace() -> None:
     assert simulate(attrs.evolve(options, only_faults=tuple(range(1, 200)))).trace_hash == simulate(options).trace_hash
 
 
+@pytest.mark.heavy
 def test_a_fault_is_unchanged_when_other_faults_are_omitted() -> None:
     def told(only: tuple[int, ...] | None) -> list[str]:
         lines: list[str] = []

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from shardraft.config import HostConfig, Limits
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
@@ -25,6 +27,7 @@ MANY_SNAPSHOTS = HostConfig(
 KINDS = ("small disk", "crash any", "crash learner", "cut learner", "isolate")
 
 
+@pytest.mark.heavy
 def test_invariants_hold_when_snapshots_run_out_of_disk_space() -> None:
     heard: Counter[str] = Counter()
 

@@ -68,6 +68,7 @@ class Scenario:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.heavy
 def test_a_follower_under_a_fast_writer_needs_one_snapshot_and_then_only_the_log(seed: int) -> None:
     """Many times the log's limit is written during the snapshot transfer, yet no second snapshot is needed."""
     scenario = Scenario(seed)
@@ -80,6 +81,7 @@ def test_a_follower_under_a_fast_writer_needs_one_snapshot_and_then_only_the_log
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.heavy
 def test_a_learner_under_a_fast_writer_needs_one_snapshot_and_then_only_the_log(seed: int) -> None:
     scenario = Scenario(seed, learners=(1,))
     (learner,) = scenario.cluster.learners()

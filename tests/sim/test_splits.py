@@ -8,6 +8,7 @@ from tests.sim.split_scenarios import SCENARIOS
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.sweep
 def test_scenario(name):
     SCENARIOS[name](1)
 

@@ -76,6 +76,7 @@ PARTITIONS = {
 
 @pytest.mark.parametrize("name", PARTITIONS)
 @pytest.mark.parametrize("stays_open", [True, False], ids=["half-open", "cut"])
+@pytest.mark.sweep
 def test_transactions_resume_within_five_seconds(name, stays_open):
     hosts, voters, directions = PARTITIONS[name]
     scene = Scene(hosts, voters)
@@ -135,6 +136,7 @@ def test_hosts_send_no_route_signals_while_an_earlier_version_may_be_running():
     assert not scene.signals()
 
 
+@pytest.mark.heavy
 def test_worlds_check_the_progress_of_transactions_under_half_open_links():
     options = SimulationOptions(seed=1, hosts=3, shards=3, seconds=2.5, transactions=True, kinds=(HALF_OPEN,))
     simulation = Simulation(options)

@@ -8,10 +8,12 @@ from tests.sim.transaction_scenarios import SCENARIOS
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.sweep
 def test_scenario(name):
     SCENARIOS[name](0)
 
 
+@pytest.mark.heavy
 def test_the_workload_runs_every_kind_of_operation():
     options = SimulationOptions(seed=1, shards=3, learners=(1,), seconds=3.0, transactions=True, only_faults=())
     checked = simulate(options).checked

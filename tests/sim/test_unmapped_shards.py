@@ -117,6 +117,8 @@ def test_a_split_that_was_recorded_before_the_recovery_is_finished_first():
 
 
 @pytest.mark.parametrize("has_restarted", [False, True])
+@pytest.mark.sweep
+@pytest.mark.replaces_code
 def test_a_repeated_recovery_adds_a_shard_that_the_map_lacks(has_restarted):
     scene = PartialLossScene(learners=(1, 1))
     drop_the_split(scene)
@@ -168,6 +170,7 @@ def test_a_repair_does_not_recover_shards_without_a_quorum():
 
 
 @pytest.mark.parametrize("step", [PushMapRequest, HoldSplitsRequest, ForceRecoverRequest])
+@pytest.mark.sweep
 def test_health_advises_repeating_a_recovery_that_was_interrupted_after_fencing(step):
     scene, seen = PartialLossScene(), set()
     assert not any("again" in each.remedy for each in health(scene).values())

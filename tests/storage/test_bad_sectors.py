@@ -42,6 +42,7 @@ print("read all of it")
 
 
 @pytest.mark.parametrize(("log_format", "reader"), [("text", "main"), ("json", "thread")])
+@pytest.mark.slow
 def test_a_failed_read_of_the_state_exits_with_one_error_line(used: Path, log_format: str, reader: str) -> None:
     ran = subprocess.run(
         [sys.executable, "-c", READS_WHAT_IS_GONE, str(used), log_format, reader],

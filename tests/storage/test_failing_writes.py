@@ -65,6 +65,7 @@ print(last)
 
 
 @pytest.mark.parametrize("file_bytes_max", [1 << 19, (1 << 20) - 1], ids=["in a segment", "making one"])
+@pytest.mark.slow
 def test_no_log_write_is_accepted_after_a_failed_one(used: Path, disk_world: DiskWorld, file_bytes_max: int) -> None:
     """This holds even once space is available again: a sync after a failed sync falsely reports success (fsyncgate)."""
     ran = subprocess.run(

@@ -68,6 +68,7 @@ def test_a_snapshot_is_installed_in_small_transactions(
     assert max(written) < 2 * TRANSACTION_BYTES_MAX
 
 
+@pytest.mark.heavy
 def test_a_crash_before_the_last_transaction_leaves_the_old_state(
     disk_world: DiskWorld, level: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,6 +129,7 @@ def used_bytes(directory: Path) -> int:
     return sum(path.stat().st_blocks * 512 for path in directory.rglob("*") if path.is_file())
 
 
+@pytest.mark.heavy
 def test_a_snapshot_needs_only_its_own_size_in_free_space(disk_world: DiskWorld, disks: dict[Path, int]) -> None:
     """Later snapshots fit too, because they reuse the space of the state that the previous one replaced."""
     table = {b"%03d" % number: Stored(1, os.urandom(20_000)) for number in range(200)}
@@ -158,6 +160,7 @@ def test_a_snapshot_that_does_not_fit_is_refused_at_its_first_chunks(
     assert dict(scanned(target, 1)) == OLD | {b"000": Stored(3, b"goes on")}
 
 
+@pytest.mark.heavy
 def test_a_machine_state_larger_than_a_frame_can_be_transferred_from_level_1_on(disk_world: DiskWorld) -> None:
     results = tuple((number, (), BatchResult(1 + number * 4096, b"\x01" * 4096)) for number in range(25))
     sessions = tuple(SessionRecord(b"%016d" % number, 5, 0, results) for number in range(180))

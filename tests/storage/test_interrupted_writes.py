@@ -137,6 +137,7 @@ def test_a_lost_sector_followed_by_intact_blocks_is_corruption(log: SegmentedLog
             found_terms(log.path)
 
 
+@pytest.mark.heavy
 def test_a_flipped_bit_in_a_header_is_corruption_even_if_the_body_has_zeros(log: SegmentedLog) -> None:
     ends = []
     for index in range(1, 11):

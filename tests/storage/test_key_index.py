@@ -96,6 +96,7 @@ class IndexedHost(WalkedHost):
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.heavy
 def test_every_kind_of_walk_agrees_with_a_sorted_dictionary(disk_world, small_steps, seed):
     host = IndexedHost(disk_world, level=KEY_INDEX_LEVEL - seed % 2, seed=seed)
     host.run(50)
@@ -234,6 +235,7 @@ def flush_each(hosts, operations, count):
         ((16, 16, 480), True, False, False),
     ],
 )
+@pytest.mark.sweep
 def test_the_index_takes_at_most_its_keys_and_40_bytes_each(
     disk_world, monkeypatch, lengths, is_random, is_sorted, is_run
 ):
@@ -317,6 +319,7 @@ def flip_key(key, record):
 
 @pytest.mark.parametrize("change", [flip_record, flip_key])
 @pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.sweep
 def test_a_damaged_block_fails_the_walk_that_reads_it(stored, change, reverse):
     tamper(*stored, change)
     with pytest.raises(StorageError, match="damaged"):
@@ -324,6 +327,7 @@ def test_a_damaged_block_fails_the_walk_that_reads_it(stored, change, reverse):
 
 
 @pytest.mark.parametrize("change", [flip_record, flip_key, lambda key, record: None])
+@pytest.mark.sweep
 def test_background_work_detects_a_damaged_or_lost_block(stored, change):
     tamper(*stored, change)
     with pytest.raises(StorageError, match="the disk changed it"):

@@ -37,6 +37,7 @@ def block_span(before: bytes, after: bytes) -> tuple[int, int]:
     return len(before.rstrip(b"\0")), len(after.rstrip(b"\0"))
 
 
+@pytest.mark.heavy
 def test_a_last_block_with_missing_sectors_is_dropped_as_torn(
     before_and_after: tuple[DiskStore, bytes, bytes], disk_world: DiskWorld
 ) -> None:
@@ -79,6 +80,7 @@ def three_in_flight(disk_world: DiskWorld) -> tuple[DiskStore, bytes, list[Place
     return store, before, placed
 
 
+@pytest.mark.heavy
 def test_blocks_in_flight_are_recovered_up_to_the_first_torn_one(
     three_in_flight: tuple[DiskStore, bytes, list[PlacedBlock]], disk_world: DiskWorld
 ) -> None:
@@ -217,6 +219,7 @@ def test_recovery_rewrites_the_blocks_that_are_not_known_to_be_durable(
     assert (placed[0].at, placed[-1].at + sum(map(len, placed[-1].parts))) in written
 
 
+@pytest.mark.heavy
 def test_a_flipped_bit_anywhere_in_the_last_block_is_corruption_not_a_torn_write(
     before_and_after: tuple[DiskStore, bytes, bytes],
 ) -> None:
@@ -235,6 +238,7 @@ def test_a_flipped_bit_anywhere_in_the_last_block_is_corruption_not_a_torn_write
     assert len(read_log(segment.parent, CLUSTER, HOST).logs.logs[1].terms) == 51
 
 
+@pytest.mark.heavy
 def test_a_flipped_bit_in_any_earlier_block_is_corruption(before_and_after: tuple[DiskStore, bytes, bytes]) -> None:
     store, before, after = before_and_after
     (segment,) = segments_of(store)

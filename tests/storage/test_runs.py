@@ -62,6 +62,7 @@ def assert_holds(store: DiskStore, table: Table) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.sweep
 def test_reads_return_the_newest_value_across_flushes_merges_and_crashes(
     store: DiskStore, disk_world: DiskWorld, seed: int
 ) -> None:
@@ -116,6 +117,7 @@ def test_an_idle_store_merges_all_runs_in_small_steps(store: DiskStore) -> None:
 
 
 @pytest.mark.parametrize("crashes", [True, False])
+@pytest.mark.sweep
 def test_a_flush_or_a_crash_during_an_idle_merge_loses_nothing(
     store: DiskStore, disk_world: DiskWorld, crashes: bool
 ) -> None:
@@ -250,6 +252,7 @@ def test_every_run_is_read_when_an_environment_is_verified(
 
 @pytest.mark.parametrize("rows_max", [1, 2, 7, 1000])
 @pytest.mark.parametrize("bytes_max", [1, 100, 1 << 20])
+@pytest.mark.sweep
 def test_merged_rows_do_not_depend_on_the_batch_size(
     store: DiskStore, monkeypatch: pytest.MonkeyPatch, rows_max: int, bytes_max: int
 ) -> None:
@@ -356,6 +359,7 @@ def test_a_reader_finds_everything_while_a_run_is_replaced(store: DiskStore, mon
     assert {key: store.get(1, key) for key in table} == before, "who still knows the former list has them from there"
 
 
+@pytest.mark.sweep
 def test_merge_transactions_are_larger_while_flushes_saturate_the_thread(
     store: DiskStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -416,6 +416,7 @@ def check_reads(log: SegmentedLog, model: Model) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.sweep
 def test_the_log_matches_its_model_after_any_crash(
     log: SegmentedLog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

@@ -87,6 +87,7 @@ def test_the_keys_of_a_removed_replica_are_freed(tmp_path):
 
 
 @pytest.mark.parametrize(("hosts", "commit_index", "left"), [(1, 0, 1000), (3, 2, 1000), (3, 1, 2000), (3, 0, 3000)])
+@pytest.mark.sweep
 def test_only_committed_deletions_are_applied_from_the_log(tmp_path, hosts, commit_index, left):
     log_deletes(filled(tmp_path, hosts=hosts), commit_index=commit_index)
     result = shrink_state(tmp_path)
@@ -141,6 +142,7 @@ def test_a_merge_that_cannot_fit_is_refused_before_the_file_grows(tmp_path, monk
     assert file.stat().st_size == size_bytes
 
 
+@pytest.mark.heavy
 def test_a_shrink_that_is_killed_loses_nothing_and_leaves_no_file_of_root(tmp_path, monkeypatch):
     """The files are copied after each durable step, which shows what a kill at that point would leave."""
     monkeypatch.setattr(writing, "SMALL_FLUSH_RECORDS_MAX", 100)

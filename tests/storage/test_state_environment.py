@@ -35,6 +35,7 @@ def store(disk_world: DiskWorld) -> DiskStore:
     return store
 
 
+@pytest.mark.heavy
 def test_a_large_flush_is_written_completely(store: DiskStore, disk_world: DiskWorld) -> None:
     random = Random(3)
     values = {b"a" + random.randbytes(12): Stored(number, b"%d" % number) for number in range(40_000)}

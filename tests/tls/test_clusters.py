@@ -30,6 +30,8 @@ from shardraft.tls.authority import Authority
 from shardraft_router import blocking, open_router
 from tests.eventually import eventually
 
+pytestmark = pytest.mark.slow
+
 SECRET = b"for nobody else's eyes"
 
 

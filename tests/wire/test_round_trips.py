@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 
 from shardraft.host.messages import LinkMessage, PeerMessage
@@ -67,6 +68,7 @@ def test_a_hello_round_trips(hello: Hello) -> None:
 
 
 @given(strategies.machine_states)
+@pytest.mark.heavy
 def test_a_machine_state_round_trips(state: MachineState) -> None:
     assert decode_machine_state(encode_machine_state(state)) == state
 

@@ -170,6 +170,7 @@ def test_a_frame_is_written_as_the_library_writes_it(messages: tuple[Any, ...]) 
 
 
 @given(strategies.link_messages)
+@pytest.mark.heavy
 def test_a_link_frame_uses_the_fast_decoder_unless_it_has_a_hello_or_referral(messages: tuple[Any, ...]) -> None:
     if not messages:
         return
@@ -290,6 +291,7 @@ def damage(original: bytes, chance: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize("place", range(len(FORMS)))
+@pytest.mark.sweep
 def test_the_fast_decoder_agrees_with_the_library_on_damaged_messages(place: int) -> None:
     original, quick, slow, decode = FORMS[place]
     chance, agreed = random.Random(place), 0
