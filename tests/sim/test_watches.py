@@ -110,7 +110,7 @@ def test_ten_thousand_watchers_share_a_few_polls_and_name_their_keys_once() -> N
     assert 3 <= len({poll.subscription for poll in polls}) <= 4
     assert len(polls) <= 10
     assert all(not poll.bounds and len(poll.cursors) == 4 for poll in polls)
-    assert held.size_bytes < 150 * len(watchers)
+    assert held.size_bytes < 250 * len(watchers)
 
 
 def test_a_watch_leaves_a_replica_that_is_cut_off_and_comes_back_later() -> None:

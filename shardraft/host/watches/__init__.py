@@ -5,6 +5,7 @@ memory than a fast one.
 
 - ``history``: derives the changes after a revision from the log of one shard.
 - ``polls``: subscriptions, and the polls that wait for a change.
+- ``ranges``: the index that finds the subscriptions of a changed key.
 
 Start with ``Polls.requested`` and ``Polls.turn``.
 """

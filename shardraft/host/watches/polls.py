@@ -1,13 +1,13 @@
 """The long polls of watchers, which wait until a watched key changes or they time out (docs/protocol.md, "Watches").
 
 No changes are queued for a watcher. A poll carries its position in each shard, and is answered from that shard's
-history.
+history. A search that has reached the end of the history is *parked*. New entries are looked up once in an index of all
+watched ranges, and wake only the polls that they match. So the cost of a write does not grow with the other polls.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Sequence
 from heapq import heappop, heappush
 from typing import Final
 
@@ -16,6 +16,7 @@ from shardraft.errors import Conflict, InvalidArgument, Overloaded, ShardraftErr
 from shardraft.host.context import HostContext
 from shardraft.host.replica import Replica
 from shardraft.host.watches.history import EntryChanges
+from shardraft.host.watches.ranges import RangeIndex
 from shardraft.requests import ChangesReply, ChangesRequest, ChangesStatus, ErrorReply, ShardChanges, ShardCursor
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NEVER_US, Revision, ShardId
@@ -24,8 +25,8 @@ IDLE_US: Final = 10_000_000
 """A subscription without a poll is kept for at least this long."""
 _SUBSCRIPTION_BYTES: Final = 4096
 """The approximate memory overhead of a subscription and its poll."""
-_BOUND_BYTES: Final = 48
-"""The approximate memory overhead of each start or end key of a subscription's ranges."""
+_BOUND_BYTES: Final = 96
+"""The approximate memory overhead of each start or end key of a subscription's ranges, including the index."""
 _STEP_BYTES: Final = 4096
 """The cost of checking one poll, or one entry for a poll, as an equivalent number of bytes copied. Decoding an entry
 costs four times as much.
@@ -42,14 +43,22 @@ after a pause, and a full page, are not delayed.
 """
 _CHECK_US: Final = 100_000
 """With many watched shards, the interval at which a busy host checks them for snapshot installs, splits and stops."""
+HOLD_STEPS: Final = 16
+"""The end of a poll's hold is rounded down to a multiple of ``hold_ms`` divided by this number.
+
+Idle polls then time out in groups, and share the cost of waking the host.
+"""
 
 
 class Subscription:
     """The key ranges that one client watches. The host keeps them between polls, so that they are sent only once."""
 
-    def __init__(self, connection: int, number: int, bounds: Sequence[bytes]) -> None:
+    def __init__(self, serial: int, connection: int, request: ChangesRequest) -> None:
+        self.serial = serial
         self.connection = connection
-        self.number = number
+        self.number = request.subscription
+        self.slot_bytes = request.slot_bytes
+        bounds = request.bounds
         self.bounds = bounds
         self.size_bytes = _SUBSCRIPTION_BYTES + _BOUND_BYTES * len(bounds) + sum(map(len, bounds))
         self.poll: HeldPoll | None = None
@@ -66,6 +75,8 @@ class ShardSearch:
         self.revision = cursor.after
         self.applied_index = 0
         self.awaits_fill = False
+        self.is_parked = False
+        """If true, no watched key has changed between ``revision`` and ``WatchedShard.revision``."""
         self.status = ChangesStatus.BEHIND
         self.keys: list[bytes] = []
         self.values: list[bytes | None] = []
@@ -107,11 +118,39 @@ class HeldPoll:
 
 
 class WatchedShard:
-    """The polls that wait for one shard, and the shard's applied index when they were last woken."""
+    """The polls that wait for one shard, and the state of its replica up to which changes have woken them."""
 
-    def __init__(self, applied_index: int) -> None:
-        self.applied_index = applied_index
+    def __init__(self, replica: Replica | None) -> None:
         self.polls: dict[int, HeldPoll] = {}
+        self.replica: Replica | None = None
+        """None if the host had no serving replica."""
+        self.applied_index = 0
+        self.revision = 0
+        self.end = b""
+        self.advance(replica)
+
+    def advance(self, replica: Replica | None) -> None:
+        """Record the current state of ``replica``. The polls that its changes affect must have been woken."""
+        if replica is None or not replica.serving:
+            self.replica, self.applied_index, self.revision = None, 0, 0
+            return
+        machine = replica.machine
+        self.replica, self.end = replica, machine.key_range.end
+        self.applied_index, self.revision = machine.last_applied, machine.revision
+
+    def is_covered_by_history(self, replica: Replica) -> bool:
+        """Return whether the history has all that happened since ``advance``. It lacks splits and snapshots."""
+        machine = replica.machine
+        if replica.installing or machine.key_range.end != self.end:
+            return False
+        return replica.history.first_revision() <= self.revision <= machine.revision
+
+    def unpark(self, search: ShardSearch) -> None:
+        """Move a parked search past the entries that did not wake it, which may have left the history since."""
+        if search.is_parked:
+            search.is_parked = False
+            search.revision = max(search.revision, self.revision)
+            search.applied_index = max(search.applied_index, self.applied_index)
 
 
 class Polls:
@@ -125,6 +164,9 @@ class Polls:
         self._limits = context.config.limits
         self._subscriptions: dict[int, dict[int, Subscription]] = {}
         """The subscriptions, by connection and then by number."""
+        self._by_serial: dict[int, Subscription] = {}
+        self._indexes: dict[int, RangeIndex] = {}
+        """The ranges of the subscriptions, by their ``slot_bytes``. All routers of a cluster send the same value."""
         self._idle: OrderedDict[Subscription, int] = OrderedDict()
         """The subscriptions without a poll, oldest first, each with the time when its last poll was answered."""
         self._held: dict[int, HeldPoll] = {}
@@ -173,12 +215,13 @@ class Polls:
         self._serial += 1
         poll = HeldPoll(self._serial, subscription, request, self._limits)
         subscription.poll = self._held[poll.serial] = self._woken[poll.serial] = poll
-        poll.over_us = now_us + 1000 * min(request.hold_ms, self._limits.deadline_ms_max)
+        hold_us = 1000 * min(request.hold_ms, self._limits.deadline_ms_max)
+        poll.over_us = now_us + hold_us - (now_us + hold_us) % max(1, hold_us // HOLD_STEPS)
         heappush(self._deadlines, (poll.over_us, poll.serial))
         for search in poll.searches:
             local = self._replicas.get(search.shard)
             if search.shard not in self._shards:
-                self._shards[search.shard] = WatchedShard(-1 if local is None else local.machine.last_applied)
+                self._shards[search.shard] = WatchedShard(local)
             self._shards[search.shard].polls[poll.serial] = poll
             self._is_proved(search.shard, request, now_us)  # Request a proof now, so that it arrives before the reply.
             if local is not None:
@@ -192,17 +235,20 @@ class Polls:
             raise InvalidArgument("a poll needs a positive limit, and names each of its shards once")
         if not request.bounds:
             known = self._subscriptions.get(connection, {}).get(request.subscription)
-            if known is None:
+            if known is None or known.slot_bytes != request.slot_bytes:
                 raise Conflict("this host does not have the bounds of the subscription")
             return known
         if list(request.bounds) != sorted(request.bounds):
             raise InvalidArgument("the bounds of a subscription must ascend")
         self._end(connection, request.subscription, now_us)
-        subscription = Subscription(connection, request.subscription, request.bounds)
+        self._serial += 1
+        subscription = Subscription(self._serial, connection, request)
         if self.size_bytes + subscription.size_bytes > self._limits.watch_bytes_max:
             raise Overloaded("this host has reached its limit for watches (watch_bytes_max)", retry_after_ms=1000)
         self.size_bytes += subscription.size_bytes
         self._subscriptions.setdefault(connection, {})[subscription.number] = subscription
+        self._by_serial[subscription.serial] = subscription
+        self._indexes.setdefault(subscription.slot_bytes, RangeIndex()).add(subscription.serial, subscription.bounds)
         return subscription
 
     def _end(self, connection: int, number: int, now_us: int) -> None:
@@ -225,21 +271,28 @@ class Polls:
         del of_connection[subscription.number]
         if not of_connection:
             del self._subscriptions[subscription.connection]
+        del self._by_serial[subscription.serial]
+        index = self._indexes.get(subscription.slot_bytes)
+        if index is not None:  # A subscription whose ranges are all empty does not keep its index alive.
+            index.remove(subscription.serial, subscription.bounds)
+            if index.is_empty:
+                del self._indexes[subscription.slot_bytes]
 
     def _release(self, poll: HeldPoll) -> None:
         poll.subscription.poll = None
         del self._held[poll.serial]
         self._woken.pop(poll.serial, None)
         for search in poll.searches:
-            polls = self._shards[search.shard].polls
-            del polls[poll.serial]
-            if not polls:
+            watched = self._shards[search.shard]
+            watched.unpark(search)
+            del watched.polls[poll.serial]
+            if not watched.polls:
                 del self._shards[search.shard]
 
     # Answering.
 
     def turn(self, now_us: int) -> None:
-        """Check the polls whose shards have applied entries, and answer those that have a result or have timed out."""
+        """Check the polls whose keys have changed, and answer those that have a result or have timed out."""
         if not self._held:
             return
         self._wake(now_us)
@@ -266,45 +319,82 @@ class Polls:
         searches = poll.searches if is_whole else list(poll.unchecked.values())
         poll.unchecked = {}
         for search in searches:
-            search.status = self._search(poll, search, now_us)
+            self._resume(poll, search, now_us)
             poll.has_error |= search.status > ChangesStatus.BEHIND
             if search.status is ChangesStatus.BEHIND:
                 poll.unchecked[search.shard] = search
 
     def _check_outdated(self, poll: HeldPoll, now_us: int) -> None:
-        """Search the shards again that a snapshot install or a split has advanced since their last search.
+        """Search the shards again that have advanced since their last search.
 
-        ``_wake`` may notice those only after ``_CHECK_US``. The reply must not combine an outdated ``CURRENT`` with the
-        freshness proof of the newer state.
+        ``_wake`` may notice a snapshot install or a split only after ``_CHECK_US``. The reply must not combine an
+        outdated ``CURRENT`` with the freshness proof of the newer state.
         """
         for search in poll.searches:
             replica = self._replicas.get(search.shard)
             is_outdated = replica is not None and replica.machine.last_applied != search.applied_index
             if is_outdated and search.status is ChangesStatus.CURRENT:
-                search.status = self._search(poll, search, now_us)
+                self._resume(poll, search, now_us)
 
     def _wake(self, now_us: int) -> None:
         shards = self._flusher.applied_shards
         if len(self._shards) <= FEW_SHARDS_MAX or now_us >= self._check_us:
             shards, self._check_us = list(self._shards), now_us + _CHECK_US
         for shard in shards:
-            watched, replica = self._shards.get(shard), self._replicas.get(shard)
-            if watched is None:
-                continue
-            # Compare the applied index, which also changes on a snapshot install: waiting polls must notice that too.
-            if replica is not None and replica.serving:
-                if replica.machine.last_applied == watched.applied_index:
-                    continue
-                watched.applied_index = replica.machine.last_applied
-            for each in watched.polls.values():
-                each.unchecked[shard] = each.by_shard[shard]
-            self._woken.update(watched.polls)
+            watched = self._shards.get(shard)
+            if watched is not None:
+                self._wake_shard(shard, watched)
         deadlines = self._deadlines
         while deadlines and deadlines[0][0] <= now_us:
             poll = self._held.get(heappop(deadlines)[1])
             if poll is not None:
                 poll.is_over = now_us >= poll.over_us
                 self._woken[poll.serial] = poll
+
+    def _wake_shard(self, shard: ShardId, watched: WatchedShard) -> None:
+        replica = self._replicas.get(shard)
+        if replica is None or replica is not watched.replica or not replica.serving:
+            polls = list(watched.polls.values())
+        elif replica.machine.last_applied == watched.applied_index:  # A snapshot install also changes this index.
+            return
+        elif watched.is_covered_by_history(replica):
+            polls = self._matching_polls(replica, watched.revision)
+        else:
+            polls = list(watched.polls.values())
+        for poll in polls:
+            search = poll.by_shard.get(shard)
+            if search is not None:
+                watched.unpark(search)
+                poll.unchecked[shard] = search
+                self._woken[poll.serial] = poll
+        watched.advance(replica)
+
+    def _matching_polls(self, replica: Replica, revision: Revision) -> list[HeldPoll]:
+        """Return the polls that watch a key that has changed after ``revision``.
+
+        This work needs no budget of its own, because ``turn_apply_bytes_max`` limits the new entries of a turn.
+        """
+        keys: list[bytes] = []
+        while revision < replica.machine.revision:
+            changes = self._changes_after(replica, revision)
+            keys.extend(changes.keys)
+            revision = changes.reached
+        polls: list[HeldPoll] = []
+        for slot_bytes, index in self._indexes.items():
+            for serial in index.owners_of(sorted([key[slot_bytes:] for key in keys])):
+                poll = self._by_serial[serial].poll
+                if poll is not None:
+                    polls.append(poll)
+        return polls
+
+    def _resume(self, poll: HeldPoll, search: ShardSearch, now_us: int) -> None:
+        """Continue a search, and park it if it reaches the end of the history."""
+        watched = self._shards[search.shard]
+        watched.unpark(search)
+        search.status = self._search(poll, search, now_us)
+        if search.status is ChangesStatus.CURRENT and not search.awaits_fill:
+            # If the replica has been replaced, ``watched`` describes the former one, and will wake all its polls.
+            search.is_parked = watched.replica is self._replicas.get(search.shard)
 
     def _search(self, poll: HeldPoll, search: ShardSearch, now_us: int) -> ChangesStatus:
         replica = self._replicas.get(search.shard)
