@@ -460,6 +460,9 @@ struct ChangesReply {
   # One u64 per change.
   deleted @4 :Data;
   # One byte per change: 1 if the key was deleted or has expired.
+  ages @5 :Data;
+  # One i64 per cursor: the replica's state is at most this many microseconds older than the arrival of the poll, or
+  # 2^63 - 1 if that is unknown. Negative for a state from after the arrival. Empty if no age is known, and before 0.4.0.
 }
 
 struct LearnerPlace {

@@ -194,7 +194,9 @@ class Limits:
     turn_read_bytes_max: int = 8 << 20
     """The maximum size of the keys and values returned to readers in one turn; further reads wait for the next turn."""
     replica_wait_ms_max: int = 250
-    """How long a replica waits to satisfy a bounded or causal read before it returns TooStale or NotYet."""
+    """How long a replica waits to satisfy a bounded or causal read before it returns TooStale or NotYet. It waits at
+    least two round trips to the leader, and a learner waits four times as long for a page of a scan.
+    """
     ready_grace_ms: int = 10_000
     """A shard that has had no leader for this long, here and on the hosts that answer, no longer keeps a starting host
     from being ready.
@@ -309,7 +311,11 @@ class Limits:
     snapshot_again_ms_max: int = 300_000
     """The backoff after a failed snapshot transfer doubles up to this."""
     snapshot_keep_ms: int = 10_000
-    """An unused snapshot file is kept this long, so that an interrupted transfer can resume."""
+    """An unused snapshot file is kept this long, for further receivers."""
+    snapshot_resume_ms: int = 180_000
+    """A snapshot file that a learner has received in part is kept this long, so that the transfer can resume. The log
+    after it is kept too, within ``host_log_bytes_max``.
+    """
     hosts_max: int = 256
     """The maximum number of voter hosts in a cluster; further hosts are refused."""
     children_max: int = 32
@@ -352,7 +358,9 @@ class Limits:
     tier.
     """
     parent_hedge_ms: int = 200
-    """If a connection attempt or a proof request gets no answer for this long, another parent is tried as well."""
+    """If a connection attempt or a proof request gets no answer for this long, another parent is tried as well. A
+    proof request gets at least two of its usual round trips.
+    """
     parent_grace_ms: int = 400
     """Once another parent has answered, a learner waits for this time multiplied by its tier before it switches, in
     case the current parent answers too.

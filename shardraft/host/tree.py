@@ -158,11 +158,11 @@ class Tree:
 
     # Proofs.
 
-    def ask(self, shard: ShardId, number: int, ask: LinkMessage, now_us: int) -> None:
+    def ask(self, shard: ShardId, number: int, ask: LinkMessage, now_us: int, round_trip_us: int) -> None:
         """Send or retransmit a learner's newest proof request to its parent."""
         assert self.learner is not None, "only a learner sends proof requests to a parent"
         self._asks[shard] = ask
-        self.learner.proof_requested(shard, number, now_us)
+        self.learner.proof_requested(shard, number, now_us, round_trip_us)
 
     def proved(self, connection: int, shard: ShardId, number: int, index: Index, now_us: int) -> bool:
         """Pass a freshness proof to the learner, even a duplicate. Returns whether it came from a parent, and so is

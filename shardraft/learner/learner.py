@@ -49,7 +49,7 @@ from shardraft.learner.ready import (
     LearnerReady,
     LearnerShard,
 )
-from shardraft.learner.sources import FollowedShard, Sources
+from shardraft.learner.sources import FollowedShard, PartialSnapshot, Sources
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.entry import Entry
 from shardraft.shards.shard_map import ShardMap
@@ -134,8 +134,19 @@ class Learner:
         """
         followed = self._shards[shard]
         followed.acknowledged_index = followed.persisted_index = followed.replica.last_index
-        followed.stalled_since_us = None
+        followed.stalled_since_us = followed.partial = None
         self._sources.due_us = 0
+
+    def chunk_received(self, shard: ShardId, now_us: int) -> None:
+        """Record a chunk from ``snapshot_source``, so that the shard returns to that host if the link breaks."""
+        followed = self._shards[shard]
+        link, partial = followed.source, followed.partial
+        if link is None or followed.peer_snapshot is not None:
+            followed.partial = None  # A parent refers a returning child to the same sibling by itself.
+        elif partial is None or partial.host != link.host:
+            followed.partial = PartialSnapshot(link.host, link.endpoint, now_us)
+        else:
+            partial.took_us, partial.give_up_us = now_us - partial.began_us, None
 
     def snapshot_failed(self, shard: ShardId, now_us: int) -> None:
         """Record that a snapshot of ``shard`` could not be installed.
@@ -154,12 +165,13 @@ class Learner:
 
     # Freshness proofs.
 
-    def proof_requested(self, shard: ShardId, number: int, now_us: int) -> None:
+    def proof_requested(self, shard: ShardId, number: int, now_us: int, round_trip_us: int = 0) -> None:
         """Choose the hosts to which this learner sends its request for a freshness proof. ``number`` identifies the
-        request.
+        request, and ``round_trip_us`` is how long such a request usually takes.
 
         The next ``LearnerReady.proof_requests`` lists the chosen connections.
         """
+        self._shards[shard].round_trip_us = round_trip_us
         self._sources.proof_requested(self._shards[shard], number, now_us)
 
     def proof_received(self, connection: int, shard: ShardId, number: int, index: Index, now_us: int) -> bool:
@@ -343,6 +355,8 @@ class Learner:
             raise BadParent(f"host {message.parent} is below this learner: a loop")
         if link.host not in (NO_HOST, message.parent):
             raise BadParent(f"host {link.host} calls itself host {message.parent}")
+        if link.hello is None:
+            link.round_trip_us = link.received_us - link.opened_us
         link.hello, link.host, link.has_new_map = message, message.parent, True
         self._sources.due_us = 0
 

@@ -29,6 +29,8 @@ class Uplink:
     """The last time at which the link was needed. An unused link is closed."""
     hello: ParentHello | None = None
     """The latest hello of the other host. The link cannot be used before the first has arrived."""
+    round_trip_us: int = 0
+    """How long the first hello took to arrive."""
     has_new_map: bool = False
     """Whether the shard map in ``hello`` has yet to be compared with the learner's."""
     outbox: list[LearnerMessage] = attrs.field(factory=list)
@@ -49,6 +51,8 @@ class _Address:
     as_guest: bool = False
     dialed_us: int = 0
     failures: int = 0
+    busy_until_us: int = 0
+    """The host has sent this learner away because it leads. Until this time it is not preferred to other parents."""
     backoff_until_us: int = 0
     """The end of the backoff. No attempt starts before this time."""
 
@@ -105,6 +109,21 @@ class Parents:
     def is_configured(self, link: Uplink) -> bool:
         """Returns whether ``link`` leads to a configured parent. Always True if no parents are configured."""
         return not self.configured or any(self._link_at(endpoint) is link for endpoint in self.configured)
+
+    def preferred_to(self, link: Uplink, now_us: int) -> list[str]:
+        """Return the configured parents that come before that of ``link`` and are not busy as leaders."""
+        earlier: list[str] = []
+        for endpoint in self.configured:
+            if self._link_at(endpoint) is link:
+                break
+            if now_us >= self._address(endpoint).busy_until_us:
+                earlier.append(endpoint)
+        return earlier
+
+    def mark_busy(self, link: Uplink, until_us: int) -> None:
+        for endpoint in self.configured:
+            if self._link_at(endpoint) is link:
+                self._address(endpoint).busy_until_us = until_us
 
     def reach(self, endpoints: Sequence[str], tried: set[HostId], timeout_us: int, now_us: int, guest: bool) -> Reach:
         """Return a link to the first reachable host in ``endpoints`` that is not in ``tried``, dialing as needed.

@@ -39,6 +39,12 @@ _LINGER_US: Final = 2_000_000
 
 That applies to a link that is only for proofs or snapshots, and to all links while a shard is searching for a source.
 """
+SENDER_WAIT_US_MAX: Final = 10_000_000
+"""The longest wait for the sender of a partial snapshot while another parent is reachable."""
+SIBLING_MARGIN_US: Final = 30_000
+"""A sibling's snapshot is declined if its round trip exceeds twice the parent's by more than this."""
+BUSY_US: Final = 3_600_000_000
+"""How long a learner stays with a later parent after an earlier one has sent it away because it leads."""
 
 _FOLLOWING: Final = {
     AttachOutcome.STREAMING: Following.STREAMING,
@@ -102,6 +108,19 @@ class PeerSnapshot:
 
 
 @attrs.define(slots=True, eq=False)
+class PartialSnapshot:
+    """A snapshot that a parent has begun to send. Only that host can send the rest."""
+
+    host: HostId
+    endpoint: str
+    began_us: int
+    took_us: int = 0
+    """The time from the first chunk to the latest, which starting again would lose."""
+    give_up_us: int | None = None
+    """When to start again with another parent. None unless one is reachable and the sender is not."""
+
+
+@attrs.define(slots=True, eq=False)
 class FollowedShard:
     """The replication state of one shard of a learner."""
 
@@ -118,6 +137,7 @@ class FollowedShard:
     """The index up to which the log is durable. No ``FeedAck`` goes beyond it."""
     trial: Trial | None = None
     peer_snapshot: PeerSnapshot | None = None
+    partial: PartialSnapshot | None = None
 
     searching_since_us: int | None = None
     lacking: set[HostId] = attrs.field(factory=set)
@@ -139,6 +159,8 @@ class FollowedShard:
     proof_number: int | None = None
     """The number of the newest proof request, or None if there has been none."""
     proof_requested_us: int = 0
+    round_trip_us: int = 0
+    """How long a proof request usually takes."""
     unanswered_since_us: int | None = None
     """When the source's timeout for answering a proof request started. None if no request is unanswered."""
     stalled_since_us: int | None = None
@@ -180,6 +202,7 @@ class Sources:
         self._hedge_us = limits.parent_hedge_ms * 1000
         self._lacks_us = limits.parent_lacks_ms_max * 1000
         self._next_leave_us = 0
+        self._busy_until_us = 0
         self._split_from: tuple[ShardMap | None, dict[ShardId, ShardId]] = (None, {})
         """A cache of the shard that each shard was split from, with the map from which it was built."""
 
@@ -188,6 +211,7 @@ class Sources:
         needs.
         """
         self.due_us = NEVER_US
+        self._is_due(self._busy_until_us, now_us)
         if not self.shards:
             if self.shard_map is None:
                 self._reach([*self._parents.configured, *self._parents.referred], set(), now_us, False)
@@ -261,6 +285,8 @@ class Sources:
     def _search(self, followed: FollowedShard, now_us: int) -> None:
         if followed.searching_since_us is None:
             followed.searching_since_us = now_us
+        if followed.partial is not None and self._returns_to_sender(followed, followed.partial, now_us):
+            return
         for link in (self._inherited_link(followed), *self._parents.links.values()):
             if link is not None and link.hello is not None and not link.is_guest and link.host not in followed.lacking:
                 self._follow(followed, link)
@@ -276,6 +302,22 @@ class Sources:
         elif followed.lacking and not reach.is_pending:
             followed.lacking.clear()
             self._pause(followed, now_us)
+
+    def _returns_to_sender(self, followed: FollowedShard, partial: PartialSnapshot, now_us: int) -> bool:
+        """Attach to the sender of ``partial``, or wait for it. Returns False if the search should try all hosts.
+
+        When a broken line returns, hosts answer in arbitrary order. So the wait begins only once another host has
+        answered, and is no longer than starting again would take.
+        """
+        sender = self._reach((partial.endpoint,), followed.lacking, now_us, False).link
+        if sender is not None:
+            self._follow(followed, sender)
+            return True
+        if not any(link.hello is not None for link in self._parents.links.values()):
+            partial.give_up_us = None
+            return False
+        give_up_us = partial.give_up_us = partial.give_up_us or now_us + min(partial.took_us, SENDER_WAIT_US_MAX)
+        return not self._is_due(give_up_us, now_us)
 
     def _candidates(self, followed: FollowedShard, is_wide: bool) -> list[str]:
         parents = self._parents
@@ -327,6 +369,8 @@ class Sources:
         followed.following = followed.last_logged = following
         followed.parent_commit_index = max(followed.parent_commit_index, reply.commit_index)
         self.due_us = 0
+        if following is not Following.COPYING:
+            followed.partial = None
         if not followed.is_replicating:
             self._end_trial(followed)
         if followed.peer_snapshot is not None:
@@ -380,6 +424,7 @@ class Sources:
         if followed.refused_snapshots:
             followed.waits_until_us = now_us + self._limits.snapshot_backoff_us(followed.refused_snapshots)
         followed.refused_snapshots += 1
+        followed.partial = None
         self.due_us = 0
 
     # Snapshots from siblings.
@@ -387,6 +432,9 @@ class Sources:
     def referred(self, followed: FollowedShard, link: Uplink, endpoint: str) -> None:
         """Handle the parent's referral to the sibling at ``endpoint``, if the shard is waiting for a snapshot."""
         if link is followed.source and followed.following is Following.COPYING and followed.peer_snapshot is None:
+            if followed.partial is not None and followed.partial.host == link.host:
+                self._attach(followed, link)  # This declines the referral.
+                return
             self.log_event(followed.replica.shard, link, f"taking a copy from {endpoint}")
             followed.peer_snapshot, followed.source = PeerSnapshot(link, endpoint), None
             self.due_us = 0
@@ -396,8 +444,10 @@ class Sources:
         if followed.source is None and peer_snapshot.index is None:
             reach = self._parents.reach((peer_snapshot.endpoint,), set(), self._lacks_us, now_us, True)
             if reach.link is not None:
-                self._attach(followed, reach.link)
-                return
+                if reach.link.round_trip_us <= 2 * peer_snapshot.parent.round_trip_us + SIBLING_MARGIN_US:
+                    self._attach(followed, reach.link)
+                    return
+                self.log_event(followed.replica.shard, reach.link, "declined its copy: the parent is much nearer")
             if reach.is_pending:
                 self._is_due(reach.due_us, now_us)
                 return
@@ -420,12 +470,15 @@ class Sources:
         followed.proof_number, followed.proof_requested_us = number, now_us
         if followed.unanswered_since_us is None:
             followed.unanswered_since_us = now_us
-            self._is_due(now_us + self._hedge_us, now_us)
+            self._is_due(now_us + self._proof_timeout_us(followed), now_us)
         self._request_proof(followed, followed.source or followed.parent)
         if followed.trial is not None and followed.trial.reason is SwitchReason.UNANSWERED:
             self._request_proof(followed, followed.trial.link)
             if not followed.trial.has_proved:
                 self._request_proof(followed, followed.trial.link, is_probe=True)
+
+    def _proof_timeout_us(self, followed: FollowedShard) -> int:
+        return max(self._hedge_us, 2 * followed.round_trip_us)
 
     def _request_proof(self, followed: FollowedShard, link: Uplink | None, *, is_probe: bool = False) -> None:
         if link is not None and link.level >= HEALING_LEVEL:
@@ -468,6 +521,8 @@ class Sources:
         if now_us < self._next_leave_us:
             return
         self._next_leave_us = now_us + self._limits.parent_return_ms_max * 1000
+        self._busy_until_us = now_us + BUSY_US
+        self._parents.mark_busy(link, self._busy_until_us)
         for followed in self.shards.values():
             if followed.source is link and followed.is_replicating and followed.trial is None:
                 followed.trial = Trial(SwitchReason.LEADS, now_us, {link.host})
@@ -494,7 +549,7 @@ class Sources:
         since_us = followed.unanswered_since_us
         if since_us is None or source.level < HEALING_LEVEL:
             return False
-        return self._is_due(since_us + self._hedge_us, now_us)
+        return self._is_due(since_us + self._proof_timeout_us(followed), now_us)
 
     def _other_reason(self, followed: FollowedShard, source: Uplink, now_us: int) -> SwitchReason | None:
         if not followed.is_replicating:
@@ -505,7 +560,7 @@ class Sources:
             # If local writes are pending, the local disk explains the missing entries, and the source is not at fault.
             if followed.persisted_index >= followed.replica.last_index:
                 return SwitchReason.STALLED
-        if not self._preferred_endpoints(followed, source):
+        if not self._preferred_endpoints(followed, source, now_us):
             followed.return_us, followed.returns = None, 0
             return None
         if followed.return_us is None:
@@ -515,27 +570,30 @@ class Sources:
             return None
         followed.return_us = None
         followed.returns += 1
-        return SwitchReason.SPLIT if self._parents.is_configured(source) else SwitchReason.FALLBACK
+        is_split = self._parents.is_configured(source) and self._inherited_link(followed) is not None
+        return SwitchReason.SPLIT if is_split else SwitchReason.FALLBACK
 
-    def _preferred_endpoints(self, followed: FollowedShard, source: Uplink) -> list[str]:
+    def _preferred_endpoints(self, followed: FollowedShard, source: Uplink, now_us: int) -> list[str]:
         """Return the parents that the shard should leave ``source`` for, best first. Empty if ``source`` is the best.
 
         A shard never leaves a configured parent for one that is not configured.
         """
         parents, inherited = self._parents, self._inherited_link(followed)
         configured = [] if parents.is_configured(source) else list(parents.configured)
-        if inherited is None or inherited is source:
+        if inherited is None:
+            return configured or parents.preferred_to(source, now_us)
+        if inherited is source:
             return configured
         if parents.is_configured(inherited):
             return [inherited.endpoint, *configured]
-        return [*configured, inherited.endpoint] if configured else []
+        return [*configured, inherited.endpoint] if configured else parents.preferred_to(source, now_us)
 
     def _advance_trial(self, followed: FollowedShard, trial: Trial, source: Uplink, now_us: int) -> None:
         link = trial.link
         has_won = trial.has_proved and (trial.reason is not SwitchReason.UNANSWERED or now_us >= trial.due_us)
         if has_won and trial.reason is SwitchReason.UNANSWERED and not trial.is_confirming:
             trial.is_confirming, trial.has_proved = True, False
-            trial.due_us = now_us + (self._hedge_us << min(trial.rounds, _DOUBLINGS_MAX))
+            trial.due_us = now_us + (self._proof_timeout_us(followed) << min(trial.rounds, _DOUBLINGS_MAX))
             self._request_proof(followed, link, is_probe=True)
         elif link is not None and has_won and trial.attached_index is None:
             self._parents.become_child(link)
@@ -553,7 +611,7 @@ class Sources:
         is_wide = trial.reason is SwitchReason.STALLED or (is_unanswered and has_lasted)
         endpoints = self._candidates(followed, True) if is_wide else list(self._parents.configured)
         if trial.reason in (SwitchReason.FALLBACK, SwitchReason.SPLIT):
-            endpoints = self._preferred_endpoints(followed, source)
+            endpoints = self._preferred_endpoints(followed, source, now_us)
         reach = self._reach(endpoints, trial.tried, now_us, True)
         if is_unanswered and reach.link is None and not reach.is_pending:
             trial.tried = {source.host}
@@ -563,7 +621,7 @@ class Sources:
         self.due_us = 0
         link = trial.link = reach.link
         if is_unanswered:
-            trial.due_us = now_us + (self._hedge_us << min(trial.rounds, _DOUBLINGS_MAX))
+            trial.due_us = now_us + (self._proof_timeout_us(followed) << min(trial.rounds, _DOUBLINGS_MAX))
             trial.rounds += int(link is not None)
             self._request_proof(followed, link)
             self._request_proof(followed, link, is_probe=True)

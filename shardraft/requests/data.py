@@ -220,6 +220,8 @@ class ShardChanges:
     keys: Sequence[bytes]
     values: Sequence[bytes | None]
     revisions: Sequence[Revision]
+    age_us: int | None = None
+    """The state is at most this much older than the poll's arrival: negative if it is from later. None if unknown."""
 
 
 @attrs.frozen(slots=True)

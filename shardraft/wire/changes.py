@@ -17,6 +17,7 @@ BOUNDS_MAX: Final = 16_384
 _FIXED_WORDS: Final = 32
 _CURSOR: Final = struct.Struct("<QI")
 _SHARD: Final = struct.Struct("<QQIB?")
+_UNKNOWN_AGE: Final = 2**63 - 1
 
 
 def encode_changes_request(request: ChangesRequest) -> bytes:
@@ -62,13 +63,16 @@ def encode_changes_reply(reply: ChangesReply) -> bytes:
     shards = reply.shards
     keys = [key for shard in shards for key in shard.keys]
     values = [value or b"" for shard in shards for value in shard.values]
-    words = (items_bytes(keys) + items_bytes(values)) // 8 + 2 * len(keys) + 2 * len(shards)
+    words = (items_bytes(keys) + items_bytes(values)) // 8 + 2 * len(keys) + 4 * len(shards)
     message = load("client").Reply.new_message(_FIXED_WORDS + words)
     message.requestId = reply.request_id
     changes = message.init("changes")
     changes.shards = b"".join(
         [_SHARD.pack(s.applied_index, s.revision, len(s.keys), int(s.status), s.is_proved) for s in shards]
     )
+    if any(shard.age_us is not None for shard in shards):
+        ages = [_UNKNOWN_AGE if shard.age_us is None else shard.age_us for shard in shards]
+        changes.ages = struct.pack(f"<{len(ages)}q", *ages)
     if keys:
         changes.keys = keys
         changes.values = values
@@ -87,10 +91,15 @@ def decode_changes_reply(request_id: int, changes: Any) -> ChangesReply:
     values = [None if is_deleted else value for value, is_deleted in zip(written, deleted, strict=True)]
     shards: list[ShardChanges] = []
     end = 0
-    for index, revision, count, status, is_proved in records:
+    packed_ages: bytes = changes.ages
+    ages = struct.unpack(f"<{len(records)}q", packed_ages) if packed_ages else (_UNKNOWN_AGE,) * len(records)
+    for position, (index, revision, count, status, is_proved) in enumerate(records):
+        age_us = None if ages[position] == _UNKNOWN_AGE else ages[position]
         own = slice(end, end + count)
         end += count
         shards.append(
-            ShardChanges(ChangesStatus(status), is_proved, index, revision, keys[own], values[own], revisions[own])
+            ShardChanges(
+                ChangesStatus(status), is_proved, index, revision, keys[own], values[own], revisions[own], age_us
+            )
         )
     return ChangesReply(request_id, tuple(shards))

@@ -142,7 +142,8 @@ def test_a_source_that_sends_to_a_slow_learner_accepts_a_delegation() -> None:
     del scenario.cluster.processes[9]
     scenario.come_back()
     scenario.cluster.run(1)
-    assert scenario.senders() == [scenario.source.host.host]
+    assert count_events(scenario.source, "copy begun") == 2
+    assert count_events(scenario.leader, "the order failed") == 0
 
 
 def test_the_leader_sends_the_snapshot_at_once_if_the_source_is_at_its_transfer_limit() -> None:

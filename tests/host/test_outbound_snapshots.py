@@ -381,3 +381,13 @@ def test_a_followers_snapshot_does_not_wait_for_those_of_learners() -> None:
     source.turn()
     assert not source.outbound.is_full
     assert {target for target, _ in source.want(FOLLOWER).chunks} == {FOLLOWER}
+
+
+def test_a_snapshot_that_a_learner_has_in_part_is_kept_for_snapshot_resume_ms() -> None:
+    source = Source()
+    source.want(learner(1))
+    source.turn()
+    source.reply(learner(1), FIRST_ID, 1)
+    source.outbound.forget_connection(1, 0)
+    assert source.later(Limits().snapshot_resume_ms // 1000 - 1).commands == ()
+    assert source.later(1).commands == (DropSnapshot(FIRST_ID),)

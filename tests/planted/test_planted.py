@@ -98,6 +98,8 @@ KNOWN = {
         "proof-asked-before-the-reader-came",
         "proof-before-own-commit",
         "proof-counts-before-it-is-applied",
+        "new-learner-trusts-its-parent",
+        "new-replica-serves-at-once",
         "proof-of-a-former-ask",
         "proof-without-a-round",
         "token-forgets-what-was-read",

@@ -3,6 +3,7 @@
 A learner sends a proof request (``Ask``) to its parent, and a follower to its leader, which runs ReadIndex. The reply
 is a ``Proof``. Every host answers from a proof that it already has if that is fresh enough, so the leader's load does
 not grow with the read tree. Each host measures time only on its own clock, and nothing is sent while nobody reads.
+Waits, retransmissions and refreshes follow the measured round trip of the requests.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ With a limit of one, each tier would double the latency of a linearizable read. 
 of each child that wait at this host: beyond it, the child's oldest request is dropped.
 """
 REPEAT_US: Final = 100_000
-"""The interval at which an unanswered proof request is retransmitted."""
+"""The shortest interval at which an unanswered proof request is retransmitted. The longest is four times as long."""
 TURN_ASKS_MAX: Final = 128
 """The most proof requests that a host sends in one turn. A watch of all shards needs their proofs at the same time."""
 _REPEATING_SHARDS: Final = 128
@@ -46,6 +47,15 @@ _BACKGROUND_US: Final = 2_000_000
 """How long an unanswered proof request is retransmitted after the last read. This gives a learner time to find a better
 parent.
 """
+DISTANT_US: Final = 20_000
+"""From this round trip on, a timer refreshes a shard's proof, so that occasional readers need not wait for one."""
+KEEP_FRESH_US: Final = 5_000_000
+"""How long that timer runs after a read."""
+ROUND_TRIP_US_MAX: Final = 1_000_000
+"""A longer round trip counts as this long, because it more likely measures an outage than a distance."""
+_ROUND_TRIPS: Final = 4
+_SCAN_WAITS: Final = 4
+"""A scan at a learner waits this many times as long as a get, because a page is costly to fetch from further away."""
 _TICK_US: Final = 1
 _MILLION: Final = 1_000_000
 
@@ -133,6 +143,13 @@ class _ShardProofs:
         self.repeat_us = NEVER_US
         self.unanswered_since_us = NEVER_US
         self.refresh_us = 0
+        self.round_trip_us = 0
+        """The second longest of ``_round_trips_us``: one may include an election, and short ones ended at a parent."""
+        self._round_trips_us: list[int] = []
+        self.kept_age_us = 0
+        """The age below which the timer keeps the proof until ``kept_until_us``. It next fires at ``kept_due_us``."""
+        self.kept_until_us = 0
+        self.kept_due_us = NEVER_US
         self.readers: list[tuple[_ProofWaiter, Index, Done]] = []
         """The local waiters, each with the minimum index that it needs and its callback."""
         self.children: dict[tuple[HostId, int], dict[int, _ProofWaiter]] = {}
@@ -186,6 +203,7 @@ class _ShardProofs:
         proof = _HeldProof(number, index, age_us, asked_us, now_us)
         self.asks = [later for later in self.asks if later[0].number > number]
         self.unanswered_since_us = now_us if self.asks else NEVER_US
+        self._measure(now_us - asked_us)
         if not (age_us or self.first_index):
             self.first_index = index
         youngest = self.youngest
@@ -197,6 +215,13 @@ class _ShardProofs:
             self.offer(waiter, proof)
             self.may_ask |= waiter.lacks_proof
         self.due_us = 0
+
+    def _measure(self, took_us: int) -> None:
+        recent = self._round_trips_us
+        recent.append(min(took_us, ROUND_TRIP_US_MAX))
+        if len(recent) > _ROUND_TRIPS:
+            del recent[0]
+        self.round_trip_us = sorted(recent)[max(0, len(recent) - 2)]
 
     def waiters(self) -> list[_ProofWaiter]:
         waiters = [reader[0] for reader in self.readers]
@@ -210,14 +235,17 @@ class _ShardProofs:
         """Return the age bound for a new request, or None if those in flight may suffice or are at their limit."""
         if len(self.asks) >= ASKS_MAX:
             return None
-        lacking = [(each.age_us_max or 0, each.after) for each in self.waiters() if each.lacks_proof]
+        lacking = [(each.age_us_max or 0, each.after, each.arrived_us) for each in self.waiters() if each.lacks_proof]
         if not lacking:
             return None
         age_us_max = min(lacking)[0]
         if not self.asks:
             return age_us_max
-        newest = self.asks[-1][0]
-        arrived_later = any(bound == 0 and after >= newest.number for bound, after in lacking)
+        newest, asked_us = self.asks[-1]
+        arrived_later = any(
+            after >= newest.number and (bound == 0 or arrived_us - asked_us > bound)
+            for bound, after, arrived_us in lacking
+        )
         return age_us_max if arrived_later or age_us_max < newest.age_us_max else None
 
     def is_stuck_since(self, since_us: int) -> bool:
@@ -249,7 +277,7 @@ class Proofs:
         self._touch = context.touch
         self._shards: dict[ShardId, _ShardProofs] = {}
         self._active: dict[ShardId, _ShardProofs] = {}
-        """The shards that have waiters."""
+        """The shards that have waiters, or whose timer is running."""
 
     @property
     def can_ask(self) -> bool:
@@ -288,12 +316,22 @@ class Proofs:
                 # arrives.
                 replica.history.pin(replica.machine.revision, now_us)
             done = partial(self._reads.waited, replica, pending)
-            self.wait(replica, age_us_max, request.index_min, request.timeout_ms, now_us, done)
+            is_page = isinstance(request, ScanRequest) and request.within != NO_KEYS
+            waits = _SCAN_WAITS if is_page and not isinstance(replica, Voter) else 1
+            self.wait(replica, age_us_max, request.index_min, request.timeout_ms, now_us, done, waits)
 
     def age_us(self, replica: Replica, now_us: int) -> int | None:
         """Return an upper bound on the age of the applied state, or None before the first proof. Sends nothing."""
         shard = self._of(replica)
         return shard.age_us(shard.applied(), now_us)
+
+    def age_before(self, replica: Replica, arrived_us: int) -> int | None:
+        """Return at most how much older the applied state is than ``arrived_us``: negative if it is from later."""
+        shard = self._of(replica)
+        proof = shard.applied()
+        if proof is None or proof.asked_us <= arrived_us:
+            return shard.age_us(proof, arrived_us)
+        return proof.age_us - (proof.asked_us - arrived_us - _TICK_US) * (_MILLION - self._rho_ppm) // _MILLION
 
     def first_index(self, replica: Replica, now_us: int) -> Index:
         """Return the shard's commit index at some time after ``replica`` was built, or else request it and return 0."""
@@ -305,7 +343,8 @@ class Proofs:
     def keep_fresh(self, replica: Replica, age_us_max: int | None, now_us: int) -> int | None:
         """Return ``age_us``, and request a fresher proof in the background for later readers.
 
-        A proof is requested once the age exceeds half of ``age_us_max``, or every ``REFRESH_US`` if that is None.
+        A proof is requested once the age exceeds half of ``age_us_max``, or every ``REFRESH_US`` if that is None. Far
+        from the leader, a timer requests them instead.
         """
         shard = self._of(replica)
         age_us = shard.age_us(shard.applied(), now_us)
@@ -313,10 +352,40 @@ class Proofs:
             if now_us >= shard.refresh_us:
                 shard.refresh_us = now_us + REFRESH_US
                 self._ask_ahead(shard, REFRESH_US // 2, now_us)
+        elif DISTANT_US <= shard.round_trip_us < 2 * age_us_max:
+            if shard.kept_due_us == NEVER_US or age_us_max < shard.kept_age_us:
+                shard.kept_age_us = age_us_max
+                self._refresh(shard, now_us)
+            if age_us_max == shard.kept_age_us:
+                shard.kept_until_us = now_us + KEEP_FRESH_US
         elif age_us is None or age_us > age_us_max // 2:
             # Request half the bound. With the full bound, the parent would send the same proof again.
             self._ask_ahead(shard, age_us_max // 2, now_us)
         return age_us
+
+    def _refresh(self, shard: _ShardProofs, now_us: int) -> None:
+        """Request a proof that stays below ``kept_age_us`` until its successor arrives, and schedule that successor."""
+        age_us_max, round_trip_us = shard.kept_age_us, shard.round_trip_us
+        interval_us = age_us_max // 2 if 4 * round_trip_us < age_us_max else age_us_max // 4
+        spare_us = max(0, age_us_max - interval_us - round_trip_us)
+        shard.background = waiter = self._waiter(shard, spare_us // 2, now_us, _BACKGROUND_US)
+        self._activate(shard, waiter)
+        # Multiples of the interval, so that the requests of all shards share a frame.
+        shard.kept_due_us = now_us + min(interval_us - now_us % interval_us, KEEP_FRESH_US)
+        shard.due_us = min(shard.due_us, shard.kept_due_us)
+
+    def arrival_us(self, replica: Replica, age_us_max: int, now_us: int) -> int:
+        """Return when a proof that is requested now should have arrived.
+
+        Returns ``now_us`` if none is expected, or if the replica has one that is not much older than ``age_us_max``.
+        """
+        shard, age_us = self._of(replica), self.age_us(replica, now_us)
+        if (age_us is not None and age_us <= 2 * age_us_max) or self._is_stuck(shard, now_us):
+            return now_us
+        return now_us + shard.round_trip_us * 5 // 4
+
+    def _is_stuck(self, shard: _ShardProofs, now_us: int) -> bool:
+        return shard.is_stuck_since(now_us - max(self._wait_us, 2 * shard.round_trip_us))
 
     def _ask_ahead(self, shard: _ShardProofs, age_us_max: int, now_us: int) -> None:
         former = shard.background
@@ -329,19 +398,27 @@ class Proofs:
                 self._activate(shard, waiter)
 
     def wait(
-        self, replica: Replica, age_us_max: int | None, index_min: Index, timeout_ms: int, now_us: int, done: Done
+        self,
+        replica: Replica,
+        age_us_max: int | None,
+        index_min: Index,
+        timeout_ms: int,
+        now_us: int,
+        done: Done,
+        waits: int = 1,
     ) -> None:
         """Call ``done`` once the state is proved to be at most ``age_us_max`` old as of ``now_us``, and ``index_min``
         is applied.
 
         Otherwise ``done`` gets an error within a quarter of ``timeout_ms``, so that the client can try other replicas.
         It gets the error without a wait if no proof can be requested, or if the replica has been stuck for
-        ``replica_wait_ms_max``.
+        ``replica_wait_ms_max`` and two round trips. It waits for ``waits`` times that setting, or two round trips.
         """
         shard = self._of(replica)
-        is_futile = shard.is_stuck_since(now_us - self._wait_us)
+        wait_us = max(waits * self._wait_us, 2 * shard.round_trip_us)
+        is_futile = self._is_stuck(shard, now_us)
         is_futile |= age_us_max is not None and not self._can_prove(replica)
-        waiter = self._waiter(shard, age_us_max, now_us, 0 if is_futile else min(self._wait_us, timeout_ms * 250))
+        waiter = self._waiter(shard, age_us_max, now_us, 0 if is_futile else min(wait_us, timeout_ms * 250))
         shard.readers.append((waiter, index_min, done))
         self._activate(shard, waiter)
         if not waiter.lacks_proof:
@@ -378,12 +455,13 @@ class Proofs:
 
     def _asked(self, shard: _ShardProofs, child: tuple[HostId, int], ask: Ask, now_us: int) -> None:
         asks = shard.children.get(child, {})
+        wait_us = max(_CHILD_WAIT_US, 2 * shard.round_trip_us)
         if ask.number in asks:
             # The request is a retransmission, so only extend its wait. Treating it as a new request would multiply the
             # requests from tier to tier.
-            asks[ask.number].until_us = now_us + _CHILD_WAIT_US
+            asks[ask.number].until_us = now_us + wait_us
             return
-        waiter = self._waiter(shard, ask.age_us_max, now_us, _CHILD_WAIT_US)
+        waiter = self._waiter(shard, ask.age_us_max, now_us, wait_us)
         if waiter.age_us is not None:
             self._send_proof(child, Proof(ask.shard, ask.number, waiter.index, waiter.age_us))
             return
@@ -447,11 +525,12 @@ class Proofs:
     def _send(self, shard: _ShardProofs, now_us: int) -> None:
         replica, ask = shard.replica, shard.asks[-1][0]
         shard.sent_to = self._leader_host(replica)
-        shard.repeat_us = now_us + REPEAT_US * min(4, 1 + len(self._active) // _REPEATING_SHARDS)
+        repeat_us = max(REPEAT_US * (1 + len(self._active) // _REPEATING_SHARDS), shard.round_trip_us * 5 // 4)
+        shard.repeat_us = now_us + min(repeat_us, 4 * REPEAT_US)
         if not self._can_prove(replica):
             return
         if not isinstance(replica, Voter):
-            self._tree.ask(ask.shard, ask.number, ask, now_us)
+            self._tree.ask(ask.shard, ask.number, ask, now_us, shard.round_trip_us)
         elif replica.raft.leading is not None:
             replica.confirm(ask.number)
             self._touch(replica)
@@ -514,15 +593,19 @@ class Proofs:
 
     def _plan(self, shard: _ShardProofs, now_us: int) -> None:
         """Schedule the next check of the waiters, and abandon the requests in flight if no waiter needs a proof."""
+        if now_us >= shard.kept_until_us:
+            shard.kept_due_us = NEVER_US
+        elif now_us >= shard.kept_due_us:
+            self._refresh(shard, now_us)
         background = shard.background
         if background is not None and (not background.lacks_proof or now_us >= background.until_us):
             shard.background = None
         waiters = shard.waiters()
-        shard.due_us = min([waiter.until_us for waiter in waiters], default=NEVER_US)
+        shard.due_us = min([shard.kept_due_us, *[waiter.until_us for waiter in waiters]])
         awaited = [max(waiter.index, index_min) for waiter, index_min, _ in shard.readers if not waiter.lacks_proof]
         shard.due_index = min(awaited, default=0)
         if not any(waiter.lacks_proof for waiter in waiters):
             shard.asks.clear()
             shard.unanswered_since_us = NEVER_US
-        if not waiters:
+        if shard.due_us == NEVER_US:
             del self._active[shard.replica.shard]

@@ -5,7 +5,7 @@ delays the repair of a voter. Further ones wait in FIFO order. Together they sen
 ``snapshot_bytes_per_second_max``, which they share round-robin, one chunk at a time.
 
 Transfers of one shard share a spooled snapshot as long as the log has the entries after it. An unused snapshot is
-retained for ``snapshot_keep_ms``, so that a transfer can resume after a broken connection.
+retained for ``snapshot_keep_ms``, or for ``snapshot_resume_ms`` if a learner has received only a part of it.
 
 If a snapshot cannot be spooled or read back, no new snapshot of that shard is created for a backoff that starts at
 ``snapshot_again_ms_min``. Transfers that need a new snapshot during the backoff fail immediately.
@@ -42,7 +42,10 @@ class _Snapshot:
     """The store's description of the snapshot. None while it is being spooled."""
     senders: int = 0
     """The number of transfers that use the snapshot. It is never dropped while this is positive."""
-    unused_since_us: int = 0
+    kept_until_us: int = 0
+    """When the snapshot is dropped if it is unused."""
+    partial: int = 0
+    """How many more transfers to learners were interrupted than have finished since. Those learners may come back."""
     is_current: bool = True
     """Whether new transfers may use the snapshot. If False, it is dropped as soon as it is unused."""
 
@@ -231,7 +234,7 @@ class OutboundSnapshots:
             due.append(0)  # A chunk could not be read in the last turn. The next turn reports the failure.
         due += [transfer.sender.next_deadline_us for transfer in self._transfers.values()]
         due += [
-            snapshot.unused_since_us + self._keep_us
+            snapshot.kept_until_us
             for snapshot in self._snapshots.values()
             if snapshot.senders == 0 and snapshot.spooled is not None
         ]
@@ -405,19 +408,25 @@ class OutboundSnapshots:
             self._end(key, now_us)
 
     def _end(self, key: _Key, now_us: int) -> None:
-        snapshot = self._transfers.pop(key).snapshot
+        transfer = self._transfers.pop(key)
+        snapshot = transfer.snapshot
         snapshot.senders -= 1
-        snapshot.unused_since_us = now_us
+        if key[1] == NO_HOST and transfer.sender.is_partial:
+            snapshot.partial += 1
+        elif key[1] == NO_HOST and transfer.sender.state is SenderState.FINISHED:
+            snapshot.partial = max(0, snapshot.partial - 1)
+        resume_us = self._limits.snapshot_resume_ms * 1000 if snapshot.partial else 0
+        snapshot.kept_until_us = now_us + max(self._keep_us, resume_us)
         self._drop_if_unused(snapshot, now_us)
 
     def _drop_if_unused(self, snapshot: _Snapshot, now_us: int) -> None:
-        """Drop ``snapshot`` if no transfer uses it, and it is obsolete or has been unused for ``snapshot_keep_ms``.
+        """Drop ``snapshot`` if no transfer uses it, and it is obsolete or has been unused for long enough.
 
         A snapshot that is still being spooled is checked again when the store has finished it.
         """
         if snapshot.senders or snapshot.spooled is None:
             return
-        if not snapshot.is_current or now_us - snapshot.unused_since_us >= self._keep_us:
+        if not snapshot.is_current or now_us >= snapshot.kept_until_us:
             del self._snapshots[snapshot.snapshot_id]
             self._commands.append(DropSnapshot(snapshot.snapshot_id))
 

@@ -287,6 +287,7 @@ class SnapshotService:
         source = learner.snapshot_source(connection, chunk.shard)
         if source == NO_HOST:
             return
+        learner.chunk_received(chunk.shard, now_us)
         receiver = self._receiver(chunk.shard)
         receiver.abandon_unless_from(source)
         received = receiver.receive(source, chunk, replica.last_index, now_us)

@@ -175,6 +175,11 @@ class SnapshotSender:
         """When the current wait for the receiver began. None while no reply is outstanding."""
 
     @property
+    def is_partial(self) -> bool:
+        """Whether the receiver has some chunks and may come back for the rest."""
+        return self._next_number > 0 and self.state is not SenderState.FINISHED
+
+    @property
     def index(self) -> Index:
         """The snapshot's index. The snapshot must have been spooled."""
         assert self._spooled is not None

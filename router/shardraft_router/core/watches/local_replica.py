@@ -78,7 +78,18 @@ class ReplicaPoller(Poller):
         # Measure the age from when the poll was sent, not from when the reply arrived, because the reply may have been
         # delayed for any time.
         as_of_us = attempt.sent_us - PROOF_PERIODS * self._hold_us - 1
-        self._replica.apply(cursor, page, as_of_us if page.is_proved else UNPROVED_US, link.tier)
+        age_us = page.age_us
+        if age_us is not None:
+            as_of_us = attempt.sent_us - age_us - abs(age_us) * self._exchange.limits.rho_ppm // _MILLION - 2
+        elif not page.is_proved:
+            as_of_us = UNPROVED_US
+        self._replica.apply(cursor, page, min(as_of_us, now_us), link.tier)
+
+    def _check_freshness(self, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int) -> None:
+        # Far from the leader, a proof may be older than requested and still last until the next reply.
+        if not page.is_proved and page.age_us is not None and page.age_us <= (_PERIODS_PER_AGE - 2) * self._hold_us:
+            page = attrs.evolve(page, is_proved=True)
+        super()._check_freshness(cursor, page, link, now_us)
 
 
 class LocalReplica:
