@@ -305,7 +305,7 @@ REPLIES: Final[dict[str, ClientReply]] = {
         4,
         (
             ShardChanges(ChangesStatus.TOO_OLD, False, 5, 9, [], [], ()),
-            ShardChanges(ChangesStatus.BEHIND, True, 13, 44, [b"a", b"b", b"a"], [b"1", b"", None], (41, 42, 44)),
+            ShardChanges(ChangesStatus.BEHIND, True, 13, 44, [b"a", b"b", b"a"], [b"1", b"", None], (41, 42, 44), -150),
         ),
     ),
     "ordered_scan": OrderedScanReply(

@@ -58,6 +58,11 @@ def test_a_reservation_from_before_ranges_has_none() -> None:
     assert form.decode(older) == attrs.evolve(form.sample, bounds=())
 
 
+def test_the_changes_of_version_0_3_0_have_no_ages() -> None:
+    decoded = decode_reply((GOLDEN / "older" / "reply_changes_0_3_0.bin").read_bytes())
+    assert list(decoded.shards) == [attrs.evolve(each, age_us=None) for each in samples.REPLIES["changes"].shards]
+
+
 def test_the_links_of_version_0_2_0_are_unknown() -> None:
     decoded = decode_reply((GOLDEN / "older" / "reply_status_0_2_0.bin").read_bytes())
     assert decoded == samples.REPLIES["status"]

@@ -82,9 +82,9 @@ class ShardSearch:
         self.values: list[bytes | None] = []
         self.revisions: list[Revision] = []
 
-    def result(self, is_proved: bool) -> ShardChanges:
+    def result(self, is_proved: bool, age_us: int | None) -> ShardChanges:
         return ShardChanges(
-            self.status, is_proved, self.applied_index, self.revision, self.keys, self.values, self.revisions
+            self.status, is_proved, self.applied_index, self.revision, self.keys, self.values, self.revisions, age_us
         )
 
 
@@ -105,6 +105,7 @@ class HeldPoll:
         """Whether the poll has found a change, and so must be answered."""
         self.is_over = False
         """Whether the poll's ``hold_ms`` has passed."""
+        self.arrived_us = 0
         self.over_us = 0
         """When the poll's ``hold_ms`` passes."""
         self.has_error = False
@@ -217,16 +218,19 @@ class Polls:
         subscription.poll = self._held[poll.serial] = self._woken[poll.serial] = poll
         hold_us = 1000 * min(request.hold_ms, self._limits.deadline_ms_max)
         poll.over_us = now_us + hold_us - (now_us + hold_us) % max(1, hold_us // HOLD_STEPS)
-        heappush(self._deadlines, (poll.over_us, poll.serial))
+        poll.arrived_us = now_us
         for search in poll.searches:
             local = self._replicas.get(search.shard)
             if search.shard not in self._shards:
                 self._shards[search.shard] = WatchedShard(local)
             self._shards[search.shard].polls[poll.serial] = poll
-            self._is_proved(search.shard, request, now_us)  # Request a proof now, so that it arrives before the reply.
+            # Request a proof now, and hold the poll until it arrives. Without one, the watcher would leave this host.
+            if not self._is_proved(search.shard, request, now_us) and local is not None and hold_us:
+                poll.over_us = max(poll.over_us, self._proofs.arrival_us(local, request.age_ms_max * 1000, now_us))
             if local is not None:
                 for replica in self._history_chain(local, search.revision):
                     replica.history.pin(max(search.revision, replica.machine.splits.first_revision), now_us)
+        heappush(self._deadlines, (poll.over_us, poll.serial))
 
     def _subscribe(self, connection: int, request: ChangesRequest, now_us: int) -> Subscription:
         if not self._proofs.can_ask:
@@ -487,5 +491,8 @@ class Polls:
         shards: list[ShardChanges] = []
         for each in poll.searches:
             is_proved = self._is_proved(each.shard, poll.request, now_us)
-            shards.append(each.result(is_proved))
+            replica, age_us = self._replicas.get(each.shard), None
+            if replica is not None and replica.serving and replica.has_caught_up:
+                age_us = self._proofs.age_before(replica, poll.arrived_us)
+            shards.append(each.result(is_proved, age_us))
         self._outbox.reply(poll.subscription.connection, ChangesReply(poll.request.request_id, tuple(shards)))
