@@ -5,6 +5,7 @@ import json
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
 import httpx
 import pytest
@@ -163,3 +164,8 @@ def test_options_and_limits(url):
     assert "small" not in cache
     with pytest.raises(ImproperlyConfigured, match="pool_class"):
         ShardraftCache(url, {"OPTIONS": {"pool_class": ""}}).get("key")
+
+
+def test_a_timeout_may_be_a_timedelta():
+    cache = ShardraftCache("", {"TIMEOUT": timedelta(days=1)})
+    assert (cache.get_backend_timeout(), cache.get_backend_timeout(timedelta(minutes=1))) == (86_400, 60)
