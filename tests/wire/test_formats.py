@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from pathlib import Path
 from typing import get_args
 
@@ -171,6 +172,7 @@ def all_below(base: type) -> set[type]:
 def test_every_message_between_hosts_has_a_kind_and_a_sample() -> None:
     of_peers = (*samples.PEER_MESSAGES, *samples.DELEGATION_MESSAGES, *samples.LEVEL_NOTICES, *samples.PROOFS)
     of_peers += samples.TRANSACTION_MESSAGES
+    gc.collect()  # attrs replaces each class that has slots, and the original stays a subclass until it is collected.
     kinds = set(get_args(PeerMessage)) - {ShardMessage} | all_below(ShardMessage)
     assert kinds == set(PEER_KINDS) == {type(message) for message in of_peers}
     of_links = (*samples.LINK_MESSAGES, *samples.PROOFS)
