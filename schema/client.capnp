@@ -752,8 +752,9 @@ struct PlannerConfig {
   loadWindowMs @12 :UInt64 = 60000;
   # The time over which load is averaged.
   busyOperationsPerSecond @13 :UInt64 = 10000;
-  # The planner splits shards and transfers leaderships because of load only on a host whose leaders together serve at
-  # least this many operations per second.
+  # A host is busy if its leaders together serve at least this many operations per second.
+  busyPercent @14 :UInt64 = 60;
+  # A host is also busy if its main loop is busy for at least this share of the time.
 }
 
 struct RecordSplitRequest {
@@ -865,6 +866,12 @@ struct SurveyReply {
   # `RecordSplitRequest.intent`); empty if there are none.
   level @12 :UInt32;
   # The feature level in use. 0 before version 0.2.0.
+  leaderPriority @13 :Int8 = -1;
+  # The host's leader priority; -1 before version 0.4.0.
+  busyPercent @14 :Int8 = -1;
+  # The share of the last load window for which the main loop was busy; -1 if unknown.
+  sustainedPercent @15 :UInt8;
+  # The main loop's lowest share of CPU time in the last three load windows; 0 if it transferred a snapshot in them.
 }
 
 struct TransferReply {

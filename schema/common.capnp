@@ -224,6 +224,19 @@ struct HostPlace {
   # "HOST:PORT".
 }
 
+struct HostLabel {
+  # The options for placement that a voter host last reported.
+
+  host @0 :UInt32;
+  # The host id.
+  version @1 :UInt64;
+  # Of two labels of one host, the higher version wins.
+  domain @2 :Text;
+  # The host's failure domain. If empty, the planner uses the host's address.
+  leaderPriority @3 :UInt8;
+  # The planner gives a shard's leadership to a voter with the highest priority.
+}
+
 struct Mark {
   # The latest value of one operator setting, which is identified by `kind` and `host`.
 
@@ -264,4 +277,7 @@ struct ShardMap {
   splits @8 :Data;
   # Every split since the cluster was founded, in order, each a record followed by its boundary:
   #     epoch u64 | parent u32 | child u32 | length of the boundary u16
+  labels @9 :List(HostLabel);
+  # Ascending by host. A host without a label has no failure domain of its own, and leader priority 1. Versions before
+  # 0.4.0 drop the labels, and the placement coordinator restores them from the hosts' reports.
 }

@@ -471,8 +471,12 @@ class PlannerConfig:
     load_window_ms: int = 60_000
     """A shard's load is its operations per second at the leader, averaged over at least this long."""
     busy_operations_per_second: int = 10_000
-    """The planner splits shards and transfers leaderships because of load only on a host whose leaders together serve
-    at least this many operations per second.
+    """A host is busy if its leaders together serve at least this many operations per second. The planner transfers
+    leaderships and splits shards because of load only to relieve a busy host.
+    """
+    busy_percent: int = 60
+    """A host is also busy if its main loop is busy for at least this share of ``load_window_ms``. With a value above
+    100, only ``busy_operations_per_second`` applies.
     """
 
     def __init__(self, **settings: int) -> None:

@@ -14,6 +14,7 @@ from shardraft.admin.health import Health, health_of, needs_planner_state
 from shardraft.admin.members import WITHIN_SECONDS, MemberChange, ShardChange, change_hosts
 from shardraft.admin.procedure import OnProgress, Procedure, Result
 from shardraft.admin.recover import RecoveryPlan, SavedBackup, recover
+from shardraft.admin.selection import Selection
 from shardraft.admin.splits import Reshaping, ShardSplit
 from shardraft.admin.view import ClusterView
 from shardraft.errors import (
@@ -51,6 +52,17 @@ def _number_of(given: object, name: str, lowest: int = 0, highest: int = _ID_MAX
     if not isinstance(number, int) or not lowest <= number <= highest:
         raise InvalidArgument(f"{name} must be an int from {lowest} to {highest}, not {number!r}")
     return int(number)
+
+
+def _selection_of(given: object, name: str) -> list[HostId | str]:
+    """Return the host ids and failure domains in ``given``, which is one of them or a collection."""
+    given = plain(given)
+    items = [given]
+    if isinstance(given, Iterable) and not isinstance(given, str | bytes | bytearray | memoryview):
+        items = [plain(each) for each in given]
+    if not items:
+        raise InvalidArgument(f"{name} must name at least one host or failure domain")
+    return [each if isinstance(each, str) and not each.isdecimal() else _number_of(each, name) for each in items]
 
 
 def _address_of(given: object, name: str) -> str:
@@ -111,12 +123,13 @@ class Admin:
         deadline_us = self._driver.begin(timeout_seconds)
         return await collect_view(self._driver, deadline_us, prove_ages=bool(prove_ages), learners=bool(learners))
 
-    async def health(self, *, can_stop: HostId | None = None, timeout_seconds: Duration | None = None) -> Health:
+    async def health(self, *, can_stop: Selection | None = None, timeout_seconds: Duration | None = None) -> Health:
         """Return the cluster's health, with reasons and remedies. An unreachable cluster is reported, not raised.
 
-        With ``can_stop``, the result's ``can_stop.safe`` says whether that host can be stopped now.
+        With ``can_stop``, the result's ``can_stop.safe`` says whether those hosts can be stopped together now. It is a
+        host id, the name of a failure domain, or a list of these.
         """
-        can_stop = None if can_stop is None else _number_of(can_stop, "can_stop")
+        can_stop = None if can_stop is None else _selection_of(can_stop, "can_stop")
         deadline_us = self._driver.begin(timeout_seconds)
         view = await collect_view(self._driver, deadline_us, prove_ages=True, learners=True)
         state = await collect_state(self._driver, view, deadline_us) if needs_planner_state(view) else None
@@ -199,25 +212,29 @@ class Admin:
         return await self._run(operations.host_reports(), timeout_seconds)
 
     async def drain(
-        self, host: HostId, *, undo: bool = False, check: bool = False, timeout_seconds: Duration | None = None
+        self, host: Selection, *, undo: bool = False, check: bool = False, timeout_seconds: Duration | None = None
     ) -> None:
         """Tell the planner to move all replicas off ``host``, or with ``undo`` to use it again. Does not wait.
 
         With ``check``, raises ``Conflict`` if the planner is off or too few hosts would remain. Without it, the drain
         is accepted and waits until it becomes possible.
+
+        ``host`` is an id, the name of a failure domain, or a list of these. A drain may put a majority of a shard's
+        voters in one failure domain, which ``health`` then reports.
         """
-        host = _number_of(host, "host")
+        host = _selection_of(host, "host")
         precondition = checks.check_drain if check and not undo else None
         await self._run(operations.set_mark(MarkKind.DRAIN, host, int(not undo), precondition), timeout_seconds)
 
     async def away(
-        self, host: HostId, seconds: Duration, *, check: bool = False, timeout_seconds: Duration | None = None
+        self, host: Selection, seconds: Duration, *, check: bool = False, timeout_seconds: Duration | None = None
     ) -> None:
         """Put ``host`` into maintenance mode for ``seconds``: it leads no shard and is not replaced. 0 ends that.
 
-        With ``check``, raises ``Conflict`` if a shard would lose its quorum while the host is down.
+        With ``check``, raises ``Conflict`` if a shard would lose its quorum while the host is down. ``host`` is an id,
+        the name of a failure domain, or a list of these.
         """
-        host = _number_of(host, "host")
+        host = _selection_of(host, "host")
         seconds = float(seconds) if isinstance(seconds, Decimal) else seconds_of(seconds, "seconds")
         if not seconds >= 0:
             raise InvalidArgument(f"seconds must be 0 or more, not {seconds:g}")

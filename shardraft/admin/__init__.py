@@ -8,7 +8,8 @@ Start with ``procedure``, then read ``operations``.
 - ``operations``: short operations, such as a leadership transfer.
 - ``members``: adding, removing and replacing hosts.
 - ``splits``: splitting a shard.
-- ``checks``: safety checks before a drain or maintenance.
+- ``selection``: selecting hosts by id or by failure domain.
+- ``checks``: safety checks and warnings before a drain, maintenance or a change of voters.
 - ``inventory``: finding and downloading replicas without a leader.
 - ``backup``: taking a backup.
 - ``cut``: choosing snapshots that agree on transactions.

@@ -1,13 +1,17 @@
-"""Safety checks for taking a host out of service. Each raises ``Conflict`` with the reason and the remedy."""
+"""Safety checks for taking hosts out of service. A check raises ``Conflict`` with the reason and the remedy."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
 from shardraft.admin.procedure import listed
 from shardraft.errors import Conflict, InvalidArgument
+from shardraft.placement.domains import Domains
 from shardraft.placement.planner import admitted_drains, hosts_needed
 from shardraft.placement.state import ClusterState, HostState, ShardState
 from shardraft.reporting import counted
-from shardraft.types import HostId
+from shardraft.requests.admin import named
+from shardraft.types import HostId, ShardId
 
 
 def find_host(state: ClusterState, host: HostId) -> HostState:
@@ -16,8 +20,8 @@ def find_host(state: ClusterState, host: HostId) -> HostState:
     return state.hosts[host]
 
 
-def shards_on(state: ClusterState, host: HostId) -> list[ShardState]:
-    return [shard for shard in state.shards if host in shard.hosts]
+def shards_on(state: ClusterState, *hosts: HostId) -> list[ShardState]:
+    return [shard for shard in state.shards if not shard.hosts.isdisjoint(hosts)]
 
 
 def check_planner_is_on(state: ClusterState) -> None:
@@ -25,29 +29,57 @@ def check_planner_is_on(state: ClusterState) -> None:
         raise Conflict("the planner is off, so nothing would move: switch it on with shardraft plan --on")
 
 
-def check_drain(state: ClusterState, host: HostId) -> None:
-    """Check that the planner can move all replicas off ``host``."""
-    if find_host(state, host).drain or not shards_on(state, host):
+def check_drain(state: ClusterState, hosts: Sequence[HostId]) -> None:
+    """Check that the planner can move all replicas off ``hosts``."""
+    if not shards_on(state, *[host for host in hosts if not find_host(state, host).drain]):
         return
     check_planner_is_on(state)
-    draining = admitted_drains(state) | {host}
+    draining = admitted_drains(state) | {*hosts}
     left = [other for other in state.hosts if other not in draining and not state.is_dead(other)]
     if len(left) < hosts_needed(state):
         raise Conflict(
-            f"draining host {host} would leave {counted(len(left), 'live host')}, "
+            f"draining {named('host', hosts)} would leave {counted(len(left), 'live host')}, "
             f"and shards need {hosts_needed(state)}: add another host first"
         )
 
 
-def check_maintenance(state: ClusterState, host: HostId) -> None:
-    """Check that every shard keeps its quorum without ``host`` and the hosts that are down or in maintenance."""
-    if not find_host(state, host).answers:
-        return  # The host is already down, so its maintenance cannot cost a quorum.
-    absent = {host, *(other for other, each in state.hosts.items() if each.away_ms or not each.answers)}
-    for shard in shards_on(state, host):
+def check_maintenance(state: ClusterState, hosts: Sequence[HostId]) -> None:
+    """Check that every shard keeps its quorum without ``hosts`` and the hosts that are down or in maintenance."""
+    # The maintenance of a host that is already down cannot cost a quorum.
+    running = [host for host in hosts if find_host(state, host).answers]
+    absent = {*hosts, *(other for other, each in state.hosts.items() if each.away_ms or not each.answers)}
+    for shard in shards_on(state, *running):
         left = {*shard.voters} - absent - {*shard.stopped}
         if 2 * len(left) <= len(shard.voters):
             raise Conflict(
-                f"without host {host}, shard {shard.shard} would have no majority ({len(left)} of {len(shard.voters)} "
-                "voters): bring the other hosts back first (see shardraft hosts)"
+                f"without {named('host', hosts)}, shard {shard.shard} would have no majority ({len(left)} of "
+                f"{len(shard.voters)} voters): bring the other hosts back first (see shardraft hosts)"
             )
+
+
+def drain_warnings(state: ClusterState, hosts: Sequence[HostId]) -> list[str]:
+    """Return a warning if the hosts that can take over from ``hosts`` would hold a majority in one failure domain."""
+    domains, changes = Domains(state), []
+    usable = [host for host, each in state.hosts.items() if each.answers and not (each.drain or each.away_ms)]
+    for shard in shards_on(state, *hosts):
+        voters = {*shard.voters} - {*hosts}
+        while len(voters) < len(shard.voters) and (free := {*usable} - voters - {*hosts}):
+            voters.add(min([(domains.shared_pairs([*voters, host]), host) for host in free])[1])
+        changes.append((shard, voters))
+    return _majority_warnings(domains, changes)
+
+
+def member_warnings(state: ClusterState, add: HostId, remove: HostId, shards: Sequence[ShardId]) -> list[str]:
+    """Return a warning if adding and removing these voters of ``shards`` puts a majority in one failure domain."""
+    added = {add} & state.hosts.keys()
+    changes = [(each, ({*each.voters} | added) - {remove}) for each in state.shards if each.shard in shards]
+    return _majority_warnings(Domains(state), changes)
+
+
+def _majority_warnings(domains: Domains, changes: Iterable[tuple[ShardState, set[HostId]]]) -> list[str]:
+    shards = [shard.shard for shard, voters in changes if domains.new_majority(shard.voters, voters)]
+    warning = (
+        f"warning: one failure domain will hold a majority of the voters of {named('shard', shards)}, so its failure "
+        "stops all writes there and its loss can lose data; to avoid that, add a host in another domain"
+    )
+    return [warning] if shards else []

@@ -1,4 +1,4 @@
-"""The health verdict for a cluster, and whether one host can be stopped safely (docs/monitoring.md)."""
+"""The health verdict for a cluster, and whether hosts can be stopped safely (docs/monitoring.md)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ import attrs
 from shardraft.admin.contact import CONNECTING_MS_MAX, Contact, contact_of
 from shardraft.admin.recover_health import FencedHosts, may_be_recovered, unreachable_ranges
 from shardraft.admin.redundancy import shortages
+from shardraft.admin.selection import Selection, selected_hosts
 from shardraft.admin.view import ClusterView, ShardView
+from shardraft.errors import InvalidArgument
 from shardraft.levels import SPLITS_LEVEL
 from shardraft.placement.reshaping import dominant_shard
 from shardraft.placement.state import ClusterState
@@ -30,6 +32,7 @@ _UNJUDGED_REMEDY: Final = (
     "check this client's network, name lookups and certificates, or check again on one of the hosts"
 )
 _STALLED_REMEDY: Final = "start the hosts that are down; for those that are running, see their own findings"
+_TOGETHER_REMEDY: Final = "stop fewer hosts at a time; `shardraft shards` shows the voters of each shard"
 _QUOTA_REMEDY: Final = "delete keys, raise state_bytes_max under [limits] and restart the process, or add a host"
 _REMEDIES: Final = {
     "cluster-unreachable": "check the endpoints and certificates, and that the hosts are running",
@@ -56,6 +59,7 @@ _REMEDIES: Final = {
     "would-lose-quorum": "wait until the other voters are running and have caught up",
     "too-few-voters": "add voters with `shardraft member add`, or accept the outage",
     "unknown-host": "look the id up with `shardraft status`",
+    "unknown-domain": "look the domain up with `shardraft hosts`",
     CATCHING_UP: "wait until it is ready before you stop another host",
     _CONFLICT: 'decide which cluster to keep; see "Emptied volumes" in docs/operating.md',
     DISK_STALLED: "check that machine's disk; if it stays stalled, replace the host or learner",
@@ -78,11 +82,13 @@ class Finding:
 
 @attrs.frozen(slots=True)
 class StopCheck:
-    """Whether every shard of ``host`` keeps a working quorum without it. If not, ``findings`` says why."""
+    """Whether every shard of ``hosts`` keeps a working quorum without all of them. If not, ``findings`` says why."""
 
     host: HostId
+    """The first of ``hosts``, or 0 if a failure domain is unknown."""
     safe: bool
     findings: tuple[Finding, ...]
+    hosts: tuple[HostId, ...] = ()
 
 
 @attrs.frozen(slots=True)
@@ -98,8 +104,8 @@ class Health:
         return attrs.asdict(self)
 
 
-def health_of(view: ClusterView, can_stop: HostId | None = None, state: ClusterState | None = None) -> Health:
-    """Return the cluster's health and, if ``can_stop`` is given, whether that host can be stopped now.
+def health_of(view: ClusterView, can_stop: Selection | None = None, state: ClusterState | None = None) -> Health:
+    """Return the cluster's health and, if ``can_stop`` is given, whether those hosts can be stopped now.
 
     Stuck splits and shards that should be split are reported only if ``state`` is given; see ``needs_planner_state``.
     """
@@ -136,10 +142,15 @@ def needs_planner_state(view: ClusterView) -> bool:
     return has_cancelled or not view.all_led or not view.shard_map.is_reshaping or may_be_recovered(view)
 
 
-def check_stop(view: ClusterView, host: HostId) -> StopCheck:
-    """Check whether ``host`` can be stopped now. If information is missing, stopping it is reported as unsafe."""
-    findings = tuple(_obstacles(view, host))
-    return StopCheck(host, not findings, findings)
+def check_stop(view: ClusterView, selection: Selection) -> StopCheck:
+    """Check whether the selected hosts can be stopped together now. If information is missing, that is unsafe."""
+    try:
+        hosts = selected_hosts(selection, view.domains)
+    except InvalidArgument as error:
+        unknown = _finding("unavailable", "unknown-domain", str(error))
+        return StopCheck(NO_HOST, False, (unknown if view.hosts else _cluster_unreachable(view),))
+    findings = tuple(_obstacles(view, set(hosts)))
+    return StopCheck(hosts[0], not findings, findings, hosts)
 
 
 def conflict_findings(view: ClusterView) -> list[Finding]:
@@ -158,7 +169,7 @@ def domain_warnings(view: ClusterView) -> list[Finding]:
     findings = []
     for domain in sorted({shard.majority_domain for shard in view.shards} - {""}):
         shards = [shard.shard for shard in view.shards if shard.majority_domain == domain]
-        hosts = [reply.host for reply in view.hosts if reply.domain == domain]
+        hosts = [host for host, each in view.domains.items() if each == domain]
         reason = f"failure domain {domain!r} holds a majority of the voters of {named('shard', shards)}"
         findings.append(_finding("warning", "domain-majority", reason, hosts, shards))
     return findings
@@ -397,29 +408,31 @@ def _of_process(reply: StatusReply) -> Iterator[Finding]:
         yield _finding("warning", "certificate", reason, hosts)
 
 
-def _obstacles(view: ClusterView, host: HostId) -> Iterator[Finding]:
+def _obstacles(view: ClusterView, stopping: set[HostId]) -> Iterator[Finding]:
     if not view.hosts or not view.shards:
         yield _cluster_unreachable(view)
         return
     if view.address_problem:
         yield _addresses_unreachable(view)
         return
-    shards = [shard for shard in view.shards if host in shard.voting]
+    shards = [shard for shard in view.shards if stopping & shard.voting]
     known = {each.host for each in view.processes} | {each.host for each in view.unreachable}
-    if not shards and host not in known | {edge.child for edge in view.edges}:
+    known |= {edge.child for edge in view.edges} | {host for shard in shards for host in shard.voting}
+    for host in sorted(stopping - known):
         yield _finding("unavailable", "unknown-host", f"this cluster has no host or learner {host}", [host])
     contact = contact_of(view)
     yield from _leaderless(shards, contact)
-    small = [shard.shard for shard in shards if not shard.is_quorum(shard.voting - {host})]
+    small = [shard.shard for shard in shards if not shard.is_quorum(shard.voting - stopping)]
     if small:
-        reason = f"too few voters in {named('shard', small)} to form a quorum without host {host}"
-        yield _finding("unavailable", "too-few-voters", reason, [host], small)
-    excluded = {host, *(reply.host for reply in view.hosts if reply.readiness.ready is False)}
+        reason = f"too few voters in {named('shard', small)} to form a quorum without {named('host', stopping)}"
+        finding = _finding("unavailable", "too-few-voters", reason, sorted(stopping), small)
+        yield finding if len(stopping) == 1 else attrs.evolve(finding, remedy=_TOGETHER_REMEDY)
+    excluded = {*stopping, *(reply.host for reply in view.hosts if reply.readiness.ready is False)}
     at_risk = []
     for shard in shards:
         remaining = set(shard.in_sync) - excluded
         if shard.leader != NO_HOST and shard.shard not in small and not shard.is_quorum(remaining):
-            at_risk.append((shard.voting - remaining - {host}, shard))
+            at_risk.append((shard.voting - remaining - stopping, shard))
     for hosts, ids in _grouped(at_risk):
         verb = "is" if len(hosts) == 1 else "are"
         reason = f"{named('shard', ids)} would have no quorum: {named('host', hosts)} {verb} down, behind or not ready"

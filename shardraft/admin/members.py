@@ -11,6 +11,7 @@ from typing import Final
 import attrs
 
 from shardraft.admin import operations
+from shardraft.admin.checks import member_warnings
 from shardraft.admin.procedure import (
     OnProgress,
     Procedure,
@@ -108,6 +109,9 @@ def change_hosts(
     planner = None
     with suppress(ShardraftError):  # Clusters at feature level 0 have no planner.
         planner = state_of((yield from operations.host_reports()))
+    affected = [each.shard for each in shards if change.applies_to(each)]
+    for warning in member_warnings(planner, change.add, change.remove, affected) if planner else ():
+        yield from report(on_progress, warning)
     if planner and change.add in planner.hosts and planner.hosts[change.add].drain:
         yield from operations.set_mark(MarkKind.DRAIN, change.add, 0)
     rollout = _Rollout(change, planner, until_us, on_progress, is_for_all_shards=shard is None)

@@ -8,6 +8,7 @@ from itertools import cycle
 from typing import Final
 
 from shardraft.admin.procedure import Outcome, Procedure, Sleep, expect, known_map, new_deadline, now, request_all
+from shardraft.admin.selection import Selection, selected_hosts
 from shardraft.errors import (
     Applied,
     Conflict,
@@ -120,21 +121,27 @@ def host_reports() -> Procedure[tuple[HostReport, ...]]:
 
 
 def set_mark(
-    kind: MarkKind, host: HostId, value: int, check: Callable[[ClusterState, HostId], None] | None = None
+    kind: MarkKind,
+    selection: Selection,
+    value: int,
+    check: Callable[[ClusterState, Sequence[HostId]], None] | None = None,
 ) -> Procedure[None]:
     """Store a *mark*, an operator setting such as a drain, in the shard map of every reachable host.
 
-    ``check`` may reject the change by raising. The placement coordinator updates the unreachable hosts later.
+    The marks of all selected hosts are stored together. ``check`` may reject the change by raising. The placement
+    coordinator updates the unreachable hosts later.
     """
     deadline_us = yield from new_deadline()
     replies = yield from host_reports()
+    state, shard_map = state_of(replies), map_of(replies)
+    hosts = selected_hosts(selection, state.domains)
     if check is not None:
-        check(state_of(replies), host)
-    shard_map = map_of(replies)
-    if kind in (MarkKind.DRAIN, MarkKind.AWAY) and shard_map.host_by_id(host) is None:
-        raise _unknown_host(host)
+        check(state, hosts)
+    for host in hosts:
+        if kind in (MarkKind.DRAIN, MarkKind.AWAY) and shard_map.host_by_id(host) is None:
+            raise _unknown_host(host)
     reachable = {reply.host for reply in replies}
-    request = PushMapRequest(0, map_to_push(replies, (kind, host, value)))
+    request = PushMapRequest(0, map_to_push(replies, *[(kind, host, value) for host in hosts]))
     endpoints = [each.endpoint for each in shard_map.hosts if each.host in reachable]
     outcomes = yield from request_all(endpoints, request, deadline_us, changes=True)
     if not any(isinstance(outcome, AddressReply) for outcome in outcomes):

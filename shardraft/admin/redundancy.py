@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from shardraft.admin.view import ClusterView
-from shardraft.placement.planner import VOTERS
+from shardraft.placement.draft import VOTERS
 from shardraft.requests.admin import named
 from shardraft.shards.marks import MarkKind
 from shardraft.types import NO_HOST, HostId, ShardId

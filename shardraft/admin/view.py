@@ -181,6 +181,11 @@ class ClusterView:
         return _process_lag(reply, self.shards)
 
     @property
+    def domains(self) -> dict[HostId, str]:
+        """The failure domain of each voter host, including those that are down. Empty where it is unknown."""
+        return _domains(self.hosts, self.shard_map)
+
+    @property
     def all_led(self) -> bool:
         return bool(self.shards) and all(shard.leader != NO_HOST for shard in self.shards)
 
@@ -200,7 +205,7 @@ def view_of(
         for status in reply.shards:
             replicas.setdefault(status.shard, {})[reply.host] = status
     shards = tuple(_shard_view(number, replicas[number], mapped.get(number)) for number in sorted(replicas))
-    domains = {reply.host: reply.domain for reply in hosts}
+    domains = _domains(hosts, shard_map)
     if len(set(domains.values())) > 1:
         shards = tuple(attrs.evolve(shard, majority_domain=_majority_domain(shard, domains)) for shard in shards)
     learners = tuple(
@@ -357,6 +362,11 @@ def _works(replica: ShardStatus | None) -> bool:
     A replica in term 0 has had no contact, as on a host whose volume was emptied.
     """
     return replica is not None and replica.role != "stopped" and replica.term > 0
+
+
+def _domains(hosts: Sequence[StatusReply], shard_map: ShardMap | None) -> dict[HostId, str]:
+    stored = {each.host: shard_map.domain_of(each.host) for each in shard_map.hosts} if shard_map else {}
+    return stored | {reply.host: reply.domain or stored.get(reply.host, "") for reply in hosts}
 
 
 def _majority_domain(shard: ShardView, domains: dict[HostId, str]) -> str:

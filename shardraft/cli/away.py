@@ -7,17 +7,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from shardraft.admin.selection import Selection, selected_hosts
 from shardraft.cli.common import (
     json_of,
     json_option,
-    positive_id,
     print_done,
     target_of,
     target_options,
 )
 from shardraft.cli.operating import operate
-from shardraft.placement.planner import in_words
-from shardraft.types import HostId
+from shardraft.cli.selecting import host_or_domain
+from shardraft.placement.state import state_of
+from shardraft.placement.steps import in_words
 
 if TYPE_CHECKING:
     from shardraft_router import Router
@@ -36,32 +37,37 @@ def duration(text: str) -> float:
 
 
 @click.command("away")
-@click.argument("host", type=positive_id, metavar="ID")
+@click.argument("selection", type=host_or_domain, nargs=-1, required=True, metavar="ID|DOMAIN...")
 @click.option("--for", "seconds", type=duration, metavar="TIME", help="How long from now, such as 30m, 1h or 2d.")
 @click.option("--undo", is_flag=True, help="End maintenance mode now.")
 @json_option
 @target_options
-def away_command(host: HostId, seconds: float | None, undo: bool, as_json: bool, **target: Any) -> int:
+def away_command(selection: Selection, seconds: float | None, undo: bool, as_json: bool, **target: Any) -> int:
     """Put a host into maintenance mode: it transfers its leaderships, keeps its replicas, and is not replaced.
 
     \b
     shardraft away 2 --for 1h
     shardraft away 2 --undo
+    shardraft away machine-1 --for 1h
 
-    Refused if a shard would lose its quorum, counting hosts that are already down or in maintenance.
+    A failure domain stands for all its hosts. Refused if a shard would lose its quorum, counting hosts that are already
+    down or in maintenance.
     """
     if (seconds is None) != undo:
         raise click.UsageError("give either --for TIME or --undo")
 
     async def away(router: Router) -> int:
-        await router.admin.away(host, seconds or 0, check=True)
+        hosts = selected_hosts(selection, state_of(await router.admin.survey()).domains)
+        await router.admin.away(hosts, seconds or 0, check=True)
         away_ms = round((seconds or 0) * 1000)
         line = (
             "is not in maintenance"
             if undo
             else f"is in maintenance for {in_words(away_ms)}: until then it is not replaced"
         )
-        print_done(json_of({"id": host, "away_ms": away_ms}) if as_json else f"host {host} {line}")
+        value = {"id": hosts[0], "ids": list(hosts), "away_ms": away_ms}
+        for text in [json_of(value)] if as_json else [f"host {host} {line}" for host in hosts]:
+            print_done(text)
         return 0
 
     return operate(target_of(**target), away, "see shardraft hosts")

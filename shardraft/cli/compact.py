@@ -9,6 +9,7 @@ import click
 
 from shardraft.cli.common import json_option, positive_id, target_of, target_options
 from shardraft.cli.operating import Done, Report, for_each, operate
+from shardraft.cli.selecting import single_option
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.reporting import size_in_words
 from shardraft.requests import StatusReply
@@ -27,7 +28,7 @@ class _Replica:
 
 
 @click.command("compact")
-@click.option("--shard", type=positive_id, metavar="N", help="This shard only.")
+@single_option("--shard", type=positive_id, metavar="N", help="This shard only.")
 @json_option
 @target_options
 def compact_command(shard: ShardId | None, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> int:

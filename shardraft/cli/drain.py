@@ -2,26 +2,29 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 import time
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from shardraft.admin.checks import check_planner_is_on, find_host, shards_on
+from shardraft.admin.checks import check_planner_is_on, drain_warnings, find_host, shards_on
+from shardraft.admin.selection import selected_hosts
 from shardraft.cli.common import (
     json_of,
     json_option,
-    positive_id,
     print_done,
     target_of,
     target_options,
 )
 from shardraft.cli.operating import operate
+from shardraft.cli.selecting import host_or_domain
 from shardraft.errors import Conflict, DeadlineExceeded
 from shardraft.placement.planner import Action, describe, plan
 from shardraft.placement.state import state_of
 from shardraft.reporting import counted
+from shardraft.requests.admin import named
 from shardraft.types import HostId, ShardId
 
 if TYPE_CHECKING:
@@ -31,7 +34,7 @@ _POLL_SECONDS: Final = 0.5
 
 
 @click.command("drain")
-@click.argument("host", type=positive_id, metavar="ID")
+@click.argument("selection", type=host_or_domain, nargs=-1, required=True, metavar="ID|DOMAIN...")
 @click.option("--undo", is_flag=True, help="Cancel the drain: the host gets replicas again.")
 @click.option("--no-wait", is_flag=True, help="Return once the cluster knows of the drain.")
 @click.option(
@@ -44,39 +47,52 @@ _POLL_SECONDS: Final = 0.5
 @json_option
 @target_options
 def drain_command(
-    host: HostId, undo: bool, no_wait: bool, within_seconds: float | None, as_json: bool, **target: Any
+    selection: tuple[HostId | str, ...],
+    undo: bool,
+    no_wait: bool,
+    within_seconds: float | None,
+    as_json: bool,
+    **target: Any,
 ) -> int:
     """Move all replicas off a host, and say when it can be stopped. The host may be dead.
 
     \b
     shardraft drain 4
     shardraft drain 4 --undo
+    shardraft drain machine-3
 
-    A drain that would leave fewer than three live hosts is refused. After Ctrl-C the drain continues; run the same
-    command to resume waiting.
+    A failure domain stands for all its hosts. A drain that would leave fewer than three live hosts is refused. One that
+    puts a majority of a shard's voters in one failure domain proceeds with a warning. After Ctrl-C the drain continues;
+    run the same command to resume waiting.
     """
 
     async def drain(router: Router) -> int:
         state = state_of(await router.admin.survey())
-        was_drained = find_host(state, host).drain
+        hosts = selected_hosts(selection, state.domains)
+        in_use = [host for host in hosts if not find_host(state, host).drain]
         if undo:
-            await router.admin.drain(host, undo=True)
-            condition, line = "in use", "takes replicas again" if was_drained else "was not drained"
+            await router.admin.drain(hosts, undo=True)
+            condition, line = "in use", "takes replicas again"
         else:
-            if not was_drained:
-                await router.admin.drain(host, check=True)
+            if in_use:
+                await router.admin.drain(in_use, check=True)
+            for warning in drain_warnings(state, hosts):
+                print(warning, file=sys.stderr, flush=True)
             condition, line = "draining", "is being drained (see shardraft plan)"
             if not no_wait:
-                await _await_empty(router, host, within_seconds)
+                await _await_empty(router, hosts, within_seconds)
                 condition = "drained"
-                line = f"holds no replicas: it can be stopped (shardraft member remove --host {host} removes it)"
-        print_done(json_of({"id": host, "state": condition}) if as_json else f"host {host} {line}")
+                line = "holds no replicas: it can be stopped (shardraft member remove --host {} removes it)"
+        lines = [f"host {host} {'was not drained' if undo and host in in_use else line.format(host)}" for host in hosts]
+        for text in [json_of({"id": hosts[0], "ids": list(hosts), "state": condition})] if as_json else lines:
+            print_done(text)
         return 0
 
-    return operate(target_of(**target), drain, f"see shardraft plan; shardraft drain {host} --undo cancels it")
+    given = shlex.join(map(str, selection))
+    return operate(target_of(**target), drain, f"see shardraft plan; shardraft drain {given} --undo cancels it")
 
 
-async def _await_empty(router: Router, host: HostId, within_seconds: float | None) -> None:
+async def _await_empty(router: Router, hosts: tuple[HostId, ...], within_seconds: float | None) -> None:
     import trio
 
     began = time.monotonic()
@@ -86,15 +102,17 @@ async def _await_empty(router: Router, host: HostId, within_seconds: float | Non
         state = state_of(await router.admin.survey())
         # Until a membership change is fully committed, a later leader may still need the removed host's vote.
         unsure = {shard.shard for shard in state.shards if not shard.is_committed}
-        held = {shard.shard for shard in shards_on(state, host)} | (unsure if held is None else unsure & held)
-        if not held or host not in state.hosts:
+        held = {shard.shard for shard in shards_on(state, *hosts)} | (unsure if held is None else unsure & held)
+        hosts = tuple(host for host in hosts if host in state.hosts)
+        if not held or not hosts:
             return
-        if not state.hosts[host].drain:
-            raise Conflict(f"the drain of host {host} was cancelled")
+        if cancelled := [host for host in hosts if not state.hosts[host].drain]:
+            raise Conflict(f"the drain of {named('host', cancelled)} was cancelled")
         check_planner_is_on(state)
-        lines = [f"host {host} still holds {len(held)} of {counted(len(state.shards), 'shard')}"]
+        verb = "holds" if len(hosts) == 1 else "hold"
+        lines = [f"{named('host', hosts)} still {verb} {len(held)} of {counted(len(state.shards), 'shard')}"]
         waits = [step for step in plan(state) if step.action is Action.WAIT]
-        lines += [describe(step) for step in waits if step.shard in held or step.remove == (host,)]
+        lines += [describe(step) for step in waits if step.shard in held or {*step.remove} & {*hosts}]
         for line in lines:
             if line not in printed:
                 print(line, file=sys.stderr, flush=True)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from shardraft.cli.common import endpoint, log_format_option, target_of, target_options
+from shardraft.cli.selecting import single_option
 from shardraft.cli.serve import allowed_hosts_option, insecure_option, tunnel_options
 from shardraft.types import Endpoint
 from shardraft_router.endpoints import find_credentials
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 )
 @allowed_hosts_option
 @tunnel_options
-@click.option(
+@single_option(
     "--near",
     type=endpoint,
     metavar="HOST:PORT",

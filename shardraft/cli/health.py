@@ -7,10 +7,12 @@ from typing import Final
 import click
 
 from shardraft.admin.health import Health
+from shardraft.admin.selection import Selection
 from shardraft.cli.colour import BAD, COMMAND, GOOD, WARNING, print_coloured
 from shardraft.cli.common import json_option, print_json, target_of, target_options, with_router
+from shardraft.cli.selecting import host_or_domain
 from shardraft.reporting import EXIT_REFUSED, EXIT_UNAVAILABLE
-from shardraft.types import HostId
+from shardraft.requests.admin import named
 
 _EXIT_CODES: Final = {"healthy": 0, "degraded": EXIT_REFUSED, "unavailable": EXIT_UNAVAILABLE}
 _STYLES: Final = {
@@ -24,16 +26,22 @@ _STYLES: Final = {
 
 @click.command("health")
 @click.option(
-    "--can-stop", type=click.IntRange(1, 2**32 - 1), metavar="ID", help="Check whether this host can be stopped now."
+    "--can-stop",
+    type=host_or_domain,
+    multiple=True,
+    metavar="ID|DOMAIN",
+    help="Check whether this host, or all hosts of this failure domain, can be stopped now. Repeat it to check several "
+    "together.",
 )
 @json_option
 @target_options
-def health_command(can_stop: HostId | None, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> int:
+def health_command(can_stop: Selection, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float) -> int:
     """Check the cluster, and print a verdict with a reason and a remedy for each problem.
 
     \b
     shardraft health
     shardraft health --can-stop 2
+    shardraft health --can-stop machine-1
 
     \b
     Exit codes:
@@ -41,11 +49,13 @@ def health_command(can_stop: HostId | None, as_json: bool, endpoints: tuple[str,
       1  degraded: every shard has a quorum, but something needs attention
       3  unavailable: a shard has no leader or no quorum, or cannot be judged from here
 
-    With --can-stop the exit code is 0 if every shard of that host keeps a quorum of up-to-date voters without it,
-    and 1 if not or if that is unknown. The check reserves nothing, so stop one host at a time.
+    With --can-stop the exit code is 0 if every shard of those hosts keeps a quorum of up-to-date voters without all of
+    them, and 1 if not or if that is unknown. The check reserves nothing, so stop no other host meanwhile.
     """
     health = with_router(
-        target_of(endpoints, timeout_seconds), lambda router: router.admin.health(can_stop=can_stop), awaits="nothing"
+        target_of(endpoints, timeout_seconds),
+        lambda router: router.admin.health(can_stop=can_stop or None),
+        awaits="nothing",
     )
     if as_json:
         print_json(health.as_value())
@@ -58,7 +68,8 @@ def health_command(can_stop: HostId | None, as_json: bool, endpoints: tuple[str,
 
 def _lines_of(health: Health) -> list[str]:
     stop = health.can_stop
-    lines = [health.verdict if stop is None else f"{'safe' if stop.safe else 'not safe'} to stop host {stop.host}"]
+    hosts = named("host", stop.hosts) if stop and stop.hosts else "these hosts"
+    lines = [health.verdict if stop is None else f"{'safe' if stop.safe else 'not safe'} to stop {hosts}"]
     for finding in (stop or health).findings:
         label = "warning: " if finding.severity == "warning" else ""
         lines += [f"- {label}{finding.reason}", f"  remedy: {finding.remedy}"]

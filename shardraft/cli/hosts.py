@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -18,9 +18,6 @@ from shardraft.cli.shards import format_size, measure_load, print_rows
 from shardraft.placement.state import ClusterState, HostState
 from shardraft.types import ShardId
 
-if TYPE_CHECKING:
-    pass
-
 
 @click.command("hosts")
 @json_option
@@ -31,7 +28,9 @@ def hosts_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: fl
     The state is up, silent (unreachable, but not yet considered dead), dead, away (in maintenance), draining or
     drained.
 
-    Sizes are estimates. Load is the writes per second that its replicas apply, measured for half a second.
+    Sizes are estimates. Load is the writes per second that its replicas apply, measured for half a second. Busy is the
+    share of the last minute (load_window_ms) for which its main loop was working; at 100% the host can serve no more.
+    Leader priorities are shown if they differ.
     """
     state, loads = with_router(target_of(endpoints, timeout_seconds), measure_load, awaits="host")
     values = [_host_value(state, host, loads) for host in state.hosts.values()]
@@ -43,10 +42,15 @@ def hosts_command(as_json: bool, endpoints: tuple[str, ...], timeout_seconds: fl
             *(each[name] for name in ("id", "endpoint", "domain", "state", "replicas", "leads")),
             *map(format_size, (each["size_bytes"], each["free_bytes"])),
             f"{each['writes_per_second']:,}",
+            "?" if each["busy_percent"] is None else f"{each['busy_percent']}%",
         ]
         for each in values
     ]
-    print_rows(("host", "endpoint", "domain", "state", "replicas", "leads", "size", "free", "writes/s"), rows)
+    columns = ["host", "endpoint", "domain", "state", "replicas", "leads", "size", "free", "writes/s", "busy"]
+    if len({each["leader_priority"] for each in values}) > 1:
+        columns.append("priority")
+        rows = [[*row, each["leader_priority"]] for row, each in zip(rows, values, strict=True)]
+    print_rows(columns, rows)
 
 
 def _host_value(state: ClusterState, host: HostState, loads: dict[ShardId, int]) -> dict[str, Any]:
@@ -72,4 +76,6 @@ def _host_value(state: ClusterState, host: HostState, loads: dict[ShardId, int])
         "size_bytes": sum(shard.size_bytes for shard in held),
         "free_bytes": host.free_bytes if host.answers else None,
         "writes_per_second": sum(loads[shard.shard] for shard in held) if host.answers else 0,
+        "busy_percent": host.busy_percent,
+        "leader_priority": host.leader_priority,
     }

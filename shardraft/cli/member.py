@@ -12,6 +12,7 @@ from shardraft.admin.procedure import Progress, listed
 from shardraft.cli.common import endpoint as endpoint_type
 from shardraft.cli.common import json_option, positive_id, print_done, target_of, target_options
 from shardraft.cli.operating import Done, Report, operate
+from shardraft.cli.selecting import single_option
 from shardraft.errors import ShardraftError
 from shardraft.types import Endpoint, HostId, ShardId
 from shardraft_router import Admin, Router
@@ -57,15 +58,15 @@ def member_options(command: Decorated) -> Decorated:
             help="How long to wait for completion. Changes that have started continue after that.",
         ),
         json_option,
-        click.option("--shard", type=positive_id, metavar="N", help="Change only this shard.  [default: all shards]"),
+        single_option("--shard", type=positive_id, metavar="N", help="Change only this shard.  [default: all shards]"),
     ):
         command = option(command)
     return target_options(command)
 
 
 @member_command.command("add")
-@click.option("--host", type=positive_id, required=True, metavar="ID", help="The new host.")
-@click.option("--at", "address", type=endpoint_type, metavar="HOST:PORT", help="Where it listens, if it has moved.")
+@single_option("--host", type=positive_id, required=True, metavar="ID", help="The new host.")
+@single_option("--at", "address", type=endpoint_type, metavar="HOST:PORT", help="Where it listens, if it has moved.")
 @member_options
 def add_command(host: HostId, address: Endpoint | None, **options: Any) -> int:
     """Add a host as a voter to every shard, or to one.
@@ -80,7 +81,7 @@ def add_command(host: HostId, address: Endpoint | None, **options: Any) -> int:
 
 
 @member_command.command("remove")
-@click.option("--host", type=positive_id, required=True, metavar="ID", help="The host that leaves.")
+@single_option("--host", type=positive_id, required=True, metavar="ID", help="The host that leaves.")
 @member_options
 def remove_command(host: HostId, **options: Any) -> int:
     """Remove a host from every shard, or from one, and delete its replicas.
@@ -95,9 +96,9 @@ def remove_command(host: HostId, **options: Any) -> int:
 
 
 @member_command.command("replace")
-@click.option("--host", type=positive_id, required=True, metavar="OLD", help="The host that leaves; it may be dead.")
-@click.option("--by", type=positive_id, required=True, metavar="NEW", help="The host that takes its place.")
-@click.option(
+@single_option("--host", type=positive_id, required=True, metavar="OLD", help="The host that leaves; it may be dead.")
+@single_option("--by", type=positive_id, required=True, metavar="NEW", help="The host that takes its place.")
+@single_option(
     "--at", "address", type=endpoint_type, metavar="HOST:PORT", help="Where the new host listens, if it has moved."
 )
 @member_options

@@ -16,7 +16,7 @@ from shardraft.cli.common import (
     with_router,
 )
 from shardraft.placement.planner import describe, plan
-from shardraft.placement.reshaping import dominant_shard, reshape_advice
+from shardraft.placement.reshaping import dominant_shard, reshape_advice, surplus_advice, surplus_hosts
 from shardraft.placement.state import ClusterState, state_of
 from shardraft.reporting import size_in_words
 
@@ -69,6 +69,8 @@ def plan_command(on: bool | None, as_json: bool, endpoints: tuple[str, ...], tim
         lines.append(f"reshaping is on: shards are split at {size_in_words(state.config.split_bytes)}, or for load")
     elif advice := reshape_advice(state):
         lines.append(advice)
+    if advice := surplus_advice(state):
+        lines.append(advice)
     if not can_heal:
         lines.append(
             "this cluster cannot heal: that needs three voters per shard and a spare host (shardraft host --join)"
@@ -82,4 +84,5 @@ def _splits_as_json(state: ClusterState) -> dict[str, object]:
         "reshaping": state.is_reshaping,
         "split_bytes": state.config.split_bytes,
         "dominant_shard": None if dominant is None else dominant.shard,
+        "surplus_hosts": surplus_hosts(state),
     }

@@ -24,6 +24,7 @@ from shardraft.cli.common import (
     print_done,
 )
 from shardraft.cli.paths import UserPath
+from shardraft.cli.selecting import single_option
 from shardraft.cli.terminal import progress
 from shardraft.config import Limits
 from shardraft.errors import StorageError
@@ -45,7 +46,7 @@ from shardraft.types import Endpoint, HostId
     metavar="DIR",
     help="An empty directory. Without --id, each host gets a subdirectory in it.",
 )
-@click.option("--id", "host", type=positive_id, metavar="N", help="Restore this host only.")
+@single_option("--id", "host", type=positive_id, metavar="N", help="Restore this host only.")
 @click.option("--ticket", metavar="TICKET", help="With --id: the restore ticket printed for the first host.")
 @click.option(
     "--peer",

@@ -12,8 +12,10 @@ import click
 from shardraft.cli.common import endpoint, log_format_option, log_level_option, peer, require_assertions
 from shardraft.cli.environment import EnvironmentCommand
 from shardraft.cli.paths import UserPath
+from shardraft.cli.selecting import single_option
 from shardraft.errors import InvalidArgument
 from shardraft.local.sizes import check_host_count
+from shardraft.shards.labels import LEADER_PRIORITY_DEFAULT, LEADER_PRIORITY_MAX
 from shardraft.shards.shard_map import Partitioning
 from shardraft.shards.splits import SHARDS_MAX
 from shardraft.tunnel.allow_list import AllowList
@@ -144,7 +146,7 @@ def serve_options(command: Decorated) -> Decorated:
             help="The data directory; each process needs its own.",
         ),
         click.option("--listen", type=endpoint, required=True, metavar="HOST:PORT", help="Where to listen."),
-        click.option(
+        single_option(
             "--id",
             "host",
             type=click.IntRange(1, 2**32 - 1),
@@ -183,6 +185,15 @@ def serve_options(command: Decorated) -> Decorated:
     metavar="LABEL",
     help="This host's failure domain, such as a machine, rack or zone: replicas of a shard are kept apart.  "
     "[default: its address]",
+)
+@click.option(
+    "--leader-priority",
+    type=click.IntRange(0, LEADER_PRIORITY_MAX),
+    default=LEADER_PRIORITY_DEFAULT,
+    show_default=True,
+    metavar="N",
+    help="The planner keeps leaders on the hosts with the highest priority; give 0 to distant hosts. Any voter can "
+    "still win an election.",
 )
 @click.option(
     "--no-bootstrap",

@@ -11,6 +11,7 @@ import click
 from shardraft.admin.procedure import Progress
 from shardraft.cli.common import bytes_of, json_of, json_option, positive_id, print_done, target_of, target_options
 from shardraft.cli.operating import operate
+from shardraft.cli.selecting import single_option
 from shardraft.reporting import shown
 from shardraft.requests.admin import named
 from shardraft.types import ShardId
@@ -27,7 +28,7 @@ _OLD_ROUTERS_WARNING: Final = (
 
 @click.command("split")
 @click.argument("shard", type=positive_id, metavar="SHARD")
-@click.option("--at", "key", metavar="KEY", help="Where the new shard begins.  [default: the middle of the data]")
+@single_option("--at", "key", metavar="KEY", help="Where the new shard begins.  [default: the middle of the data]")
 @click.option("--base64", "is_base64", is_flag=True, help="KEY is given in base64.")
 @json_option
 @target_options

@@ -9,6 +9,7 @@ import click
 
 from shardraft.cli.common import json_option, positive_id, target_of, target_options
 from shardraft.cli.operating import Done, Report, for_each, operate
+from shardraft.cli.selecting import single_option
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError
 from shardraft.types import HostId, ShardId
 
@@ -17,9 +18,9 @@ if TYPE_CHECKING:
 
 
 @click.command("transfer")
-@click.option("--shard", type=positive_id, metavar="N", help="The shard to transfer.")
+@single_option("--shard", type=positive_id, metavar="N", help="The shard to transfer.")
 @click.option("--all", "all_shards", is_flag=True, help="Every shard in which that host votes.")
-@click.option("--to", "host", type=positive_id, required=True, metavar="HOST", help="The id of the new leader's host.")
+@single_option("--to", "host", type=positive_id, required=True, metavar="HOST", help="The id of the new leader's host.")
 @json_option
 @target_options
 def transfer_command(

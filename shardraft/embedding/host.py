@@ -38,6 +38,7 @@ def open_host(
     partitioning: Literal["hash", "range"] = "hash",
     cluster: str = "shardraft",
     domain: str | None = None,
+    leader_priority: int | None = None,
     no_bootstrap: bool = False,
     rejoin_if_empty: bool = False,
     http: str | None = None,
@@ -70,9 +71,11 @@ def open_host(
     elif parents:
         if domain or no_bootstrap or rejoin_if_empty:
             raise InvalidArgument("domain, no_bootstrap and rejoin_if_empty apply only to voters: omit them")
+        if leader_priority is not None:
+            raise InvalidArgument("leader_priority applies only to voters: omit it")
         options["parents"] = _addresses("parents", parents)
     options |= {"advertise": advertise, "domain": domain, "http": http, "tls": tls, "insecure": insecure}
-    options |= {"no_bootstrap": no_bootstrap, "rejoin_if_empty": rejoin_if_empty}
+    options |= {"no_bootstrap": no_bootstrap, "rejoin_if_empty": rejoin_if_empty, "leader_priority": leader_priority}
     options |= {
         "certificates": absolute(certificates, "certificates"),
         "http_certificates": absolute(http_certificates, "http_certificates"),

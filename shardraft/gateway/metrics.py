@@ -74,6 +74,10 @@ _OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]
         "CPU time that the host or learner has used.",
         lambda reply: None if (cpu_us := dict(reply.counters).get("process_cpu_us")) is None else cpu_us / 1e6,
     ),
+    "main_loop_busy_seconds_total": (
+        "Time for which the main loop was not waiting for work. At a rate of 1 the process can serve no more.",
+        lambda reply: None if (busy_us := dict(reply.counters).get("process_busy_us")) is None else busy_us / 1e6,
+    ),
     "process_resident_memory_bytes": (
         "Resident memory of the host or learner, including the mapped pages of its state.",
         lambda reply: dict(reply.counters).get("process_resident_bytes"),

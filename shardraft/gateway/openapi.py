@@ -87,7 +87,11 @@ SCHEMAS: Final[dict[str, Json]] = {
         {
             "verdict": {"enum": ["healthy", "degraded", "unavailable"]},
             "findings": _list(_named("Finding")),
-            "can_stop": _or_null(_object({"host": _INTEGER, "safe": _BOOLEAN, "findings": _list(_named("Finding"))})),
+            "can_stop": _or_null(
+                _object(
+                    {"host": _INTEGER, "hosts": _list(_INTEGER), "safe": _BOOLEAN, "findings": _list(_named("Finding"))}
+                )
+            ),
         }
     ),
     "Process": _object(

@@ -30,7 +30,7 @@ from shardraft.raft.ready import HardState, LogSummary, Refused, Role
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, ReplicaId, ShardId
 
-_PREFERRED: Final = 1
+PREFERRED_REPLICA: Final = 1
 """The replica id of each shard's preferred leader.
 
 The initial map assigns this id to each host in rotation, which spreads the leaders evenly. Once that replica has been
@@ -78,7 +78,7 @@ class ReplicaMaker:
             random=Random(self._random.getrandbits(64)),
             now_us=now_us,
             time_us=state.time_us,
-            preferred=_PREFERRED,
+            preferred=PREFERRED_REPLICA,
             contact_of=self._rounds.contact_of,
         )
         machine = ShardStateMachine(state, self._store, config.limits)

@@ -6,6 +6,10 @@ Start with ``state``, then read ``planner``.
 
 - ``state``: the cluster state, assembled from host reports.
 - ``planner``: a pure function from that state to the next few steps.
+- ``steps``: the steps of a plan, and their descriptions.
+- ``draft``: a plan under construction.
+- ``replicas``, ``leaders``: the rules for membership changes and for leadership transfers.
+- ``domains``: the rule against a majority in one failure domain.
 - ``reshaping``: which shard to split next.
 - ``splits``: the requests that start and finish a split.
 - ``coordinator``: turns steps into requests, and tracks stalled and failed moves.

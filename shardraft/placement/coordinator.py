@@ -29,6 +29,8 @@ _INSTALLED_BYTES_PER_MS: Final = 2_000
 
 The extension is needed because a host reports no progress while it creates or installs a snapshot.
 """
+SWAP_BACKOFF_WINDOWS_MAX: Final = 32
+"""The longest time between two attempts to relieve hosts that stay busy, in load windows."""
 _MOVES: Final = (Action.CHANGE, Action.GIVE_UP, Action.LEAD)
 
 
@@ -89,6 +91,8 @@ class Coordinator:
         """For each target of a failed leadership transfer: its backoff in ms, and the time in us when the
         backoff ends.
         """
+        self._swap_backoff_windows = 0
+        self._swaps_resume_us = 0
 
     def failed_moves(self, now_us: int) -> tuple[FailedMove, ...]:
         """Return the recent failures to move a replica to a host.
@@ -109,7 +113,9 @@ class Coordinator:
             return Decision(shard_map, self.idle_poll_ms if replies[0].host == self._host else self._config.poll_ms)
         behind = tuple(reply.host for reply in replies if _is_behind(reply, shard_map))
         state = self._with_failed_transfers(self._with_stalls(state, now_us), now_us)
+        state = attrs.evolve(state, swap_backoff_ms=max(0, self._swaps_resume_us - now_us) // 1000)
         steps = [] if state.is_off else plan(state)
+        self._back_off_swaps(state, steps, now_us)
         shards = {shard.shard: shard for shard in state.shards}
         moves = tuple(_move(step, shards[step.shard]) for step in steps if step.action in _MOVES)
         for move in moves:
@@ -179,6 +185,21 @@ class Coordinator:
         }
         return attrs.evolve(state, hosts=hosts)
 
+    def _back_off_swaps(self, state: ClusterState, steps: Sequence[Step], now_us: int) -> None:
+        """Double the time until the next swap whenever leaders leave a busy host, until no host is busy.
+
+        A shard's part of the busy share is an estimate. If a host is busy for another reason, such as stale reads or
+        another process, no swap relieves it, and its leaders would otherwise move in every load window.
+        """
+        busy = set(filter(state.has_high_busy_share, state.hosts))
+        if state.swap_backoff_ms:
+            return
+        if not busy:
+            self._swap_backoff_windows = 0
+        elif any(step.action is Action.LEAD and step.remove[0] in busy for step in steps):
+            self._swap_backoff_windows = min(max(2, 2 * self._swap_backoff_windows), SWAP_BACKOFF_WINDOWS_MAX)
+            self._swaps_resume_us = now_us + self._swap_backoff_windows * self._config.load_window_ms * 1000
+
     def _record_failure(self, state: ClusterState, shard: ShardState, now_us: int) -> None:
         for host in shard.stalled or shard.staging:
             if not state.hosts[host].avoided_ms:
@@ -220,7 +241,7 @@ def _is_behind(reply: HostReport, shard_map: ShardMap) -> bool:
     """Returns whether the coordinator must send ``shard_map`` to the host of ``reply``.
 
     That is the case if the host's own map lacks something that the host cannot learn from its replicas: a newer epoch,
-    an operator setting, a host, or the configuration of a shard that it is not a member of.
+    an operator setting, a host or its label, or the configuration of a shard that it is not a member of.
     """
     own = reply.shard_map
     if own.epoch < shard_map.epoch:
@@ -228,6 +249,9 @@ def _is_behind(reply: HostReport, shard_map: ShardMap) -> bool:
     if without_remaining_time(own.marks) != without_remaining_time(shard_map.marks) or any(
         own.host_by_id(each.host) is None for each in shard_map.hosts
     ):
+        return True
+    stores_labels = reply.leader_priority is not None
+    if stores_labels and any(own.label_of(each.host) != shard_map.label_of(each.host) for each in shard_map.hosts):
         return True
     elsewhere = {each.shard: each.membership for each in shard_map.shards if not each.membership.replica_on(reply.host)}
     is_left_over = any(report.shard in elsewhere for report in reply.replicas)

@@ -11,6 +11,7 @@ from shardraft.config import PlannerConfig
 from shardraft.placement.splits import unfinished_split
 from shardraft.requests.placement import HostReport, ReplicaReport, map_of
 from shardraft.shards.boundaries import is_inside
+from shardraft.shards.labels import LEADER_PRIORITY_DEFAULT
 from shardraft.shards.marks import DRAIN_LOST, MarkKind
 from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.types import NO_HOST, HostId, Index, Revision, ShardId
@@ -48,6 +49,10 @@ class HostState:
     passed_over_ms: int = 0
     is_lost: bool = False
     """Whether ``recover`` has fenced the host, so that the planner need not wait for it."""
+    leader_priority: int = LEADER_PRIORITY_DEFAULT
+    busy_percent: int | None = None
+    sustained_percent: int = 0
+    """``HostReport`` documents this field and ``busy_percent``."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -121,11 +126,21 @@ class ClusterState:
     """The shard whose split has been recorded in shard 1, but neither carried out nor cancelled; 0 if there is none."""
     narrowed: tuple[ShardId, ...] = ()
     """The shards that have given up keys in a split that the map should have, but lacks."""
+    swap_backoff_ms: int = 0
+    """How much longer no leaders are swapped because of busy shares. Only the placement coordinator sets this."""
 
     @property
     def steward(self) -> HostId:
         """The placement coordinator: the host that leads the lowest shard that has a leader, or NO_HOST."""
         return next((shard.leader for shard in self.shards if shard.leader), NO_HOST)
+
+    @property
+    def domains(self) -> dict[HostId, str]:
+        """The failure domain of each host, including those that are down."""
+        return {host: each.domain for host, each in self.hosts.items()}
+
+    def has_high_busy_share(self, host: HostId) -> bool:
+        return (self.hosts[host].busy_percent or 0) >= self.config.busy_percent
 
     def is_dead(self, host: HostId) -> bool:
         state = self.hosts[host]
@@ -177,7 +192,7 @@ def _host(address: HostAddress, replies: Sequence[HostReport], shard_map: ShardM
     return HostState(
         host=host,
         endpoint=address.endpoint,
-        domain=(own.domain if own else "") or address.endpoint.rpartition(":")[0],
+        domain=shard_map.domain_of(host),
         answers=own is not None,
         silent_ms=0 if own else _silence_ms(host, replies),
         uptime_ms=own.uptime_ms if own else 0,
@@ -188,6 +203,9 @@ def _host(address: HostAddress, replies: Sequence[HostReport], shard_map: ShardM
         failures=max((setback.times for setback in setbacks), default=0),
         avoided_ms=max([0, *waits_ms]),
         is_lost=own is None and MarkKind.DRAIN in marks and marks[MarkKind.DRAIN].value == DRAIN_LOST,
+        leader_priority=shard_map.label_of(host).leader_priority,
+        busy_percent=own.busy_percent if own else None,
+        sustained_percent=own.sustained_percent if own else 0,
     )
 
 

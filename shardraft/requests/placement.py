@@ -10,6 +10,7 @@ import attrs
 from shardraft.config import PlannerConfig
 from shardraft.requests.admin import AddressReply, AdminReply, AdminRequest, ChangeMembersReply, TransferReply
 from shardraft.requests.kinds import RequestKind, Right
+from shardraft.shards.labels import LEADER_PRIORITY_DEFAULT, HostLabel
 from shardraft.shards.marks import Mark, MarkKind, newest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import Split
@@ -154,6 +155,12 @@ class HostReport(AdminReply):
     """
     level: int = 0
     """The feature level in use; 0 from version 0.1.0."""
+    leader_priority: int | None = None
+    """None before version 0.4.0. Such a host also stores no host labels."""
+    busy_percent: int | None = None
+    """The share of the last ``load_window_ms`` for which the main loop was busy; None if unknown."""
+    sustained_percent: int = 0
+    """The share of CPU time that may justify a split (``BusyTime.sustained_percent``)."""
 
 
 def latest_intent(replies: Sequence[HostReport]) -> tuple[Split, ...]:
@@ -175,30 +182,40 @@ def _known_splits(replies: Sequence[HostReport]) -> tuple[Split, ...]:
     return intent if (intent[-1].parent, intent[-1].epoch, intent[-1].boundary) in reported else intent[:-1]
 
 
+def _reported_label(reply: HostReport, stored: HostLabel) -> HostLabel:
+    """Return the label of the reporting host, with a new version if it differs from the ``stored`` one."""
+    priority = LEADER_PRIORITY_DEFAULT if reply.leader_priority is None else reply.leader_priority
+    if (reply.domain, priority) == (stored.domain, stored.leader_priority):
+        return stored
+    return HostLabel(reply.host, stored.version + 1, reply.domain, priority)
+
+
 def map_of(replies: Sequence[HostReport]) -> ShardMap:
     """Merge the shard maps of all reports. A host's address comes from the first map with the highest epoch."""
     joined = replies[0].shard_map
     for reply in replies[1:]:
         joined = joined.joined_with(reply.shard_map)
+    labels = [_reported_label(reply, joined.label_of(reply.host)) for reply in replies]
+    joined = joined.with_labels(tuple([label for label in labels if label.version]))
     splits = _known_splits(replies)
     if splits and splits[-1].epoch > joined.epoch:
         joined = joined.with_splits(splits)
     return attrs.evolve(joined, marks=newest(mark for reply in replies for mark in reply.shard_map.marks))
 
 
-def map_to_push(replies: Sequence[HostReport], setting: tuple[MarkKind, HostId, int] | None = None) -> ShardMap:
+def map_to_push(replies: Sequence[HostReport], *settings: tuple[MarkKind, HostId, int]) -> ShardMap:
     """Return the merged shard map to push to all hosts.
 
-    ``setting`` is the kind, host and value of an operator setting (a ``Mark``) to add, such as a drain. A host that has
-    neither replied nor holds a replica is omitted. It may have been removed from the cluster, and be listed only by a
-    host that was down at the time.
+    Each of ``settings`` is the kind, host and value of an operator setting (a ``Mark``) to add, such as a drain. A host
+    that has neither replied nor holds a replica is omitted. It may have been removed from the cluster, and be listed
+    only by a host that was down at the time.
     """
     shard_map = map_of(replies)
     needed = {member.host for shard in shard_map.shards for member in shard.membership.members}
     needed.update([reply.host for reply in replies])
     marks = shard_map.marks
-    if setting is not None:
-        marks = newest([*marks, Mark(setting[0], setting[1], marks[-1].version + 1 if marks else 1, setting[2])])
+    for kind, host, value in settings:
+        marks = newest([*marks, Mark(kind, host, marks[-1].version + 1 if marks else 1, value)])
     return attrs.evolve(shard_map, hosts=tuple([each for each in shard_map.hosts if each.host in needed]), marks=marks)
 
 

@@ -26,6 +26,7 @@ The main loop:
 - ``inbox``: waits for events or a deadline, and yields to other tasks.
 - ``arrivals``: the bounded event queue.
 - ``poller``: one epoll instance for all sockets.
+- ``loop_meter``: measures how long the loop is busy.
 - ``disk``: the disk threads.
 
 The network:

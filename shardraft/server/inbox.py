@@ -64,6 +64,14 @@ class Inbox(trio.abc.Instrument):
         self._timer_due = False
         self._sleep_scope = trio.CancelScope()
         self._sleep_until_us = NEVER_US
+        self._slept_us = 0
+        """The total time for which the main loop has waited in trio, without the current wait."""
+        self._asleep_since_us: int | None = None
+
+    def idle_us(self) -> int:
+        """Return the total time for which the main loop has waited for work."""
+        current_us = 0 if self._asleep_since_us is None else self._clock() - self._asleep_since_us
+        return self.arrivals.poller.waited_us + self._slept_us + current_us
 
     async def capacity(self) -> None:
         """Wait while the inbox is full."""
@@ -99,10 +107,13 @@ class Inbox(trio.abc.Instrument):
             if self._timer is not None:
                 self._timer.deadline = trio.current_time() + (deadline_us - begun_us) / 1e6
             arrivals.is_awaited = True
+            self._asleep_since_us = begun_us
             try:
                 await trio.lowlevel.wait_readable(arrivals.poller.fileno())
             finally:
                 arrivals.is_awaited = False
+                self._asleep_since_us = None
+                self._slept_us += self._clock() - begun_us
         else:
             await trio.lowlevel.checkpoint()
         self._timer_due = False

@@ -8,6 +8,7 @@ from pathlib import Path
 import attrs
 
 from shardraft.config import HostConfig
+from shardraft.shards.labels import LEADER_PRIORITY_DEFAULT
 from shardraft.shards.shard_map import Partitioning
 from shardraft.tls.credentials import Credentials
 from shardraft.tunnel.urls import TunnelUrl
@@ -54,6 +55,7 @@ class ServerOptions:
     """The proxy or gateway through which this process connects to the others."""
     domain: str = ""
     """The host's failure domain. If empty, the host's address is used."""
+    leader_priority: int = LEADER_PRIORITY_DEFAULT
     insecure: bool = False
     """Whether the process may listen on a non-loopback address without requiring TLS."""
     credentials: Credentials | None = None

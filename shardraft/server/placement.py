@@ -49,6 +49,7 @@ class PlacementDriver:
         unix = None if options.local is None else options.local.unix
         self._own_socket: str | None = None if unix is None else unix.getsockname()
         host.reporter.domain = options.domain
+        host.reporter.leader_priority = options.leader_priority
         host.reporter.disk_bytes = shutil.disk_usage(options.data_dir).total
         self._telemetry = telemetry
         self._due = trio.Event()

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shardraft.platform.polling import PEER_CLOSED, READABLE, Waker, new_epoll
+from shardraft.storage.log.clock import now_us
 
 SHORT_SECONDS: Final = 0.002
 """Waits shorter than this many seconds use ``select``.
@@ -38,6 +39,8 @@ class Poller:
     """
 
     def __init__(self) -> None:
+        self.waited_us = 0
+        """The total time for which ``read`` has blocked."""
         self._epoll = new_epoll()
         self._without_clients = new_epoll()
         """Has the same descriptors as ``_epoll``, except those in ``_clients``."""
@@ -109,11 +112,15 @@ class Poller:
         Short exact waits use ``select``, because ``epoll.poll`` rounds the timeout up to whole milliseconds.
         """
         epoll = self._epoll if with_clients else self._without_clients
+        if seconds_max == 0.0:
+            return epoll.poll(0.0)  # A saturated loop only takes this path, so it pays nothing for the measurement.
+        began_us = now_us()
         if is_exact and 0.0 < seconds_max < SHORT_SECONDS and epoll.fileno() < SELECTED_MAX:
-            if not select.select((epoll,), (), (), seconds_max)[0]:
-                return []
-            seconds_max = 0.0
-        return epoll.poll(seconds_max)
+            ready = epoll.poll(0.0) if select.select((epoll,), (), (), seconds_max)[0] else []
+        else:
+            ready = epoll.poll(seconds_max)
+        self.waited_us += now_us() - began_us
+        return ready
 
     def _run_callbacks(self) -> None:
         called = self._callbacks

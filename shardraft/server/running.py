@@ -29,6 +29,7 @@ from shardraft.server.inbox import Inbox
 from shardraft.server.joining import AddressChecks
 from shardraft.server.links import LinkContext, ParentLinks, PeerLinks
 from shardraft.server.local_store import LocalStoreService
+from shardraft.server.loop_meter import LoopMeter
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.peer_leaders import PeerLeaders
@@ -314,13 +315,13 @@ class Running:
 
     async def _poll_forever(self) -> None:
         """About once a second, check disk, certificates, links, placement, enrollment, readiness and garbage."""
-        due_us, collector = now_us(), Collector()
+        due_us, collector, meter = now_us(), Collector(), LoopMeter(self._inbox.idle_us)
         while self._poll_disk():
             if self._certificates is not None:
                 gauges = self._certificates.poll(self._listener.plain_connections)
                 self._host.outbox.counters.tls_gauges = gauges | {"tls_required": int(not self._options.takes_plain)}
                 self._host.reporter.certificate_warning = self._certificates.warning
-            self._measure_process()
+            self._measure_process(meter)
             self._record_clocks()
             self._peer_links.poll()
             self._parent_links.poll()
@@ -332,9 +333,12 @@ class Running:
             due_us = max(due_us, now_us() - _POLL_SLACK_US) + POLL_US
             await self._inbox.sleep_coalesced(due_us, due_us + _POLL_SLACK_US)
 
-    def _measure_process(self) -> None:
+    def _measure_process(self, meter: LoopMeter) -> None:
+        loop = meter.measure(self._store.snapshot_chunks)
+        self._host.reporter.busy_time.record(loop)
         # A status request can come up to a second later, so a CPU rate needs the time of the measurement too.
-        usage = {"process_cpu_us": time.process_time_ns() // 1000, "process_measured_us": now_us()}
+        usage = {"process_cpu_us": time.process_time_ns() // 1000, "process_measured_us": loop.at_us}
+        usage["process_busy_us"] = loop.busy_us
         if (memory_bytes := resident_bytes()) is not None:
             usage["process_resident_bytes"] = memory_bytes
         self._host.outbox.counters.process_usage = usage

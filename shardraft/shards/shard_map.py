@@ -19,6 +19,7 @@ from shardraft.shards.keyspace import (
     slot_of,
     split_evenly,
 )
+from shardraft.shards.labels import HostLabel, newest_labels
 from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.splits import FIRST_EPOCH, SHARDS_MAX, Split, outside_tags
 from shardraft.types import META_SHARD, NO_REPLICA, HostId, Index, Membership, ReplicaId, ShardId
@@ -96,17 +97,20 @@ class ShardMap:
     shards: tuple[Shard, ...]
     marks: tuple[Mark, ...] = ()
     splits: tuple[Split, ...] = ()
+    labels: tuple[HostLabel, ...] = ()
     # Lookup tables, derived once from the fields above, because the router does a lookup for every operation.
     _starts: list[bytes] = attrs.field(init=False, eq=False, repr=False)
     _by_slot: tuple[Shard, ...] = attrs.field(init=False, eq=False, repr=False)
     _slot_heads: tuple[bytes, ...] = attrs.field(init=False, eq=False, repr=False)
     _by_id: dict[ShardId, Shard] = attrs.field(init=False, eq=False, repr=False)
     _host_by_id: dict[HostId, HostAddress] = attrs.field(init=False, eq=False, repr=False)
+    _label_by_host: dict[HostId, HostLabel] = attrs.field(init=False, eq=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         object.__setattr__(self, "_starts", [shard.key_range.start for shard in self.shards])
         object.__setattr__(self, "_by_id", {shard.shard: shard for shard in self.shards})
         object.__setattr__(self, "_host_by_id", {address.host: address for address in self.hosts})
+        object.__setattr__(self, "_label_by_host", {label.host: label for label in self.labels})
         _check_slots(self)
         _check_hosts(self.hosts)
         _check_coverage(self.shards)
@@ -169,10 +173,10 @@ class ShardMap:
 
         With equal epochs this map is the base, and is returned itself if ``other`` adds nothing. If both maps list a
         host, the address in the base map wins. Configurations are not merged if the epochs differ and the base map has
-        no splits.
+        no splits. Each host gets its newer label.
         """
         later, earlier = (other, self) if other.epoch > self.epoch else (self, other)
-        joined = later.with_hosts(earlier.hosts)
+        joined = later.with_hosts(earlier.hosts).with_labels(earlier.labels)
         if later.epoch != earlier.epoch and not later.splits:
             return joined
         shards = tuple([_later(shard, earlier.shard_by_id(shard.shard) or shard) for shard in later.shards])
@@ -277,6 +281,23 @@ class ShardMap:
         if not more:
             return self
         return attrs.evolve(self, hosts=tuple(sorted([*self.hosts, *more], key=lambda address: address.host)))
+
+    def with_labels(self, labels: tuple[HostLabel, ...]) -> ShardMap:
+        """Return the map with those of ``labels`` that are newer, or this same object if there are none."""
+        if labels == self.labels:
+            return self
+        merged = newest_labels([each for each in (*self.labels, *labels) if each.host in self._host_by_id])
+        return self if merged == self.labels else attrs.evolve(self, labels=merged)
+
+    def label_of(self, host: HostId) -> HostLabel:
+        """Return the label of ``host``, or one with the defaults."""
+        label = self._label_by_host.get(host)
+        return HostLabel(host) if label is None else label
+
+    def domain_of(self, host: HostId) -> str:
+        """Return the failure domain in the host's label, or else its address without the port. Empty if unknown."""
+        address = self.host_by_id(host)
+        return self.label_of(host).domain or ("" if address is None else address.endpoint.rpartition(":")[0])
 
     def shard_of(self, routing: bytes) -> Shard:
         """Return the shard that owns a routing key. Every key has one."""

@@ -186,6 +186,8 @@ class DiskStore:
         """The path by which the store was opened. It may lead elsewhere by now, so use ``pinned_path`` for files."""
         self.pinned_path = opened.paths.path
         """A path that leads to the store's directory until ``close``, even if that is renamed."""
+        self.snapshot_chunks = 0
+        """Grows while snapshots are sent or received. Two threads update it, so the count is approximate."""
         paths = self._paths = opened.paths
         self._opened = opened
         snapshots = opened.pin(paths.snapshots)
@@ -349,12 +351,14 @@ class DiskStore:
         return self._outgoing.spool(shard, snapshot_id, level)
 
     def read_chunk(self, snapshot_id: int, number: int) -> bytes:
+        self.snapshot_chunks += 1
         return self._outgoing.read(snapshot_id, number)
 
     def drop_snapshot(self, snapshot_id: int) -> None:
         self._outgoing.drop(snapshot_id)
 
     def stage_chunk(self, shard: ShardId, number: int, data: bytes) -> None:
+        self.snapshot_chunks += 1
         self._incoming.stage(shard, number, data)
 
     def install_snapshot(

@@ -6,6 +6,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.labels import HostLabel
 from shardraft.shards.marks import Mark, MarkKind, newest
 from shardraft.shards.shard_map import HostAddress, Partitioning, Shard, ShardMap
 from shardraft.shards.splits import decode_splits, encode_splits
@@ -25,7 +26,8 @@ def shard_map_bytes(shard_map: ShardMap) -> int:
         for shard in shard_map.shards
     )
     splits = sum(24 + len(split.boundary) for split in shard_map.splits)
-    return 176 + hosts + shards + splits + 24 * len(shard_map.marks)
+    labels = sum(40 + 4 * len(label.domain) for label in shard_map.labels)
+    return 192 + hosts + shards + splits + labels + 24 * len(shard_map.marks)
 
 
 def write_shard_map(builder: Any, shard_map: ShardMap) -> None:
@@ -45,6 +47,10 @@ def write_shard_map(builder: Any, shard_map: ShardMap) -> None:
     _write_marks(builder, "laterMarks", [mark for mark in shard_map.marks if mark.kind > MarkKind.PLANNER_OFF])
     if shard_map.splits:
         builder.splits = encode_splits(shard_map.splits)
+    if shard_map.labels:
+        for item, label in zip(builder.init("labels", len(shard_map.labels)), shard_map.labels, strict=True):
+            item.host, item.version = label.host, label.version
+            item.domain, item.leaderPriority = label.domain, label.leader_priority
 
 
 def _write_shards(builder: Any, shards: tuple[Shard, ...]) -> None:
@@ -94,6 +100,7 @@ def _read_map(reader: Any) -> ShardMap:
         ),
         _read_marks(reader),
         decode_splits(reader.splits),
+        tuple(HostLabel(item.host, item.version, item.domain, item.leaderPriority) for item in reader.labels),
     )
 
 

@@ -36,12 +36,15 @@ def encode_report(reply: HostReport) -> bytes:
     words += 3 * (len(reply.heard) + len(reply.setbacks)) + len(reply.domain) + shard_map_bytes(reply.shard_map) // 8
     intent = encode_splits(reply.intent)
     words += len(intent) // 8 + sum([_split_words(each) for each in reply.replicas])
-    message = load("client").Reply.new_message(80 + words)
+    message = load("client").Reply.new_message(84 + words)
     message.requestId = reply.request_id
     body = message.init("survey")
     body.host, body.uptimeMs, body.domain = reply.host, reply.uptime_ms, reply.domain
     body.diskBytes, body.freeBytes, body.manualMs = reply.disk_bytes, reply.free_bytes, reply.manual_ms
     body.intent, body.level = intent, reply.level
+    body.leaderPriority = -1 if reply.leader_priority is None else reply.leader_priority
+    body.busyPercent = -1 if reply.busy_percent is None else reply.busy_percent
+    body.sustainedPercent = reply.sustained_percent
     write_shard_map(body.init("shardMap"), reply.shard_map)
     _write_config(body.init("config"), reply.config)
     for builder, report in zip(body.init("replicas", len(reply.replicas)), reply.replicas, strict=True):
@@ -74,6 +77,9 @@ def decode_report(request_id: int, reader: Any) -> HostReport:
         tuple([FailedMove(each.host, max(1, each.times), each.agoMs) for each in reader.setbacks]),
         decode_splits(reader.intent),
         reader.level,
+        None if reader.leaderPriority < 0 else reader.leaderPriority,
+        None if reader.busyPercent < 0 else reader.busyPercent,
+        reader.sustainedPercent,
     )
 
 
@@ -92,6 +98,7 @@ def _write_config(builder: Any, config: PlannerConfig) -> None:
     builder.lookMs, builder.restMs = config.poll_ms, config.idle_poll_ms
     builder.splitBytes, builder.togetherMs = config.split_bytes, config.split_cooldown_ms
     builder.loadWindowMs, builder.busyOperationsPerSecond = config.load_window_ms, config.busy_operations_per_second
+    builder.busyPercent = config.busy_percent
 
 
 def _read_config(reader: Any) -> PlannerConfig:
@@ -110,6 +117,7 @@ def _read_config(reader: Any) -> PlannerConfig:
         split_cooldown_ms=reader.togetherMs,
         load_window_ms=reader.loadWindowMs,
         busy_operations_per_second=reader.busyOperationsPerSecond,
+        busy_percent=reader.busyPercent,
     )
 
 

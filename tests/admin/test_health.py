@@ -218,3 +218,15 @@ def test_a_full_quota_is_not_blamed_on_the_disk():
     assert "disk" not in finding.reason + finding.remedy
     assert "refuses puts" in finding.reason
     assert "raise state_bytes_max" in finding.remedy
+
+
+def test_several_hosts_or_a_domain_are_checked_together():
+    view = view_of([attrs.evolve(reply, domain=domain) for reply, domain in zip(cluster(), "aab", strict=True)])
+    checks = [health_of(view, selection).can_stop for selection in ([1, 3], "a", ["b", 3], [3, 9], "c")]
+    assert [(each.safe, each.hosts, [finding.code for finding in each.findings]) for each in checks] == [
+        (False, (1, 3), ["too-few-voters"]),
+        (False, (1, 2), ["too-few-voters"]),
+        (True, (3,), []),
+        (False, (3, 9), ["unknown-host"]),
+        (False, (), ["unknown-domain"]),
+    ]

@@ -104,7 +104,8 @@ class Caller:
             "endpoints": self.endpoint, "in_flight_max": 8, "zone": "a", "certificates": None, "tunnel_headers": None,
             "path": "store", "shards": 1, "config": "config.toml", "id": 1, "listen": self.endpoint,
             "peers": {1: self.endpoint}, "join": None, "parents": None, "advertise": self.endpoint, "tls": "allow",
-            "partitioning": "hash", "cluster": "a", "domain": "a", "http": None, "http_certificates": None,
+            "partitioning": "hash", "cluster": "a", "domain": "a", "leader_priority": 1,
+            "http": None, "http_certificates": None,
             "hold_feature_level": 1,
         }
         # fmt: on

@@ -100,7 +100,7 @@ class ReportedCluster:
         rates |= {"requests_overloaded_total": 0, "requests_timed_out_total": 0}
         is_current = host not in self.older
         if is_current:
-            rates |= {"process_cpu_us": 250_000, "process_measured_us": 1_000_000}
+            rates |= {"process_cpu_us": 250_000, "process_busy_us": 200_000, "process_measured_us": 1_000_000}
             rates |= {f"write_latency_us_{end}": rate for end, rate in WRITE_LATENCY.items()}
             rates |= {f"read_latency_us_{end}": 0 for end in WRITE_LATENCY}
         counters = tuple((name, rate * self.seconds) for name, rate in rates.items())

@@ -54,6 +54,7 @@ def test_metrics_count_reads_writes_and_errors(call: Caller) -> None:
     assert grown >= {"state_revision", "http_client_errors_total", "http_request_duration_seconds_count"}
     assert grown >= {"write_duration_seconds_count", "write_duration_seconds_sum", "read_duration_seconds_count"}
     assert before["shardraft_process_cpu_seconds_total"] > 0
+    assert before["shardraft_main_loop_busy_seconds_total"] > 0
     assert before["shardraft_raft_elections_won_total"] >= 2
 
 
@@ -94,6 +95,7 @@ def test_without_a_majority_a_gateway_stays_ready_and_reports_the_shards() -> No
         assert [node["lag_entries"] for node in call("GET", "/v1/tree").json["nodes"]] == [None]
         health = call("GET", "/v1/health?can_stop=1").json
         assert (health["verdict"], health["can_stop"]["safe"]) == ("unavailable", False)
+        assert call("GET", "/v1/health?can_stop=2,1").json["can_stop"]["hosts"] == [1, 2]
         assert call("GET", "/v1/kv/k?policy=stale").body == b"v"
         assert call("GET", "/v1/kv/k?timeout=0.1").problem(503)["applied"] == "no"
         cluster.kill(1)

@@ -153,6 +153,7 @@ async def test_latency_and_usage_are_unknown_and_not_zero_without_a_measurement(
     assert (point["write_latency_median_ms"], point["write_latency_p99_ms"]) == (2, 3.96)
     assert (point["read_latency_median_ms"], point["idle"]) == (None, ["read_latency"])
     assert point["partial"] == ["write_latency", "read_latency"]
+    assert {each["busy_percent"] for each in data["hosts"]} == {20, None}
     usage = [(each["cpu_percent"], each["memory_bytes"], each["reports_events"]) for each in data["hosts"]]
     assert usage == [(25, 64 << 20, True), (25, 64 << 20, True), (None, None, False)]
     assert "host 3 started" in [each["text"] for each in data["events"]]

@@ -8,7 +8,8 @@ import attrs
 import pytest
 
 from shardraft.config import PlannerConfig
-from shardraft.placement.planner import TRANSFERS_MAX, Action, describe, plan
+from shardraft.placement.leaders import TRANSFERS_MAX
+from shardraft.placement.planner import Action, describe, plan
 from shardraft.placement.state import ClusterState, HostState, ShardState, state_of
 from shardraft.requests.placement import REJOIN_REPORT_REQUEST
 from shardraft.shards.marks import MARKS_MAX, Mark, MarkKind, newest

@@ -7,7 +7,8 @@ import pytest
 
 from shardraft.config import PlannerConfig
 from shardraft.levels import SPLITS_LEVEL
-from shardraft.placement.planner import RELIEF_PERCENT_MIN, Action, describe, plan
+from shardraft.placement.leaders import RELIEF_PERCENT_MIN
+from shardraft.placement.planner import Action, describe, plan
 from shardraft.placement.reshaping import (
     DOMINANT_BYTES_MIN,
     DOMINANT_PERCENT_MIN,

@@ -79,6 +79,7 @@ KNOWN = {
         "change-never-given-up",
         "failed-target-chosen-again",
         "every-drain-admitted",
+        "healed-into-a-majority",
     ),
     "reads and leases": (
         "stale-read-of-a-deposed-leader",

@@ -6,6 +6,9 @@ import attrs
 import pytest
 
 from shardraft.config import HostConfig, PlannerConfig
+from shardraft.host.events import StopRequested
+from shardraft.placement.coordinator import Coordinator
+from shardraft.placement.state import state_of
 from shardraft.requests import ClientReply, ErrorReply
 from shardraft.requests.placement import HostReport, HostReportRequest, PushMapRequest, map_to_push
 from shardraft.shards.marks import MarkKind
@@ -17,7 +20,8 @@ from shardraft.types import Membership
 from tests.sim.cluster import Cluster
 
 
-def grown(spares: int, shards: int, dead_ms: int = 4_000) -> World:
+def grown(spares: int, shards: int, dead_ms: int = 4_000, domains: str = "abcdef", distant: str = "") -> World:
+    """``domains`` has a letter for each host. The hosts of the domain ``distant`` have leader priority 0."""
     config = HostConfig(
         planner=PlannerConfig(dead_after_ms=dead_ms, suspect_after_ms=dead_ms // 4, settle_ms=0, manual_ms=0)
     )
@@ -27,6 +31,8 @@ def grown(spares: int, shards: int, dead_ms: int = 4_000) -> World:
     )  # fmt: skip
     world = World(options)
     assert world.placement is not None
+    world.placement.domains.update(enumerate(domains, 1))
+    world.placement.priorities.update((host, int(domain != distant)) for host, domain in enumerate(domains, 1))
     world.start()
     for _ in range(spares):
         world.placement.join(world.processes[1])
@@ -122,3 +128,78 @@ def test_a_host_whose_disk_hangs_is_seldom_asked_to_lead() -> None:
     before = world.effect_counts["planned: lead"]
     world.run(25)
     assert world.effect_counts["planned: lead"] - before <= 6
+
+
+def leaders(world):
+    return {world.leader_of(shard.shard).node for shard in world.shard_map.shards}
+
+
+def test_a_stopped_machine_is_remembered_across_restarts_and_replaced_only_after_a_drain():
+    world = grown(spares=3, shards=2, domains="abcabc")
+    before = holders(world)
+    for host in range(1, 7):
+        world.crash(host)
+    for host in (1, 2, 4, 5):
+        world.start_process(host)
+    world.run(12)
+    state = state_of([host_report(world, 1)])
+    assert ("".join(state.domains.values()), state.is_dead(3), holders(world)) == ("abcabc", True, before)
+    drains = [(MarkKind.DRAIN, host, 1) for host in (3, 6)]
+    ask(world, 1, PushMapRequest(0, map_to_push([host_report(world, 1)], *drains)))
+    world.run(8)
+    assert [len(hosts - {3, 6}) for hosts in holders(world)] == [3, 3]
+
+
+def test_a_changed_label_replaces_the_stored_one():
+    world = grown(spares=0, shards=1, distant="c")
+    world.placement.domains[3], world.placement.priorities[3] = "", 1
+    world.crash(3)
+    world.start_process(3)
+    world.run(3)
+    label = host_report(world, 2).shard_map.label_of(3)
+    assert (label.domain, label.leader_priority) == ("", 1)
+
+
+def test_labels_are_not_pushed_again_and_again_to_a_version_that_drops_them():
+    world = grown(spares=0, shards=1)
+    first, second, third = (host_report(world, host) for host in (1, 2, 3))
+    bare = attrs.evolve(first.shard_map, labels=())
+    reports = [first, attrs.evolve(second, shard_map=bare), attrs.evolve(third, shard_map=bare, leader_priority=None)]
+    assert Coordinator(1, first.config).decide(reports, 0).behind == (2,)
+
+
+def test_leaders_stay_off_a_distant_host_also_when_another_host_stops():
+    world = grown(spares=0, shards=6, distant="a")
+    assert leaders(world) == {2, 3}
+    ask(world, 2, PushMapRequest(0, map_to_push([host_report(world, 2)], (MarkKind.PLANNER_OFF, 0, 1))))
+    world.run(2)
+    world.processes[2].take(StopRequested)
+    world.run(1)
+    assert leaders(world) == {3}
+    world.run(10)
+    assert 1 not in leaders(world)
+
+
+def test_a_host_with_priority_0_is_elected_when_it_must_be():
+    world = grown(spares=0, shards=1, domains="abb", distant="b")
+    world.crash(1)
+    world.run(3)
+    assert leaders(world) <= {2, 3}
+    world.start_process(1)
+    world.run(8)
+    assert leaders(world) == {1}
+
+
+def test_swaps_that_do_not_relieve_a_host_become_rare():
+    world = grown(spares=0, shards=6)
+    reports = [
+        attrs.evolve(
+            report,
+            busy_percent=90 if report.host == 1 else 5,
+            replicas=tuple(attrs.evolve(each, operations_per_second=100) for each in report.replicas),
+        )
+        for report in (host_report(world, host) for host in (1, 2, 3))
+    ]
+    coordinator = Coordinator(1, PlannerConfig(target_backoff_ms=1))
+    minutes = [minute for minute in range(100) if coordinator.decide(reports, minute * 60_000_000).moves]
+    assert minutes == [0, 2, 6, 14, 30, 62, 94]

@@ -98,6 +98,11 @@ def test_maps_from_before_splits_are_understood(name: str) -> None:
     assert FORMATS[name].decode((GOLDEN / "older" / f"{name}_0_1_0.bin").read_bytes()) == FORMATS[name].sample
 
 
+@pytest.mark.parametrize("name", ["link_frame", "reply_map", "reply_survey", "request_tell_map", "shard_map"])
+def test_maps_from_before_host_labels_are_understood(name: str) -> None:
+    assert FORMATS[name].decode((GOLDEN / "older" / f"{name}_0_3_0.bin").read_bytes()) == FORMATS[name].sample
+
+
 def test_maps_from_before_marks_are_understood() -> None:
     for name in ("shard_map", "reply_map"):
         assert FORMATS[name].decode((GOLDEN / "older" / f"{name}.bin").read_bytes()) == FORMATS[name].sample

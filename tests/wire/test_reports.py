@@ -6,6 +6,7 @@ import pytest
 from shardraft.config import PlannerConfig
 from shardraft.requests.placement import PushMapRequest
 from shardraft.requests.splits import MeasureReply, MeasureRequest, RecordSplitRequest, SplitReply, SplitRequest
+from shardraft.shards.labels import LEADER_PRIORITY_MAX, HostLabel
 from shardraft.shards.marks import Mark, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import BOUNDARY_BYTES_MAX, Split
@@ -23,6 +24,16 @@ def test_a_report_with_the_longest_boundaries_round_trips(load):
     )  # fmt: skip
     config = PlannerConfig(split_bytes=4, split_cooldown_ms=0, load_window_ms=6, busy_operations_per_second=7)
     reply = attrs.evolve(host_report, replicas=(report,) * 100, config=config, level=2)
+    assert decode_reply(encode_reply(reply)) == reply
+
+
+@pytest.mark.parametrize("value", [None, 0, 100])
+def test_a_report_with_labels_and_a_busy_share_round_trips(value):
+    labels = tuple(HostLabel(host, 7, "\N{EARTH GLOBE AMERICAS}" * 100, LEADER_PRIORITY_MAX) for host in range(1, 50))
+    reply = attrs.evolve(
+        samples.REPLIES["survey"], shard_map=attrs.evolve(samples.SHARD_MAP, labels=labels),
+        config=PlannerConfig(busy_percent=101), leader_priority=value, busy_percent=value, sustained_percent=61,
+    )  # fmt: skip
     assert decode_reply(encode_reply(reply)) == reply
 
 

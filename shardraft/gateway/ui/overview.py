@@ -36,7 +36,7 @@ def overview_of(view: ClusterView, rates: Rates, state: ClusterState | None = No
 def placement_of(state: ClusterState) -> dict[str, Any]:
     """Return the planner's part of the overview. Like ``shardraft plan``, it is only for administrators."""
     answering = {host for host, each in state.hosts.items() if each.answers}
-    due = reasons_to_split(state, len(answering)) if state.is_reshaping else []
+    due = reasons_to_split(state, sorted(answering)) if state.is_reshaping else []
     return {
         "is_on": not state.is_off,
         "coordinator": state.steward or None,
@@ -91,6 +91,7 @@ def _hosts(view: ClusterView, rates: Rates) -> list[dict[str, Any]]:
 def _usage(reply: StatusReply, rates: Rates) -> dict[str, float | None]:
     return {
         "cpu_percent": rates.cpu_percent.get(reply.host),
+        "busy_percent": rates.busy_percent.get(reply.host),
         "memory_bytes": dict(reply.counters).get("process_resident_bytes"),
     }
 

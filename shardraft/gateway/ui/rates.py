@@ -36,6 +36,8 @@ class Rates:
     latencies: dict[str, Latency] = attrs.field(factory=lambda: dict.fromkeys(_LATENCIES, Latency()))
     cpu_percent: dict[HostId, float] = attrs.field(factory=dict)
     """The CPU use of each process. 100 is one core."""
+    busy_percent: dict[HostId, float] = attrs.field(factory=dict)
+    """The share of the time for which each main loop was busy."""
 
     def totals(self, view: ClusterView) -> dict[str, object]:
         """Return one data point for the charts.
@@ -93,12 +95,17 @@ def rates_between(before: ClusterView, after: ClusterView) -> Rates:
         rejections={host: sum(each[name] for name in _REJECTIONS) / seconds[host] for host, each in counts.items()},
         sync_ms=round(sum(each["log_sync_us_sum"] for each in voters) / syncs / 1000, 3) if syncs else None,
         latencies={name: _latency(name, counts.values()) for name in _LATENCIES},
-        cpu_percent={
-            host: round(100 * each["process_cpu_us"] / each["process_measured_us"], 1)
-            for host, each in counts.items()
-            if each.get("process_measured_us", 0) > 0 and each.get("process_cpu_us", -1) >= 0
-        },
+        cpu_percent=_percent_of_time("process_cpu_us", counts),
+        busy_percent=_percent_of_time("process_busy_us", counts),
     )
+
+
+def _percent_of_time(counter: str, counts: Mapping[HostId, Mapping[str, int]]) -> dict[HostId, float]:
+    return {
+        host: round(100 * each[counter] / each["process_measured_us"], 1)
+        for host, each in counts.items()
+        if each.get("process_measured_us", 0) > 0 and each.get(counter, -1) >= 0
+    }
 
 
 def buckets_of(histogram: str, counters: Mapping[str, int]) -> dict[int, int]:

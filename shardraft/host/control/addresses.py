@@ -149,7 +149,7 @@ class AddressBook:
         new = [
             each for each in pushed.hosts if not self.knows(each.host) and self.accepts_host(each.host, each.endpoint)
         ]
-        joined = stored.with_hosts(new[: self._hosts_max - len(stored.hosts)])
+        joined = stored.with_hosts(new[: self._hosts_max - len(stored.hosts)]).with_labels(pushed.labels)
         shards = tuple(self._newer_shard(shard, pushed.shard_by_id(shard.shard), joined) for shard in stored.shards)
         self._store_changes(attrs.evolve(joined, shards=shards), pushed.marks, now_us)
         self._reply_when_durable(connection, request.request_id)

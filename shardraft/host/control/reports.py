@@ -11,6 +11,8 @@ from typing import Final
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError
 from shardraft.host.context import HostContext
 from shardraft.host.control.administration import next_replica
+from shardraft.host.control.busy_time import BusyTime
+from shardraft.host.control.priorities import preferred_replica
 from shardraft.host.recent_events import RecentEvents
 from shardraft.host.splits.guards import is_splitting
 from shardraft.host.splits.sizes import ShardSizes
@@ -28,6 +30,7 @@ from shardraft.requests.placement import (
     PushMapRequest,
     ReplicaReport,
 )
+from shardraft.shards.labels import LEADER_PRIORITY_DEFAULT
 from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import REGISTER_SHARD, decode_splits
 from shardraft.types import NO_HOST, HostId, ShardId
@@ -44,6 +47,10 @@ class HostReporter:
     def __init__(self, context: HostContext, now_us: int) -> None:
         self.domain = ""
         """This host's failure domain. Set by the driver."""
+        self.leader_priority = LEADER_PRIORITY_DEFAULT
+        """This host's leader priority. Set by the driver."""
+        self.busy_time = BusyTime(1000 * context.config.planner.load_window_ms)
+        """The driver adds a sample about once a second."""
         self.disk_bytes = context.config.limits.state_bytes_max
         """The size of this host's disk. Set by the driver."""
         self.certificate_warning = ""
@@ -61,6 +68,7 @@ class HostReporter:
         self._measuring = context.measuring
         self._timers = SplitTimers(context)
         self._voters = context.voters
+        self._touch = context.touch
         self._outbox = context.outbox
         self._addresses = context.addresses
         self._lifecycle = context.lifecycle
@@ -153,6 +161,17 @@ class HostReporter:
     def map_pushed(self, connection: int, request: PushMapRequest, now_us: int) -> None:
         if not self._refuses(connection, request.request_id) and self._addresses.merge_map(connection, request, now_us):
             self._lifecycle.drop_leftovers(request.shard_map, now_us)
+            self._apply_priorities(self._addresses.as_of(now_us))
+
+    def _apply_priorities(self, shard_map: ShardMap) -> None:
+        """Update each shard's preferred replica. A restart, a split or a move is soon followed by a report request."""
+        if not shard_map.labels:
+            return
+        for voter in self._voters.values():
+            preferred = preferred_replica(voter, shard_map)
+            if preferred != voter.raft.preferred and not voter.stopped:
+                voter.raft.prefer(preferred)
+                self._touch(voter)
 
     def report_requested(self, connection: int, request: HostReportRequest, now_us: int) -> None:
         is_rejoin = request.shard == REJOIN_REPORT_REQUEST.shard
@@ -165,6 +184,7 @@ class HostReporter:
         shard_map, usage = self._addresses.as_of(now_us), self._disk_space.usage
         sizes = self._sizes.estimate(usage.state_bytes if usage else 0, shard_map, now_us)
         self._review(shard_map, now_us)
+        self._apply_priorities(shard_map)
         disk_bytes = min(self.disk_bytes, self._config.limits.state_bytes_max)
         free_bytes = 0 if self._disk_space.is_low else self._disk_space.status().free_bytes
         manual_us = self._administration.manual_us
@@ -185,6 +205,9 @@ class HostReporter:
             self.coordinator.failed_moves(now_us),
             () if register is None else decode_splits(register.machine.splits.intent),
             self._levels.in_use,
+            self.leader_priority,
+            self.busy_time.busy_percent(),
+            self.busy_time.sustained_percent(),
         )
         self._outbox.reply(connection, reply)
 

@@ -16,7 +16,7 @@ from shardraft.shards.boundaries import MiddleFinder
 from shardraft.shards.marks import MarkKind, without_remaining_time
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.process import Process
-from shardraft.types import HostId, ShardId
+from shardraft.types import NO_HOST, HostId, ShardId
 
 if TYPE_CHECKING:
     from shardraft.sim.world import World
@@ -34,13 +34,31 @@ def _must(holds: bool, message: str) -> None:
         raise SimulationFailure(message)
 
 
+def _concentrates(state: ClusterState, before: Iterable[HostId], after: Iterable[HostId]) -> bool:
+    """Returns whether a change of voters creates or enlarges a majority in one of three or more failure domains.
+
+    It uses the domains that the cluster knows, because a host may be lost before it has ever reported its own.
+    """
+    holders = {host for shard in state.shards for host in shard.hosts}
+    in_use = {each.domain for each in state.hosts.values() if each.domain and (each.host in holders or not each.drain)}
+    return len(in_use) >= 3 and _largest_share(state, after) > max(0.5, _largest_share(state, before))
+
+
+def _largest_share(state: ClusterState, voters: Iterable[HostId]) -> float:
+    counts = Counter([state.hosts[host].domain for host in voters])
+    return max(counts.values()) / sum(counts.values())
+
+
 class Placement:
     """Checks the planner's decisions and the final placement. Every check raises ``SimulationFailure``."""
 
-    def __init__(self, world: World, domains: dict[HostId, str]) -> None:
+    def __init__(self, world: World, domains: dict[HostId, str], priorities: dict[HostId, int]) -> None:
         self._world = world
         self._config = world.config.planner
         self._domains = domains
+        self._priorities = priorities
+        self._last_state: ClusterState | None = None
+        """The state on which the latest decision was based."""
         self._frames_us: dict[tuple[HostId, int, HostId], int] = {}
         """The world time of the last frame received, by (receiving host, its restart counter ``boot``, sending
         host).
@@ -71,6 +89,7 @@ class Placement:
         for host in state.hosts:
             self._check_silence(state, replies, host)
         if state.steward == coordinator.node:
+            self._last_state = state
             self._check_move_timeout(coordinator, state, decision)
         for move in decision.moves:
             self._check_step(coordinator, state, move.step)
@@ -123,6 +142,8 @@ class Placement:
         _must(len(after) != 2 or len(shard.voters) > 1, f"a shard grows to two voters: {what}")
         is_needless = " holds " in step.reason and self._spread(after) < self._spread(shard.voters)
         _must(not is_needless, f"replicas were put together in a domain for evenness: {what}")
+        if step.add and not any(state.hosts[host].drain for host in step.remove):
+            _must(not _concentrates(state, shard.voters, after), f"a majority is put in one failure domain: {what}")
         _must(not (" holds " in step.reason and shard.together_ms), f"the halves of a split are separated: {what}")
         for host in step.remove:
             is_spared = state.hosts[host].away_ms > 0 and not state.hosts[host].drain and bool(step.add)
@@ -149,19 +170,34 @@ class Placement:
         holds, leads = Counter(host for hosts in voters.values() for host in hosts), Counter(leaders.values())
         for shard, hosts in voters.items():
             free = [host for host in usable if host not in hosts]
-            _must(len(hosts) >= 3 or len(usable) < 3, f"shard {shard} has not grown to three voters")
+            may_wait = len(usable) < 3 or (len(hosts) == 2 and not self._can_add(hosts, NO_HOST, free))
+            _must(len(hosts) >= 3 or may_wait, f"shard {shard} has not grown to three voters")
+            # The planner makes no other change to a shard whose repair has to wait.
+            is_whole = all(self._works(shard, host) for host in hosts) and (len(hosts) >= 3 or len(usable) < 3)
             for host in hosts:
-                if host in world.absent or shard in world.processes[host].stopped:
-                    _must(not free, f"the lost replica of shard {shard} on host {host} is not replaced")
-                    continue
-                _must(host in usable, f"drained host {host} still holds shard {shard}")
-                _must(leads[leaders[shard]] - leads[host] < 2, f"leaders are not even: {leaders}")
-                for other in free:
-                    gain = self._spread({*hosts, other} - {host}) - self._spread(hosts)
-                    _must(gain <= 0, f"replicas of shard {shard} share a domain, and need not")
-                    _must(gain < 0 or holds[host] - holds[other] < 2, f"replicas are not even: {voters}")
+                if not self._works(shard, host):
+                    is_overdue = self._can_add(hosts, host, free)
+                    _must(not is_overdue, f"the lost replica of shard {shard} on host {host} is not replaced")
+                elif host not in usable:
+                    _must(not is_whole, f"drained host {host} still holds shard {shard}")
+                else:
+                    lead = self._priorities[leaders[shard]] - self._priorities[host]
+                    _must(lead >= 0, f"host {host} has a higher priority than the leader of shard {shard}")
+                    _must(lead > 0 or leads[leaders[shard]] - leads[host] < 2, f"leaders are not even: {leaders}")
+                    for other in free if is_whole else []:
+                        before, after = self._rating(hosts), self._rating(list({*hosts, other} - {host}))
+                        _must(after[0] <= before[0], f"replicas of shard {shard} share a domain, and need not")
+                        _must(after <= before, f"shard {shard} has no voter with the highest leader priority")
+                        _must(after < before or holds[host] - holds[other] < 2, f"replicas are not even: {voters}")
             if world.shard_map.is_reshaping and all(self._works(shard, host) for host in hosts):
                 self._check_size(shard)
+
+    def _can_add(self, voters: list[HostId], lost: HostId, free: list[HostId]) -> bool:
+        """Returns whether the planner may add a ``free`` host to ``voters``, in place of ``lost`` if given."""
+        state = self._last_state
+        if state is None or (lost and state.hosts[lost].drain):
+            return bool(free)
+        return any(not _concentrates(state, voters, {*voters, other} - {lost}) for other in free)
 
     def _works(self, shard: ShardId, host: HostId) -> bool:
         return host not in self._world.absent and shard not in self._world.processes[host].stopped
@@ -201,4 +237,8 @@ class Placement:
         return usable
 
     def _spread(self, hosts: Iterable[HostId]) -> int:
-        return len({self._domains[host] for host in hosts})
+        """Return a number that is higher the more evenly ``hosts`` are spread over failure domains."""
+        return -sum([count * count for count in Counter([self._domains[host] for host in hosts]).values()])
+
+    def _rating(self, voters: list[HostId]) -> list[int]:
+        return [self._spread(voters), max([self._priorities[host] for host in voters])]

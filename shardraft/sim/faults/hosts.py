@@ -1,4 +1,4 @@
-"""Faults that the planner must handle: hosts join, are drained, enter maintenance or are lost, and replicas stop."""
+"""Faults that the planner must handle: hosts join, drain, enter maintenance or are lost; replicas or domains stop."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ class HostFaults:
             self._service_host,
             self._lose_host,
             self._lose_replica,
+            self._stop_domain,
         )
         if self._world.options.addresses:
             self.kinds += (self._reuse_address,)
@@ -72,6 +73,15 @@ class HostFaults:
         process = self._schedule.random.choice(self._present())
         self._schedule.later((100_000, 500_000), lambda: self._schedule.crash(process, (1_000_000, 6_000_000)))
         return self._set_mark(MarkKind.AWAY, process.node, 4_500)
+
+    def _stop_domain(self) -> None:
+        """Crash all hosts of a failure domain at once, mostly for longer than ``dead_after_ms``."""
+        domains, present = self._placement.domains, self._present()
+        domain = domains[self._schedule.random.choice(present).node]
+        self._world.record(f"{domain} stops")
+        for process in present:
+            if domains[process.node] == domain:
+                self._schedule.crash(process, (2_500_000, 7_000_000))
 
     def _set_mark(self, kind: MarkKind, host: HostId, value: int) -> bool:
         """Change an operator's setting for ``host``, such as a drain or maintenance. Returns False if no host is

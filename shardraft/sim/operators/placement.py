@@ -35,6 +35,10 @@ _POLL_US: Final = 100_000
 _REPORT_TIMEOUT_US: Final = 60_000
 _LATE_US_MAX: Final = 4_000_000
 _DISK_BYTES: Final = 100_000
+_THREE_MACHINES_SHARE: Final = 0.4
+"""The share of worlds whose hosts take turns on three machines, as the manual advises. The others have random racks."""
+_DISTANT_DOMAIN_SHARE: Final = 0.25
+"""The share of worlds in which the hosts of one failure domain have leader priority 0."""
 
 
 class SimPlacement:
@@ -48,8 +52,14 @@ class SimPlacement:
         self._world = world
         self._random = Random(world.options.seed + 2)
         count = self._random.choice((2, 3, 4, 1000))
-        self._domains = {process.node: f"rack {self._random.randrange(count)}" for process in world.voters()}
-        self.placement = Placement(world, self._domains)
+        self.domains = {process.node: f"rack {self._random.randrange(count)}" for process in world.voters()}
+        # A generator of its own, so that these choices do not shift the delays of requests.
+        layout = Random(f"layout {world.options.seed}")
+        if layout.random() < _THREE_MACHINES_SHARE:
+            self.domains = {host: f"machine {(host - 1) % 3 + 1}" for host in self.domains}
+        distant = self.domains[1] if layout.random() < _DISTANT_DOMAIN_SHARE else None
+        self.priorities = {host: int(domain != distant) for host, domain in self.domains.items()}
+        self.placement = Placement(world, self.domains, self.priorities)
         known = world.options.hosts if world.options.planner else len(world.shard_map.hosts)
         self.spares = [process.node for process in world.voters()[known:]]
         self._late_share = self._random.choice((0.0, 0.3))
@@ -65,7 +75,9 @@ class SimPlacement:
 
     def started(self, process: Process) -> None:
         assert process.host is not None
-        process.host.reporter.domain = self._domains.get(process.node, "")
+        if self._world.options.planner and process.node in self.domains:
+            process.host.reporter.domain = self.domains[process.node]
+            process.host.reporter.leader_priority = self.priorities[process.node]
         process.host.reporter.disk_bytes = _DISK_BYTES
 
     def join(self, through: Process) -> Process:

@@ -4,7 +4,8 @@ import { badge, empty, html, render } from "./dom.js";
 import { compact, count, duration, percent, size, sum } from "./format.js";
 
 const FIGURES = {
-  CPU: (host) => cpu(host.cpu_percent),
+  Busy: (host) => busy(host.busy_percent),
+  CPU: (host) => percent(host.cpu_percent),
   Memory: (host) => size(host.memory_bytes),
   Leaders: (host, held) => `${count(held.filter((shard) => shard.leader === host.id).length)} of ${count(held.length)}`,
   "Writes/s": (host, held) => writes(held),
@@ -38,10 +39,10 @@ function writes(shards) {
   return total === null && known > 0 ? `≥ ${compact(known)}` : compact(total);
 }
 
-/** The bar is full at one core, because that is all that a host's main loop can use. */
-const cpu = (value) => [
+/** The bar is full when the main loop never waits for work, because the host can then serve no more. */
+const busy = (value) => [
   percent(value),
-  value != null && html("progress", { max: 100, value, class: value >= 90 && "degraded", "aria-label": "Of one core" }),
+  value != null && html("progress", { max: 100, value, class: value >= 90 && "degraded", "aria-label": "Busy share" }),
 ];
 
 function stateOf(host, placement) {
