@@ -78,13 +78,16 @@ def _write_marks(builder: Any, field: str, marks: list[Mark]) -> None:
 def read_shard_map(reader: Any) -> ShardMap:
     """Decode a ``ShardMap`` struct. Raises one of ``schema.MALFORMED``, also for an unknown partitioning."""
     if len(reader.shards) > UNCACHED_SHARDS_MAX:
-        return _decoded_map(reader.as_builder(reader.total_size.word_count + 1).to_bytes())
+        # Copy by assignment: pycapnp's ``as_builder`` and ``total_size`` abort the process on a malformed struct.
+        holder = load("client").MapReply.new_message()
+        holder.shardMap = reader
+        return _decoded_map(holder.to_bytes())
     return _read_map(reader)
 
 
 @lru_cache(maxsize=1)
 def _decoded_map(message: bytes) -> ShardMap:
-    return _read_map(open_message(load("common").ShardMap, message))
+    return _read_map(open_message(load("client").MapReply, message).shardMap)
 
 
 def _read_map(reader: Any) -> ShardMap:

@@ -1,0 +1,199 @@
+"""The decoders to fuzz, each with valid samples and the errors that its callers handle.
+
+Damage rarely passes a checksum, so the targets named "valid checksum" compute it after the damage.
+"""
+
+import hashlib
+import struct
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Callable
+from functools import partial, reduce
+from zlib import crc32
+
+import attrs
+
+from shardraft.errors import Compacted, InvalidArgument, ProtocolError, SnapshotRefused, StorageError
+from shardraft.host.transactions import messages
+from shardraft.kv.commands import BatchResult
+from shardraft.kv.ranges import RangeQuery, check_query, encode_query
+from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
+from shardraft.raft.membership import MembershipError, decode_membership
+from shardraft.requests.placement import PushMapRequest
+from shardraft.shards.keyspace import KeyRange
+from shardraft.shards.shard_map import ShardMap
+from shardraft.storage.backup_file import MAGIC, read_backup
+from shardraft.storage.snapshots.files import add_to_digest, decode_manifest, encode_manifest
+from shardraft.wire import stored
+from shardraft.wire.client import decode_reply, decode_request, encode_request
+from shardraft.wire.framing import FrameDecoder
+from shardraft.wire.hello import decode_hello, decode_hello_reply
+from shardraft.wire.maps import UNCACHED_SHARDS_MAX
+from shardraft.wire.peer import decode_link_frame, decode_peer_frame, encode_link_frame, encode_peer_frame
+from shardraft.wire.schema import load
+from shardraft_router.core import freshness, scans
+from shardraft_router.core.watches import positions
+from shardraft_router.runtime.replica_cache import CacheFile
+from tests.rules import ROOT
+from tests.wire import samples
+
+PART = struct.Struct("<IBI")
+BACKUP_LEAD_BYTES = len(MAGIC) + 4
+KEYS = KeyRange(b"a", b"z")
+LARGE_MAP = ShardMap.bootstrap(samples.CLUSTER, samples.SHARD_MAP.hosts[:1], UNCACHED_SHARDS_MAX + 1)
+
+
+@attrs.frozen
+class Target:
+    decode: Callable[[bytes], object]
+    samples: list[bytes]
+    errors: type[Exception] | tuple[type[Exception], ...]
+
+
+def all_targets(directory):
+    """Return the targets by name. Those that read files write them in ``directory``."""
+    return _frames() | _payloads() | _tokens() | _files(directory / "input")
+
+
+def _read(pattern):
+    found = [path.read_bytes() for path in sorted((ROOT / "tests").glob(pattern))]
+    assert found, pattern
+    return found
+
+
+def _golden(name):
+    return _read(f"wire/golden/**/{name}*.bin")
+
+
+def _checksum(data):
+    return crc32(data).to_bytes(4, "little")
+
+
+def _repaired(envelope):
+    return _checksum(envelope[4:]) + envelope[4:]
+
+
+def _frames():
+    def split(stream):
+        decoder = FrameDecoder(1 << 16)
+        return [decoder.feed(piece) for piece in (stream[:3], stream[3:21], stream[21:])]
+
+    # Only frames with few messages reach the hand-written decoder.
+    peer = [encode_peer_frame((each,)) for each in (*samples.PEER_MESSAGES, *samples.TRANSACTION_MESSAGES)]
+    link = [encode_link_frame((each,)) for each in samples.LINK_MESSAGES]
+    return {
+        "stream": Target(split, [frame * 2 for frame in _golden("request")], ProtocolError),
+        "hello": Target(decode_hello, _golden("hello"), ProtocolError),
+        "hello reply": Target(decode_hello_reply, _golden("hello_reply"), ProtocolError),
+        "request": Target(decode_request, _golden("request") + _all_kinds(load("client").Request), ProtocolError),
+        "reply": Target(decode_reply, _golden("reply") + _all_kinds(load("client").Reply), ProtocolError),
+        "large shard map": Target(decode_request, [encode_request(PushMapRequest(1, LARGE_MAP))], ProtocolError),
+        "peer frame": Target(decode_peer_frame, _golden("peer_frame") + peer, ProtocolError),
+        "link frame": Target(decode_link_frame, _golden("link_frame") + link, ProtocolError),
+    }
+
+
+def _all_kinds(schema):
+    """Return an empty message for each struct in the union of ``schema``, since some have no golden sample."""
+    frames = []
+    for name in schema.schema.union_fields:
+        field = schema.schema.fields[name].proto
+        if field.which() == "group" or field.slot.type.which() == "struct":
+            message = schema.new_message()
+            message.init(name)
+            frames.append(message.to_bytes())
+    return frames
+
+
+def _payloads():
+    result = BatchResult(40, b"\x01\x04\x02", (39,), (40, 0, 42))
+    items = [
+        Prepare(1, 2, samples.BATCH, True),
+        Apply(1, 2, samples.BATCH),
+        OpenList(1, 2, (3, 4)),
+        messages.Receipt(1, result),
+        messages.Vote(1, messages.Status.CONFLICT, result, (b"value",), (7,)),
+        messages.RouteSignal.QUERY,
+    ]
+    query = encode_query(RangeQuery(KEYS, None, 5, False, False))
+    targets = {
+        "batch": Target(samples.CODEC.decode_batch, _golden("batch"), InvalidArgument),
+        "transaction items": Target(messages.decode_items, list(map(messages.encode_item, items)), ValueError),
+        "range": Target(lambda data: check_query(KEYS.start, data, 500, 0), [query], InvalidArgument),
+        "membership": Target(decode_membership, [samples.MACHINE_STATE.membership], MembershipError),
+    }
+    for name in ("machine_state", "shard_map", "identity"):
+        decode = partial(lambda name, data: getattr(stored, f"decode_{name}")(_repaired(data)), name)
+        targets[f"{name}, valid checksum"] = Target(decode, _golden(name), StorageError)
+    return targets
+
+
+def _tokens():
+    cluster = samples.CLUSTER + bytes(range(16))
+    watch = positions.encode_token(cluster, KEYS, positions.position_of([(KEYS, 7)], 1))
+    return {
+        **_token("watch token", lambda text: positions.decode_token(text, cluster, KEYS).lowest(KEYS), watch, 1),
+        **_token("cursor", lambda text: scans.after_cursor(text, KEYS, False), scans.cursor_after(b"key", False), 1),
+        **_token("causal token", freshness.decode_token, freshness.encode_token(b"abcd", {1: 5, 300: 2**63}, 2), 0),
+    }
+
+
+def _token(name, decode, sample, unchecked_bytes):
+    def decode_body(body):
+        return decode(urlsafe_b64encode(body + _checksum(body[unchecked_bytes:])).decode().rstrip("="))
+
+    errors = InvalidArgument, Compacted
+    return {
+        name: Target(lambda data: decode(data.decode(errors="surrogateescape")), [sample.encode(), b"null"], errors),
+        f"{name}, valid checksum": Target(decode_body, [urlsafe_b64decode(sample + "==")[:-4]], errors),
+    }
+
+
+def _files(path):
+    def write(data):
+        path.unlink(missing_ok=True)  # Some file systems sync a file that is overwritten.
+        path.write_bytes(data)
+        path.chmod(0o600)
+        return path
+
+    def cache(data):
+        return CacheFile(write(data), b"p/", ["127.0.0.1:7400"]).load(1 << 20)
+
+    def backup(data):
+        found = read_backup(write(data))
+        return list(found.items()), list(found.keys_in_transactions()), found.holdings
+
+    caches, backups = _read("formats/replica-cache-*.bin"), _read("formats/backup-*.bin")
+    return {
+        "cache file": Target(cache, caches, ValueError),
+        "cache file, valid checksum": Target(lambda data: cache(data[:-4] + _checksum(data[:-4])), caches, ValueError),
+        "backup": Target(backup, backups, StorageError),
+        "backup, valid checksum": Target(lambda data: backup(_repaired_backup(data)), backups, StorageError),
+    }
+
+
+def _repaired_backup(data):
+    """Recompute the checksums of the shard map, machine states, chunks, snapshots, parts and the whole file."""
+    payloads, at = [], BACKUP_LEAD_BYTES
+    while at + PART.size <= len(data):
+        start = at + PART.size
+        at = start + PART.unpack_from(data, at)[2]
+        payloads.append(data[start:at])
+    if len(payloads) < 2:
+        return data
+    head, chunks = payloads[0], [_repaired(chunk) for chunk in payloads[1:-1]]
+    for number, chunk in enumerate(chunks[:-1]):
+        try:
+            manifest = decode_manifest(chunk)
+        except SnapshotRefused:
+            continue
+        if not manifest.state:  # The machine state follows the header of the next chunk.
+            chunks[number + 1] = _repaired(chunks[number + 1][:12] + _repaired(chunks[number + 1][12:]))
+        digest = reduce(add_to_digest, chunks[number + 1 : number + manifest.chunks], 0)
+        chunks[number] = encode_manifest(attrs.evolve(manifest, digest=digest))
+    parts = [_part(1, head[:24] + _repaired(head[24:])), *(_part(2, chunk) for chunk in chunks)]
+    body = data[:BACKUP_LEAD_BYTES] + b"".join(parts)
+    return body + _part(3, hashlib.sha256(body).digest())
+
+
+def _part(kind, payload):
+    return PART.pack(crc32(payload), kind, len(payload)) + payload
