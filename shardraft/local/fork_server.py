@@ -22,7 +22,6 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from importlib import import_module
-from pathlib import Path
 from typing import Final, NoReturn
 
 from shardraft.platform.polling import READABLE, new_poll
@@ -35,11 +34,6 @@ _NOT_INHERITED: Final = ("PYTHONOPTIMIZE", "NOTIFY_SOCKET", "SHARDRAFT_HOST_", "
 """Environment variables to remove: local hosts need assertions, and must not use a real deployment's settings."""
 _NUMBER: Final = struct.Struct("i")
 _DESCRIPTORS_MAX: Final = 8
-_TITLE_BYTES: Final = 1024
-"""The bytes of padding in the fork server's command line.
-
-Each forked process overwrites that command line with its own, for ``ps`` to show. A longer command is truncated.
-"""
 
 
 class Fork:
@@ -127,7 +121,7 @@ class ForkServer:
             environment = {
                 name: value for name, value in child_environment().items() if not name.startswith(_NOT_INHERITED)
             }
-            command = [sys.executable, "-m", "shardraft.local.fork_server", *[""] * _TITLE_BYTES]
+            command = [sys.executable, "-m", "shardraft.local.fork_server"]
             with theirs:
                 process = subprocess.Popen(
                     command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, env=environment, process_group=0
@@ -214,21 +208,11 @@ def _send_number(status: int, number: int) -> None:
 def _run_in_child(command: list[str]) -> NoReturn:
     if not _is_ours(command):
         os.execvp(command[0], command)
-    _set_title(command)
     # Reopen the streams, because the inherited objects have cached the file type of the server's descriptors.
     sys.stdout, sys.stderr = (os.fdopen(number, "w", buffering=1, closefd=False) for number in (1, 2))
     sys.argv[1:] = command[len(SHARDRAFT) :]
     runpy.run_module("shardraft", run_name="__main__")
     sys.exit()
-
-
-def _set_title(command: Sequence[str]) -> None:
-    """Make ``ps`` show ``command``, by overwriting the arguments in this process's memory if the kernel allows it."""
-    with suppress(OSError, ValueError), open("/proc/self/mem", "r+b", buffering=0) as memory:
-        start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
-        if start < end:
-            memory.seek(start)
-            memory.write(os.fsencode("\0".join(command))[: end - start - 1].ljust(end - start, b"\0"))
 
 
 if __name__ == "__main__":

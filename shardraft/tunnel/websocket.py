@@ -14,7 +14,6 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from websockets import frames
 from websockets.client import ClientProtocol
 from websockets.frames import CloseCode, Frame, Opcode
 from websockets.http11 import Request, Response
@@ -25,6 +24,7 @@ from websockets.uri import parse_uri
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.tunnel.headers import HEADERS_VARIABLE, Pairs, redact
 from shardraft.tunnel.https import HttpsSession
+from shardraft.tunnel.masking import apply_mask
 from shardraft.types import Endpoint
 
 MESSAGE_BYTES_MAX: Final = 0xFFFF
@@ -53,7 +53,6 @@ _FAST_BYTES_MIN: Final = 8
 _MASK_POOL_BYTES: Final = 1024
 _END_OF_HEADERS: Final = b"\r\n\r\n"
 _LOGGER: Final = logging.Logger("shardraft.tunnel", logging.CRITICAL)  # Callers report errors, with more context.
-_apply_mask: Final = frames.apply_mask  # type: ignore[attr-defined]
 
 
 class WebSocket:
@@ -99,7 +98,7 @@ class WebSocket:
                 self._masks = [pool[at : at + 4] for at in range(0, _MASK_POOL_BYTES, 4)]
             mask = self._masks.pop()
             header = (0x8280 | size).to_bytes(2) if size < 126 else (0x82FE0000 | size).to_bytes(4)
-            data = header + mask + _apply_mask(data, mask)
+            data = header + mask + apply_mask(data, mask)
         elif size:
             data = ((0x8200 | size).to_bytes(2) if size < 126 else (0x827E0000 | size).to_bytes(4)) + data
         if self.has_output:
@@ -138,7 +137,7 @@ class WebSocket:
                     raise _invalid(f"more than {SLOW_FRAMES_MAX} control frames or fragments at once")
                 piece = self._receive_in_library(data[start:at])
             elif mask := self._mask:
-                piece = _apply_mask(piece, mask)
+                piece = apply_mask(piece, mask)
                 if self._remaining:
                     self._mask = mask[len(piece) % 4 :] + mask[: len(piece) % 4]
                     self._report_progress()
