@@ -222,7 +222,7 @@ PYTEST_WITH_FRAMEWORKS := $(if $(COMPILE),PYTHONPATH=$(CURDIR)/$(COMPILED):$(CUR
 # The blocking client in Django, gunicorn, Celery and a notebook's kernel. PLAIN=1 needs no C compiler.
 test-frameworks: $(VENV)/developing $(COMPILE)
 	$(INSTALL) --group frameworks
-	$(PYTEST_WITH_FRAMEWORKS) tests/embedding/scenarios.py tests/blocking/frameworks.py
+	$(PYTEST_WITH_FRAMEWORKS) tests/embedding/scenarios.py tests/blocking/frameworks.py tests/compiling/with_pyinstaller.py
 
 # Each web application runs on Redis first, to show that only its settings change.
 test-adapters: $(VENV)/developing $(COMPILE)

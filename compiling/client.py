@@ -21,6 +21,7 @@ NEEDED: Final = ("anyio", "attrs", "pycapnp", "websockets")
 FOR_TRIO: Final = ("anyio", "outcome", "trio")
 """The dependencies of the extra ``shardraft-client[trio]``."""
 _SHARED: Final = ("requires-python", "license", "license-files", "keywords")
+_PYINSTALLER_GROUP: Final = "pyinstaller40"
 
 
 def make_wheel(root: Path, into: Path) -> Path:
@@ -33,6 +34,7 @@ def make_wheel(root: Path, into: Path) -> Path:
         "dependencies": [
             line.replace("[trio]", "") for line in full_project["dependencies"] if line.startswith(NEEDED)
         ],
+        "entry-points": {_PYINSTALLER_GROUP: full_project["entry-points"][_PYINSTALLER_GROUP]},
         "optional-dependencies": {
             **full_project["optional-dependencies"],
             "trio": [line for line in full_project["dependencies"] if line.startswith(FOR_TRIO)],
@@ -57,7 +59,7 @@ def make_wheel(root: Path, into: Path) -> Path:
 def _imported_files(root: Path) -> set[Path]:
     # Its imports are not followed, because it imports ``testing`` for type checkers.
     found = {root / "shardraft" / "__init__.py"}
-    waiting = list((root / PACKAGES["shardraft_router"]).rglob("*.py"))
+    waiting = [*(root / PACKAGES["shardraft_router"]).rglob("*.py"), *(root / "shardraft" / "freezing").glob("*.py")]
     while waiting:
         path = waiting.pop()
         if path.exists() and path not in found:

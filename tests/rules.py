@@ -24,6 +24,7 @@ ALLOWED_IMPORTS: dict[str, frozenset[str]] = {
     "config": frozenset({"types", "errors"}),
     "octets": frozenset(),
     "platform": frozenset(),
+    "freezing": frozenset(),
     "reporting": frozenset({"types", "errors"}),
     "raft": BASE,
     "shards": BASE,
