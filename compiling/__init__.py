@@ -18,6 +18,9 @@ Start with ``tree``.
 - ``acyclic``: hides numerous small objects from the garbage collector.
 - ``described``: run-time support for the rewritten classes.
 - ``names``: rewrites name lookups in hot code.
+- ``lines``: restores the original line numbers for tracebacks.
+- ``corrections``: edits mypyc's C code where it differs from Python.
+- ``dependencies``, ``reimports``: let a process import the packages a second time.
 - ``compiler``: runs mypyc and the C compiler.
 - ``toolchain``: finds and checks the C compiler.
 - ``metadata``: build options and the version string.

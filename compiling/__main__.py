@@ -7,7 +7,6 @@ import gc
 import time
 from pathlib import Path
 
-from compiling.modules import generated_files
 from compiling.toolchain import why_unusable
 from compiling.tree import bring_up_to_date, is_up_to_date
 
@@ -28,7 +27,7 @@ def main() -> None:
     if not is_up_to_date(ROOT, into, given.for_wheel):
         print("compiling what changed since the last time; this can take a few minutes", flush=True)
     bring_up_to_date(ROOT, into, given.scratch.resolve(), given.for_wheel)
-    print(f"{len(generated_files(into)) - 1} compiled modules in {given.into}, in {time.perf_counter() - begun:.0f} s")
+    print(f"{len(list(into.rglob('*.so')))} compiled modules in {given.into}, in {time.perf_counter() - begun:.0f} s")
 
 
 if __name__ == "__main__":

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
+import shutil
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import chdir
 from pathlib import Path
@@ -17,11 +17,34 @@ from typing import Any, Final
 from mypy.version import __version__ as mypy_version
 from mypyc.build import mypycify
 
+from compiling.corrections import correct
+from compiling.lines import original_numbers, restore_numbers
+from compiling.modules import HOT_MODULES
 from compiling.toolchain import compiler_command, link_flags
 from compiling.weak_references import add_weak_references
 
-OPTIMIZATION: Final = "1"
-"""The C compiler's optimization level. Level 2 takes two thirds longer to compile and is not measurably faster."""
+OPTIMIZATION: Final = "g"
+"""The C compiler's optimization level for most modules."""
+HOT_OPTIMIZATION: Final = "1"
+"""The level for ``HOT_MODULES``. It takes twice as long to compile, and its code needs an eighth less CPU time.
+
+Level 2 takes two thirds longer again, and is not measurably faster.
+"""
+
+_MODULES_HEADER: Final = """\
+#define inline inline __attribute__((always_inline))
+#include <Python.h>
+#include <CPy.h>
+#pragma GCC visibility push(hidden)
+#include "__native_shardraft.h"
+#include "__native_internal_shardraft.h"
+#pragma GCC visibility pop
+"""
+"""The headers of all modules.
+
+Without the macro, ``-Og`` would call a function for each addition of integers. Without the pragma, each use of a class
+or constant would first load its address from a table.
+"""
 
 GROUP: Final = "shardraft"
 """The name of the one library that holds all modules, so that calls between them are C calls."""
@@ -50,22 +73,30 @@ def compile_in_place(tree: Path, modules: list[str], in_c: Sequence[str], scratc
     On failure this prints the errors and raises ``SystemExit``.
     """
     cc = compiler_command()
-    scratch /= hashlib.sha256(f"{sys.version} {mypy_version} {OPTIMIZATION} {cc}".encode()).hexdigest()[:12]
+    settings = sys.version, mypy_version, cc, OPTIMIZATION, HOT_OPTIMIZATION, HOT_MODULES, _MODULES_HEADER
+    scratch /= hashlib.sha256(repr(settings).encode()).hexdigest()[:12]
     library, *shims = _generate_c(tree, modules, scratch)
+    line_numbers = {module: original_numbers((tree / module).read_text()) for module in modules}
+    _edit_c(scratch / "generated", scratch / "c", line_numbers)
+    sources = [scratch / "c" / Path(source).name for source in library.sources]
     # A newer compiler's warnings about generated code must not fail an install.
     generated = [*cc, *library.extra_compile_args, "-w", *(f"-I{path}" for path in library.include_dirs)]
-    headers = sorted((scratch / "c").glob("__native*.h"), key=lambda path: "internal" in path.name)
+    headers = list((scratch / "c").glob("*.h"))
     # Parsing the headers once saves doing so for each of some 300 files.
-    for_modules = _precompile(generated, scratch / "modules.h", _common_header(headers))
+    for_modules = _precompile(generated, scratch / "modules.h", _MODULES_HEADER)
+    for_hot_modules = _precompile([*generated, f"-O{HOT_OPTIMIZATION}"], scratch / "hot_modules.h", _MODULES_HEADER)
+    hot = {f"__native_{module.removesuffix('.py').replace('/', '___')}.c" for module in HOT_MODULES}
     for_shims = _precompile(generated, scratch / "shims.h", "#include <Python.h>\n")
 
     def output(name: str) -> list[str]:
         return [*link_flags(), "-o", f"{tree.joinpath(*name.split('.'))}{sysconfig.get_config_var('EXT_SUFFIX')}"]
 
     jobs = []
-    for source in sorted(map(Path, library.sources), key=lambda path: -path.stat().st_size):
+    for source in sorted(sources, key=lambda path: -path.stat().st_size):
         if not _is_newer(Path(f"{source}.o"), [source, *headers]):
-            command = for_modules if source.read_bytes().startswith(b'#include "__native') else generated
+            command = for_hot_modules if source.name in hot else for_modules
+            if not source.name.startswith("__native"):  # mypyc's run-time library is small, and all modules call it.
+                command = [*generated, "-O2"]
             jobs.append([*command, "-c", str(source), "-o", f"{source}.o"])
     for name in in_c:
         warnings = ["-Wall", "-Wsign-compare", "-Werror"] if strict else []
@@ -73,38 +104,37 @@ def compile_in_place(tree: Path, modules: list[str], in_c: Sequence[str], scratc
     jobs += [[*for_shims, *map(str, shim.sources), *output(shim.name)] for shim in shims]
     with ThreadPoolExecutor(len(os.sched_getaffinity(0)) if sys.platform == "linux" else 1) as pool:
         list(pool.map(_run, jobs))
-    _run([*cc, *(f"{source}.o" for source in library.sources), *output(library.name)])
+    _run([*cc, *(f"{source}.o" for source in sources), *output(library.name)])
 
 
 def _generate_c(tree: Path, modules: list[str], scratch: Path) -> list[Any]:
     """Run mypyc, and return its extensions: the library with all code, then one shim per module that loads it."""
     scratch.mkdir(parents=True, exist_ok=True)
+    shutil.rmtree(scratch / "generated", ignore_errors=True)
     config = scratch / "mypy.ini"
     config.write_text(MYPY_CONFIG)
     with chdir(tree):
-        extensions = mypycify(
+        return mypycify(
             [f"--config-file={config}", f"--cache-dir={os.devnull}", *modules],
             opt_level=OPTIMIZATION,
             debug_level="0",
             multi_file=True,
             group_name=GROUP,
-            target_dir=str(scratch / "c"),
+            target_dir=str(scratch / "generated"),
         )
-        for path in map(Path, extensions[0].sources):
-            generated = path.read_bytes().decode()
-            if (edited := add_weak_references(generated)) != generated:
-                path.write_bytes(edited.encode())
-    return extensions
 
 
-def _common_header(headers: list[Path]) -> str:
-    """Return the text of a header that includes ``headers``.
-
-    The header also turns optimization off for module-level code, which is huge and runs only once.
-    """
-    run_once = re.findall(r"\w+__top_level__(?=\(void\))", "".join(path.read_text() for path in headers))
-    lines = [f'#include "{path}"\n' for path in headers]
-    return "".join([*lines, *(f'__attribute__((optimize("O0"))) char {name}(void);\n' for name in run_once)])
+def _edit_c(generated: Path, edited: Path, line_numbers: Mapping[str, Sequence[int]]) -> None:
+    """Write the edited C files of the library. An unchanged file keeps its time, so its object file stays valid."""
+    edited.mkdir(exist_ok=True)
+    for path in edited.glob("*.[ch]"):
+        if not (generated / path.name).exists():
+            path.unlink()
+    for path in generated.glob("*.[ch]"):
+        source = correct(path.name, add_weak_references(restore_numbers(path.read_text("utf-8"), line_numbers)))
+        target = edited / path.name
+        if not target.exists() or target.read_text("utf-8") != source:
+            target.write_text(source, "utf-8")
 
 
 def _precompile(command: list[str], header: Path, text: str) -> list[str]:

@@ -50,15 +50,48 @@ They are the pure packages, whose time is nearly all spent in Python code; the e
 a host runs between two waits; and the non-waiting code on the path of each router call.
 """
 
+HOT_MODULES: Final = (
+    "shardraft/host/commits.py",
+    "shardraft/host/flushing.py",
+    "shardraft/host/host.py",
+    "shardraft/host/outbox.py",
+    "shardraft/host/pending.py",
+    "shardraft/host/rounds.py",
+    "shardraft/host/timing.py",
+    "shardraft/host/voter.py",
+    "shardraft/raft/core.py",
+    "shardraft/raft/follower.py",
+    "shardraft/raft/leader.py",
+    "shardraft/raft/progress.py",
+    "shardraft/raft/table.py",
+    "shardraft/server/arrivals.py",
+    "shardraft/server/intake.py",
+    "shardraft/server/poller.py",
+    "shardraft/server/turns.py",
+    "shardraft/storage/log/commits.py",
+    "shardraft/transport/flow.py",
+    "shardraft/wire/batch.py",
+    "shardraft/wire/framing.py",
+    "shardraft/wire/frequent.py",
+    "shardraft/wire/reads.py",
+    "shardraft/wire/writes.py",
+    "shardraft_router/blocking/fast_path.py",
+    "shardraft_router/runtime/dispatcher.py",
+    "shardraft_router/runtime/wait_slots.py",
+)
+"""The modules that are worth a higher optimization level.
+
+They are a tenth of the compiled code, and have half of its samples in profiles of puts, gets and transactions.
+"""
+
 WRITTEN_IN_C: Final = (
     "shardraft/octets/native.c",
     "shardraft/storage/log/block_writer.c",
     "shardraft/platform/system_calls.c",
-    "shardraft/tls/record_layer.c",
 )
 """Hand-written C modules.
 
-A source tree uses Python instead (``octets.functions``, ``storage.log.writers``, ``platform.at_once``, ``tls.direct``).
+A source tree uses Python instead (``octets.functions``, ``storage.log.writers``, ``platform.at_once``).
 """
 
 NOT_COMPILED: Final = {
@@ -78,12 +111,13 @@ No ``__init__.py`` is compiled either, because those files contain no logic.
 NOT_COMPILED_IN_WHEELS: Final = ("shardraft/sim/",)
 """Hosts and clients never run these, and compiling them would make every install slower."""
 
-DESCRIBED: Final = Path("shardraft", "_described.py")
+SUPPORT_MODULES: Final = {name: Path("shardraft", f"_{name}") for name in ("described.py", "reimports.py")}
+"""The files of this package that compiled modules need at run time, and their paths in a compiled tree."""
 
 
 def generated_files(tree: Path) -> list[Path]:
     """Return the files that compilation adds to a wheel, relative to the compiled ``tree``."""
-    return [DESCRIBED, *(path.relative_to(tree) for path in sorted(tree.rglob("*.so")))]
+    return [*SUPPORT_MODULES.values(), *(path.relative_to(tree) for path in sorted(tree.rglob("*.so")))]
 
 
 def compiled_modules(tree: Path) -> list[str]:

@@ -5,15 +5,17 @@ from __future__ import annotations
 import fcntl
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 from compiling.acyclic import untrack
 from compiling.compiler import compile_in_place
+from compiling.dependencies import Dependencies
+from compiling.lines import mark_lines
 from compiling.metadata import source_digest
-from compiling.modules import DESCRIBED, NOT_COMPILED_IN_WHEELS, PACKAGES, SCHEMA, WRITTEN_IN_C, compiled_modules
+from compiling.modules import NOT_COMPILED_IN_WHEELS, PACKAGES, SCHEMA, SUPPORT_MODULES, WRITTEN_IN_C, compiled_modules
 from compiling.names import bind, bind_members, members_of
 from compiling.public import expose
 from compiling.toolchain import error_of
@@ -77,18 +79,29 @@ def _make_tree(root: Path, into: Path, scratch: Path, for_wheel: bool) -> None:
     for directory in (work, into):
         shutil.rmtree(directory, ignore_errors=True)
         _copy_packages(root, directory)
-        shutil.copy(Path(__file__).with_name("described.py"), directory / DESCRIBED)
+        copy_support_modules(directory)
     modules = [name for name in compiled_modules(work) if not (for_wheel and name.startswith(NOT_COMPILED_IN_WHEELS))]
-    plain = Plain()
-    members = members_of(path.read_text() for path in work.rglob("*.py"))
-    for module in modules:
-        path = work / module
-        original = path.read_text()
-        rewritten = plain.plain(bind(bind_members(original, members)))
-        path.write_text(untrack(module, expose(module, original, rewritten)))
+    rewrite(work, modules)
     compile_in_place(work, modules, WRITTEN_IN_C, scratch, strict=not for_wheel)
     for path in sorted(work.rglob(f"*{SUFFIX}")):
         shutil.copy(path, into / path.relative_to(work))
+
+
+def rewrite(tree: Path, modules: Sequence[str]) -> None:
+    """Replace the source of each of ``modules`` with the text that mypyc compiles."""
+    plain = Plain()
+    members = members_of(path.read_text() for path in tree.rglob("*.py"))
+    dependencies = Dependencies(tree, modules)
+    for module in modules:
+        path = tree / module
+        original = path.read_text()
+        rewritten = plain.plain(bind(bind_members(mark_lines(original), members)))
+        path.write_text(untrack(module, expose(module, original, rewritten)) + dependencies.retaining_code(module))
+
+
+def copy_support_modules(tree: Path) -> None:
+    for name, target in SUPPORT_MODULES.items():
+        shutil.copy(Path(__file__).with_name(name), tree / target)
 
 
 def _copy_packages(root: Path, into: Path) -> None:

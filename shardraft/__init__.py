@@ -1,8 +1,8 @@
 """A Raft-replicated, sharded key-value store with a tree of read replicas.
 
 This package is the server side. Applications that use a cluster import ``shardraft_router``, whose ``open_router``,
-``command`` and common errors are also exported here. ``open_local`` and ``open_host`` let an application run its own
-host (docs/embedding.md).
+``command``, read policies, batch operations, codecs and common errors are also exported here. ``open_local`` and
+``open_host`` let an application run its own host (docs/embedding.md).
 
 - ``types``, ``levels``, ``errors``, ``config``, ``reporting``, ``octets``: basic values, feature levels, exceptions,
   settings, exit codes and bulk operations on byte strings.
@@ -15,6 +15,7 @@ host (docs/embedding.md).
 - ``server``, ``sim``: the two drivers of a host, with real I/O and in a deterministic simulation.
 - ``cli``, ``gateway``, ``bulk``: the commands, the HTTP interface, and import and export.
 - ``local``, ``embedding``, ``testing``: hosts in child processes, for development, applications and their tests.
+- ``freezing``: the hook for PyInstaller.
 
 Start reading at docs/architecture.md, and then at ``raft`` and ``host``.
 
@@ -49,8 +50,22 @@ if TYPE_CHECKING:
     from shardraft.errors import TooStale as TooStale
     from shardraft.errors import Unavailable as Unavailable
     from shardraft.errors import Unreachable as Unreachable
+    from shardraft_router import BYTES as BYTES
+    from shardraft_router import JSON as JSON
+    from shardraft_router import TEXT as TEXT
+    from shardraft_router import UNCONDITIONAL as UNCONDITIONAL
+    from shardraft_router import AtLeast as AtLeast
+    from shardraft_router import Bounded as Bounded
+    from shardraft_router import Causal as Causal
+    from shardraft_router import Codec as Codec
+    from shardraft_router import Delete as Delete
     from shardraft_router import Diverged as Diverged
+    from shardraft_router import Keep as Keep
+    from shardraft_router import Linearizable as Linearizable
     from shardraft_router import Outdated as Outdated
+    from shardraft_router import Put as Put
+    from shardraft_router import ReadPolicy as ReadPolicy
+    from shardraft_router import Stale as Stale
     from shardraft_router import command as command
     from shardraft_router import open_router as open_router
 
@@ -62,11 +77,14 @@ _BUILD_INFO = import_module("shardraft._build_info") if find_spec("shardraft._bu
 __version__: str = _BUILD_INFO.VERSION if _BUILD_INFO else RELEASE
 """The release. An installed wheel adds a hash of its sources: ``0.4.0+s1a2b3c4d``."""
 
+if find_spec("shardraft._reimports"):  # Only a compiled build has this module. Importing it installs its finder.
+    import_module("shardraft._reimports")
+
 
 def build() -> str:
     """Return which build is running: ``"compiled"`` or ``"plain Python"``."""
     spec = find_spec("shardraft.types")
-    return "plain Python" if spec is None or str(spec.origin).endswith(".py") else "compiled"
+    return "plain Python" if spec is None or str(spec.origin).endswith((".py", ".pyc")) else "compiled"
 
 
 def why_plain() -> str:
@@ -96,6 +114,20 @@ _EMBEDDING_MODULES = {
 _ROUTER_NAMES = (
     "open_router",
     "command",
+    "Put",
+    "Delete",
+    "Keep",
+    "UNCONDITIONAL",
+    "ReadPolicy",
+    "Linearizable",
+    "Stale",
+    "Bounded",
+    "Causal",
+    "AtLeast",
+    "Codec",
+    "BYTES",
+    "JSON",
+    "TEXT",
     "Compacted",
     "Conflict",
     "DeadlineExceeded",

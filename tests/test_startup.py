@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+import shardraft
+import shardraft_router
 from shardraft import testing
 
 THIRD_PARTY = {"attr", "attrs", "capnp"}
@@ -48,6 +50,12 @@ def test_the_async_client_is_found_to_import_more() -> None:
 
 def test_the_common_errors() -> None:
     assert unexpected_imports("from shardraft import Conflict, ShardraftError", set()) == []
+
+
+def test_policies_operations_and_codecs_are_exported_by_both_packages() -> None:
+    policies = ("ReadPolicy", "Linearizable", "Stale", "Bounded", "Causal", "AtLeast")
+    for name in (*policies, "Put", "Delete", "Keep", "UNCONDITIONAL", "Codec", "BYTES", "JSON", "TEXT"):
+        assert getattr(shardraft, name) is getattr(shardraft_router, name)
 
 
 def test_the_data_commands() -> None:

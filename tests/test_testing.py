@@ -54,6 +54,12 @@ def test_a_cluster_starts_again_if_a_port_is_taken_before_its_host_listens(monke
     assert len(layouts) == 2
 
 
+@pytest.mark.parametrize("name", ["hosts", "shards", "learners", "config"])
+def test_a_cluster_argument_of_the_wrong_type_is_named(name: str) -> None:
+    with pytest.raises(TypeError, match=f"{name} must be"):
+        shardraft.testing.cluster(**{name: 1.5})
+
+
 def test_the_async_and_blocking_clusters_have_the_same_public_names() -> None:
     assert {name for name in set(dir(AsyncCluster)) ^ set(dir(BlockingCluster)) if name[0] != "_"} == set()
 

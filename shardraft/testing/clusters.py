@@ -9,7 +9,8 @@ import signal
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, Literal
 
@@ -23,6 +24,7 @@ from shardraft.errors import InvalidArgument, Unavailable
 from shardraft.local.fork_server import FORK_SERVER, Fork
 from shardraft.local.layout import STATUS_SECONDS_MAX, Layout, LayoutOptions, LocalNode, ensure_layout, is_cluster_ready
 from shardraft.local.sizes import check_host_count, tiers
+from shardraft.platform.clock import now_us
 from shardraft.reporting import CANNOT_LISTEN
 from shardraft.requests import StatusReply
 from shardraft.server.config_file import read_config
@@ -57,6 +59,14 @@ def cluster(
     file, such as ``{"limits": {"value_bytes_max": 2 << 20}}``. With ``tls``, routers need the cluster's
     ``certificates``. Raises ``InvalidArgument`` for invalid arguments.
     """
+    for name, given, is_valid, expected in (
+        ("hosts", hosts, isinstance(hosts, int), "an int"),
+        ("shards", shards, isinstance(shards, int), "an int"),
+        ("learners", learners, isinstance(learners, int | Iterable), "an int or a sequence"),
+        ("config", config, isinstance(config, Mapping | None), "a mapping"),
+    ):
+        if not is_valid:
+            raise TypeError(f"{name} must be {expected}, not {type(given).__name__}")
     try:
         check_host_count(hosts)
         counts = tiers(str(learners) if isinstance(learners, int) else ",".join(map(str, learners)) or "0")
@@ -183,8 +193,8 @@ class BlockingCluster(_Processes):
 
         Raises ``Unavailable`` if a process fails, or with the message ``failure`` after ``WAIT_SECONDS_MAX``.
         """
-        began = time.monotonic()
-        while (waited := time.monotonic() - began) < WAIT_SECONDS_MAX:
+        began_us = now_us()  # A test may have frozen time.monotonic.
+        while (waited := (now_us() - began_us) / 1e6) < WAIT_SECONDS_MAX:
             for host, fork in self._forks.items():
                 if fork.returncode not in (None, 0, -signal.SIGKILL, -signal.SIGTERM):  # Tests may send these signals.
                     raise self._failed(f"{self._node_of(host).name} ended with exit code {fork.returncode}", [host])
@@ -261,7 +271,9 @@ class _Starting:
             if self._tls:
                 from shardraft.local.certificates import certify_local_cluster
 
-                certify_local_cluster(data_dir / "certificates", started._layout)
+                # A test may have frozen Python's clock. The hosts use the real one, as the file system does.
+                now = datetime.fromtimestamp(data_dir.stat().st_mtime, UTC)
+                certify_local_cluster(data_dir / "certificates", started._layout, now)
             started._start()
         except BaseException:
             self.__exit__()

@@ -15,6 +15,7 @@ import attrs
 from shardraft.errors import InvalidArgument
 from shardraft.tls.roles import Principal
 from shardraft.tls.self_check import handshake_defect
+from shardraft.tls.standard_context import StandardContext
 
 TRUSTED: Final = "ca.crt"
 CERTIFICATE: Final = "tls.crt"
@@ -26,6 +27,9 @@ WARNING_SECONDS: Final = 30 * 86_400
 """How long before a certificate expires to warn about it, but at most a fifth of its lifetime."""
 RECHECK_SECONDS: Final = 1.0
 """How often unchanged files with a rejected certificate are tested again, since the test costs a handshake."""
+RENEWAL_SECONDS_MAX: Final = 2.0
+"""How long after a change the first load retries unusable files, because a renewal replaces them one by one."""
+_RENEWAL_POLL_SECONDS: Final = 0.05
 _IGNORE_DATES: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME."""
 
@@ -83,8 +87,15 @@ class Credentials:
         """Why the last reload failed, as it may during a renewal, or "". The previously loaded files stay in use."""
         self._for_http = for_http
         self._recheck_at = 0.0
-        self._stamp = self._stamp_now()
-        self._load(None)
+        for retries_left in reversed(range(round(RENEWAL_SECONDS_MAX / _RENEWAL_POLL_SECONDS) + 1)):
+            self._stamp = self._stamp_now()
+            try:
+                self._load(None)
+                return
+            except InvalidArgument:
+                if not retries_left or not self._has_just_changed():
+                    raise
+            time.sleep(_RENEWAL_POLL_SECONDS)
 
     def refresh(self) -> None:
         stamp = self._stamp_now()
@@ -108,6 +119,13 @@ class Credentials:
         dialing.verify_mode = ssl.CERT_NONE
         defect = handshake_defect(dialing, self.accepting, purpose_only=True)
         return defect and f"the certificate {self.certificate.principal} {defect}"
+
+    def _has_just_changed(self) -> bool:
+        for name in (TRUSTED, CERTIFICATE, KEY):
+            with suppress(OSError):
+                if abs(time.time() - (self.folder / name).stat().st_ctime) < RENEWAL_SECONDS_MAX:
+                    return True
+        return False
 
     def _stamp_now(self) -> list[tuple[int, int, int]]:
         try:
@@ -167,7 +185,7 @@ class Credentials:
 
         ``ssl.create_default_context`` is not used, because its settings reject many ordinary CAs.
         """
-        context = ssl.SSLContext(protocol)
+        context = StandardContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False  # Hosts may move, so the certificate's URI name identifies the peer.
         context.verify_mode = ssl.CERT_REQUIRED

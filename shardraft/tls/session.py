@@ -11,7 +11,6 @@ from typing import Any, Final
 from shardraft.errors import ErrorCode, InvalidArgument, ProtocolError
 from shardraft.requests.error_texts import ANOTHER_CLUSTER
 from shardraft.tls.credentials import TRUSTED, Certificate, Credentials
-from shardraft.tls.direct import attach_record_layer, is_available
 from shardraft.tls.roles import Principal
 from shardraft.tls.self_check import HANDSHAKE_BYTES_MAX, UNTRUSTED_CODES
 from shardraft.wire.hello import decode_hello_reply
@@ -77,11 +76,6 @@ class TlsSession:
         self._is_within_record = False
         """Whether OpenSSL may hold the beginning of a record."""
         self._take_output: Callable[[], bytes] = self._outgoing.read
-        self._can_attach = is_available()
-        self._direct_seal: Callable[[Any], bytes] | None = None
-        self._direct_open: Callable[[bytes], bytes] | None = None
-        self._direct_close: Callable[[], bytes] | None = None
-        """The methods of the ``RecordLayer`` that has replaced both BIOs. Either all three are None, or none is."""
         self._held = b""
         self._handshake_bytes = 0
         if not accepts:
@@ -112,16 +106,6 @@ class TlsSession:
         size = len(data)
         if size > _PIECE_BYTES:
             return b"".join([self.seal(data[at : at + _PIECE_BYTES]) for at in range(0, size, _PIECE_BYTES)])
-        direct_seal = self._direct_seal
-        if direct_seal is not None:
-            try:
-                return direct_seal(b"" if self.is_over else data)
-            except ConnectionError:
-                self.is_over = True
-                return b""
-            except MemoryError:
-                self.is_over = True  # OpenSSL would send the failed record in place of the next bytes.
-                raise
         if not self.is_established:
             self._held += data
         elif size > 0 and not self.is_over:
@@ -135,29 +119,6 @@ class TlsSession:
         """Return the plaintext that ``data`` completes, possibly none. Raises ``ProtocolError`` with the cause."""
         if self.is_over:
             return b""
-        direct_open = self._direct_open
-        if direct_open is None:
-            plaintext = self._open_with_ssl_module(data)
-            # A rejection of this side's certificate precedes all plaintext, and only the ssl module can name its cause.
-            if self._can_attach and len(plaintext) > 0 and not self.is_over:
-                self._attach()
-            return plaintext
-        try:
-            return direct_open(data)
-        except EOFError as end:
-            self.is_over = True
-            last: bytes = end.args[0]
-            return last
-        except ConnectionError as error:
-            self.is_over = True
-            raise _denied(f"TLS failed: {error}") from None
-
-    def _attach(self) -> None:
-        self._can_attach = False
-        if (layer := attach_record_layer(self._ssl, self._outgoing)) is not None:
-            self._direct_seal, self._direct_open, self._direct_close = layer.seal, layer.open, layer.close
-
-    def _open_with_ssl_module(self, data: bytes) -> bytes:
         self._put_input(data)
         pieces: list[bytes] | None = None  # The usual case allocates no list.
         try:
@@ -190,8 +151,6 @@ class TlsSession:
         Framed connections do not need the alert, but an HTTP response that is delimited by the connection's end does.
         """
         self.is_over = True
-        if self._direct_close is not None:
-            return self._direct_close()
         with suppress(ssl.SSLError):
             self._ssl.unwrap()
         return self.output()
@@ -243,4 +202,4 @@ def _cause_of(error: ssl.SSLError) -> str:
         return f"the other side's certificate {_VERDICTS.get(error.verify_code, f'is refused: {error.verify_message}')}"
     reason = error.reason or str(error)
     known = (text for name, text in _REASONS.items() if reason.endswith(name))
-    return next(known, f"TLS failed: {reason.lower().replace('_', ' ')}")
+    return next(known, f"TLS failed: {reason.casefold().replace('_', ' ')}")

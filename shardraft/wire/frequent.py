@@ -130,7 +130,7 @@ def decode_frequent(frame: bytes) -> tuple[PeerMessage, ...] | None:
         offset = _count(kinds, column.number, position) * column.record_bytes
         try:
             messages.append(_decode_message(column, records, offset, entries, items))
-        except (EntryError, IndexError):
+        except (EntryError, IndexError, OverflowError):
             return None
     return tuple(messages) if entries.are_all_taken and items.are_all_taken else None
 

@@ -44,7 +44,6 @@ from shardraft_router.core.speculation import WRITE_BYTES_MAX
 from tests.blocking.test_router import TimeLimit, driver_of, handling, raise_time_limit
 from tests.blocking.threaded_server import ThreadedServer
 from tests.eventually import eventually
-from tests.tls.bindings import DIRECT, SSL_MODULE, binding
 
 pytestmark = [
     pytest.mark.skipif(not handover.IS_ATOMIC, reason="plain Python has no fast path"),
@@ -238,22 +237,20 @@ class Rig:
         assert (self.driver.fault, self.driver.dispatcher.in_flight) == (None, 0)
 
 
-@pytest.fixture(params=[None, SSL_MODULE, DIRECT], ids=["plain", "tls-ssl-module", "tls-direct"])
-def tls_binding(request: pytest.FixtureRequest) -> Iterator[str | None]:
-    with binding(request.param) if request.param else nullcontext():
-        yield request.param
+@pytest.fixture(params=[False, True], ids=["plain", "tls"])
+def uses_tls(request: pytest.FixtureRequest) -> bool:
+    return request.param
 
 
 @pytest.fixture
-def rig(tls_binding: str | None, tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
-    authority = Authority.create(tmp_path, "test") if tls_binding else None
+def rig(uses_tls: bool, tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Rig]:
+    authority = Authority.create(tmp_path, "test") if uses_tls else None
     server = ThreadedServer(authority)
     rig = Rig(server, authority.issue("client", "write") if authority else False)
     channel = connection.Channel
 
     def observed_channel(endpoint: str, descriptor: int, tls: Any) -> Any:
         if tls is not None:
-            assert (tls._direct_open is not None) == (tls_binding == DIRECT)
             rig.observe_tls(tls)
         return channel(endpoint, descriptor, tls)
 
@@ -414,10 +411,10 @@ def strike(case: Case, name: str, interrupt: Callable[[Case], None], step: str, 
 
 @pytest.mark.parametrize("interrupt", INTERRUPTIONS, ids=lambda each: each.__name__)
 def test_an_interruption_at_any_step_changes_no_result(
-    rig: Rig, tls_binding: str | None, interrupt: Callable[[Case], None]
+    rig: Rig, uses_tls: bool, interrupt: Callable[[Case], None]
 ) -> None:
     random = Random(f"{SEED} {interrupt.__name__}")
-    tls_steps = ("encrypting", "decrypting") if tls_binding == SSL_MODULE else ()
+    tls_steps = ("encrypting", "decrypting") if uses_tls else ()
     for step in ("planning", "before a poll", "after a poll", *tls_steps):
         for names in random.sample(KINDS, 2) if interrupt is Case.fork else KINDS:  # Forks are slow.
             # After a fork, an operation of several calls would run partly in both processes.

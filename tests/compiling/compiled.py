@@ -10,7 +10,6 @@ import json
 import os
 import pickle
 import re
-import ssl
 import subprocess
 import sys
 import zipfile
@@ -23,7 +22,6 @@ import pytest
 from compiling.acyclic import ACYCLIC_CLASSES
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
-from shardraft.tls.direct import PYTHON_VERSION_MAX
 from tests.compiling import atomicity, public_classes
 from tests.compiling.borrowed import functions_that_use_released_objects
 from tests.rules import ROOT
@@ -95,6 +93,7 @@ def run(make: Callable[[], object], numbers: list[int]) -> None:
 UNIT_TESTS = (
     *("octets", "raft", "kv", "shards", "learner", "host", "conformance", "wire"),
     *("storage", "formats", "transport", "platform/test_at_once.py", "server", "router"),
+    *("fuzzing", "test_environments.py", "arguments", "gateway/test_odd_values.py"),
 )
 
 
@@ -165,13 +164,6 @@ def test_the_blocking_client_passes_its_tests_with_the_fast_path() -> None:
         ["-m", "pytest", "-n", "2", "-q", "-o", "pythonpath=", "-p", "no:cacheprovider", "-m", "not slow", *tests]
     )
     assert ran.returncode == 0, ran.stdout[-4000:]
-
-
-def test_tls_sessions_call_a_shared_openssl_3_directly() -> None:
-    """Otherwise the tests of that binding would be skipped unnoticed."""
-    is_shared = hasattr(sys.modules["_ssl"], "__file__") and ssl.OPENSSL_VERSION.startswith("OpenSSL 3.")
-    expected = is_shared and sys.version_info[:2] <= PYTHON_VERSION_MAX
-    assert run(["-c", "from shardraft.tls import direct; print(direct.is_available())"]).stdout == f"{expected}\n"
 
 
 def test_frozen_values_stay_frozen() -> None:

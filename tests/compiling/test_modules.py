@@ -7,7 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from compiling.modules import COMPILED_PATHS, NOT_COMPILED, PACKAGES, compiled_modules
+from compiling.modules import (
+    COMPILED_PATHS,
+    HOT_MODULES,
+    NOT_COMPILED,
+    NOT_COMPILED_IN_WHEELS,
+    PACKAGES,
+    compiled_modules,
+)
 from tests.rules import ROOT
 
 WITHOUT_EFFECT = frozenset({"len", "min", "max"})
@@ -69,6 +76,7 @@ def test_every_excluded_module_exists_in_a_compiled_package() -> None:
 def test_compiled_modules_omit_excluded_modules_and_init_files(tree: Path) -> None:
     modules = set(compiled_modules(tree))
     assert {"shardraft/raft/core.py", "shardraft/types.py", "shardraft_router/core/core.py"} <= modules
+    assert set(HOT_MODULES) <= modules
     assert not modules & NOT_COMPILED.keys()
     assert not any(path.endswith("__init__.py") for path in modules)
 
@@ -92,3 +100,24 @@ def test_no_attribute_is_declared_again(tree: Path) -> None:
     base = "class One:\n    a: int\n    def __init__(self) -> None:\n        self.b: int = 0\n"
     again = "class Two(One):\n    def __init__(self) -> None:\n        self.a: int = 1\n        self.b: int = 1\n"
     assert declared_again([base, again]) == ["Two.a", "Two.b"]
+
+
+def uncorrected_differences(text: str) -> list[str]:
+    """Return the code that one of ``operations.KNOWN_DIFFERENCES`` could affect."""
+    found = []
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.ExceptHandler) and node.type is not None:
+            caught = ast.unparse(node.type)
+            if ("IndexError" in caught or "LookupError" in caught) and "OverflowError" not in caught:
+                found.append(f"except {caught}")
+        elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
+            length = ast.unparse(node.args[0]) if node.func.attr == "to_bytes" and node.args else "0"
+            if node.func.attr == "lower" or not (length.isdigit() or length.isupper()):
+                found.append(ast.unparse(node))
+    return found
+
+
+def test_no_host_or_client_depends_on_an_uncorrected_difference(tree: Path) -> None:
+    modules = [path for path in compiled_modules(tree) if not path.startswith(NOT_COMPILED_IN_WHEELS)]
+    assert [(path, found) for path in modules for found in uncorrected_differences((tree / path).read_text())] == []
+    assert len(uncorrected_differences("try: a.to_bytes(size), a.to_bytes(4), b.lower()\nexcept IndexError: ...")) == 3

@@ -1,12 +1,9 @@
-"""The records of established sessions. Each test runs through the ssl module and, if compiled, through direct calls."""
+"""The records of established sessions."""
 
 import shutil
 import socket
-import ssl
 import subprocess
-import sys
 import tracemalloc
-from contextlib import suppress
 from random import Random
 
 import pytest
@@ -15,18 +12,10 @@ from cryptography.hazmat.primitives.hashes import SHA384
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
 from shardraft.errors import ProtocolError
-from shardraft.tls import direct
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import TlsSession
-from tests.tls.bindings import DIRECT, SSL_MODULE, binding
 from tests.tls.test_handshakes import pair
-
-
-@pytest.fixture(params=[SSL_MODULE, DIRECT])
-def chosen(request):
-    with binding(request.param):
-        yield request.param
 
 
 @pytest.fixture
@@ -35,11 +24,10 @@ def host(tmp_path):
 
 
 @pytest.fixture
-def sessions(chosen, host):
+def sessions(host):
     """A server and a client that have exchanged their first plaintext."""
     server, client = pair(host, host.folder)
     assert server.open(client.seal(b"hello")) == client.open(server.seal(b"hello")) == b"hello"
-    assert [each._direct_open is not None for each in (server, client)] == [chosen == DIRECT] * 2
     return server, client
 
 
@@ -80,7 +68,7 @@ def test_the_end_of_a_record_is_not_mistaken_for_a_whole_record(sessions):
         assert server.open(record[:cut]) + server.open(record[cut:]) == plain
 
 
-def test_the_first_plaintext_may_arrive_with_the_handshake_and_part_of_a_record(chosen, host):
+def test_the_first_plaintext_may_arrive_with_the_handshake_and_part_of_a_record(host):
     server, client = TlsSession(host, accepts=True), TlsSession(host)
     server.open(client.seal(b"first"))
     client.open(server.output())
@@ -91,7 +79,7 @@ def test_the_first_plaintext_may_arrive_with_the_handshake_and_part_of_a_record(
 
 def test_corruption_ends_the_session_and_alerts_the_other_side(sessions):
     server, client = sessions
-    with pytest.raises(ProtocolError, match="TLS failed: decryption failed or bad record mac"):
+    with pytest.raises(ProtocolError, match=r"TLS failed: (decryption failed or bad record mac|record layer failure)"):
         server.open(client.seal(bytes(40_000))[:-8] + bytes(8))
     assert (server.is_over, server.open(client.seal(b"ignored"))) == (True, b"")
     with pytest.raises(ProtocolError, match="alert bad record mac"):
@@ -119,7 +107,7 @@ def test_plaintext_before_a_close_notify_alert_is_returned_and_bytes_after_it_ar
     assert server.close() == server.seal(b"dropped") == b""
 
 
-def test_sealing_within_a_key_update_ends_the_session_instead_of_raising(chosen, host, tmp_path):
+def test_sealing_within_a_key_update_ends_the_session_instead_of_raising(host, tmp_path):
     host.dialing.keylog_filename = tmp_path / "secrets"
     server, client = TlsSession(host, accepts=True), TlsSession(host)
     server.open(client.seal(b"first"))
@@ -136,26 +124,6 @@ def test_sealing_within_a_key_update_ends_the_session_instead_of_raising(chosen,
     without_its_last_byte = AESGCM(derived(b"tls13 key", 32)).encrypt(second_nonce, b"\x18\x00\x00\x01\x16", header)
     assert (server.open(header + without_its_last_byte), server.is_over) == (b"", False)
     assert (server.seal(b"reply"), server.is_over) == (b"", True)
-
-
-def test_nothing_is_sealed_after_an_allocation_has_failed(host):
-    """OpenSSL would send the failed record in place of the first bytes of the next one."""
-    faults = pytest.importorskip("_testcapi")
-    outcomes = set()
-    for failing in range(6):
-        with binding(DIRECT):
-            server, client = pair(host, host.folder)
-        server.open(client.seal(b"first"))
-        client.open(server.output())
-        sealed = b""
-        with suppress(MemoryError):
-            faults.set_nomemory(failing, failing + 1)
-            try:
-                sealed = server.seal(b"AAAA")
-            finally:
-                faults.remove_mem_hooks()
-        outcomes.add((client.open(sealed + server.seal(b"BBBBBBBB")), server.is_over))
-    assert outcomes - {(b"BBBBBBBB", False), (b"AAAABBBBBBBB", False)} == {(b"", True)}
 
 
 def test_records_and_sessions_leak_no_memory(sessions, host):
@@ -178,7 +146,7 @@ def test_records_and_sessions_leak_no_memory(sessions, host):
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs the openssl program")
-def test_the_other_side_may_pad_its_records_and_update_the_keys(chosen, host):
+def test_the_other_side_may_pad_its_records_and_update_the_keys(host):
     server = TlsSession(host, accepts=True)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         command = f"openssl s_client -brief -connect 127.0.0.1:{listener.getsockname()[1]} -record_padding 512"
@@ -198,22 +166,3 @@ def test_the_other_side_may_pad_its_records_and_update_the_keys(chosen, host):
                 assert client.stdout.readline() == plain == text
                 client.stdin.write(b"K\n")  # Updates the client's keys, and asks the server to update its own.
                 assert any(b"KEYUPDATE" in each for each in client.stderr)
-
-
-def test_a_python_above_the_version_limit_uses_the_ssl_module():
-    with binding(SSL_MODULE):
-        assert sys.version_info[:2] > direct.PYTHON_VERSION_MAX
-        assert not direct.is_available()
-
-
-def test_an_unexpected_object_is_not_attached_and_keeps_its_output(host):
-    with binding(DIRECT):
-        from shardraft.tls.record_layer import attach
-
-        outgoing = ssl.MemoryBIO()
-        connection = host.dialing.wrap_bio(ssl.MemoryBIO(), outgoing)
-        assert attach(connection._sslobj, host.accepting, b"") is None
-        assert attach(connection._sslobj, host.dialing, b"") is not None
-        connection._sslobj = type("Replaced", (), {"context": host.dialing})()
-        outgoing.write(b"waiting")
-        assert (direct.attach_record_layer(connection, outgoing), outgoing.read()) == (None, b"waiting")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from datetime import UTC, datetime, timedelta
 
 import attrs
@@ -16,7 +17,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from shardraft.admin.health import health_of
 from shardraft.admin.view import view_of
 from shardraft.cli.main import run
-from shardraft.tls.credentials import RECHECK_SECONDS, Credentials
+from shardraft.errors import InvalidArgument
+from shardraft.tls.authority import Authority
+from shardraft.tls.credentials import RECHECK_SECONDS, RENEWAL_SECONDS_MAX, Credentials
 from shardraft.tls.self_check import HANDSHAKE_BYTES_MAX
 from tests.admin.test_health import cluster
 
@@ -123,3 +126,30 @@ def test_health_shows_the_reason_that_a_host_reports():
     *others, third = cluster()
     (finding,) = health_of(view_of([*others, attrs.evolve(third, certificate_warning="no clientAuth")])).findings
     assert (finding.severity, finding.code, finding.reason) == ("warning", "certificate", "host 3: no clientAuth")
+
+
+@pytest.fixture
+def half_renewed(tmp_path, monkeypatch):
+    """A directory with a new key and the old certificate, on a stopped clock. The new certificate is in ``new``."""
+    authority = Authority.create(tmp_path, "prod")
+    folder = authority.issue("old", "read")
+    changed = (authority.issue("new", "write") / "tls.key").replace(folder / "tls.key").stat().st_ctime
+    monkeypatch.setattr(time, "time", lambda: changed)
+    return folder
+
+
+def test_the_first_load_waits_for_a_renewal_to_finish(half_renewed, tmp_path, monkeypatch):
+    path = half_renewed / "tls.crt"
+    steps = [path.unlink, path.touch, lambda: (tmp_path / "new" / "tls.crt").replace(path)]
+    monkeypatch.setattr(time, "sleep", lambda _: steps.pop(0)())
+    assert Credentials(half_renewed).certificate.principal.role == "write"
+
+
+@pytest.mark.parametrize(("age", "waited"), [(0, RENEWAL_SECONDS_MAX), (RENEWAL_SECONDS_MAX + 1, 0)])
+def test_the_wait_for_a_renewal_is_limited_to_recent_changes(half_renewed, monkeypatch, age, waited):
+    now, sleeps = time.time() + age, []
+    monkeypatch.setattr(time, "time", lambda: now)
+    monkeypatch.setattr(time, "sleep", sleeps.append)
+    with pytest.raises(InvalidArgument, match="is not the key of"):
+        Credentials(half_renewed)
+    assert sum(sleeps) == pytest.approx(waited)
