@@ -10,24 +10,28 @@ is plotted in the terminal, and with ``--plot`` also in an image file, which nee
 from __future__ import annotations
 
 import argparse
+import json
 import os
+import random
+import socket
 import subprocess
 import sys
 import tempfile
 import time
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import trio
 
-from shardraft.local.layout import LOOPBACK, free_ports
-from shardraft.placement.planner import plan
-from shardraft.placement.state import ClusterState, state_of
 from shardraft_router import Router, open_router
 
+ClusterView: TypeAlias = Any
+"""The result of ``router.admin.view()``."""
+
+SHARDRAFT = (sys.executable, "-P", "-m", "shardraft")
 SHARDS_MIN = 16
 WRITERS = 128
 VALUE = bytes(1000)
@@ -47,26 +51,27 @@ free_bytes_min = 1000000000
 """Small shards and short waits, so that a day's growth takes a minute. Short logs make shards move as snapshots."""
 
 
+def free_endpoints(count: int) -> list[str]:
+    """Return unused addresses on loopback, below the ports that the system assigns to outgoing connections."""
+    endpoints: set[str] = set()
+    while len(endpoints) < count:
+        port = random.randrange(10_000, 20_000)
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            endpoints.add(f"127.0.0.1:{port}")
+    return sorted(endpoints)
+
+
 class Hosts:
     """Host processes on loopback, which are killed when ``stack`` is closed or this program exits."""
 
     def __init__(self, directory: Path, count: int, split_bytes: int, stack: ExitStack) -> None:
-        ports = free_ports(())
-        self.endpoints = [f"{LOOPBACK}:{next(ports)}" for _ in range(count)]
+        self.endpoints = free_endpoints(count)
         self._directory = directory
         self._stack = stack
         (directory / "config.toml").write_text(CONFIG.format(split_bytes=split_bytes))
 
     def start(self, host: int) -> None:
-        command = [
-            sys.executable,
-            "-P",
-            "-m",
-            "shardraft",
-            "host",
-            f"--id={host}",
-            f"--listen={self.endpoints[host - 1]}",
-        ]
+        command = [*SHARDRAFT, "host", f"--id={host}", f"--listen={self.endpoints[host - 1]}"]
         command += [f"--data-dir={self._directory / str(host)}", f"--config={self._directory / 'config.toml'}"]
         if host <= 3:
             command += ["--shards=1", *(f"--peer={peer}={self.endpoints[peer - 1]}" for peer in (1, 2, 3))]
@@ -75,6 +80,12 @@ class Hosts:
         process = subprocess.Popen([*command, "--log-level=error", "--exit-with-parent"], stdin=subprocess.PIPE)
         self._stack.enter_context(process)
         self._stack.callback(process.kill)
+
+    async def planned_steps(self) -> list[str]:
+        """Return the reason for each step that the planner would take or is waiting for."""
+        command = [*SHARDRAFT, "plan", "--json", f"--endpoint={self.endpoints[0]}", "--timeout=60"]
+        printed = (await trio.run_process(command, capture_stdout=True)).stdout
+        return [step["reason"] for step in json.loads(printed)["steps"]]
 
 
 class Load:
@@ -111,8 +122,15 @@ class Sample(NamedTuple):
 TITLES = ("shards", "hosts with replicas", "MiB on the fullest host", "puts per second")
 
 
-def fullest_mebibytes(state: ClusterState) -> float:
-    return max(sum(shard.size_bytes for shard in state.shards if host in shard.voters) for host in state.hosts) / 2**20
+def fullest_mebibytes(view: ClusterView) -> float:
+    return max((sum(shard.size_bytes or 0 for shard in host.shards) for host in view.hosts), default=0) / 2**20
+
+
+def is_balanced(view: ClusterView) -> bool:
+    replicas = [sum(host.host in shard.voters for shard in view.shards) for host in view.hosts]
+    leaders = [sum(host.host == shard.leader for shard in view.shards) for host in view.hosts]
+    is_at_rest = view.all_led and not any(shard.is_changing for shard in view.shards)
+    return is_at_rest and max(replicas) - min(replicas) <= 1 and max(leaders) - min(leaders) <= 1
 
 
 async def record(router: Router, load: Load, samples: list[Sample]) -> None:
@@ -120,10 +138,10 @@ async def record(router: Router, load: Load, samples: list[Sample]) -> None:
     while True:
         puts, since = load.all_puts, time.monotonic()
         await trio.sleep(SAMPLE_SECONDS)
-        state, now = state_of(await router.admin.survey()), time.monotonic()
-        hosts = len({host for shard in state.shards for host in shard.voters})
+        view, now = await router.admin.view(), time.monotonic()
+        hosts = len({host for shard in view.shards for host in shard.voters})
         rate = (load.all_puts - puts) / (now - since)
-        samples.append(Sample(now - began, len(state.shards), hosts, fullest_mebibytes(state), rate))
+        samples.append(Sample(now - began, len(view.shards), hosts, fullest_mebibytes(view), rate))
 
 
 async def fill(router: Router, mebibytes: int) -> None:
@@ -132,18 +150,18 @@ async def fill(router: Router, mebibytes: int) -> None:
         await router.put_many({b"data/%d/%d" % (part, number): VALUE for number in range(keys_per_mebibyte)})
 
 
-async def spread(router: Router, count: int, load: Load) -> ClusterState:
+async def spread(router: Router, hosts: Hosts, count: int, load: Load) -> ClusterView:
     """Wait until ``count`` hosts hold replicas and the planner is idle. ``load`` is reset until the first move."""
-    state = state_of(await router.admin.survey())
     with trio.move_on_after(MOVE_SECONDS_MAX):
         while True:
-            if len({host for shard in state.shards for host in shard.hosts}) < count:
+            view = await router.admin.view()
+            if len({host for shard in view.shards for host in shard.hosts}) < count:
                 load.begin()
-            elif len(state.shards) >= SHARDS_MIN and not plan(state) and not any(each.heir for each in state.shards):
-                return state
+            # Starting a command takes CPU time from the puts, so the planner is asked only when it seems to be done.
+            elif len(view.shards) >= SHARDS_MIN and is_balanced(view) and not await hosts.planned_steps():
+                return await router.admin.view()
             await trio.sleep(0.5)
-            state = state_of(await router.admin.survey())
-    raise SystemExit(f"error: the shards did not spread: {[step.reason for step in plan(state)]}")
+    raise SystemExit(f"error: the shards did not spread: {await hosts.planned_steps()}")
 
 
 async def grow(hosts: Hosts, mebibytes: int, seconds: float) -> list[Sample]:
@@ -159,14 +177,14 @@ async def grow(hosts: Hosts, mebibytes: int, seconds: float) -> list[Sample]:
         for count in range(3, len(hosts.endpoints) + 1):
             if count > 3:
                 hosts.start(count)
-            state = await spread(router, count, load)
+            view = await spread(router, hosts, count, load)
             took, growing, slowest = time.monotonic() - load.began, load.rate, load.longest
             load.begin()
             await trio.sleep(seconds)
-            holds = max(Counter(host for shard in state.shards for host in shard.voters).values())
-            leads = max(Counter(shard.leader for shard in state.shards).values())
+            holds = max(Counter(host for shard in view.shards for host in shard.voters).values())
+            leads = max(Counter(shard.leader for shard in view.shards).values())
             share = 2 * growing / ((before or load.rate) + load.rate)
-            line = f"{count:5}{len(state.shards):8}{holds:10}{leads:9}{len(state.shards) / holds:9.2f}x"
+            line = f"{count:5}{len(view.shards):8}{holds:10}{leads:9}{len(view.shards) / holds:9.2f}x"
             print(
                 f"{line}{load.rate:9,.0f}  |{took:17.1f}{growing:9,.0f}{share:7.0%}{slowest * 1e3:10.0f} ms", flush=True
             )

@@ -30,6 +30,7 @@ from tests.rules import ROOT
 
 EXAMPLES = ROOT / "examples" / "deploy"
 MANUAL = (ROOT / "docs" / "deployment.md").read_text()
+MANY_CORES = (ROOT / "docs" / "many-cores.md").read_text()
 UNIT = (EXAMPLES / "shardraft-host@.service").read_text()
 DOCKERFILE = (EXAMPLES / "Dockerfile").read_text()
 MANIFESTS = list(yaml.safe_load_all((EXAMPLES / "statefulset.yaml").read_text()))
@@ -67,11 +68,11 @@ class Site:
 
     def __init__(self, installation, folder, cleanup):
         self.installation, self.folder, self.cleanup = installation, folder, cleanup
-        self.pki = folder / "deploy-pki"
+        self.pki = self.etc = folder / "deploy-pki"
         self.ports = defaultdict(free_ports(()).__next__)
 
     def localize(self, text, host):
-        text = text.replace("/opt/shardraft", self.installation).replace("/etc/shardraft", str(self.pki))
+        text = text.replace("/opt/shardraft", self.installation).replace("/etc/shardraft", str(self.etc))
         text = text.replace("/var/lib/shardraft", f"{self.folder}/volume-{host}").replace("%i", str(host))
         address = r"(?:10\.0\.0\.(\d)|shardraft-(\d)\.shardraft\.default\.svc|0\.0\.0\.0):(\d+)"
         text = re.sub(address, lambda at: f"127.0.0.1:{self.ports[int(at[1] or at[2] or host), int(at[3])]}", text)
@@ -110,7 +111,7 @@ def site(installation):
     with tempfile.TemporaryDirectory() as folder, ExitStack() as cleanup:
         if UNPRIVILEGED:
             os.chown(folder, NOBODY.pw_uid, NOBODY.pw_gid)
-        for line in re.findall(r"^shardraft certificates .*", MANUAL.replace("1 2 3", "1 2 3 11"), re.M):
+        for line in re.findall(r"^shardraft certificates .*", MANUAL, re.M):
             subprocess.run(f"{installation}/bin/{line}".split(), cwd=folder, env={}, check=True, **UNPRIVILEGED)
         yield Site(installation, Path(folder), cleanup)
         for log in sorted(Path(folder).glob("*.log")):
@@ -146,23 +147,78 @@ def test_only_evictions_within_the_disruption_budget_replace_pods():
     assert specs["PodDisruptionBudget"]["selector"] == specs["StatefulSet"]["selector"]
 
 
-def test_the_unit_starts_reloads_and_stops_with_two_hosts_on_one_machine(site):
+def test_the_unit_starts_reloads_and_stops(site):
     unit = settings(UNIT)
-    files = {host: environment_file(host) for host in (1, 2, 3)} | {11: settings(MANUAL)}
+    files = {host: environment_file(host) for host in (1, 2, 3)}
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(site.folder / "notify"))
         os.chmod(manager.getsockname(), 0o666)
         manager.settimeout(120)
         notify = {"NOTIFY_SOCKET": manager.getsockname()}
         hosts = [site.start(host, unit["ExecStart"].split(), variables | notify) for host, variables in files.items()]
-        assert [manager.recv(100) for _ in hosts] == [b"READY=1"] * 4
+        assert [manager.recv(100) for _ in hosts] == [b"READY=1"] * 3
         site.await_ready(1, 2, 3)
         subprocess.run(unit["ExecReload"].replace("$MAINPID", str(hosts[0].pid)).split(), check=True, **UNPRIVILEGED)
         eventually(lambda: (site.folder / "1.log").read_text().count("certificates-loaded") == 2)
         with site.router() as router:
             router.put_many(DATA)
-            eventually(lambda: [getattr(each, "domain", "") for each in router.status()].count("machine-1") == 2)
         stop(*hosts)
+
+
+STAND_INS = """
+systemctl() { echo "systemctl $*"; read done; }
+chown() { test -d "$3"; }
+"""
+"""Shell functions for the commands that need root. The test reads each ``systemctl`` line and carries it out."""
+
+
+def run_on_machine(site, machine, script, units):
+    """Run lines of the manual in a shell. ``units`` has the process of each host that runs on that machine."""
+    script = site.localize(f"{STAND_INS}machine=1\n{script}".replace("machine=1", f"machine={machine}"), machine)
+    shell = subprocess.Popen(
+        ["sh", "-ec", script], cwd=site.folder, env={"PATH": f"{site.installation}/bin:{os.defpath}"},
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, **UNPRIVILEGED,
+    )  # fmt: skip
+    site.cleanup.callback(site.cleanup.enter_context(shell).kill)
+    for line in shell.stdout:
+        print(line, end="")
+        if line == "systemctl restart shardraft-host@*\n":
+            hosts = list(units)
+            stop(*units.values())
+        elif line.startswith("systemctl "):
+            hosts = [int(line.removeprefix("systemctl enable --now --no-block shardraft-host@"))]
+        else:
+            continue
+        for host in hosts:
+            variables = settings((site.etc / f"host-{host}.env").read_text())
+            units[host] = site.start(host, settings(UNIT)["ExecStart"].split(), variables)
+        print(file=shell.stdin, flush=True)
+    assert shell.wait() == 0
+
+
+def test_three_machines_with_two_hosts_each_start_and_restart_in_turn(site):
+    certify, start, check, restart = re.findall(r"(?:^    .*\n)+", MANY_CORES.replace("36", "6"), re.M)
+    exports = "".join(re.findall(r" *export .*\n", check))
+    machines = {1: {}, 2: {}, 3: {}}
+    shutil.rmtree(site.pki)
+    shutil.copytree(EXAMPLES, site.folder / "examples" / "deploy")
+    site.etc = site.folder / "etc"
+    run_on_machine(site, 1, f"mkdir /etc/shardraft\n{certify}", {})
+    for script in (start, check):
+        for machine, units in machines.items():
+            run_on_machine(site, machine, script, units)
+    with site.router() as router:
+        router.put_many(DATA)
+        view = router.admin.view()
+        assert {host for shard in view.shards for host in shard.voters} == {1, 2, 3, 4, 5, 6}
+        assert [len({view.domains[host] for host in shard.voters}) for shard in view.shards] == [3] * 6
+        assert not router.admin.health(can_stop=["machine-1", "machine-2"]).can_stop.safe
+        for machine, units in machines.items():
+            before = list(units.values())
+            run_on_machine(site, machine, exports + restart, units)
+            assert [process.poll() for process in before] == [0, 0]
+            assert {key: router.get(key) for key in DATA} == DATA
+            router.put_many(DATA)
 
 
 def test_the_image_runs_with_the_environment_file(site):
