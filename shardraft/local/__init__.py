@@ -1,6 +1,7 @@
 """Clusters of child processes on this machine, for ``shardraft dev`` and ``shardraft.testing``.
 
 A child must never keep running after the process that started it has exited. Start with ``layout``.
+The host of ``open_local`` is not here, but in ``shardraft.embedding``.
 
 - ``layout``: the hosts, learners and ports of a cluster, persisted in ``cluster.json``.
 - ``sizes``: validation of the numbers of hosts and learners.

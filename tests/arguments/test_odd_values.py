@@ -10,7 +10,7 @@ import sys
 import pytest
 
 import shardraft
-from tests.arguments.sweep import Sweep
+from tests.arguments.sweep import ODD, Sweep
 from tests.rules import ROOT
 
 needs_compiled = pytest.mark.skipif(shardraft.build() != "compiled", reason="needs the compiled build")
@@ -23,6 +23,7 @@ needs_compiled = pytest.mark.skipif(shardraft.build() != "compiled", reason="nee
         pytest.param("asyncio", 2, 6, marks=pytest.mark.slow),
         pytest.param("blocking", 3, 6, marks=pytest.mark.slow),
         pytest.param("fast", 4, 12, marks=needs_compiled),
+        pytest.param("trio", 1, len(ODD), marks=pytest.mark.nightly),
     ],
 )
 def test_an_odd_argument_fails_only_its_own_call(client, seed, count):

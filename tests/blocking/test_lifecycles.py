@@ -240,6 +240,7 @@ def test_after():
 """
 
 
+@pytest.mark.slow
 def test_the_fixture_redirects_routers_without_endpoints_and_then_restores_them(cluster, router, tmp_path):
     router.put("order", b"real")
     (tmp_path / "test_user.py").write_text(USER_TESTS)

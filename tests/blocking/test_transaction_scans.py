@@ -307,12 +307,12 @@ def test_the_ranges_of_a_transaction_are_limited_in_number_and_size():
 
 @pytest.mark.parametrize(("writes", "reverse"), [(False, False), (True, False), (True, True)])
 def test_a_caught_refusal_of_a_scan_is_validated(router, writes, reverse):
-    router.put_many({b"full/%04d" % number: b"" for number in range(4100)})
+    router.put_many({b"overfull/%04d" % number: b"" for number in range(4100)})
     seen = []
 
     def is_full(transaction, meanwhile):
         try:
-            transaction.scan(prefix="full/", reverse=reverse)
+            transaction.scan(prefix="overfull/", reverse=reverse)
             seen.append(False)
         except TooLarge:
             seen.append(True)
@@ -320,9 +320,9 @@ def test_a_caught_refusal_of_a_scan_is_validated(router, writes, reverse):
             transaction.put("paused", b"%d" % seen[-1])
         meanwhile()
 
-    router.transact(lambda transaction: is_full(transaction, lambda: router.put("full/2000", b"changed")))
+    router.transact(lambda transaction: is_full(transaction, lambda: router.put("overfull/2000", b"changed")))
     assert seen == [True]
-    router.transact(lambda transaction: is_full(transaction, lambda: router.delete_prefix("full/200")))
+    router.transact(lambda transaction: is_full(transaction, lambda: router.delete_prefix("overfull/200")))
     assert seen == [True, True, False]
 
 

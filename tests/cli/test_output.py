@@ -77,6 +77,7 @@ def screen(monkeypatch):
 
 
 @pytest.mark.parametrize("command", ["health", "tree", "plan"])
+@pytest.mark.slow
 def test_reports_have_colour_only_on_a_terminal_that_allows_it(command, cluster, screen, monkeypatch, capsys):
     def output(*options):
         terminal = screen()
