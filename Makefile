@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-partitions test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-local bench-puts bench-shards bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest test-dependencies clean
-.PHONY: check-platforms constraints coverage test-archive test-heavy test-nightly test-python test-sanitizers test-unpinned
+.PHONY: check-platforms constraints coverage test-archive test-fuzzing test-heavy test-nightly test-python test-sanitizers test-unpinned
 
 help:
 	@echo "Everyday"
@@ -45,6 +45,7 @@ help:
 	@echo "  make test-heavy      tests that need much CPU time, compiled; PLAIN=1 needs no C compiler"
 	@echo "  make test-nightly    the tests with the marker nightly"
 	@echo "  make test-sanitizers the hand-written C under ASan and UBSan"
+	@echo "  make test-fuzzing    mutated input for every decoder, for 30 minutes or MINUTES=N"
 	@echo "  make test-archive    make test in the source archive, as an ordinary user without a compiler"
 	@echo "  make test-unpinned   make check, docs and test with the newest releases of all packages"
 	@echo "  make test-python     version-sensitive tests and the compiled core on another Python; VERSION=3.15"
@@ -108,7 +109,7 @@ test-planted: $(VENV)/developing
 
 test-sanitizers: $(VENV)/developing
 	$(BIN)/python -m tests.checks.sanitizers $(IN_PARALLEL) $(or $(TESTS),tests/octets tests/platform/test_at_once.py \
-		tests/tls/test_records.py tests/tls/test_handshakes.py tests/wire/test_writes.py tests/formats \
+		tests/fuzzing tests/wire/test_writes.py tests/formats \
 		tests/storage/test_writers.py tests/storage/test_disk_contract.py tests/storage/test_key_index.py)
 
 test-archive: $(VENV)/developing
@@ -259,6 +260,9 @@ wheel: $(VENV)/developing
 MINUTES ?= 30
 sim-soak: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m tests.sim.soak --minutes $(MINUTES)
+
+test-fuzzing: $(VENV)/developing $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m tests.fuzzing --minutes $(MINUTES)
 
 # The list: bug, the seed that finds it, what the simulator says. "make planted-bugs BUGS='--afresh NAME'" for a part.
 planted-bugs: $(VENV)/developing

@@ -95,6 +95,7 @@ print(time.monotonic() - begun)
         (0, "os.pwrite(fd, b'a', 0)", False),
     ],
 )
+@pytest.mark.slow
 def test_the_slow_disk_delays_only_syncs_and_synchronous_writes(
     tmp_path: Path, flags: int, call: str, is_slow: bool
 ) -> None:

@@ -15,6 +15,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests.compiling.compiled import UNIT_TESTS
 from tests.rules import ROOT
 
 TIER_MARKERS = ("slow", "heavy", "seeds", "planted", "nightly", "replaces_code")
@@ -84,6 +85,14 @@ def test_a_test_outside_the_tiers_is_found():
     assert not is_run(ROOT / "tests/ports.py", ["test_new"], [])
     assert not is_run(ROOT / "tests/test_errors.py", ["test_new"], ["planted"])
     assert not is_run(ROOT / "tests/test_errors.py", ["test_new"], ["nightly"], scripts=["run"])
+
+
+def test_the_tests_that_skip_in_plain_python_run_compiled():
+    compiled = [ROOT / "tests" / path for path in (*UNIT_TESTS, "blocking")]
+    skip = re.compile(r'(reason=|skip\()f?"[^"\n]*(compiled build|no fast path)')
+    files = [file for file in ROOT.glob("tests/**/test_*.py") if skip.search(file.read_text())]
+    assert files
+    assert [file for file in files if not any(map(file.is_relative_to, compiled))] == []
 
 
 def test_every_test_target_is_a_stage():

@@ -60,7 +60,7 @@ compiler.compile_in_place(Path.cwd(), modules, [], Path.cwd() / "scratch")
 def run(tmp_path_factory):
     """A function that runs a program beside the compiled package, and returns its output."""
     if reason := why_unusable():
-        pytest.skip(f"needs a compiled build, but {reason}")
+        pytest.skip(f"needs to compile, but {reason}")
     tree = tmp_path_factory.mktemp("compiled")
     (tree / "shardraft").mkdir()
     for name, source in (COMPILED | PLAIN).items():

@@ -7,6 +7,7 @@ match a reference model that retains the first result of every operation forever
 from __future__ import annotations
 
 import attrs
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, multiple, rule
@@ -166,7 +167,7 @@ class ExactlyOnce(RuleBasedStateMachine):
             assert all(record.answered_below <= each < record.answered_below + WINDOW for each in sequences)
 
 
-TestExactlyOnce = ExactlyOnce.TestCase
+TestExactlyOnce = pytest.mark.heavy(ExactlyOnce.TestCase)
 TestExactlyOnce.settings = settings(
     max_examples=200, stateful_step_count=50, deadline=None, derandomize=True, database=None
 )

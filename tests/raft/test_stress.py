@@ -11,6 +11,7 @@ SEEDS = range(120)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.sweep
 def test_a_random_world_violates_no_invariant_and_recovers(seed: int) -> None:
     world = World(seed)
     world.live()
