@@ -48,6 +48,8 @@ KNOWN = {
     ),
     "watches": (
         "resume-skips-inside-an-entry",
+        "woken-poll-stays-parked",
+        "only-the-last-entry-wakes-polls",
         "watch-waits-across-a-copy",
         "retried-batch-told-twice",
         "watcher-ignores-its-floor",
