@@ -16,6 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-partitions test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-local bench-puts bench-shards bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest test-dependencies clean
 .PHONY: check-platforms constraints coverage test-archive test-fuzzing test-heavy test-nightly test-python test-sanitizers test-unpinned
+.PHONY: bench-learners bench-scaling test-routers
 
 help:
 	@echo "Everyday"
@@ -56,6 +57,7 @@ help:
 	@echo "  make test-install    the README's steps in fresh environments: checkout, git URL, sdist, wheels, no compiler"
 	@echo "  make upgrade         rolling upgrades from each earlier version, and back; ROUNDS=N"
 	@echo "  make test-bank       1,000 accounts keep their total in audits and backups while processes are killed; ROUNDS=N"
+	@echo "  make test-routers    2,000 routers keep their watches and registrations while each host restarts; ROUTERS=N"
 	@echo "  make test-splits     one shard on three hosts grows to 16 or more on five, under load and with kill -9"
 	@echo "  make test-partitions hosts in network namespaces with cut links; reports the longest outages; needs root"
 	@echo "  make test-mounts     hosts on small and failing disks; needs root, and skips what cannot be mounted"
@@ -68,11 +70,13 @@ help:
 	@echo "  make test-adapters   Django, Flask-Limiter, slowapi and py-key-value, with a leader killed under load"
 	@echo
 	@echo "Benchmarks (compiled; PLAIN=1 measures plain Python)"
-	@echo "  make bench           compare with the other systems that are installed; 50 minutes, or eight with QUICK=1"
+	@echo "  make bench           compare with the other systems that are installed; 70 minutes, or 15 with QUICK=1"
+	@echo "  make bench-scaling   the last part of make bench: capacity of 3 to 24 hosts, and the cost of idle watches"
 	@echo "  make bench-deps      install the other systems, as far as pip has them"
 	@echo "  make bench-puts      puts per second on this machine"
 	@echo "  make bench-profile   a CPU profile of puts"
 	@echo "  make bench-tree      replication delay at learners compared with etcd and Redis, and failover time"
+	@echo "  make bench-learners  the last part of make bench-tree: where reads go, and capacity of 1 to 8 learners"
 	@echo "  make bench-replica   reads of router.open_replica compared with redis-py; needs redis-server"
 	@echo "  make bench-local     puts and gets of open_local compared with sqlite3"
 	@echo "  make bench-machines  commands of router.machine compared with puts and PySyncObj"
@@ -210,6 +214,9 @@ test-seeds: $(VENV)/developing $(COMPILE)
 test-bank: $(VENV)/developing $(COMPILE)
 	BANK_ROUNDS=$(ROUNDS) $(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/bank.py
 
+test-routers: $(VENV)/developing $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/many_routers.py
+
 test-splits: $(VENV)/developing
 	$(BIN)/python -m pytest -s tests/process/splitting.py
 
@@ -276,6 +283,13 @@ upgrade: $(VENV)/developing
 # "make bench QUICK=1", or "make bench BENCH='--systems shardraft,etcd --only puts'" for a part.
 bench: $(VENV)/benching $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench $(if $(QUICK),--quick) $(BENCH)
+	$(if $(BENCH),,$(MAKE) bench-scaling)
+
+bench-scaling: $(VENV)/benching $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m bench.capacity.hosts $(if $(QUICK),--quick) $(BENCH)
+
+bench-learners: $(VENV)/benching $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m bench.capacity.learners $(if $(QUICK),--quick) $(BENCH)
 
 # Debian starts servers when it installs them; the benchmark starts its own, so stop those if you do not want them.
 bench-deps: $(VENV)/benching
@@ -289,6 +303,7 @@ bench-profile: $(VENV)/benching $(COMPILE)
 
 bench-tree: $(VENV)/benching $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.read_tree $(BENCH)
+	$(if $(BENCH),,$(MAKE) bench-learners)
 
 bench-replica: $(VENV)/benching $(COMPILE)
 	$(INSTALL) redis hiredis

@@ -32,6 +32,7 @@ class RedisServers(Processes):
             data.mkdir()
             command = [program, "--port", str(port), "--bind", LOOPBACK, "--dir", str(data), "--save", ""]
             command += ["--appendonly", "yes", "--appendfsync", "always", "--maxclients", "2000"]
+            command += ["--repl-diskless-sync-delay", "0"]  # By default, each link of the chain waits five seconds.
             if number:
                 command += ["--replicaof", f"{LOOPBACK} {self.ports[number - 1]}"]
             self.start(f"redis-{number}", command)

@@ -1,0 +1,124 @@
+"""What many mostly idle clients cost the hosts, and how their reads spread over learners. All settings are defaults."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import resource
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from statistics import mean, median
+
+from bench.capacity.callers import DATA, KEYS, TIMEOUT_SECONDS, VALUE, cpu_meter
+from shardraft.testing import AsyncCluster, cluster
+from shardraft_router import Router, Stale, open_router
+
+SETTLE_SECONDS = 3
+"""The time for groups to become quiescent after a write, and for new routers to choose their replicas."""
+
+
+def raise_file_limit() -> None:
+    """Allow as many sockets as the system does. The usual soft limit of 1,024 is too low for hundreds of routers."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+async def add_router(stack: AsyncExitStack, endpoint: str) -> Router:
+    return await stack.enter_async_context(open_router(endpoint, timeout_seconds=TIMEOUT_SECONDS))
+
+
+async def read_steadily(routers: Sequence[Router], period_seconds: float, seconds: float) -> Counter[str]:
+    """Make one ``Stale()`` read per router and period, and count the reads by the replica that answered."""
+    served: Counter[str] = Counter()
+    end = time.monotonic() + seconds
+
+    async def read(router: Router) -> None:
+        await asyncio.sleep(random.uniform(0, period_seconds))
+        while time.monotonic() < end:
+            reading = await router.read(random.choice(KEYS), Stale())
+            assert reading.value == VALUE, f"{reading.served_by} returned a wrong value"
+            served[reading.served_by] += 1
+            await asyncio.sleep(min(period_seconds, end - time.monotonic()))
+
+    await asyncio.gather(*map(read, routers))
+    return served
+
+
+@asynccontextmanager
+async def _idle_cluster(learners: Sequence[int] = ()) -> AsyncIterator[tuple[AsyncCluster, AsyncExitStack]]:
+    raise_file_limit()
+    async with cluster(shards=8, learners=learners) as running, AsyncExitStack() as stack:
+        async with open_router(running.endpoint, timeout_seconds=TIMEOUT_SECONDS) as router:
+            await router.put_many(DATA)
+        await asyncio.sleep(SETTLE_SECONDS)
+        yield running, stack
+
+
+async def _cores(running: AsyncCluster, seconds: float) -> list[float]:
+    """Return the share of a core that each voter host uses in the next ``seconds``."""
+    began, meter = time.monotonic(), cpu_meter([running.pids[host] for host in (1, 2, 3)])
+    await asyncio.sleep(seconds)
+    return [used / (time.monotonic() - began) for used in meter()]
+
+
+async def _relative_put_cost(running: AsyncCluster, writer: Router, seconds: float) -> tuple[float, float]:
+    """Return the CPU time of host 1 during puts, without and with what it uses when nobody writes.
+
+    Both are relative to the other hosts, which apply the same puts. That cancels changes in the machine's speed.
+    """
+    idle = await _cores(running, seconds)
+    measuring = asyncio.create_task(_cores(running, seconds))
+    while not measuring.done():
+        await writer.put(random.choice(KEYS), VALUE)
+    busy = measuring.result()
+    added = [during - before for before, during in zip(idle, busy, strict=True)]
+    return added[0] / mean(added[1:]), busy[0] / mean(busy[1:])
+
+
+async def put_costs(counts: Sequence[int], rounds: int, seconds: float) -> dict[int, tuple[float, float]]:
+    """Return the factors by which each number of idle polls at one host raises its ``_relative_put_cost``."""
+    costs = {}
+    async with _idle_cluster() as (running, stack):
+        writer, watcher = [await add_router(stack, running.endpoint) for _ in range(2)]
+        watcher.prefer(running.endpoint_of(1))
+        opened = 0
+        for count in (0, *counts):
+            # A router merges its watches into one poll, but each in-memory replica polls like a separate program.
+            for number in range(opened, count):
+                await stack.enter_async_context(watcher.open_replica(f"flags/{number}/", age_seconds_max=60))
+            opened = count
+            samples = [await _relative_put_cost(running, writer, seconds) for _ in range(rounds)]
+            costs[count] = [median(column) for column in zip(*samples, strict=True)]
+    return {count: (costs[count][0] / costs[0][0], costs[count][1] / costs[0][1]) for count in counts}
+
+
+async def watcher_cost(routers: int, seconds: float) -> tuple[float, float]:
+    """Return the share of a core that the busiest host uses without and with idle watching routers."""
+    async with _idle_cluster() as (running, stack):
+        idle = await _cores(running, seconds)
+        for number in range(routers):
+            router = await add_router(stack, running.endpoint)
+            await stack.enter_async_context(router.watch(prefix=f"config/{number}/"))
+        await asyncio.sleep(SETTLE_SECONDS)
+        return max(idle), max(await _cores(running, seconds))
+
+
+async def reader_cost(routers: int, seconds: float) -> tuple[float, float]:
+    """Return the share of a core that all voters use without and with routers that read once a second at learners."""
+    async with _idle_cluster((4,)) as (running, stack):
+        idle = await _cores(running, seconds)
+        readers = [await add_router(stack, running.endpoint) for _ in range(routers)]
+        for router in readers:
+            await router.read(KEYS[0], Stale())
+        await read_steadily(readers, 1, 2 * SETTLE_SECONDS)
+        loaded, _ = await asyncio.gather(_cores(running, seconds), read_steadily(readers, 1, seconds))
+        return sum(idle), sum(loaded)
+
+
+async def busiest_share(tiers: Sequence[int], routers: int, seconds: float) -> float:
+    """Return the reads of the busiest replica, as a multiple of an equal share for each learner."""
+    async with _idle_cluster(tiers) as (running, stack):
+        served = await read_steadily([await add_router(stack, running.endpoint) for _ in range(routers)], 0.1, seconds)
+        return max(served.values()) * sum(tiers) / served.total()

@@ -1,0 +1,71 @@
+"""Estimates the capacity of larger clusters relative to three hosts, and measures what idle watches cost a host.
+
+    python -m bench.capacity.hosts [--quick] [--hosts 12] [--only puts gets]
+
+Use an otherwise idle Linux machine. docs/performance.md describes the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+from contextlib import ExitStack
+
+from bench.capacity import callers, clients
+from bench.capacity.clusters import FOUNDERS, GrowingCluster, free_addresses
+from bench.capacity.report import Report, parser_for, rounds_and_seconds
+from shardraft.local.layout import DEFAULT_SHARDS
+
+ROWS: dict[str, tuple[str, callers.Workload, int]] = {
+    "puts": ("blocking puts", callers.puts, 8),
+    "gets": ("blocking gets", callers.gets, 8),
+    "lists": ("lists of three keys", callers.lists, 4),
+    "first-gets": ("opening a router and reading a key", callers.first_gets, 1),
+    "watched-puts": ("puts while every client has an idle watch", callers.watched_puts, 8),
+}
+"""The label, the workload and the callers per host. Watches come last, because hosts keep their ranges for a while."""
+
+
+def measure_gains(report: Report, hosts: int, options: argparse.Namespace) -> None:
+    rows = [row for name, row in ROWS.items() if name in options.only]
+    if not rows:
+        return
+    with ExitStack() as stack:
+        addresses = free_addresses(2 * hosts)
+        clusters = [GrowingCluster(stack, addresses[:hosts], options.shards or max(DEFAULT_SHARDS, hosts))]
+        if hosts > FOUNDERS:
+            firsts = range(hosts, 2 * hosts, FOUNDERS)
+            clusters += [GrowingCluster(stack, addresses[first : first + FOUNDERS], DEFAULT_SHARDS) for first in firsts]
+        deployments = [each.grow() for each in clusters]
+        pipes = stack.enter_context(callers.start_callers(hosts * max(per_host for _, _, per_host in rows)))
+        for label, workload, per_host in rows:
+            rounds = callers.compare(workload, deployments, pipes[: hosts * per_host], *rounds_and_seconds(options))
+            report.add_gain(label, hosts, rounds)
+
+
+def main(arguments: list[str] | None = None) -> None:
+    parser = parser_for(__doc__, [*ROWS, "idle-watches", "idle-routers"])
+    sizes = "the cluster sizes, in multiples of three (default: 3 6 12 24)"
+    parser.add_argument(
+        "--hosts", type=int, nargs="+", choices=range(3, 49, 3), default=[3, 6, 12, 24], metavar="N", help=sizes
+    )
+    parser.add_argument("--shards", type=int, help="of the measured cluster (default: one per host, and at least 8)")
+    options = parser.parse_args(arguments)
+    rounds, seconds = rounds_and_seconds(options)
+    clients.raise_file_limit()
+    report = Report("hosts", options.out)
+    if "idle-watches" in options.only:
+        for count, (added, total) in asyncio.run(clients.put_costs((200, 2_000), rounds, seconds)).items():
+            report.add_figure(f"a host's CPU per put with {count:,} idle watches, against none", added, "times", "1.2")
+            report.add_figure(f"the same for one writer, including the {count:,} polls per second", total, "times")
+    if "idle-routers" in options.only:
+        idle, loaded = asyncio.run(clients.watcher_cost(500, 10 * seconds))
+        report.add_figure("the busiest host's CPU with 500 idle watching routers", 100 * loaded, "% of a core")
+        report.add_figure("the same against an idle host", loaded / idle, "times", "4")
+    for hosts in sorted(options.hosts):
+        measure_gains(report, hosts, options)
+    report.finish()
+
+
+if __name__ == "__main__":
+    main()

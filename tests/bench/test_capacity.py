@@ -1,0 +1,53 @@
+"""The arithmetic and the reports of ``make bench-scaling`` and ``make bench-learners``."""
+
+import json
+from collections import Counter
+
+import pytest
+
+from bench.capacity import callers
+from bench.capacity.callers import Deployment
+from bench.capacity.report import Report
+
+
+class FakeCaller:
+    """Makes 100 calls in each round. Its endpoint is the CPU time that they cost each process."""
+
+    def __init__(self, used):
+        self._used = used
+
+    def send(self, message):
+        if isinstance(message, tuple):
+            self._costs, self._calls = message[1], 0
+        else:
+            self._used.update(self._costs)
+            self._calls = 100
+
+    def recv(self):
+        return self._calls
+
+
+def test_a_gain_compares_the_busiest_process_with_that_of_one_reference_cluster(monkeypatch):
+    used = Counter()
+    monkeypatch.setattr(callers, "cpu_seconds", lambda pid: 1 + used[pid])
+    clusters = [Deployment([costs], list(costs)) for costs in ({1: 2, 2: 1}, {3: 3}, {4: 3})]
+    pipes = [FakeCaller(used) for _ in range(20)]
+    assert callers.compare(callers.puts, clusters, pipes, 2, 0) == [pytest.approx((50, 1.5))] * 2
+
+
+def test_a_server_that_has_exited_is_not_reported_as_idle(monkeypatch):
+    monkeypatch.setattr(callers, "cpu_seconds", lambda _: 0.0)
+    with pytest.raises(RuntimeError, match="exited"):
+        callers.cpu_meter([1])()
+
+
+def test_a_report_has_the_medians_as_json_markdown_and_a_plot(tmp_path, monkeypatch):
+    monkeypatch.setattr("bench.capacity.report.describe_machine", lambda _: "Two cores.")
+    report = Report("hosts", tmp_path)
+    report.add_gain("puts", 6, [(1_000, 1.0), (2_000, 1.9), (9_000, 7.0)])
+    report.add_figure("idle watches", 1.125001, "times", "1.2")
+    assert json.loads((tmp_path / "hosts.json").read_text())["gains"]["puts"]["6"]["gain"] == 1.9
+    report.finish()
+    lines = set((tmp_path / "hosts.md").read_text().splitlines())
+    assert {"| puts | 1.9 |", "| puts | 2,000 |", "| idle watches | 1.13 times | 1.2 |", "Two cores."} <= lines
+    assert (tmp_path / "capacity.png").read_bytes().startswith(b"\x89PNG")
