@@ -37,6 +37,7 @@ PICKLED_CLASSES: Final = (
     "shardraft/requests/placement.py",
     "shardraft/requests/recovery.py",
     "shardraft/shards/keyspace.py",
+    "shardraft/shards/labels.py",
     "shardraft/shards/marks.py",
     "shardraft/shards/shard_map.py",
     "shardraft/shards/splits.py",

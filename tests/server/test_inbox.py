@@ -298,3 +298,18 @@ async def test_each_message_of_a_frame_counts_towards_the_events_of_a_turn() -> 
         arrivals.put(PeerFrameReceived(0, 2, (Round(1, 0, 0),) * messages))
     assert [len(arrivals.take(5)) for _ in range(3)] == [3, 1, 1]
     arrivals.poller.close()
+
+
+async def test_only_waiting_for_work_counts_as_idle_time(clock: Clock) -> None:
+    with closing(Inbox(EVENTS_MAX, clock)) as inbox:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(inbox.wait, NEVER_US)
+            await wait_all_tasks_blocked()
+            clock.now_us += 700
+            assert inbox.idle_us() == 700
+            inbox.put(Tick(1))
+        clock.now_us += 300
+        await inbox.wait(NEVER_US)
+        assert inbox.idle_us() == 700
+        inbox.arrivals.poller.read(lambda: True, seconds_max=0.001)
+        assert inbox.idle_us() > 700
