@@ -37,6 +37,15 @@ def environment_of(source_tree: Path | None) -> dict[str, str] | None:
     return {**os.environ, "PYTHONPATH": os.pathsep.join([str(source_tree), str(source_tree / "router")])}
 
 
+def _server_variables() -> dict[str, str]:
+    """Return the environment, without the variables that pytest and tests/conftest.py change for every test."""
+    ignored = ("PYTEST_", "XDG_DATA_HOME", "SHARDRAFT_ENDPOINT", "SHARDRAFT_CERTIFICATES")
+    return {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
+
+
+_INITIAL_VARIABLES = _server_variables()
+
+
 class _ForkedProcess:
     """A child of the fork server, with the part of ``Popen``'s interface that ``ServerProcess`` uses."""
 
@@ -85,7 +94,10 @@ class ServerProcess:
         self.more_arguments: tuple[str, ...] = ()
         """Additional command-line arguments for the next ``start``."""
         self.forks = True
-        """Whether to save the time of the imports by forking. A fork inherits nothing from the test's own process."""
+        """Whether to save the time of the imports by forking, unless the test has changed the environment.
+
+        A fork does not inherit the test's namespaces, resource limits or working directory.
+        """
         self._command = ["-m", "shardraft", kind, "--id", str(host), "--listen", str(endpoint)]
         self._command += ["--data-dir", str(data_dir), "--log-format", "json", *arguments]
         self._log_changed = threading.Condition()
@@ -106,7 +118,7 @@ class ServerProcess:
         assert not self.runs, "it runs already"
         self.events, self._log_ended = [], False
         command = [*python_of(self.source_tree), *self._command, *self.more_arguments]
-        if self.forks and self.source_tree is None:
+        if self.forks and self.source_tree is None and _server_variables() == _INITIAL_VARIABLES:
             self._process = _ForkedProcess(command)
         else:
             self._process = subprocess.Popen(
