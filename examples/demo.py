@@ -26,8 +26,6 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn
 from rich.table import Table
 
-from shardraft.shards.keyspace import Partitioning, routing_key, split_evenly
-from shardraft.shards.shard_map import SLOTS_DEFAULT
 from shardraft_router import Router, Stale, StatusReply, open_router
 
 IN_FLIGHT = 64
@@ -55,21 +53,16 @@ class Imported:
 class Gaps:
     """The longest time without a successful write, for each shard. The import writes to all shards continuously."""
 
-    def __init__(self, shards: int, begun: float) -> None:
-        self._ranges = split_evenly(shards, SLOTS_DEFAULT)
-        self._last = [begun] * shards
-        self.longest_seconds = [0.0] * shards
-
-    def shard_of(self, key: bytes) -> int:
-        """Return the index of the key's shard, assuming the cluster's initial shard map."""
-        routed = routing_key(key, Partitioning.HASH, SLOTS_DEFAULT)
-        return next(index for index, held in enumerate(self._ranges) if held.holds(routed))
+    def __init__(self, shard_of: dict[bytes, int], begun: float) -> None:
+        self._shard_of = shard_of
+        self._last = dict.fromkeys(shard_of.values(), begun)
+        self.longest_seconds = dict.fromkeys(shard_of.values(), 0.0)
 
     def succeeded(self, key: bytes, now: float) -> None:
         """Record that a write of ``key`` was acknowledged at ``now``."""
-        index = self.shard_of(key)
-        self.longest_seconds[index] = max(self.longest_seconds[index], now - self._last[index])
-        self._last[index] = now
+        shard = self._shard_of[key]
+        self.longest_seconds[shard] = max(self.longest_seconds[shard], now - self._last[shard])
+        self._last[shard] = now
 
 
 def standard_library() -> dict[bytes, bytes]:
@@ -153,7 +146,7 @@ async def catch_up(router: Router, tier: int) -> float:
 
 
 async def read_from_tier(router: Router, path: bytes, tier: int) -> bytes | None:
-    """Read from a learner of ``tier``; the router prefers the highest tier, but may fall back for a moment."""
+    """Read from a learner of ``tier``; another replica may answer while the preferred learner is slow."""
     while True:
         reading = await router.read(path, Stale())
         if reading.tier == tier:
@@ -181,7 +174,8 @@ async def demonstrate(layout: dict[str, Any], files: dict[bytes, bytes]) -> int:
     pids = {host["id"]: host["pid"] for host in layout["hosts"]}
     console.print(f"{len(pids)} hosts, {layout['shards']} shards and {len(layout['learners'])} learners are up")
     async with open_router([host["endpoint"] for host in layout["hosts"]], timeout_seconds=30.0) as router:
-        done = Imported(Gaps(layout["shards"], time.perf_counter()))
+        shard_of = {path: await router.admin.shard_of(path) for path in files}
+        done = Imported(Gaps(shard_of, time.perf_counter()))
 
         async def kill_busiest() -> None:
             ((host, count),) = (await leaders_of(router)).most_common(1)
@@ -195,6 +189,7 @@ async def demonstrate(layout: dict[str, Any], files: dict[bytes, bytes]) -> int:
         lag_seconds = await catch_up(router, TIER)
         console.print("reading everything back from the leaders, then from tier 2")
         from_leaders = await read_all(files, router.get)
+        router.prefer(next(learner["endpoint"] for learner in layout["learners"] if learner["tier"] == TIER))
         from_learner = await read_all(files, lambda path: read_from_tier(router, path, TIER))
     return report(files, done, lag, lag_seconds, differences(files, from_leaders), differences(files, from_learner))
 
@@ -210,7 +205,7 @@ def report(
     """Print the results, and return the exit code: 1 if a file differs or no host was killed, otherwise 0."""
     mebibytes = sum(map(len, files.values())) / 2**20
     lost = [path for path in wrong_at_leaders if path.encode() in done.acknowledged]
-    gaps = done.gaps.longest_seconds
+    gaps = done.gaps.longest_seconds.values()
     behind = "unknown" if lag is None else f"{lag} entries"
     table = Table(show_header=False)
     for name, value in (

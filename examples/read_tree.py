@@ -1,10 +1,10 @@
-"""Serves reads from a tree of learners, at no cost to the leaders, and adds a learner with one command.
+"""Serves reads from a tree of learners, at no cost to the leaders, and shows how they spread as learners join.
 
     python examples/read_tree.py
 
-Starts a local cluster of three hosts, two learners in tier 1 and four in tier 2. It reads the same keys from the
-leaders and then from the tree, and prints the CPU time of each process. Then a seventh learner joins in tier 3, serves
-some reads, and leaves.
+Starts a local cluster of three hosts and one learner, and reads the same keys from the leaders and then from the
+learner. Then a second learner joins below the first, and two more below the second. The router stays open, and needs no
+settings to find them. The table shows the reads and the CPU time of each process.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -29,9 +30,10 @@ from rich.table import Table
 from shardraft_router import Reading, Router, Stale, StatusReply, open_router
 
 KEYS = 500
-READS = 20_000
+READS = 10_000
 IN_FLIGHT = 64
-NEWCOMER = 901
+NEWCOMERS = {2: [901], 3: [902, 903]}
+"""The ids of the learners that join, by tier."""
 JOIN_SECONDS_MAX = 30.0
 
 console = Console()
@@ -97,39 +99,46 @@ def free_port() -> int:
         return port
 
 
-async def add_learner(directory: Path, router: Router, parent: str, learners: int) -> int:
-    """Start another learner below ``parent``, and return how many of ``KEYS`` reads it serves once it has joined."""
-    command = [sys.executable, "-P", "-m", "shardraft", "learner", "--id", str(NEWCOMER)]
-    command += ["--listen", f"127.0.0.1:{free_port()}"]
-    command += ["--parent", parent, "--data-dir", str(directory / "newcomer"), "--log-level", "error"]
-    process = subprocess.Popen(command, stdin=subprocess.DEVNULL)
-    try:
-        await wait_for_learners(router, learners + 1)
-        served = 0
-        with trio.fail_after(JOIN_SECONDS_MAX):
-            while not served:  # The router discovers new learners every few seconds.
-                readings = [await router.read(b"example/%d" % number, Stale()) for number in range(KEYS)]
-                served = sum(reading.tier == 3 for reading in readings)
-        return served
-    finally:
-        process.terminate()
-        process.wait(JOIN_SECONDS_MAX)
+def start_learner(directory: Path, learner_id: int, parent: str, stack: ExitStack) -> tuple[str, int]:
+    """Start a learner below ``parent`` that runs until ``stack`` closes. Returns its endpoint and its process id."""
+    endpoint = f"127.0.0.1:{free_port()}"
+    command = [sys.executable, "-P", "-m", "shardraft", "learner", "--id", str(learner_id), "--listen", endpoint]
+    command += ["--parent", parent, "--data-dir", str(directory / f"newcomer-{learner_id}"), "--log-level", "error"]
+    process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.DEVNULL))
+    stack.callback(process.terminate)
+    return endpoint, process.pid
+
+
+async def read_from_tree(router: Router, learners: set[str], pids: dict[str, int]) -> Phase:
+    """Wait until each of ``learners`` has answered a read, and then measure one round of stale reads."""
+    await wait_for_learners(router, len(learners))
+    unused = set(learners)
+    with trio.fail_after(JOIN_SECONDS_MAX):
+        while unused:
+            unused.discard((await router.read(b"example/0", Stale())).served_by)
+    name = "1 learner" if len(learners) == 1 else f"{len(learners)} learners"
+    return await read_many(lambda key: router.read(key, Stale()), Phase(name), pids)
 
 
 def show(phases: list[Phase], tiers: dict[str, int]) -> None:
     """Print a table of the reads served and the CPU time used by each process."""
-    table = Table(title=f"{READS:,} reads each, {IN_FLIGHT} at a time")
-    for column in ("process", "tier", *(f"{phase.name}\nreads / CPU s" for phase in phases)):
+    table = Table(
+        title=f"reads / CPU seconds, for {READS:,} reads, {IN_FLIGHT} at a time", box=None, padding=(0, 0, 0, 1)
+    )
+    for column in ("process", "tier", *(phase.name for phase in phases)):
         table.add_column(column, justify="right")
     for name, tier in tiers.items():
-        cells = [f"{phase.served_by[name]:,} / {phase.cpu_seconds[name]:.2f}" for phase in phases]
+        cells = [
+            f"{phase.served_by[name]:,} / {phase.cpu_seconds[name]:.2f}" if name in phase.cpu_seconds else ""
+            for phase in phases
+        ]
         table.add_row(name, str(tier), *cells)
     console.print(table)
 
 
 async def run(directory: Path) -> int:
     """Run the example on a new cluster in ``directory``, and return the exit code."""
-    cluster = LocalCluster(directory, "--hosts", "3", "--shards", "8", "--learners", "2,4")
+    cluster = LocalCluster(directory, "--hosts", "3", "--shards", "8", "--learners", "1")
     try:
         await demonstrate(directory, await cluster.ready())
     finally:
@@ -138,20 +147,26 @@ async def run(directory: Path) -> int:
 
 
 async def demonstrate(directory: Path, layout: dict[str, Any]) -> None:
-    """Write the keys, read them from the leaders and from the tree, print the results, and add a learner."""
+    """Write the keys, read them from the leaders and from a growing tree, and print the results."""
     processes = [{**host, "tier": 0} for host in layout["hosts"]] + layout["learners"]
     pids = {process["endpoint"]: process["pid"] for process in processes}
+    tiers = {process["endpoint"]: process["tier"] for process in processes}
+    parent = layout["learners"][0]["endpoint"]
+    learners = {parent}
     async with open_router([host["endpoint"] for host in layout["hosts"]]) as router:
         await router.put_many({b"example/%d" % n: b"value of example/%d" % n for n in range(KEYS)})
-        await wait_for_learners(router, len(layout["learners"]))
-        phases = [
-            await read_many(router.read, Phase("from the leaders"), pids),
-            await read_many(lambda key: router.read(key, Stale()), Phase("from the tree"), pids),
-        ]
-        show(phases, {process["endpoint"]: process["tier"] for process in processes})
-        parent = layout["learners"][-1]["endpoint"]
-        served = await add_learner(directory, router, parent, len(layout["learners"]))
-    console.print(f"a new learner below {parent} joined and answered {served} of {KEYS} reads", soft_wrap=True)
+        phases = [await read_many(router.read, Phase("leaders"), pids), await read_from_tree(router, learners, pids)]
+        with ExitStack() as stack:
+            for tier, ids in NEWCOMERS.items():
+                started = dict(start_learner(directory, learner_id, parent, stack) for learner_id in ids)
+                pids |= started
+                tiers |= dict.fromkeys(started, tier)
+                learners |= set(started)
+                phases.append(await read_from_tree(router, learners, pids))
+                parent = next(iter(started))
+    show(phases, tiers)
+    for phase in phases[1:]:
+        console.print(f"with {phase.name}, the busiest process answered {max(phase.served_by.values()) / READS:.0%}")
 
 
 def main() -> int:

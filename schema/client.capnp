@@ -268,7 +268,7 @@ struct Request {
   shard @1 :UInt32;
   # The target shard; not used by `map` and `status`.
   epoch @2 :UInt64;
-  # The version of the shard map that the client used.
+  # The version of the shard map that the client used. With `map`: the `digest` of a reply that the client has, or 0.
   timeoutMs @3 :UInt32;
   # The time remaining until the client's deadline, in milliseconds.
   union {
@@ -489,6 +489,8 @@ struct MapReply {
   # The largest value that this host accepts; 0 if its version does not report this.
   featureLevel @3 :UInt16;
   # The feature level in use at this host; 0 from versions before 0.2.0.
+  digest @4 :UInt64;
+  # Identifies the contents of the other fields; 0 if the host's version does not report this.
 }
 
 struct FollowerStatus {
@@ -982,5 +984,7 @@ struct Reply {
     # The reply to `measure`.
     orderedScan @20 :OrderedScanReply;
     # The reply to `orderedScan`.
+    sameMap @21 :Void;
+    # The reply to a `map` that names the current digest.
   }
 }

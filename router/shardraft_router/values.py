@@ -108,7 +108,7 @@ class Linearizable:
 
 @attrs.frozen(slots=True)
 class Stale:
-    """Reads whatever a replica has applied, without a quorum. Learners of the highest tier are asked first."""
+    """Reads whatever a replica has applied, without a quorum. The nearest replicas are asked first."""
 
 
 @attrs.frozen(slots=True)

@@ -51,6 +51,7 @@ Persistence:
 Requests:
 
 - ``clients``: admission checks and dispatch.
+- ``maps``: replies to requests for the shard map.
 - ``pending``: waiting requests and their deadlines.
 - ``lock_queues``: a leader's index of lock queues.
 - ``readiness``: whether a rolling restart may move on from this process.

@@ -11,6 +11,7 @@ from shardraft import __version__, build
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, Unavailable, WrongShard
 from shardraft.host.context import HostContext
 from shardraft.host.events import RequestReceived
+from shardraft.host.maps import MapReplies
 from shardraft.host.pending import Pending
 from shardraft.host.reads.ordered import OrderedScan, request_for_part, scan_refusal
 from shardraft.host.reads.proofs import Proofs, lineage_refusal
@@ -28,7 +29,6 @@ from shardraft.requests import (
     CompactRequest,
     Consistency,
     HoldLevelRequest,
-    MapReply,
     MapRequest,
     OrderedScanRequest,
     ReadRequest,
@@ -94,7 +94,7 @@ class Clients:
     """Dispatches client requests: answers or refuses each at once, or passes it to the part that handles it."""
 
     def __init__(self, context: HostContext, now_us: int) -> None:
-        self._value_bytes_max = context.config.limits.value_bytes_max
+        self._maps = MapReplies(context)
         self._limits = context.config.limits
         self._reads = context.reads
         self._host = context.host
@@ -291,9 +291,7 @@ class Clients:
         if shard_map is None:
             self._pending.refuse(connection, request, Unavailable(_NO_MAP))
             return
-        learners = self._tree.learner_addresses()
-        reply = MapReply(request.request_id, shard_map, learners, self._value_bytes_max, self._levels.in_use)
-        self._outbox.reply(connection, reply)
+        self._outbox.reply(connection, self._maps.reply_to(request, shard_map))
 
     def _status(self, connection: int, request: StatusRequest, now_us: int) -> None:
         if self._tree.learner is None or not self._probes.begin(connection, request, now_us):

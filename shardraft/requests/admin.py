@@ -34,6 +34,9 @@ class AdminReply:
 class MapRequest(AdminRequest):
     """Requests the shard map and the learners that the host knows."""
 
+    digest: int = 0
+    """The digest of a ``MapReply`` that the client has, or 0. If it is current, the host sends ``SameMapReply``."""
+
 
 @attrs.frozen(slots=True)
 class StatusRequest(AdminRequest):
@@ -123,6 +126,13 @@ class MapReply(AdminReply):
     """The largest value that the host accepts; 0 if its version does not report this."""
     feature_level: int = 0
     """The feature level in use at the host; 0 from versions before 0.2.0."""
+    digest: int = 0
+    """Identifies the other fields' contents; 0 if the host's version does not report this."""
+
+
+@attrs.frozen(slots=True)
+class SameMapReply(AdminReply):
+    """Confirms that the ``MapReply`` with the requested digest is current."""
 
 
 @attrs.frozen(slots=True)
@@ -393,7 +403,7 @@ class HoldLevelReply(AdminReply):
 
 
 KINDS: Final[list[RequestKind]] = [
-    RequestKind("map", MapRequest, MapReply, Right.MAP),
+    RequestKind("map", MapRequest, MapReply, Right.MAP, (SameMapReply,)),
     RequestKind("status", StatusRequest, StatusReply, Right.READ),
     RequestKind("transfer", TransferRequest, TransferReply, Right.ADMINISTER),
     RequestKind("snapshot", CompactRequest, CompactReply, Right.ADMINISTER),

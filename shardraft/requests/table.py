@@ -13,7 +13,10 @@ _ROWS: Final = [
 ]  # fmt: skip
 
 REQUEST_KINDS: Final[dict[type, RequestKind]] = {kind.request: kind for kind in _ROWS}
-REPLY_NAMES: Final[dict[type, str]] = {kind.reply: kind.name for kind in reversed(_ROWS)}
+REPLY_NAMES: Final[dict[type, str]] = {
+    **{kind.reply: kind.name for kind in reversed(_ROWS)},
+    admin.SameMapReply: "sameMap",
+}
 """The member of the ``Reply`` union for each reply class. The first row that uses a class names it."""
 
 

@@ -29,6 +29,9 @@ Node: TypeAlias = int
 Direction: TypeAlias = tuple[Node, Node]
 """(source, target)"""
 
+REGION_ROUND_TRIPS_US: Final = (80_000, 180_000, 300_000)
+"""The round trip between two regions whose numbers differ by one, by two, and by three or more."""
+
 _STREAM_PART_US = 20_000
 """The interval at which a receiver is notified that a message is still arriving, on a stream whose bandwidth is limited
 by ``Network.bandwidths``.
@@ -100,6 +103,8 @@ class Network:
         self.quality = LinkQuality()
         """The quality of every direction that has no entry in ``special``."""
         self.special: dict[Direction, LinkQuality] = {}
+        self.regions: dict[Node, int] = {}
+        """The region of each node; 0 if it has no entry. Distance adds to a link's delay, and is not healed."""
         self.cut: set[Direction] = set()
         """Directions in which nothing arrives. Used only for membership tests, so its order does not matter."""
         self.bandwidths: dict[Node, int] = {}
@@ -130,7 +135,7 @@ class Network:
         if direction in self.cut or (quality.loss and random() < quality.loss):
             self.frames_lost += 1
             return
-        delay_us = quality.delay_us + int(random() * quality.jitter_us)
+        delay_us = quality.delay_us + int(random() * quality.jitter_us) + self._distance_us(source, target)
         if quality.late and random() < quality.late:
             self.frames_late += 1
             delay_us += int(random() * quality.late_us)
@@ -152,7 +157,11 @@ class Network:
     def delay_us(self, direction: Direction) -> int:
         """Return a random latency for one message in ``direction``."""
         quality = self.special.get(direction, self.quality)
-        return quality.delay_us + int(self._random.random() * quality.jitter_us)
+        return quality.delay_us + int(self._random.random() * quality.jitter_us) + self._distance_us(*direction)
+
+    def _distance_us(self, source: Node, target: Node) -> int:
+        apart = abs(self.regions.get(source, 0) - self.regions.get(target, 0)) if self.regions else 0
+        return REGION_ROUND_TRIPS_US[min(apart, len(REGION_ROUND_TRIPS_US)) - 1] // 2 if apart else 0
 
     def detection_us(self) -> int:
         """Return a random delay after which a node detects a silently broken connection."""

@@ -68,6 +68,10 @@ class SimulationOptions:
     """Whether a learner starts late, addresses are reused, and the cluster moves (``sim.scenarios.addresses``)."""
     splits: bool = False
     """Whether an operator splits shards, and placement coordinators finish the splits (``sim.operators.splits``)."""
+    regions: int = 0
+    """The number of distant regions over which the learners are spread (``sim.scenarios.read_tree``)."""
+    late_learners: int = 0
+    """How many of the learners join under load, while a client tries to read from them."""
 
     def __attrs_post_init__(self) -> None:
         if not 0 <= self.seconds < float("inf"):

@@ -15,12 +15,14 @@ from shardraft.sim.checks.linearizable import check
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.schedule import Faults
+from shardraft.sim.network import REGION_ROUND_TRIPS_US
 from shardraft.sim.operators.probes import Probes
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.report import Report
 from shardraft.sim.scenarios.addresses import AddressChanges
 from shardraft.sim.scenarios.disaster import Disaster
 from shardraft.sim.scenarios.empty_disks import EmptyDisks
+from shardraft.sim.scenarios.read_tree import ReadTree
 from shardraft.sim.trace import Listener
 from shardraft.sim.workloads.contention import ContentionWorkload
 from shardraft.sim.workloads.cross_shard import CrossShardWorkload
@@ -80,6 +82,7 @@ class Simulation:
         if self.options.empty_disks:
             self._identity_checks = EmptyDisks(self.options, world.trace).run()
         addresses = AddressChanges(world) if self.options.addresses else None
+        ReadTree(world)
         world.start()
         for workload in self._workloads:
             workload.start()
@@ -143,6 +146,8 @@ class Simulation:
         """
         if client.receives_from_us:
             return True  # The workload delayed this client's replies, so hosts did appear silent.
+        if self.options.regions and client.core.limits.silence_ms_max * 1000 < 2 * max(REGION_ROUND_TRIPS_US):
+            return True
         watchers, config = self.world.watchers, self.world.config
         drift = (1e6 + config.raft.rho_ppm) / (1e6 - config.raft.rho_ppm)
         held_ms = config.limits.replica_wait_ms_max * drift

@@ -170,6 +170,7 @@ def _encode_map(reply: MapReply) -> bytes:
     map_reply = message.init("map")
     map_reply.valueBytesMax = reply.value_bytes_max
     map_reply.featureLevel = reply.feature_level
+    map_reply.digest = reply.digest
     write_shard_map(map_reply.init("shardMap"), reply.shard_map)
     for item, learner in zip(map_reply.init("learners", len(reply.learners)), reply.learners, strict=True):
         item.host = learner.host
@@ -181,7 +182,8 @@ def _encode_map(reply: MapReply) -> bytes:
 
 def _decode_map(request_id: int, reader: Any) -> ClientReply:
     learners = tuple(LearnerAddress(item.host, item.endpoint, item.tier, item.parent) for item in reader.learners)
-    return MapReply(request_id, read_shard_map(reader.shardMap), learners, reader.valueBytesMax, reader.featureLevel)
+    shard_map = read_shard_map(reader.shardMap)
+    return MapReply(request_id, shard_map, learners, reader.valueBytesMax, reader.featureLevel, reader.digest)
 
 
 def _encode_status(reply: StatusReply) -> bytes:

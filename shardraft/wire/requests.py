@@ -9,6 +9,7 @@ from shardraft.errors import ErrorCode, ProtocolError, UnknownRequest
 from shardraft.requests import (
     ClientRequest,
     Consistency,
+    MapRequest,
     ReadRequest,
     ScanRequest,
     WriteRequest,
@@ -109,6 +110,18 @@ def _encode_scan(request: ScanRequest) -> bytes:
     return _framed(message)
 
 
+def _encode_map(request: MapRequest) -> bytes:
+    message = load("client").Request.new_message(_FIXED_WORDS)
+    message.requestId = request.request_id
+    message.epoch = request.digest  # A new field would enlarge every request.
+    message.map = None
+    return _framed(message)
+
+
+def _decode_map(request_id: int, message: Any) -> ClientRequest:
+    return MapRequest(request_id, message.epoch)
+
+
 def _consistency(request_id: int, reader: Any) -> Consistency:
     consistency = _CONSISTENCIES.get(reader.consistency.raw)
     if consistency is None:
@@ -158,9 +171,9 @@ def _decode_scan(request_id: int, message: Any) -> ClientRequest:
     )
 
 
-# Only requests about keys and requests with nested structs have explicit codecs. The others are derived from the schema
-# (``wire.flat``).
+# The codecs of all other requests are derived from the schema (``wire.flat``).
 _ENCODERS: Final[dict[str, Callable[[Any], bytes]]] = {
+    "map": _encode_map,
     "scan": _encode_scan,
     "orderedScan": encode_ordered_scan_request,
     "changes": encode_changes_request,
@@ -170,6 +183,7 @@ _ENCODERS: Final[dict[str, Callable[[Any], bytes]]] = {
 _DECODERS: Final[dict[str, Callable[[int, Any], ClientRequest]]] = {
     "write": _decode_write,
     "read": _decode_read,
+    "map": _decode_map,
     "scan": _decode_scan,
     "orderedScan": read_ordered_scan_request,
     "changes": decode_changes_request,

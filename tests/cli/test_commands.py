@@ -106,14 +106,13 @@ def test_keys_and_values_in_base64(cluster: DevCluster) -> None:
     assert (record["key_base64"], record["value_base64"]) == ("/wA=", "/v8=")
 
 
-def test_a_stale_read_is_served_by_the_highest_tier_and_reports_it(cluster: DevCluster) -> None:
+def test_a_stale_read_is_served_by_a_learner_and_reports_it(cluster: DevCluster) -> None:
     revision = revision_of(cluster.shardraft("put", "stale/a", "1"))
 
     def arrived() -> bool:
         record = json.loads(cluster.shardraft("get", "stale/a", "--stale", "--json").stdout)
-        assert record["tier"] == 2
-        assert record["served_by"] == cluster.ready_info["learners"][1]["endpoint"]
-        return bool(record["revision"] == revision)
+        learners = [(each["endpoint"], each["tier"]) for each in cluster.ready_info["learners"]]
+        return (record["served_by"], record["tier"]) in learners and record["revision"] == revision
 
     eventually(arrived)
 

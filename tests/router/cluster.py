@@ -370,7 +370,8 @@ class World:
         return self.core.read(key, consistency, self.deadline(seconds))
 
     def ready(self) -> World:
-        """Connect, fetch the shard map, and return this world."""
+        """Fetch the shard map, connect to all voters as a router does after a failover, and return this world."""
+        self.core._links.keep_all_voters()
         self.settle()
         assert self.core.shard_map is not None
         return self
@@ -419,6 +420,9 @@ class World:
 
     def _connect(self) -> bool:
         moved = False
+        for endpoint in [each for each in self.connected if each not in self.wanted]:
+            self.cut(endpoint)
+            moved = True
         for endpoint in self.wanted:
             if endpoint not in self.connected and endpoint not in self.unreachable:
                 self.connected[endpoint] = None

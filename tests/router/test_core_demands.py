@@ -72,20 +72,21 @@ def read(seen: World, demand: Demand = BOUNDED, seconds: float = 1.0) -> ReadCal
     return call
 
 
-def test_a_refused_read_goes_to_a_sibling_the_parent_the_followers_and_the_leader() -> None:
+def test_a_refused_read_goes_to_two_learners_per_tier_the_followers_and_the_leader() -> None:
     seen = world(LEARNERS | {at(2), at(3)})
     assert read(seen).served_by == at(1)
-    assert [seen.cluster.host_of(endpoint)[1] for endpoint, _ in seen.sent] == [2, 2, 1, 0, 0, 0]
+    tiers = [seen.cluster.host_of(endpoint)[1] for endpoint, _ in seen.sent]
+    assert (sorted(tiers[:3]), tiers[3:]) == ([1, 2, 2], [0, 0, 0])
 
 
 def test_a_replica_that_refused_a_read_is_skipped_for_a_while() -> None:
     behind = set(LEAVES)
     seen = world(behind)
     assert {read(seen).served_by for _ in range(20)} == {learner_at(11)}
-    assert sum(endpoint in LEAVES for endpoint, _ in seen.sent) == seen.core.limits.learners_max
+    assert sum(endpoint in LEAVES for endpoint, _ in seen.sent) == len(LEAVES)
     behind.clear()
     seen.pass_time(1.0)
-    assert read(seen).tier == 2
+    assert 2 in {read(seen).tier for _ in range(2)}
 
 
 def test_fallbacks_to_voters_are_limited_when_all_learners_fall_behind() -> None:
@@ -120,7 +121,7 @@ def test_the_preferred_replica_answers_as_long_as_it_can(endpoint: str) -> None:
     seen.core.prefer(endpoint)
     assert {read(seen).served_by for _ in range(5)} == {endpoint}
     seen.kill(endpoint)
-    assert read(seen).tier == 2
+    assert read(seen).served_by in LEARNERS - {endpoint}
 
 
 def test_a_replica_with_high_latency_is_soon_avoided() -> None:
@@ -133,7 +134,7 @@ def test_a_replica_with_high_latency_is_soon_avoided() -> None:
 
     seen.lose = travel
     served = [read(seen).served_by for _ in range(60)]
-    assert (served.count(far), len(set(served))) == (3, 4)
+    assert (served.count(far), len(set(served))) == (3, 5)
 
 
 def test_a_token_that_no_replica_reaches_does_not_delay_other_reads() -> None:

@@ -20,6 +20,7 @@ from shardraft.requests import (
 from shardraft.shards.shard_map import HostAddress
 from shardraft.types import Membership
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.routing.links import NEXT_SEED_US
 from tests.router.cluster import FakeCluster, World, at, learner_at, writes
 
 MIDDLE = b"\x00\x08"
@@ -73,7 +74,7 @@ def test_an_unreachable_endpoint_does_not_prevent_using_the_others() -> None:
     seen = World(FakeCluster(shards=1), endpoints=["nowhere:1", at(2)])
     seen.unreachable.add("nowhere:1")
     call = seen.put(b"key")
-    seen.settle()
+    seen.pass_time(NEXT_SEED_US / 1e6)
     assert call.done
     seen.refuse_connections()
     assert "nowhere:1" not in seen.wanted

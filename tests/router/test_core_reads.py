@@ -184,7 +184,7 @@ def test_a_cancelled_read_is_not_reported_and_does_not_affect_its_request() -> N
 def test_no_learner_is_connected_to_before_the_first_stale_read() -> None:
     seen = world(learners={11: 1, 21: 2})
     assert seen.wanted == (at(1), at(2), at(3))
-    assert served_by(seen) == [learner_at(21)]
+    assert served_by(seen)[0] in (learner_at(11), learner_at(21))
     assert set(seen.wanted) == {at(1), at(2), at(3), learner_at(11), learner_at(21)}
 
 
@@ -203,10 +203,10 @@ def test_a_stale_read_waits_to_reconnect_to_a_learner_that_was_just_released() -
     assert [call.served_by for call in calls] == [learner_at(11)] * 5
 
 
-def test_stale_reads_go_round_robin_to_the_learners_of_the_highest_tier() -> None:
+def test_stale_reads_go_round_robin_to_the_learners_of_all_tiers() -> None:
     seen = world(learners={11: 1, 21: 2, 22: 2})
     served = served_by(seen, 6)
-    assert sorted(set(served)) == [learner_at(21), learner_at(22)]
+    assert sorted(set(served)) == [learner_at(11), learner_at(21), learner_at(22)]
     assert all(earlier != later for earlier, later in pairwise(served))
 
 
@@ -217,11 +217,11 @@ def test_a_stale_read_reports_its_tier_and_has_no_age_without_a_proof() -> None:
     assert (call.tier, call.age_us, call.values) == (2, None, [b"value 1"])
 
 
-def test_when_a_learner_dies_its_sibling_answers_then_a_lower_tier_then_a_voter() -> None:
+def test_when_a_learner_dies_the_others_answer_and_then_the_voters() -> None:
     seen = world(learners={11: 1, 21: 2, 22: 2})
     served_by(seen)
     seen.kill(learner_at(22))
-    assert set(served_by(seen, 3)) == {learner_at(21)}
+    assert set(served_by(seen, 3)) == {learner_at(11), learner_at(21)}
     seen.kill(learner_at(21))
     assert set(served_by(seen, 3)) == {learner_at(11)}
     seen.kill(learner_at(11))
@@ -260,9 +260,9 @@ def test_a_stale_read_backs_off_and_retries_when_all_replicas_refuse() -> None:
     assert call.values == [b"value 1"]
 
 
-def test_a_stale_read_waits_until_every_reachable_voter_has_reported_its_learners() -> None:
+def test_a_stale_read_waits_only_briefly_for_the_report_of_a_silent_voter() -> None:
     cluster = FakeCluster(shards=1, learners={11: 1, 21: 2})
-    cluster.reporters = {at(1): (), at(2): cluster.learners[:1], at(3): cluster.learners[1:]}
+    cluster.reporters = {at(1): (), learner_at(21): (), at(2): cluster.learners[:1], at(3): cluster.learners[1:]}
     seen = World(cluster)
     seen.unreachable = {at(2), at(3)}
     seen.put(b"key")
@@ -272,7 +272,7 @@ def test_a_stale_read_waits_until_every_reachable_voter_has_reported_its_learner
     seen.unreachable = {at(2)}
     seen.settle()
     assert not call.done
-    seen.refuse_connections()
+    seen.pass_time(0.03)
     assert call.served_by == learner_at(21)
 
 

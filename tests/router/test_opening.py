@@ -112,7 +112,7 @@ async def test_opening_does_not_wait_for_a_connection() -> None:
 @pytest.mark.anyio
 async def test_a_router_closes_its_connections(server: FakeServer) -> None:
     async with open_router(server.endpoints) as router:
-        await router.put(b"key", b"value")
+        await router.status()
         await server.connections(3)
     await server.connections(0)
 
@@ -191,7 +191,7 @@ async def test_closing_during_the_retry_of_an_administrative_call_reports_an_unk
         ended.append(closed.value)
 
     async with anyio.create_task_group() as tasks, open_router(server.endpoints) as router:
-        await router.put(b"key", b"value")
+        await router.status()
         server.lose_reply = lose
         tasks.start_soon(ask, router)
         await server.connections(2)  # The host has closed its connection, and the router keeps retrying.

@@ -94,8 +94,8 @@ async def test_a_reading_reports_the_replica_that_served_it(router: Router, serv
     assert strong == Reading(b"value", revision, 1, None, strong.served_by, 0)
     assert strong.served_by in server.endpoints
     stale = await router.read(b"key", Stale())
-    assert (stale.value, stale.tier, stale.age_seconds) == (b"value", 2, None)
-    assert stale.served_by == server.cluster.learners[1].endpoint
+    assert (stale.value, stale.age_seconds) == (b"value", None)
+    assert (stale.served_by, stale.tier) in [(each.endpoint, each.tier) for each in server.cluster.learners]
     absent = await router.read(b"absent", Linearizable())
     assert (absent.value, absent.revision) == (None, None)
 
@@ -218,7 +218,7 @@ async def test_an_invalid_condition_is_rejected(
 
 
 async def test_operations_of_all_tasks_share_batches(router: Router, server: FakeServer) -> None:
-    await router.get(b"connected")
+    await router.status()  # Connects to all hosts.
     server.requests.clear()
     async with anyio.create_task_group() as tasks:
         for number in range(200):

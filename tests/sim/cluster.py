@@ -30,6 +30,7 @@ from shardraft.sim.client import SimClient
 from shardraft.sim.network import Node
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.process import Process
+from shardraft.sim.scenarios.read_tree import place_learners
 from shardraft.sim.trace import Listener
 from shardraft.sim.workloads.keys import WorkloadOptions
 from shardraft.sim.world import World
@@ -60,6 +61,7 @@ class Cluster:
         router: RouterLimits | None = None,
         listener: Listener | None = None,
         splits: bool = False,
+        regions: int = 0,
     ) -> None:
         options = SimulationOptions(
             seed=seed,
@@ -69,12 +71,14 @@ class Cluster:
             learners=learners,
             faults=False,
             splits=splits,
+            regions=regions,
             config=config or HostConfig(),
             workload=WorkloadOptions(clients=0),
         )
         self.world = World(options, listener)
         self._router = router or RouterLimits()
         self._clients: dict[HostId, SimClient] = {}
+        place_learners(self.world)
         self.world.start()
 
     # Time.

@@ -204,8 +204,9 @@ def test_a_token_of_an_earlier_epoch_costs_one_linearizable_read(scene):
 # Watches.
 
 
-def test_watches_continue_at_the_highest_tier_and_resume_from_before_two_splits(scene):
+def test_watches_continue_at_their_learner_and_resume_from_before_two_splits(scene):
     client = scene.router()
+    client.core.prefer(scene.process(scene.far).endpoint)
     watcher = client.core.watches.open(KeyRange(), lambda: None)
     client.pump()
     scene.run(seconds=0.3)

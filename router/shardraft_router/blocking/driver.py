@@ -413,6 +413,7 @@ class BlockingDriver(Driver):
 
     def _catch_up(self) -> None:
         now = self._driven_us = now_us()
+        self.core.resumed(now)
         for connection in self._connections.values():
             connection.resume(now)
         self._read_arrived()

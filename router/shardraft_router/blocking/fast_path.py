@@ -366,7 +366,7 @@ class FastPath:
             if not self._seal(flight, transfer) or not self._send(flight, transfer):
                 return False
         now, unanswered = speculation.sent_us, len(speculation.requests)
-        end_us = min(now + REPLY_WAIT_US_MAX, speculation.deadline_us)
+        end_us = min(now + min(speculation.slow_us, REPLY_WAIT_US_MAX), speculation.deadline_us)
         while unanswered > 0:
             readable = self._poll((end_us - now) // 1000)
             now = now_us()

@@ -61,6 +61,7 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``writes``: one shard's write queue, with retries.
 - ``batches``: sessions, and batches that keep their identity across retries.
 - ``reads``: one shard's read queues, with retries.
+- ``hedging``: sending overdue reads to a second replica.
 - ``pacing``: delaying requests under load, so that batches are larger.
 - ``freshness``: read policies, and causal tokens.
 - ``scans``: ordered and unordered scans, and counts.

@@ -31,14 +31,16 @@ from shardraft_router.core.calls import (
 from shardraft_router.core.counters import AddCall, Additions
 from shardraft_router.core.exchange import Exchange, Output, expire_batch, expire_calls
 from shardraft_router.core.freshness import Demand, Freshness
+from shardraft_router.core.hedging import hedge_overdue_reads
 from shardraft_router.core.lanes import Lanes, to_routing_keys
 from shardraft_router.core.limits import RouterLimits, check_key, check_keys, check_puts, check_value
 from shardraft_router.core.locks.claims import Locks
 from shardraft_router.core.locks.queries import LockQuery
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.reads import ReadWave
-from shardraft_router.core.routing.host_calls import HostAttempt, HostCalls, MapSource
+from shardraft_router.core.routing.host_calls import HostAttempt, HostCalls
 from shardraft_router.core.routing.links import Attempt, Link, Links, LinkState
+from shardraft_router.core.routing.maps import MapSource
 from shardraft_router.core.routing.replicas import Replicas
 from shardraft_router.core.tasks import CoreTasks
 from shardraft_router.core.transactions.reservations import ReserveAttempt
@@ -48,6 +50,8 @@ from shardraft_router.core.watches.polling import PollAttempt
 from shardraft_router.core.watches.start import Watches
 from shardraft_router.core.writes import WriteLane
 
+_LATE_TICK_US: Final = 5_000
+"""If a tick is this late, the program was busy, and replies may be waiting in its sockets."""
 _RECHECK_US: Final = 50_000
 """How often to recheck an overdue request that cannot be declared lost yet."""
 
@@ -77,10 +81,10 @@ class RouterCore:
         # Looked up once, because hashing an enum runs Python code.
         self._stale_pace = self._exchange.paces[Pacing.FREE]
         self._read_pace = self._exchange.paces[Pacing.HALVES]
-        self._links = Links(endpoints)
-        self._replicas = Replicas(self._links, self._exchange)
+        self._links = Links(endpoints, random)
         self._sessions = SessionSource(session)
         self._maps = MapSource(self._links, self._exchange, self._map_received)
+        self._replicas = Replicas(self._links, self._maps, self._exchange)
         self._host_calls = HostCalls(self._links, self._exchange, self._maps)
         self.tasks = CoreTasks(self._exchange)
         self.watches = Watches(self, self.tasks, self._replicas, self._exchange)
@@ -91,13 +95,15 @@ class RouterCore:
         self._lanes: Lanes | None = None
         self._unmapped: list[Call] = []
         """Calls that were made before the shard map was known. They still have user keys, not routing keys."""
+        self._level_waits: list[Call] = []
+        self._is_check_postponed = False
 
     # --- queries
 
     @property
     def next_deadline_us(self) -> int:
         """The latest time at which the driver must call ``tick``; NEVER_US if no timer or deadline is pending."""
-        return min(self._exchange.expiry_us, self._exchange.wake_us)
+        return min(self._exchange.expiry_us, min(self._exchange.wake_us, self._exchange.check_us))
 
     @property
     def shard_map(self) -> ShardMap | None:
@@ -108,24 +114,34 @@ class RouterCore:
         """The endpoints of the voter hosts in the shard map, or the seed endpoints until the map is known."""
         if not self._links.voters:
             return tuple(seed.endpoint for seed in self._links.seeds)
-        links = (self._links.of(host) for host in self._links.voters)
-        return tuple(link.endpoint for link in links if link is not None)
+        return tuple(link.endpoint for link in self._links.voter_links())
 
     @property
     def learners(self) -> tuple[LearnerAddress, ...]:
         """The learners that hosts have reported so far."""
-        return self._replicas.known()
+        return self._replicas.ranking.reports.known()
+
+    @property
+    def preferred_learner(self) -> str | None:
+        """The endpoint that was passed to ``prefer``, if a learner is connected there."""
+        link = self._replicas.preferred
+        return link.endpoint if link is not None and link.up and link.tier else None
 
     @property
     def writes_retried(self) -> int:
         """The number of write operations that were sent again. Each retry of an operation counts."""
         return self._exchange.writes_retried
 
+    @property
+    def knows_level(self) -> bool:
+        """Whether a voter host has reported its feature level."""
+        return bool(self._maps.level_reports())
+
     def level_in_use(self, level: int, now_us: int) -> bool:
         """Returns whether the connected voter hosts report that feature level ``level`` is in use.
 
-        The result is False until the shard map is known. Hosts that reported a lower level are queried again, so a
-        later call sees an upgrade.
+        The result is meaningful only if ``knows_level``; see ``await_level``. Hosts that reported a lower level are
+        queried again, so a later call sees an upgrade.
         """
         return self._maps.level_in_use(level, now_us)
 
@@ -254,6 +270,13 @@ class RouterCore:
         """Return a call that completes as soon as the shard map is known."""
         call = Call(deadline_us)
         self._start(call)
+        return call
+
+    def await_level(self, deadline_us: int) -> Call:
+        """Return a call that completes as soon as ``knows_level``, which must be False now."""
+        call = Call(deadline_us)
+        self._track_deadline(deadline_us)
+        self._level_waits.append(call)
         return call
 
     def submit_page(self, call: PageCall) -> None:
@@ -419,6 +442,12 @@ class RouterCore:
             raise
         if len(self._exchange.unrouted) > unrouted_count:
             self._maps.prefer(link)
+        if self._links.is_draining and not link.pending:
+            self._links.changed = True
+
+    def resumed(self, now_us: int) -> None:
+        """Record that the driver has read no replies for a while, so that the pause is not mistaken for distance."""
+        self._replicas.ranking.probes.driver_resumed(now_us)
 
     def bytes_received(self, endpoint: str, now_us: int) -> None:
         """Record that part of a reply arrived, which shows that the host is alive while it sends a large reply."""
@@ -443,6 +472,8 @@ class RouterCore:
         exchange = self._exchange
         if now_us >= exchange.expiry_us:
             self._expire(now_us)
+        if now_us >= exchange.check_us:
+            self._check_slow_replies(now_us)
         if now_us >= exchange.wake_us:
             exchange.wake_us = NEVER_US
             for link in list(self._links.by_endpoint.values()):
@@ -453,6 +484,12 @@ class RouterCore:
         """Send everything that may be sent. Call it after any other input, before ``take``."""
         if self.tasks.count:
             self.tasks.run(now_us)
+        if self._lanes is None:
+            self._exchange.wake_at(self._links.dial_seeds(now_us))
+        elif self._level_waits:
+            self._links.keep_all_voters()
+        if self._replicas.needed and self._lanes is not None:
+            self._replicas.update(now_us)
         if self.watches.watchers and self._lanes is not None:
             self.watches.poller.flush(self._lanes.shard_map, now_us)
         if self._local_replicas:
@@ -467,7 +504,8 @@ class RouterCore:
         if self._host_calls.waiting:
             self._host_calls.flush(now_us)
         if self._replicas.needed:
-            self._maps.refresh_learners(now_us)
+            groups = self._replicas.ranking.groups
+            self._exchange.wake_at(self._links.release_unused(groups[0] if groups else [], now_us))
             if self._lanes is not None:
                 self._lanes.drop_idle()
 
@@ -475,6 +513,8 @@ class RouterCore:
     def wants_flush(self) -> bool:
         """Whether there is queued work that the next ``flush`` may send."""
         if self.tasks.ready or self.watches.poller.has_unsent:
+            return True
+        if self._replicas.needed and self._replicas.ranking.is_outdated and self._lanes is not None:
             return True
         if self._local_replicas and any(replica.wants_flush for replica in self._local_replicas):
             return True
@@ -485,7 +525,7 @@ class RouterCore:
         exchange = self._exchange
         wanted = None
         if self._links.changed:
-            wanted = self._links.wanted([*self._replicas.chosen, *self._replicas.preferred, *self._host_calls.links()])
+            wanted = self._links.wanted(self._replicas.wanted() + self._host_calls.links())
         stale_reads = self._stale_pace.in_flight
         reads = stale_reads + self._read_pace.in_flight
         output = Output(exchange.requests, exchange.completed, exchange.drops, wanted, stale_reads, reads)
@@ -506,7 +546,7 @@ class RouterCore:
     # --- internals
 
     def _links_changed(self) -> None:
-        self._replicas.choose()
+        self._replicas.ranking.is_outdated = True
         self._queue_lanes()
 
     def _queue_lanes(self) -> None:
@@ -519,7 +559,7 @@ class RouterCore:
         if self._lanes is not None and shard_map.cluster_id != self._lanes.shard_map.cluster_id:
             self._drop(link, now_us, f"it belongs to {ANOTHER_CLUSTER}")
             return
-        self._replicas.report(link, reply.learners)
+        self._replicas.ranking.report(link, reply.learners)
         if reply.value_bytes_max > self.limits.value_bytes_max:
             self.limits = self.limits.with_values_of(reply.value_bytes_max)
         joined = self._links.merge(self.shard_map or shard_map, link, shard_map)
@@ -543,7 +583,23 @@ class RouterCore:
         items, self._exchange.unrouted = self._exchange.unrouted, []
         for item in items:
             self._lanes.route(item)
+        if self._level_waits and self.knows_level:
+            for call in self._level_waits:
+                self._exchange.complete(call)
+            self._level_waits = []
         self._links_changed()
+
+    def _check_slow_replies(self, now_us: int) -> None:
+        exchange = self._exchange
+        self._is_check_postponed = now_us > exchange.check_us + _LATE_TICK_US and not self._is_check_postponed
+        if self._is_check_postponed:
+            exchange.check_us = now_us + _LATE_TICK_US
+            return
+        exchange.check_us = self._links.check_leaders(now_us)
+        if self._replicas.needed:
+            for link in self._links.by_endpoint.values():
+                if link.pending:
+                    hedge_overdue_reads(link, self._replicas, exchange, now_us)
 
     def _check_silence(self, link: Link, now_us: int) -> None:
         """Drop ``link`` if its host has been silent for too long, and declare overdue requests lost.
@@ -591,7 +647,7 @@ class RouterCore:
         why = self._links.connectivity_error()
         turn_ends_us = self.transactions.expire(now_us)
         calls = [item for item in exchange.unrouted if not isinstance(item, FrozenBatch)]
-        earliest = expire_calls([*self._unmapped, *calls], now_us, None, why, exchange)
+        earliest = expire_calls([*self._unmapped, *self._level_waits, *calls], now_us, None, why, exchange)
         for batch in self._unrouted_batches():
             earliest = min(earliest, expire_batch(batch, now_us, None, exchange))
         for lane in self._lanes.all() if self._lanes is not None else ():
@@ -609,6 +665,7 @@ class RouterCore:
         exchange = self._exchange
         exchange.cancelled = 0
         self._unmapped = [call for call in self._unmapped if not call.done]
+        self._level_waits = [call for call in self._level_waits if not call.done]
         self._host_calls.sweep()
         for batch in self._unrouted_batches():
             if not batch.is_live:

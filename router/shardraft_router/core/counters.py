@@ -32,6 +32,11 @@ class KeyAccess(Protocol):
 
     def await_map(self, deadline_us: int) -> Call: ...
 
+    @property
+    def knows_level(self) -> bool: ...
+
+    def await_level(self, deadline_us: int) -> Call: ...
+
     def level_in_use(self, level: int, now_us: int) -> bool: ...
 
     def read(self, key: bytes, consistency: Consistency, deadline_us: int) -> ReadCall: ...
@@ -152,11 +157,11 @@ class Additions:
         core = self._core
         conflicts = 0
         while calls := self._live(key):
-            if core.shard_map is None:
-                mapped = core.await_map(_latest_deadline(calls))
-                yield mapped
-                if mapped.error is not None:
-                    self._fail(calls, mapped.error)
+            if not core.knows_level:
+                level = core.await_level(_latest_deadline(calls))
+                yield level
+                if level.error is not None:
+                    self._fail(calls, level.error)
                 continue
             if_present = calls[0].if_present
             if _fit_one_add(calls) and core.level_in_use(

@@ -92,6 +92,7 @@ class Exchange:
     __slots__ = (
         "_next_request_id",
         "cancelled",
+        "check_us",
         "codec",
         "completed",
         "drops",
@@ -139,6 +140,8 @@ class Exchange:
         """A lower bound on the deadlines of all unfinished calls."""
         self.wake_us = NEVER_US
         """The earliest time at which a backoff, timeout or other timer ends."""
+        self.check_us = NEVER_US
+        """When to look for slow replies. This timer is frequent, so unlike ``wake_us`` it flushes no lanes."""
         self.map_is_stale = False
         """Whether the shard map must be refreshed, for example because a reply named a host that is not in it."""
         self._next_request_id = 1
@@ -212,6 +215,10 @@ class Exchange:
     def wake_at(self, us: int) -> None:
         if us < self.wake_us:
             self.wake_us = us
+
+    def check_at(self, us: int) -> None:
+        if us < self.check_us:
+            self.check_us = us
 
     def back_off_us(self, failures: int) -> int:
         """Return the wait after ``failures`` consecutive failures: exponential backoff, half of which is jitter."""

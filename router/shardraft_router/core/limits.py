@@ -70,10 +70,12 @@ class RouterLimits:
     """The number of consecutive leader hints that are followed at once. Further hints are followed after a backoff."""
     map_refresh_ms: int = 30_000
     """How often an active router refreshes the shard map, because hosts can join and leave without any call failing."""
-    learners_max: int = 4
-    """Learners to which a router keeps connections for stale reads."""
+    learners_max: int = 16
+    """The most learners over which a router spreads its reads at one time. A router with few reads uses four."""
     learners_refresh_ms: int = 5_000
-    """How often a router that makes stale reads requests the list of learners from the hosts."""
+    """The refresh period: how often a router measures the replicas that it reads from, and looks for new learners."""
+    hedge_ms_min: int = 50
+    """The shortest silence of a replica after which its unanswered reads are also sent to another replica."""
     replica_avoid_ms: int = 1_000
     """How long a replica is the last choice for reads after it was too stale, or was behind a read's causal token."""
     fallback_percent: int = 10
@@ -83,7 +85,7 @@ class RouterLimits:
     fallback_burst_max: int = 100
     """The capacity of the token bucket for reads that fall back to voters.
 
-    ``fallback_percent`` and ``fallbacks_per_second`` refill the bucket.
+    ``fallback_percent`` and ``fallbacks_per_second`` refill the bucket. Hedged requests have a second such bucket.
     """
     idle_lanes_max: int = 256
     """The number of new read lanes after which idle ones are removed.

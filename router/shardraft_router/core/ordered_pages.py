@@ -53,6 +53,13 @@ class PartAttempt(Protocol):
 
     sent_us: int
 
+    @property
+    def is_superseded(self) -> bool: ...
+
+    def repeat(self) -> None:
+        """End the attempt without a result, and send its part again if that is still needed."""
+        ...
+
     def part_answered(self, link: Link, result: ScanPartResult, now_us: int) -> None: ...
 
     def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None: ...
@@ -153,20 +160,20 @@ class OrderedPart(PageCall):
 class SharedRequest:
     """The request for the parts of one page that the lanes send to one host during a flush."""
 
-    __slots__ = ("_attempts", "_epoch", "_exchange", "link", "page", "parts", "sent_us", "timeout_from_us")
+    __slots__ = ("_epoch", "_exchange", "attempts", "link", "page", "parts", "sent_us", "timeout_from_us")
 
     def __init__(self, page: OrderedPage, link: Link, epoch: int, exchange: Exchange) -> None:
         self.page = page
         self.link = link
         self.parts: list[ScanPart] = []
-        self._attempts: list[PartAttempt] = []
+        self.attempts: list[PartAttempt] = []
         self._epoch = epoch
         self._exchange = exchange
         self.sent_us = self.timeout_from_us = 0
 
     def add(self, part: ScanPart, attempt: PartAttempt) -> None:
         self.parts.append(part)
-        self._attempts.append(attempt)
+        self.attempts.append(attempt)
 
     def send(self, now_us: int) -> None:
         exchange, page = self._exchange, self.page
@@ -190,13 +197,18 @@ class SharedRequest:
             return
         if not isinstance(reply, OrderedScanReply) or not self._fits(reply):
             raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "a page that does not fit its request")
+        if any(attempt.is_superseded for attempt in self.attempts):
+            # The rows of all parts are merged, so the reply would duplicate those that another replica has sent.
+            for attempt in self.attempts:
+                attempt.repeat()
+            return
         spans: list[KeyRange] = []
         for part, result in zip(self.parts, reply.parts, strict=True):
             if result.error is None:
                 spans.append(KeyRange(part.start, part.end))
         if spans:
             self.page.replies.append(HostPage(spans, reply))
-        for attempt, result in zip(self._attempts, reply.parts, strict=True):
+        for attempt, result in zip(self.attempts, reply.parts, strict=True):
             if result.error is None:
                 attempt.part_answered(link, result, now_us)
             else:
@@ -212,7 +224,7 @@ class SharedRequest:
         return has_columns and len(reply.parts) == len(self.parts)
 
     def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:
-        for attempt in self._attempts:
+        for attempt in self.attempts:
             attempt.lost(link, now_us, reason)
 
 

@@ -8,8 +8,6 @@ from typing import Protocol
 from shardraft.errors import (
     ErrorCode,
     InvalidArgument,
-    NotLeader,
-    Overloaded,
     ProtocolError,
     ShardraftError,
     Unimplemented,
@@ -35,13 +33,14 @@ from shardraft_router.core.ordered_pages import OrderedPart, shared_request
 from shardraft_router.core.pacing import Pace, Pacing
 from shardraft_router.core.routing.founding import digests_differ
 from shardraft_router.core.routing.links import Link
-from shardraft_router.core.routing.replicas import DemandTarget, Replicas
+from shardraft_router.core.routing.replicas import Replicas
 from shardraft_router.core.routing.route import ShardRoute
+from shardraft_router.core.routing.targets import DemandTarget
 from shardraft_router.core.transactions.blocked_calls import PROBES_MAX, BlockedCalls, is_key_held
 
 
 class ReadTarget(Protocol):
-    """Chooses the host for a lane's reads: the leader (``LeaderTarget``), or replicas in rotation."""
+    """Chooses the host for a lane's reads: the leader (``LeaderTarget``), or a replica (``ReplicaTarget``)."""
 
     def link(self, now_us: int) -> Link | None: ...
 
@@ -55,53 +54,16 @@ class ReadTarget(Protocol):
         ...
 
 
-class ReplicaTarget:
-    """Sends stale reads to replicas round-robin. A replica that refused is skipped until another has answered."""
-
-    __slots__ = ("_exchange", "_failures", "_replicas", "_resume_us", "_route", "_tried")
-
-    searching = False
-
-    def __init__(self, route: ShardRoute, replicas: Replicas, exchange: Exchange) -> None:
-        self._route = route
-        self._replicas = replicas
-        self._exchange = exchange
-        self._tried: set[str] = set()
-        self._failures = 0
-        self._resume_us = 0
-
-    def link(self, now_us: int) -> Link | None:
-        if self._resume_us > now_us:
-            self._exchange.wake_at(self._resume_us)
-            return None
-        return self._replicas.next_link(self._tried, self._route.voters)
-
-    def reached(self, link: Link) -> None:
-        self._failures = 0
-        self._tried.clear()
-
-    def refused(self, link: Link, error: ShardraftError, now_us: int) -> None:
-        self._tried.add(link.endpoint)
-        if isinstance(error, NotLeader):
-            self._exchange.map_is_stale = True  # The replica may have moved to another host.
-        if self._replicas.next_link(self._tried, self._route.voters) is None:
-            # Every replica has refused, so start again after a backoff.
-            self._tried.clear()
-            self._failures += 1
-            wait_us = error.retry_after_ms * 1000 if isinstance(error, Overloaded) else 0
-            self._resume_us = now_us + wait_us + self._exchange.back_off_us(self._failures)
-            self._exchange.wake_at(self._resume_us)
-
-
 class ReadWave:
     """One read request in flight. ``counts`` has the number of keys that were requested for each of ``calls``."""
 
-    __slots__ = ("calls", "counts", "lane", "sent_us", "timeout_from_us")
+    __slots__ = ("calls", "counts", "is_hedged", "lane", "sent_us", "timeout_from_us")
 
     def __init__(self, lane: ReadLane, calls: list[ReadCall]) -> None:
         self.lane = lane
         self.calls = calls
         self.counts = [len(call.keys) - len(call.values) for call in calls]
+        self.is_hedged = False
         self.sent_us = self.timeout_from_us = 0
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
@@ -121,7 +83,7 @@ class ReadWave:
 class PageAttempt:
     """One scan request, or one shard's part of a ``SharedRequest``."""
 
-    __slots__ = ("call", "lane", "operations", "sent_us", "timeout_from_us")
+    __slots__ = ("_end", "_shard_end", "call", "is_hedged", "lane", "operations", "sent_us", "timeout_from_us")
 
     def __init__(self, lane: ReadLane, call: PageCall, operations: int, now_us: int) -> None:
         self.lane = lane
@@ -129,6 +91,18 @@ class PageAttempt:
         self.operations = operations
         """The attempt's weight in pacing. Only the first part of a shared request counts, as one operation."""
         self.sent_us = self.timeout_from_us = now_us
+        self.is_hedged = False
+        self._end, self._shard_end = call.end, call.shard_end
+
+    @property
+    def is_superseded(self) -> bool:
+        """Whether the reply is useless: the call is done, or a split has changed its range since it was hedged."""
+        call = self.call
+        return call.done or call.end != self._end or call.shard_end != self._shard_end
+
+    def repeat(self) -> None:
+        if not self.is_hedged:
+            self.lane.hedge(self)
 
     def part_answered(self, link: Link, result: ScanPartResult, now_us: int) -> None:
         self.lane.complete_page(self, link, result.applied_index, result.age_us, now_us)
@@ -355,7 +329,8 @@ class ReadLane:
         begin = 0
         for call, count in zip(wave.calls, wave.counts, strict=True):
             end = begin + count
-            if not call.done:
+            # After hedging, the other request may have answered some of the keys.
+            if not call.done and count == len(call.keys) - len(call.values):
                 found = values[begin:end]
                 call.values = found if not call.values else [*call.values, *found]
                 call.revisions = (
@@ -373,10 +348,11 @@ class ReadLane:
                     call.age_us = age_us
                     call.completed_us = now_us
                     self._exchange.complete(call)
-                else:
-                    rest.append(call)
+            if not call.done:
+                rest.append(call)
             begin = end
-        self._put_back(rest)
+        if not wave.is_hedged:
+            self._put_back(rest)
 
     def _age_us(self, age_us: int | None, sent_us: int, now_us: int) -> int | None:
         """Return an upper bound on a reply's age at ``now_us``, or None if the replica proved no age.
@@ -389,7 +365,7 @@ class ReadLane:
 
     def page_answered(self, attempt: PageAttempt, link: Link, reply: ScanReply, now_us: int) -> None:
         call = attempt.call
-        if not call.done:
+        if not attempt.is_superseded:
             call.found_keys, call.found_values, call.tier = reply.keys, reply.values, reply.tier
             call.found_revisions, call.found_ttls_ms, call.revision = reply.revisions, reply.ttls_ms, reply.revision
             if reply.more:
@@ -402,7 +378,7 @@ class ReadLane:
         """Complete the call of ``attempt``, which a replica has read at the applied ``index``."""
         self._reached(attempt, link, index, age_us, now_us)
         call = attempt.call
-        if not call.done:
+        if not attempt.is_superseded:
             call.applied_index = index
             call.age_us = self._age_us(age_us, attempt.sent_us, now_us)
             call.as_of_us = _as_of_us(call.age_us, now_us)
@@ -411,7 +387,10 @@ class ReadLane:
     def _reached(
         self, attempt: ReadWave | PageAttempt, link: Link, index: Index, age_us: int | None, now_us: int
     ) -> None:
-        self._ended(attempt)
+        if attempt.is_hedged:
+            self._exchange.wake_at(now_us)  # Other lanes may be waiting for an alternative to this replica.
+        else:
+            self._ended(attempt)
         self._cause = None  # A later timeout must not be blamed on a problem that is over.
         self._exchange.frontier.read(self.route.shard.shard, index, age_us == 0, attempt.sent_us)
         self._target.reached(link)
@@ -429,6 +408,8 @@ class ReadLane:
 
         Reads have no side effects, so they are retried unless the error is final.
         """
+        if attempt.is_hedged:
+            return
         self._ended(attempt)
         self._cause = error
         live = [call for call in calls if not call.done]
@@ -450,6 +431,14 @@ class ReadLane:
         else:
             self._target.refused(link, error, now_us)
             self._put_back(live)
+        self._exchange.queue(self)
+
+    def hedge(self, attempt: ReadWave | PageAttempt) -> None:
+        """Queue the calls of ``attempt`` again. Its reply can still complete them, but its failure is ignored."""
+        attempt.is_hedged = True
+        self._ended(attempt)
+        calls: Sequence[ReadCall | PageCall] = attempt.calls if isinstance(attempt, ReadWave) else [attempt.call]
+        self._put_back([call for call in calls if not call.done])
         self._exchange.queue(self)
 
     def _is_blocked(self, error: ShardraftError) -> bool:
@@ -567,6 +556,11 @@ class ReplicaLane(ReadLane):
         super().__init__(route, Consistency.STALE, target, exchange, exchange.paces[Pacing.FREE])
         self._replicas = replicas
 
+    def flush(self, now_us: int) -> None:
+        super().flush(now_us)
+        if self.in_flight:
+            self._exchange.check_at(now_us + self._exchange.limits.hedge_ms_min * 1000)
+
     def _link_for(self, call: PageCall, now_us: int) -> Link | None:
         self._replicas.favored = call.page.links if isinstance(call, OrderedPart) else None
         link = self._target.link(now_us)
@@ -578,7 +572,7 @@ class ReplicaLane(ReadLane):
     ) -> None:
         super()._reached(attempt, link, index, age_us, now_us)
         reads = len(attempt.calls) if isinstance(attempt, ReadWave) else 1
-        self._replicas.answered(link, reads, now_us - attempt.sent_us)
+        self._replicas.answered(link, self.route.shard.shard, reads, attempt.sent_us, now_us)
 
 
 class DemandLane(ReplicaLane):

@@ -23,11 +23,11 @@ from shardraft_router.core.core import RouterCore
 from shardraft_router.core.counters import AddCall
 from shardraft_router.core.freshness import UNKNOWN_INDEX, Demand, Freshness
 from shardraft_router.core.lanes import Lanes
-from shardraft_router.core.reads import ReadLane, ReplicaTarget, _as_of_us
+from shardraft_router.core.reads import ReadLane, _as_of_us
 from shardraft_router.core.routing.founding import digests_differ
-from shardraft_router.core.routing.links import Link
-from shardraft_router.core.routing.replicas import DemandTarget
+from shardraft_router.core.routing.links import SLOW_LEADER_US, Link
 from shardraft_router.core.routing.route import LeaderTarget
+from shardraft_router.core.routing.targets import DemandTarget, ReplicaTarget
 from shardraft_router.core.transactions.workspace import Operation
 from shardraft_router.core.writes import WriteLane, _revision_after
 
@@ -56,6 +56,8 @@ class Speculation:
         self.core = core
         self.deadline_us = deadline_us
         self.sent_us = sent_us
+        self.slow_us = SLOW_LEADER_US
+        """After waiting this long, the core may turn to other hosts, so it must take the call over."""
         self.first_request_id = core._exchange._next_request_id
         self.requests: list[tuple[str, ClientRequest]] = []
         """The (endpoint, request) pairs. Their request ids are consecutive from ``first_request_id``."""
@@ -88,6 +90,7 @@ class Speculation:
         """Return the core's own call, whose requests the core considers sent. The driver must not send them again."""
         exchange = self.core._exchange
         call = self.submit()
+        exchange.check_at(self.sent_us + self.slow_us)
         requests, exchange.requests = exchange.requests, []
         if requests != self.requests:
             raise AssertionError("the core would have sent other requests than the fast path did")
@@ -100,7 +103,7 @@ def _leader_link(target: LeaderTarget, now_us: int) -> Link | None:
     if target._resume_us > now_us or route.failures or route.redirects or route.resume_us:
         return None
     link = route._links.of(route.leader)
-    return link if link is not None and link.up and not link.pending else None
+    return link if link is not None and link.up and link.is_kept and not link.pending else None
 
 
 def _lanes_of(core: RouterCore) -> Lanes:
@@ -177,8 +180,8 @@ class KeyRead(Speculation):
         target, link = lane._target, None
         if isinstance(target, LeaderTarget):
             link = _leader_link(target, self.sent_us)
-        elif isinstance(target, ReplicaTarget) and not (target._tried or target._failures):
-            link = self._replica_link(lane)
+        elif isinstance(target, ReplicaTarget):
+            link = self._replica_link(target)
         if link is None:
             return False
         read = self._read = ShardRead(lane, link, call)
@@ -188,7 +191,7 @@ class KeyRead(Speculation):
     def _plan_demand(self, lanes: Lanes, shard: ShardId, demand: Demand, call: ReadCall) -> bool:
         replicas, exchange = self.core._replicas, self.core._exchange
         index, stale_lane = exchange.frontier.token_index(demand, shard), lanes.stale_reads.get(shard)
-        if index == UNKNOWN_INDEX or stale_lane is None or replicas._avoided.get(shard):
+        if index == UNKNOWN_INDEX or stale_lane is None:
             return False
         is_foreign = demand.is_foreign_to(lanes.shard_map)
         if is_foreign or digests_differ(demand.founding_digest, exchange.frontier.founding.digest):
@@ -205,10 +208,10 @@ class KeyRead(Speculation):
             # Most tokens are used only once. This target makes the same choices as that of a new lane.
             lane, target = stale_lane, DemandTarget(demand, index, stale_lane.route, replicas, exchange)
         assert isinstance(target, DemandTarget)
-        if not lane.is_idle or target._tried or target._failures or target.refusal is not None:
+        if not lane.is_idle or target.refusal is not None:
             return False
-        link = self._replica_link(lane)
-        if link is None or replicas.is_fallback(link):  # A fallback must be charged to the budget.
+        link = self._replica_link(target)
+        if link is None or replicas.is_fallback(link, shard):  # A fallback must be charged to the budget.
             return False
         read, self._demand_target = ShardRead(lane, link, call), target
         self._read = read
@@ -216,11 +219,10 @@ class KeyRead(Speculation):
         self.requests.append(read.request(self, consistency, age_us_max, index_min))
         return True
 
-    def _replica_link(self, lane: ReadLane) -> Link | None:
+    def _replica_link(self, target: ReplicaTarget) -> Link | None:
         """Return the next replica in rotation. This advances the rotation, which only spreads the load."""
-        replicas = self.core._replicas
-        link = replicas.next_link(set(), lane.route.voters) if replicas.needed else None
-        return None if link is None or link.pending else link
+        self.slow_us = self.core.limits.hedge_ms_min * 1000
+        return target.idle_link(self.sent_us)
 
     def take_read_reply(self, reply: ReadReply, now_us: int) -> bool:
         read = self._read
@@ -238,7 +240,7 @@ class KeyRead(Speculation):
         assert read is not None
         if read.call.consistency is not _LINEARIZABLE:
             # This only updates statistics for the choice of replicas, so a concurrent update does no harm.
-            self.core._replicas.answered(read.link, 1, now_us - self.sent_us)
+            self.core._replicas.answered(read.link, read.shard, 1, self.sent_us, now_us)
         return read.call
 
     def submit(self) -> Call:

@@ -398,7 +398,6 @@ class Driver(ABC):
     def _connect_to(self, wanted: Sequence[str]) -> None:
         for endpoint in [endpoint for endpoint in self._connections if endpoint not in wanted]:
             self._connections.pop(endpoint).close()
-            self._unreachable_since_us.pop(endpoint, None)
             self.core.host_disconnected(endpoint, now_us(), "it is not needed")
             self.dispatcher.flush_soon()
         for endpoint in wanted:

@@ -13,6 +13,7 @@ from shardraft_router.runtime.cluster_view import discover, request_statuses
 def member_addresses(router: Router) -> list[str]:
     """Return the advertised addresses: reachable members first, and voters before learners.
 
+    A learner that the router prefers goes before the voters. It answers even if it is cut off, and no host lists it.
     The list is empty until the shard map has been received.
     """
     driver = router._driver
@@ -21,6 +22,8 @@ def member_addresses(router: Router) -> list[str]:
     addresses = [each.endpoint for each in shard_map.hosts]
     SystemRandom().shuffle(addresses)  # A hung host still accepts connections, so a retry must try another host.
     addresses += [each.endpoint for each in driver.core.learners]
+    if (near := driver.core.preferred_learner) is not None:
+        addresses.insert(0, near)
     return sorted(filter(is_endpoint, addresses), key=driver.is_unreachable)
 
 

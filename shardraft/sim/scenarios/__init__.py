@@ -1,6 +1,7 @@
 """Scenarios that add a phase before or after the main run of a simulation.
 
 - ``addresses``: a learner starts late, and finally the entire cluster moves to new addresses (``--addresses``).
+- ``read_tree``: learners in distant regions, and learners that join (``--regions``, ``--late-learners``).
 - ``disaster``: a majority of the hosts is lost at the end, and an operator recovers the cluster (``--disaster``).
 - ``paused_recovery``: pauses in that recovery, during which survivors restart and shards split.
 - ``empty_disks``: a separate cluster is founded or upgraded, and then disks are emptied (``--empty-disks``).

@@ -4,7 +4,13 @@ This package never opens a connection. It only computes the endpoints that the d
 
 - ``links``: the state of each connection, and its requests in flight. Start here.
 - ``route``: finding and following the leader of a shard.
-- ``replicas``: discovering learners, and choosing a replica for reads that do not need the leader.
-- ``host_calls``: requests to one specific host, and refreshing the shard map.
+- ``replicas``: choosing a replica for reads and watches that do not need the leader.
+- ``targets``: the replica for the reads of one lane, and the next one after a refusal.
+- ``ranking``: ordering replicas by distance, and deciding when to probe which.
+- ``probes``: brief connections that measure a distance.
+- ``round_trips``: estimating distances and latencies.
+- ``learners``: the learners that hosts have reported.
+- ``maps``: requesting and refreshing the shard map.
+- ``host_calls``: requests to one specific host.
 - ``founding``: rejecting hosts of another cluster.
 """

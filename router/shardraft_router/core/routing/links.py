@@ -4,14 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import Enum
-from typing import Protocol
+from random import Random
+from typing import Final, Protocol
 
 import attrs
 
 from shardraft.errors import ShardraftError, Unavailable
-from shardraft.requests import ClientReply
+from shardraft.requests import ClientReply, MapReply
 from shardraft.shards.shard_map import ShardMap
-from shardraft.types import HostId, is_endpoint, is_url
+from shardraft.types import NEVER_US, HostId, ShardId, is_endpoint, is_url
+from shardraft_router.core.routing.round_trips import QUEUEING_US_MAX, RecentMinimum
+
+NEXT_SEED_US: Final = 50_000
+"""Each time that this passes without a shard map, the router doubles the number of seeds that it dials."""
+SLOW_LEADER_US: Final = 250_000
+"""If a leader takes this long to connect or to answer, the router connects to all voters, to be ready for failover."""
+UNUSED_US_MAX: Final = 5_000_000
+"""A connection that was opened for reads at a replica is closed once it has been unused for this long."""
 
 
 class Attempt(Protocol):
@@ -37,6 +46,8 @@ class Attempt(Protocol):
 class LinkState(Enum):
     """The state of a connection. A newly wanted link is CONNECTING until the driver reports success or failure."""
 
+    IDLE = "idle"
+    """Not connected, because the router does not need it."""
     CONNECTING = "connecting"
     UP = "up"
     DOWN = "down"
@@ -44,20 +55,6 @@ class LinkState(Enum):
 
 class Link:
     """The connection to one endpoint."""
-
-    __slots__ = (
-        "answered_us",
-        "endpoint",
-        "feature_level",
-        "has_reported",
-        "host",
-        "last_received_us",
-        "partial_reply_us",
-        "pending",
-        "reason",
-        "state",
-        "tier",
-    )  # fmt: skip
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
@@ -67,7 +64,7 @@ class Link:
         """The host's tier in the read tree, 0 for a voter. It is not meaningful while ``host`` is 0."""
         self.feature_level: int | None = None
         """The feature level in use that the host last reported with its shard map; None before its first report."""
-        self.state = LinkState.CONNECTING
+        self.state = LinkState.IDLE
         self.pending: dict[int, Attempt] = {}
         """The unanswered requests by request id, oldest first."""
         self.last_received_us = 0
@@ -79,10 +76,32 @@ class Link:
         """
         self.partial_reply_us = 0
         """When part of an incomplete reply last arrived."""
-        self.has_reported = False
-        """Whether the host has reported its learners at least once, or has turned out to be unreachable."""
         self.reason = ""
-        """The reason why the connection is down; empty while it is up."""
+        """Why the connection has failed; empty if it has not failed since it was last up."""
+        self.needed_us = 0
+        """When a call began to wait for this connection."""
+        self.used_us = 0
+        self.is_kept = False
+        """Whether the link stays connected even while it is unused, because it has led to a presumed leader."""
+        self.map_reply: MapReply | None = None
+        self.map_requests = 0
+        self.maps_in_flight = 0
+        self.probed_us = 0
+        """When the host last sent its map, or a probe of it began or ended."""
+        self.futile_probes = 0
+        """The number of consecutive probes that found the host distant or unreachable."""
+        self.distance = RecentMinimum(QUEUEING_US_MAX)
+        """The round trip of the network. Only map requests can raise it, because a host answers them at once."""
+        self.latency = RecentMinimum(0)
+        """The usual round trip of a read, including queueing and waits for proofs."""
+        self.stalled_us = 0
+        self.lacking: dict[ShardId, tuple[int, int]] = {}
+        """For each shard that the host does not serve: since when, and until when the host is tried last."""
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the host has been silent since its reads were hedged."""
+        return self.stalled_us > self.last_received_us
 
     @property
     def up(self) -> bool:
@@ -92,7 +111,7 @@ class Link:
 class Links:
     """All links of a router, and the choice of endpoints to stay connected to."""
 
-    def __init__(self, seeds: Iterable[str]) -> None:
+    def __init__(self, seeds: Iterable[str], random: Random) -> None:
         self.by_endpoint: dict[str, Link] = {}
         self.by_host: dict[HostId, Link] = {}
         """The best link to each host. A host may be reachable at a seed endpoint as well as at its advertised one."""
@@ -100,6 +119,16 @@ class Links:
         self.changed = True
         """Whether the wanted endpoints must be computed again."""
         self.seeds = tuple(self.at(endpoint) for endpoint in dict.fromkeys(seeds))
+        self._undialed = random.sample(self.seeds, len(self.seeds))
+        """The seeds that were not needed yet. The order is random, so that routers spread over the hosts."""
+        self._next_seed_us = 0
+        self.keeps_all_voters = False
+        self.has_all_voters = False
+        """Whether all voters are among the wanted endpoints."""
+        self._used: dict[Link, None] = {}
+        self._release_us = NEVER_US
+        self.is_draining = False
+        """Whether a link is wanted only until its requests are answered."""
         self._wanted: dict[str, None] = {}
         self._listed: dict[str, set[HostId]] = {}
         """For each endpoint, the hosts in the last shard map that was received from it."""
@@ -120,9 +149,71 @@ class Links:
         link = self.by_host.get(host)
         return link if link is not None and link.host == host else None
 
+    def voter_links(self) -> list[Link]:
+        """Return the links to voter hosts, in order of host id."""
+        return [link for host in self.voters if (link := self.of(host)) is not None]
+
     def up_voters(self) -> list[Link]:
         """Return the connected links to voter hosts, in order of host id."""
         return [link for host in self.voters if (link := self.of(host)) is not None and link.up]
+
+    def untried_seeds(self) -> list[Link]:
+        """Return the seeds that have neither sent a shard map nor failed."""
+        return [seed for seed in self.seeds if seed.map_reply is None and not seed.reason]
+
+    def dial_seeds(self, now_us: int) -> int:
+        """Dial further seeds if that is due, and return when it is due next. Call this until the map is known."""
+        if self._undialed and now_us >= self._next_seed_us:
+            del self._undialed[: max(1, len(self.seeds) - len(self._undialed))]
+            self._next_seed_us, self.changed = now_us + NEXT_SEED_US, True
+        return self._next_seed_us if self._undialed else NEVER_US
+
+    def dial_all_seeds(self) -> None:
+        self._undialed, self.changed = [], True
+
+    def keep(self, link: Link, now_us: int) -> None:
+        """Stay connected to the voter at ``link`` from now on."""
+        link.is_kept, link.needed_us = True, now_us
+        if link.reason:
+            self.keep_all_voters()
+        self.changed = True
+
+    def keep_all_voters(self) -> None:
+        """Stay connected to all voters from now on, because a leader has failed or is slow."""
+        if not self.keeps_all_voters:
+            self.keeps_all_voters = self.changed = True
+
+    def check_leaders(self, now_us: int) -> int:
+        """Connect to all voters if a leader has been silent for ``SLOW_LEADER_US``. Returns when to check again."""
+        due_us = NEVER_US
+        for link in [] if self.keeps_all_voters else self.voter_links():
+            if link.is_kept and link.pending:
+                oldest_us = min([attempt.timeout_from_us for attempt in link.pending.values()])
+                due_us = min(due_us, oldest_us + SLOW_LEADER_US)
+        if due_us > now_us:
+            return due_us
+        self.keep_all_voters()
+        return NEVER_US
+
+    def use(self, link: Link, now_us: int) -> None:
+        """Stay connected to ``link`` until ``release_unused`` finds it unused."""
+        link.used_us = now_us
+        if link not in self._used:
+            self._used[link], link.needed_us = None, now_us
+            self._release_us = min(self._release_us, now_us + UNUSED_US_MAX)
+            self.reactivate(link.endpoint)
+
+    def release_unused(self, nearest: list[Link], now_us: int) -> int:
+        """Release the links that were unused for ``UNUSED_US_MAX``, and return when to call this again.
+
+        Voters in ``nearest`` stay, since the next read will need them.
+        """
+        if now_us >= self._release_us:
+            recent = [link for link in self._used if now_us < link.used_us + UNUSED_US_MAX]
+            staying = [link for link in nearest if not link.tier and link in self._used]
+            self._used, self.changed = dict.fromkeys(recent + staying), True
+            self._release_us = now_us + UNUSED_US_MAX if self._used else NEVER_US
+        return self._release_us
 
     def reactivate(self, endpoint: str) -> None:
         """Mark ``endpoint`` as needed again.
@@ -138,6 +229,8 @@ class Links:
     def connected(self, endpoint: str, host: HostId, tier: int, now_us: int) -> Link:
         link = self.at(endpoint)
         assert not link.pending, f"requests from the previous connection to {endpoint} are still pending"
+        if link.host != host:
+            link.distance, link.latency = RecentMinimum(QUEUEING_US_MAX), RecentMinimum(0)
         link.host, link.tier = host, tier
         link.state, link.reason, link.last_received_us = LinkState.UP, "", now_us
         best = self.of(host)
@@ -149,8 +242,15 @@ class Links:
         return link
 
     def disconnected(self, link: Link, reason: str) -> None:
-        link.state, link.reason, link.has_reported = LinkState.DOWN, reason, True
         self.changed = True
+        if link.endpoint not in self._wanted:  # The router has closed the connection itself.
+            link.state = LinkState.DOWN if link.reason else LinkState.IDLE
+            return
+        link.state, link.reason = LinkState.DOWN, reason
+        if not self.voters:
+            self.dial_all_seeds()
+        if link.is_kept:
+            self.keep_all_voters()
         if self.by_host.get(link.host) is link:
             addressed = [other for other in self.by_endpoint.values() if not is_url(other.endpoint)]
             twins = (other for other in addressed if other.host == link.host and other.up)
@@ -164,11 +264,8 @@ class Links:
         """
         if (error := self.address_problem()) is not None:
             return error
-        if not self.voters:
-            links = list(self.seeds)
-        else:
-            links = [link for host in self.voters if (link := self.of(host)) is not None]
-        if any(link.up for link in links):
+        links = self.voter_links() if self.voters else list(self.seeds)
+        if any(link.up or (self.voters and link.state is LinkState.IDLE) for link in links):
             down = [f"{link.endpoint}: {link.reason}" for link in links if link.state is LinkState.DOWN]
             if not self.voters or 2 * len(down) <= len(links):
                 return None
@@ -186,6 +283,8 @@ class Links:
         answering = next((seed for seed in self.seeds if seed.up and not seed.tier), None)
         advertised = [self._advertised[host] for host in self.voters]
         if answering is None or len(self.up_voters()) == len(self.voters) or any(link.up for link in advertised):
+            return None
+        if any(link.state is LinkState.IDLE for link in advertised) and not any(link.reason for link in advertised):
             return None
         reasons = "; ".join(f"{link.endpoint}: {link.reason or 'not connected yet'}" for link in advertised)
         if is_url(answering.endpoint):
@@ -209,7 +308,7 @@ class Links:
         """
         addresses = {address.host: address for address in received.hosts}
         self._listed[source.endpoint] = set(addresses)
-        if source in self.seeds and self.by_host.get(source.host) is not source:
+        if source in self.seeds:
             self.changed = True  # The seed may have stayed connected only for this map.
         joined = known.joined_with(received)
         hosts = []
@@ -233,38 +332,53 @@ class Links:
         for address in shard_map.hosts:
             link = self._advertised[address.host] = self.at(address.endpoint)
             if not link.up:
-                link.host = address.host
+                link.host, link.tier = address.host, 0
             best = self.of(address.host)
-            if best is None or not best.up:
+            if best is None or not (best.up or (best in self.seeds and best.map_reply is not None and not best.reason)):
                 self.by_host[address.host] = link
+        # A seed that the map does not name may be the only address at which this client can reach a host.
+        self._undialed = [seed for seed in self._undialed if seed.host]
         self.voters = tuple(sorted(address.host for address in shard_map.hosts))
-        self.changed = True
+        self.changed, self.has_all_voters = True, False
 
-    def wanted(self, others: Iterable[Link]) -> tuple[str, ...]:
-        """Return the endpoints to stay connected to: the voter hosts, ``others``, and the seeds while no voter is
-        connected.
-        """
-        links = [self.by_host[host] for host in self.voters]
-        has_voter = bool(self.up_voters())
-        if any(link.reason for link in links):
+    def wanted(self, others: list[Link]) -> tuple[str, ...]:
+        """Return the endpoints to stay connected to: ``others``, and the voters and seeds that are needed."""
+        voters = [self.by_host[host] for host in self.voters]
+        links = [link for link in voters if link.is_kept or self.keeps_all_voters] + [*self._used, *others]
+        connected = [link for link in map(self.at, self._wanted) if link.up]
+        if self.voters and not connected:
+            links += [*voters, *self.seeds]  # Any of them may know where the cluster is now.
+        if any(link.reason and not link.tier for link in links):
             # Some voter host is unreachable. Also connect to the advertised addresses of the hosts that are reached
             # through a seed address. If those fail too, ``address_problem`` reports that the advertised addresses are
             # unreachable from this client, instead of that hosts are down.
-            links += [self._advertised[host] for host in self.voters]
-        links += [seed for seed in self.seeds if self._seed_is_wanted(seed, has_voter)]
-        links += others
-        # A link that is no longer needed stays connected until its requests are answered.
-        links += [link for link in map(self.at, self._wanted) if link.up and link.pending]
+            links += [self._advertised[host] for host in self.voters if self.by_host[host] in links]
+        needs_voter = any(link.is_kept for link in voters) or self.keeps_all_voters
+        is_served = any(link.up and not (needs_voter and link.tier) and not is_url(link.endpoint) for link in links)
+        links += [seed for seed in self.seeds if self._seed_is_wanted(seed, links, is_served, needs_voter)]
+        if not any(link.up for link in links):
+            links += connected[:1]  # The router needs some source of shard maps.
         wanted = {link.endpoint: None for link in links}
+        self.is_draining = False
+        for link in [self.at(endpoint) for endpoint in self._wanted if endpoint not in wanted]:
+            if link.up and link.pending:
+                wanted[link.endpoint], self.is_draining = None, True
+            elif not link.up:
+                link.state = LinkState.DOWN if link.reason else LinkState.IDLE
         for link in links:
             if link.endpoint not in self._wanted and not link.up:
                 link.state = LinkState.CONNECTING
         self._wanted = wanted
+        self.has_all_voters = all(link.endpoint in wanted for link in voters)
         self.changed = False
         return tuple(wanted)
 
-    def _seed_is_wanted(self, seed: Link, has_voter: bool) -> bool:
-        if not has_voter or seed.state is LinkState.CONNECTING:
+    def _seed_is_wanted(self, seed: Link, needed: list[Link], is_served: bool, needs_voter: bool) -> bool:
+        if not self.voters or not (seed.host or seed.reason):
+            return seed not in self._undialed
+        if not is_served and (seed.up or self.keeps_all_voters):
             return True
         best = self.by_host.get(seed.host)
-        return best is not None and (best is seed or not best.up)
+        if best is seed:
+            return seed.up and needs_voter and not seed.tier  # It probably leads some shard.
+        return best is not None and bool(best.reason) and best in needed

@@ -8,7 +8,7 @@ from shardraft.errors import NotLeader, Overloaded, ShardraftError
 from shardraft.shards.shard_map import Shard
 from shardraft.types import NO_HOST, HostId
 from shardraft_router.core.exchange import Exchange, Lane
-from shardraft_router.core.routing.links import Link, Links, LinkState
+from shardraft_router.core.routing.links import SLOW_LEADER_US, Link, Links, LinkState
 
 LONG_WAIT_MS: Final = 1_000
 """The lowest retry delay of an ``Overloaded`` error that indicates low disk space.
@@ -92,7 +92,10 @@ class ShardRoute:
             self._exchange.wake_at(self.resume_us)
             return None
         link = self._links.of(self.leader)
-        if link is None or link.state is LinkState.DOWN:
+        if link is not None and not link.is_kept:
+            self._links.keep(link, now_us)
+        if link is None or (not link.up and self._is_unreachable(link, now_us)):
+            self._links.keep_all_voters()
             # Any other voter may know the leader. Choose at random, because always choosing the same voter would get
             # stuck on one that is partitioned from the rest.
             others = [other for other in map(self._links.of, self.voters) if other is not None and other.up]
@@ -102,7 +105,18 @@ class ShardRoute:
                 return None
             link = self._exchange.random.choice(others)
             self.leader = link.host
+        if not self._links.has_all_voters:
+            self._exchange.check_at(now_us + SLOW_LEADER_US)
         return link if link.up else None
+
+    def _is_unreachable(self, link: Link, now_us: int) -> bool:
+        """Returns whether to ask another voter for the leader, instead of waiting for ``link`` to connect."""
+        if link.state is LinkState.DOWN:
+            return True
+        if now_us < link.needed_us + SLOW_LEADER_US:
+            self._exchange.wake_at(link.needed_us + SLOW_LEADER_US)
+            return False
+        return True
 
     def reached(self, link: Link) -> None:
         """Record that the host of ``link`` is the leader, because it sent a reply that only a leader can send."""
@@ -156,6 +170,7 @@ class ShardRoute:
         return link is not None and link.state is LinkState.DOWN and now_us > link.last_received_us + _MOVED_AFTER_US
 
     def _fail(self, now_us: int) -> None:
+        self._links.keep_all_voters()
         self.failures += 1
         wait_us = self._exchange.back_off_us(max(1, self.failures - self._quick_failures))
         self.resume_us = max(self.resume_us, now_us + wait_us)

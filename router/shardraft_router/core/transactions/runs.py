@@ -24,7 +24,7 @@ from shardraft.requests import Consistency
 from shardraft.requests.reservations import RESERVATION_MS_MAX
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US
-from shardraft_router.core.calls import AtomicCall, ReadCall, ReadGroup
+from shardraft_router.core.calls import AtomicCall, Call, ReadCall, ReadGroup
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.ordered_pages import ScanOptions
 from shardraft_router.core.scan_plans import plan_scan
@@ -65,6 +65,11 @@ TURN_LOSSES_MAX: Final = 8
 
 class TransactionCore(LeaderAccess, SnapshotReader, Protocol):
     """The part of ``RouterCore`` that transactions use."""
+
+    @property
+    def knows_level(self) -> bool: ...
+
+    def await_level(self, deadline_us: int) -> Call: ...
 
     def level_in_use(self, level: int, now_us: int) -> bool: ...
 
@@ -185,9 +190,8 @@ class TransactionRun:
 
     def _explained(self, error: ShardraftError) -> ShardraftError:
         """Return ``error``, or a more helpful error if the hosts do not support ranges in transactions."""
-        if isinstance(error, (InvalidArgument, Unimplemented)) and not self._shared.core.level_in_use(
-            RANGES_LEVEL, self._clock()
-        ):
+        core, is_refused = self._shared.core, isinstance(error, (InvalidArgument, Unimplemented))
+        if is_refused and core.knows_level and not core.level_in_use(RANGES_LEVEL, self._clock()):
             return InvalidArgument(RANGES_NOT_IN_USE, applied=error.applied, shard=error.shard)
         return error
 
@@ -282,6 +286,12 @@ class TransactionRun:
         yield from self._read_again([key for key in keys if reads[key][1] != ABSENT])
 
     def _validate_absent(self, absent: list[bytes]) -> Steps:
+        core = self._shared.core
+        if len(absent) > 1 and not core.knows_level:  # Assuming a low level would weaken the validation.
+            level = core.await_level(self.deadline_us)
+            yield level
+            if level.error is not None:
+                raise level.error
         epoch, needs_snapshot = self._shard_map.epoch, self._needs_snapshot(absent)
         if not needs_snapshot:
             yield from self._read_again(absent)

@@ -28,7 +28,7 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, ShardId
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.routing.links import Link
-from shardraft_router.core.routing.replicas import Replicas
+from shardraft_router.core.routing.replicas import Replicas, Search
 from shardraft_router.core.watches.cohorts import Cohort, CohortCursor, Watcher
 from shardraft_router.core.watches.positions import UNWATCHED
 
@@ -51,8 +51,8 @@ _MERGE_RATIO: Final = 4
 
 A cohort is skipped if it has more than this many times as many watchers as all smaller cohorts in the merge.
 """
-_RETURN_PERIODS: Final = 30
-"""The interval, in poll periods, at which watches that fell back to a lower tier try the highest tier again."""
+AVOID_PERIODS: Final = 30
+"""The time, in poll periods, for which a replica that failed a shard's polls is tried last."""
 
 _TOO_OLD: Final = "no replica has the changes since this watch's position any more"
 _RECOVERED: Final = "the shard was recovered or restored since this watch's position, and what it saw may be lost"
@@ -85,9 +85,9 @@ class PollAttempt:
 class ChangeSource:
     """The replica that all cohorts poll for one shard. It is used as long as it proves that it is up to date."""
 
-    def __init__(self) -> None:
+    def __init__(self, shard: ShardId) -> None:
         self.link: Link | None = None
-        self.tried: set[str] = set()
+        self.search = Search(shard, is_watch=True)
         self.failures = 0
         self.resume_us = 0
         self.trusted_us = 0
@@ -110,7 +110,6 @@ class Poller:
         """The cohorts that have a cursor without a poll in flight."""
         self._joining: dict[Watcher, None] = {}
         self._sources: dict[ShardId, ChangeSource] = {}
-        self._last_chosen: Link | None = None
         self._ended: dict[str, list[int]] = {}
         """For each endpoint, the subscriptions of dissolved cohorts, which the next poll to it cancels."""
         self._shard_map: ShardMap | None = None
@@ -125,6 +124,7 @@ class Poller:
 
     def join(self, watcher: Watcher) -> None:
         self._replicas.need()
+        self._replicas.ranking.has_watches = True
         self._joining[watcher] = None
 
     def leave(self, watcher: Watcher) -> None:
@@ -181,7 +181,7 @@ class Poller:
             self._follow_map(shard_map)
         if now_us >= self._review_us:
             self._review_us = now_us + self._hold_us
-            self._review()
+            self._review(now_us)
         if self._unsent and len(self._cohorts) > _FEW_COHORTS:
             self._merge(_MERGE_RATIO)
         if self._joining:
@@ -241,37 +241,35 @@ class Poller:
 
     def _source(self, shard: ShardId) -> ChangeSource:
         if shard not in self._sources:
-            self._sources[shard] = ChangeSource()
+            self._sources[shard] = ChangeSource(shard)
         return self._sources[shard]
 
     def _link_for(self, cursor: CohortCursor, now_us: int) -> Link | None:
         if cursor.without_history:
-            return self._choose(cursor.without_history)
+            search = Search(cursor.shard, is_watch=True)
+            search.tried = cursor.without_history
+            link = self._choose(search, now_us)
+            if search.is_waiting:
+                cursor.give_up_us = max(cursor.give_up_us, now_us + self._hold_us)
+            return link
         source = self._source(cursor.shard)
         if source.link is not None and source.link.up:
+            source.link.used_us = now_us
             return source.link
         if now_us >= source.resume_us:
-            source.link, source.trusted_us = self._choose(source.tried), now_us
-            if source.link is not None or not source.tried:
+            source.link, source.trusted_us = self._choose(source.search, now_us), now_us
+            if source.link is not None or source.search.is_waiting or not source.search.tried:
                 return source.link
-            source.tried.clear()  # Every replica has failed, so start again after a backoff.
+            source.search.tried.clear()  # Every replica has failed, so start again after a backoff.
             source.failures += 1
             source.resume_us = now_us + self._exchange.back_off_us(source.failures)
         self._exchange.wake_at(source.resume_us)
         return None
 
-    def _choose(self, tried: set[str]) -> Link | None:
-        """Return a replica that is not in ``tried``, or None.
-
-        The last choice is reused if it is in the best tier, so that one request can poll all shards.
-        """
-        link, last = self._replicas.next_link(tried), self._last_chosen
-        if link is None or link in self._replicas.preferred:
-            return link
-        if last is not None and last.up and last.tier == link.tier and last.endpoint not in tried:
-            return last
-        self._last_chosen = link
-        return link
+    def _choose(self, search: Search, now_us: int) -> Link | None:
+        shard = None if self._shard_map is None else self._shard_map.shard_by_id(search.shard)
+        search.holders = () if shard is None else [member.host for member in shard.membership.members]
+        return self._replicas.choose(search, now_us)
 
     # --- replies and failures
 
@@ -294,8 +292,8 @@ class Poller:
                 cursor.history_start = cursor.after + 1
                 self._give_up(cohort, cursor, _RECOVERED)
             else:
-                self._exchange.map_is_stale |= page.status is ChangesStatus.WRONG_SHARD
-                self._fail_over(cursor, link, f"{link.endpoint} does not serve its keys")
+                self._exchange.map_is_stale |= page.status is ChangesStatus.WRONG_SHARD or not link.tier
+                self._fail_over(cursor, link, f"{link.endpoint} does not serve its keys", now_us)
 
     def refused(self, attempt: PollAttempt, link: Link, error: ShardraftError, now_us: int) -> None:
         if isinstance(error, PermissionDenied) and attempt.cohort in self._cohorts:
@@ -305,7 +303,7 @@ class Poller:
                 continue
             attempt.cohort.polls.pop(link.endpoint, None)
             if not isinstance(error, Conflict):  # ``Conflict`` only means that the host needs the bounds again.
-                self._fail_over(cursor, link, str(error))
+                self._fail_over(cursor, link, str(error), now_us)
             if isinstance(error, Overloaded):
                 self._source(cursor.shard).resume_us = now_us + error.retry_after_ms * 1000
 
@@ -344,18 +342,21 @@ class Poller:
                 cursor.without_history.add(link.endpoint)
         elif link is source.link and page.is_proved:
             source.trusted_us, source.failures = now_us, 0
-            source.tried.clear()
+            source.search.tried.clear()
+            source.search.avoided.pop(link.endpoint, None)
         elif now_us - source.trusted_us >= self._hold_us // 2:
-            self._fail_over(cursor, link, f"{link.endpoint} cannot prove that it is up to date")
+            self._fail_over(cursor, link, f"{link.endpoint} cannot prove that it is up to date", now_us)
 
-    def _fail_over(self, cursor: CohortCursor, link: Link, cause: str) -> None:
+    def _fail_over(self, cursor: CohortCursor, link: Link, cause: str, now_us: int) -> None:
         source = self._source(cursor.shard)
         cursor.cause, cursor.is_current = cause, False
         if cursor.without_history:
             cursor.without_history.add(link.endpoint)
         elif link is source.link:
             source.link = None
-            source.tried.add(link.endpoint)
+            source.search.tried.add(link.endpoint)
+            if link.up:  # Each futile return to this replica would delay the changes.
+                source.search.avoided[link.endpoint] = now_us + AVOID_PERIODS * self._hold_us
 
     def _received(
         self, attempt: PollAttempt, cursor: CohortCursor, page: ShardChanges, link: Link, now_us: int
@@ -381,14 +382,15 @@ class Poller:
 
     # --- maintenance, once per poll period
 
-    def _review(self) -> None:
+    def _review(self, now_us: int) -> None:
         self._holds += 1
         shards = {cursor.shard: None for cohort in self._cohorts for cursor in cohort.cursors}
         self._sources = {shard: self._source(shard) for shard in shards}
-        best = None if self._holds % _RETURN_PERIODS else self._replicas.next_link(set())
         for source in self._sources.values():
-            if best is not None and source.link is not None and self._is_better(best, source.link):
-                source.link = None
+            if source.link is not None and not source.search.tried:
+                best = self._choose(source.search, now_us)
+                if best is not None and best is not source.link:
+                    source.link = None
         if not self._holds % _MERGE_PERIODS:
             self._merge(COHORT_WATCHERS_MAX)
             # Rebuild cohorts that have lost members, or hosts would keep sending changes that only those members
@@ -399,9 +401,6 @@ class Poller:
             for cursor in cohort.cursors:
                 self._check_outage(cohort, cursor)
                 cursor.unproved_holds += 1
-
-    def _is_better(self, link: Link, than: Link) -> bool:
-        return link is not than and (link.tier > than.tier or link in self._replicas.preferred)
 
     def _check_outage(self, cohort: Cohort, cursor: CohortCursor) -> None:
         if cursor.unproved_holds < PROOF_PERIODS:

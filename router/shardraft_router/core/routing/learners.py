@@ -1,0 +1,56 @@
+"""The learners that hosts have reported. Each host or learner reports only those below it in the read tree."""
+
+from __future__ import annotations
+
+from shardraft.requests import LearnerAddress
+from shardraft.types import HostId, is_url
+from shardraft_router.core.routing.links import Link, Links
+
+
+class LearnerReports:
+    """The last report of each host and learner."""
+
+    def __init__(self, links: Links) -> None:
+        self._links = links
+        self._reports: dict[HostId, tuple[Link, tuple[LearnerAddress, ...]]] = {}
+        """The reporter's link and its learners, oldest report first."""
+
+    def add(self, reporter: Link, learners: tuple[LearnerAddress, ...]) -> bool:
+        """Replace the report of ``reporter``. Returns whether it no longer lists a learner that it listed before."""
+        former = self._reports.pop(reporter.host, None)
+        self._reports[reporter.host] = reporter, learners
+        if former is not None and former[1] is learners:
+            return False
+        for address in learners:
+            link = self._links.at(address.endpoint)
+            if not link.up:
+                link.host = address.host
+            if link.host == address.host:
+                link.tier = address.tier
+        hosts = {address.host for address in learners}
+        return former is not None and any(address.host not in hosts for address in former[1])
+
+    def known(self) -> tuple[LearnerAddress, ...]:
+        """Return all learners, sorted by tier and host id. Newer reports decide who is at which endpoint."""
+        voters = self._links.voters
+        has_voter_reported = any(host in self._reports for host in voters)
+        by_host: dict[HostId, LearnerAddress] = {}
+        for host, (reporter, learners) in self._reports.items():
+            # Nothing would update the report of a disconnected learner or a removed host.
+            if host in voters or reporter.up or not has_voter_reported:
+                for address in learners:
+                    by_host.pop(address.host, None)
+                    by_host[address.host] = address
+        by_endpoint = {address.endpoint: address for address in by_host.values()}
+        return tuple(sorted(by_endpoint.values(), key=lambda address: (address.tier, address.host)))
+
+    def links(self) -> list[Link]:
+        """Return one link to each learner, including the seeds that no host reports."""
+        by_host = {address.host: self._links.at(address.endpoint) for address in self.known()}
+        for seed in self._links.seeds:
+            if seed.tier:
+                advertised = by_host.get(seed.host)
+                # The next connection to a URL may reach another member, so a URL yields to an address that works.
+                if advertised is None or not (seed.reason or (is_url(seed.endpoint) and advertised.up)):
+                    by_host[seed.host] = seed
+        return [link for link in dict.fromkeys(by_host.values()) if link.tier]

@@ -1,0 +1,251 @@
+"""Ranks replicas by distance, and schedules the probes that keep the ranking current."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.requests import LearnerAddress
+from shardraft_router.core.exchange import Exchange
+from shardraft_router.core.routing.learners import LearnerReports
+from shardraft_router.core.routing.links import Link, Links
+from shardraft_router.core.routing.maps import MapSource
+from shardraft_router.core.routing.probes import Probes
+from shardraft_router.core.routing.round_trips import NEAR_US, UNMEASURED_US, near_limit_us
+
+LEARNERS_MIN: Final = 4
+"""The number of learners that a router with few reads stays connected to."""
+READS_PER_LEARNER: Final = 32
+"""A router uses one more learner, up to ``learners_max``, for this many reads per refresh period."""
+ROTATION_READS_MIN: Final = 10
+"""A router replaces one of its learners in each refresh period, but only after this many reads."""
+VOTER_PROBE_PERIODS: Final = 4
+VOTER_PROBE_READS: Final = 1_000
+"""A router probes one voter per ``VOTER_PROBE_PERIODS`` refresh periods, and another for this many reads.
+
+So busy routers find a new learner soon, and many quiet routers cost the voters little.
+"""
+LOST_LEARNER_US_MAX: Final = 600_000_000
+"""For this long after losing its nearest learners, a router asks all voters for learners in each refresh period."""
+FIRST_PROBES_MAX: Final = 32
+"""The most unmeasured learners that are probed in one burst. The allowance grows by ``LEARNERS_MIN`` per second."""
+PROBE_BACK_OFF_US_MAX: Final = 300_000_000
+"""The longest interval between two probes of a distant or unreachable learner."""
+SURVEY_WAIT_US: Final = 200_000
+"""How long the first reads wait for a near learner to be found, in addition to a few round trips."""
+_NEAR_PROBE_US: Final = 2 * NEAR_US
+"""The probe of a near replica normally ends within this time."""
+_REVIEW_US: Final = 1_000_000
+
+
+class Ranking:
+    """Divides the replicas into ``groups`` of equally near learners or voters.
+
+    It starts with a *survey*, which probes all voters and seeds, and then the learners that they report.
+    """
+
+    def __init__(self, links: Links, maps: MapSource, exchange: Exchange) -> None:
+        self._links = links
+        self._maps = maps
+        self._exchange = exchange
+        self._period_us = exchange.limits.learners_refresh_ms * 1000
+        self.reports = LearnerReports(links)
+        self.probes = Probes(links, maps)
+        self.groups: list[list[Link]] = []
+        """The replicas that have not failed, nearest first. Learners come before the voters that are about as near."""
+        self.width = min(LEARNERS_MIN, exchange.limits.learners_max)
+        """How many replicas of a group share the reads."""
+        self.is_outdated = True
+        self.is_surveyed = False
+        self.has_watches = False
+        self.reads = 0
+        """The reads that replicas other than the preferred one have answered in this refresh period."""
+        self._order: list[Link] = []
+        """All replicas in a random order, which ``groups`` preserves, so that routers make different choices."""
+        self._nearest_learners: list[Link] = []
+        self._surveyed: dict[Link, None] = {}
+        """The links that the survey has probed. They stay connected until it ends, since reads may need them."""
+        self._survey_began_us = -1
+        self._review_us = 0
+        self._refresh_us = 0
+        self._first_probes = FIRST_PROBES_MAX
+        self._voter_probes = 0.0
+        self._unrotated_reads = 0
+        self._wants_all_learners = False
+        self._wants_all_reports = False
+        self._learner_distance_us = UNMEASURED_US
+        """The distance of the nearest learner that was reachable within the last ``LOST_LEARNER_US_MAX``."""
+        self._learner_seen_us = 0
+
+    def wanted(self) -> list[Link]:
+        """Return the links to stay connected to, apart from those that reads have used recently."""
+        return [*self._nearest_learners, *self.probes.running, *self._surveyed]
+
+    def report(self, reporter: Link, learners: tuple[LearnerAddress, ...]) -> None:
+        if self.reports.add(reporter, learners) and self.is_surveyed:
+            self._wants_all_reports = True  # The learner that has left may be below another voter now.
+
+    def count_reads(self, reads: int) -> None:
+        self.reads += reads
+        if self._width_for_reads() > self.width:
+            self.is_outdated = True
+
+    def _width_for_reads(self) -> int:
+        return min(LEARNERS_MIN + self.reads // READS_PER_LEARNER, self._exchange.limits.learners_max)
+
+    def measure_more_learners(self) -> None:
+        """Probe unmeasured learners until the next refresh, because one of the measured learners refuses reads."""
+        if not self._wants_all_learners:
+            self._wants_all_learners = self.is_outdated = True
+
+    def begin_survey(self, now_us: int) -> None:
+        if self._survey_began_us >= 0:
+            return
+        self._survey_began_us, self._refresh_us = now_us, now_us + self._period_us
+        self._voter_probes = self._exchange.random.random() - 0.5  # Routers that start together must drift apart.
+        for link in [*self._links.voter_links(), *self._links.untried_seeds()]:
+            if link.distance.us > NEAR_US or now_us > link.probed_us + _REVIEW_US:
+                self.probes.start(link, now_us)
+        self.is_outdated = True
+        self.update(now_us, False)
+
+    def update(self, now_us: int, uses_preferred: bool) -> None:
+        """Bring ``groups`` up to date, and start the probes that are due."""
+        is_surveying = self._survey_began_us >= 0 and not self.is_surveyed
+        if not (self.is_outdated or is_surveying or now_us >= self._review_us):
+            return
+        self.is_outdated = False
+        self.probes.advance(now_us)
+        if self.is_surveyed and now_us >= self._refresh_us:
+            self._refresh(now_us, uses_preferred)
+        self.width = max(self.width, self._width_for_reads())
+        self._rank(now_us)
+        if now_us >= self._review_us:
+            self._review_us = now_us + _REVIEW_US
+            self._first_probes = min(self._first_probes + LEARNERS_MIN, FIRST_PROBES_MAX)
+            if self.is_surveyed and (self.reads or not uses_preferred):
+                self._probe_again(now_us)
+        if self._survey_began_us >= 0:
+            self._probe_unmeasured(now_us)
+        if is_surveying:
+            self._advance_survey(now_us)
+
+    # --- ranking
+
+    def _rank(self, now_us: int) -> None:
+        replicas = dict.fromkeys([*self.reports.links(), *self._links.voter_links()])
+        order = self._order = [link for link in self._order if link in replicas]
+        ordered = set(order)
+        for link in replicas:
+            if link not in ordered:
+                order.insert(self._exchange.random.randrange(len(order) + 1), link)
+        groups: list[list[Link]] = []
+        left = [link for link in order if not link.reason]
+        while left:
+            limit_us = near_limit_us(min([link.distance.us for link in left]))
+            near = [link for link in left if link.distance.us <= limit_us]
+            left = [link for link in left if link.distance.us > limit_us]
+            groups += [[link for link in near if link.tier], [link for link in near if not link.tier]]
+        self.groups = [group for group in groups if group]
+        nearest = groups[0][: self.width] if groups else []
+        if nearest != self._nearest_learners:
+            self._nearest_learners = nearest
+            self._links.changed = True
+        is_forgotten = now_us > self._learner_seen_us + LOST_LEARNER_US_MAX
+        if is_forgotten or not self._has_lost_learners():
+            self._learner_distance_us, self._learner_seen_us = _least_distance_us(nearest), now_us
+
+    def _has_lost_learners(self) -> bool:
+        return _least_distance_us(self._nearest_learners) > near_limit_us(self._learner_distance_us)
+
+    def _has_near_learner(self) -> bool:
+        return _least_distance_us(self._nearest_learners) <= NEAR_US
+
+    def _nearest_us(self) -> int:
+        return _least_distance_us(self.groups[0]) if self.groups else UNMEASURED_US
+
+    # --- probing
+
+    def _advance_survey(self, now_us: int) -> None:
+        for link in self.probes.running:
+            self._surveyed[link] = None
+        # Reaching a voter and then a learner takes three round trips each, and one more with TLS.
+        wait_us = SURVEY_WAIT_US + min(8 * self._nearest_us(), 2 * _REVIEW_US)
+        end_us = self._survey_began_us + (_NEAR_PROBE_US if self._has_near_learner() else wait_us)
+        if now_us < end_us and self.probes.may_find_near_replica():
+            widen_us = self._survey_began_us + _NEAR_PROBE_US
+            self._exchange.wake_at(widen_us if now_us < widen_us else end_us)
+        else:
+            self.is_surveyed, self._surveyed = True, {}
+            self._links.changed = True
+            self._exchange.wake_at(now_us)
+
+    def _probe_unmeasured(self, now_us: int) -> None:
+        """Probe the learners that would get reads if they were near, or all of them if none has proved to be near."""
+        if self._wants_all_reports:
+            self._wants_all_reports = False
+            for link in self._links.voter_links():
+                self.probes.start(link, now_us)
+        wants_all = self._wants_all_learners or (
+            not self._has_near_learner() and now_us >= self._survey_began_us + _NEAR_PROBE_US
+        )
+        limit_us, places = near_limit_us(self._nearest_us()), self.width
+        for link in self._order:
+            is_unmeasured = link.distance.us == UNMEASURED_US and not link.futile_probes
+            if link.reason or not (is_unmeasured or link.distance.us <= limit_us):
+                continue
+            is_wanted = places > 0 or wants_all or not link.tier
+            if is_unmeasured and is_wanted and self._first_probes and link not in self.probes.running:
+                self._first_probes -= 1
+                self.probes.start(link, now_us)
+            if link.tier:
+                places -= 1
+
+    def _probe_again(self, now_us: int) -> None:
+        """Probe the most overdue of the replicas that are distant or have failed, since that may have changed."""
+        limit_us, skips_voters = near_limit_us(self._nearest_us()), self._has_near_learner()
+        chosen, earliest_us = None, now_us
+        for link in self._order:
+            is_near = link.distance.us <= limit_us
+            is_untried = link.distance.us == UNMEASURED_US and not link.futile_probes
+            if link in self.probes.running or (skips_voters and not link.tier):
+                continue
+            if link.reason or not (is_near or is_untried):
+                wait_us = _REVIEW_US // 4 << 2 * min(link.futile_probes, 8)
+                due_us = link.probed_us + min(wait_us, self._period_us if is_near else PROBE_BACK_OFF_US_MAX)
+                if due_us <= earliest_us:
+                    chosen, earliest_us = link, due_us
+        if chosen is not None:
+            self.probes.start(chosen, now_us)
+
+    def _refresh(self, now_us: int, uses_preferred: bool) -> None:
+        """End a refresh period: measure the connected replicas again, and ask voters for their learners."""
+        periods = 1 + (now_us - self._refresh_us) / self._period_us
+        self._refresh_us = now_us + self._period_us
+        by_age = sorted(self._order, key=lambda link: link.probed_us)
+        for link in by_age:
+            link.latency.lower_to(link.distance.us)  # A slow replica gets no reads that could show its recovery.
+            # A router without reads leaves the voters to the rarer probes.
+            if link.up and not link.maps_in_flight and (self.reads or link in self._nearest_learners[:1]):
+                self._maps.request_map(link, now_us)
+        if self.reads or not uses_preferred:
+            self._wants_all_reports |= self._has_lost_learners()
+            self._voter_probes += periods / VOTER_PROBE_PERIODS + self.reads / VOTER_PROBE_READS
+            count = int(self._voter_probes)
+            self._voter_probes -= count
+            for link in [link for link in by_age if not link.tier and not link.maps_in_flight][:count]:
+                self.probes.start(link, now_us)
+        self._rotate()
+        self.width, self.reads, self._wants_all_learners = self._width_for_reads(), 0, False
+
+    def _rotate(self) -> None:
+        """Move a learner to the end of the order, so that the router visits all equally near learners over time."""
+        self._unrotated_reads += self.reads
+        movable = self._nearest_learners[1:] if self.has_watches else self._nearest_learners  # Watches use the first.
+        if movable and self._unrotated_reads >= ROTATION_READS_MIN:
+            self._unrotated_reads = 0
+            self._order.remove(movable[0])
+            self._order.append(movable[0])
+
+
+def _least_distance_us(links: list[Link]) -> int:
+    return min([link.distance.us for link in links], default=UNMEASURED_US)

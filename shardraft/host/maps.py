@@ -1,0 +1,40 @@
+"""Replies to requests for the shard map. A client that already has the same reply gets only a confirmation."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+import attrs
+
+from shardraft.host.context import HostContext
+from shardraft.requests import MapReply, MapRequest, SameMapReply
+from shardraft.shards.shard_map import ShardMap
+
+
+class MapReplies:
+    """Caches the current ``MapReply``. Its digest depends only on its contents, so equal replies of hosts share it."""
+
+    def __init__(self, context: HostContext) -> None:
+        self._tree = context.tree
+        self._levels = context.levels
+        self._value_bytes_max = context.config.limits.value_bytes_max
+        self._reply: MapReply | None = None
+        self._descendants = context.tree.feed.descendants
+        self._map_digest = 0
+
+    def reply_to(self, request: MapRequest, shard_map: ShardMap) -> MapReply | SameMapReply:
+        reply, level, descendants = self._reply, self._levels.in_use, self._tree.feed.descendants
+        if reply is None or reply.shard_map is not shard_map:
+            reply, self._map_digest = None, _digest(shard_map)
+        if reply is None or reply.feature_level != level or descendants is not self._descendants:
+            learners, self._descendants = self._tree.learner_addresses(), descendants
+            digest = _digest((self._map_digest, learners, self._value_bytes_max, level))
+            reply = self._reply = MapReply(0, shard_map, learners, self._value_bytes_max, level, digest)
+        if request.digest == reply.digest:
+            return SameMapReply(request.request_id)
+        return attrs.evolve(reply, request_id=request.request_id)
+
+
+def _digest(value: object) -> int:
+    """Return a digest that is never 0, and small enough for compiled code to treat as a machine integer."""
+    return int.from_bytes(blake2b(repr(value).encode(), digest_size=7).digest(), "little") + 1

@@ -1,0 +1,177 @@
+"""Connecting on demand, probing, and hedged reads."""
+
+import pytest
+
+from shardraft.errors import Unavailable
+from shardraft.kv.commands import ADD
+from shardraft.levels import FEATURE_LEVEL
+from shardraft.requests import Consistency, MapRequest, ReadRequest
+from shardraft_router.core import RouterLimits
+from shardraft_router.core.routing.links import SLOW_LEADER_US
+from shardraft_router.core.routing.probes import PAUSED_WAIT_US
+from shardraft_router.core.routing.ranking import FIRST_PROBES_MAX
+from shardraft_router.core.routing.replicas import LACKING_AVOID_US_MAX
+from shardraft_router.core.routing.round_trips import QUEUEING_US_MAX, SLOW_REPLIES, RecentMinimum
+from shardraft_router.core.transactions.runs import TransactionRun
+from tests.router.cluster import FakeCluster, World, at, learner_at
+from tests.router.scanning import start_scan
+from tests.router.test_core_demands import TreeCluster, read
+
+KEYS = [b"key %02d" % number for number in range(20)]
+
+
+def stale_read(world):
+    call = world.read(KEYS[0], stale=True)
+    world.settle()
+    return call
+
+
+def test_one_read_needs_one_endpoint_and_the_leader():
+    used = set()
+    for seed in range(20):
+        world = World(FakeCluster(hosts=12, shards=1), endpoints=map(at, range(1, 13)), seed=seed)
+        call = world.read(b"key")
+        world.pass_time(1)
+        assert call.served_by == at(1)
+        assert len(world.connected) <= 2
+        used |= set(world.connected)
+    assert len(used) > 6
+
+
+def test_the_other_voters_are_connected_before_a_silent_leader_is_given_up():
+    world = World(FakeCluster(shards=1))
+    world.lose = lambda endpoint, request: isinstance(request, ReadRequest)
+    world.read(b"key")
+    world.pass_time(SLOW_LEADER_US / 1e6)
+    assert set(world.connected) == {at(1), at(2), at(3)}
+
+
+def test_a_former_leader_that_never_connects_delays_a_call_briefly():
+    world = World(FakeCluster(shards=1), endpoints=[at(2)])
+    world.cluster.lead(3)
+    world.unreachable.add(at(1))
+    call = world.read(b"key")
+    world.pass_time(SLOW_LEADER_US / 1e6)
+    assert call.served_by == at(3)
+
+
+def test_a_router_whose_endpoint_dies_settles_on_another_host():
+    world = World(FakeCluster(shards=1))
+    world.settle()
+    world.kill(at(1))
+    world.pass_time(1)
+    assert len(world.connected) == 1
+
+
+def test_a_first_addition_through_a_learner_fetches_the_feature_level():
+    world = World(FakeCluster(shards=1, learners={11: 1}), endpoints=[learner_at(11)])
+    world.cluster.feature_level = FEATURE_LEVEL
+    world.core.additions.add(b"counter", 1, 0, world.deadline(), False)
+    world.pass_time(1)
+    assert [batch.kinds for batch in world.cluster.batches] == [bytes([ADD])]
+
+
+def test_a_learner_without_the_data_neither_slows_nor_throttles_reads():
+    cluster = TreeCluster(set(), False)
+    cluster.learners = cluster.learners[:1]
+    world = World(cluster, limits=RouterLimits(fallback_burst_max=1, fallbacks_per_second=1))
+    is_new = lambda endpoint, request: endpoint == learner_at(11) and isinstance(request, ReadRequest)  # noqa: E731
+    world.refuse = lambda *sent: Unavailable("it has not caught up") if is_new(*sent) else None
+    for _ in range(120):
+        assert all(read(world).served_by for _ in range(5))
+        world.pass_time(1)
+    assert sum(is_new(*sent) for sent in world.sent) <= 10
+    world.refuse = lambda *sent: None
+    world.pass_time(LACKING_AVOID_US_MAX / 1e6)
+    assert read(world).tier == 1
+
+
+def test_probes_of_many_unreachable_learners_are_paced():
+    world = World(FakeCluster(shards=1, learners=dict.fromkeys(range(100, 300), 1)))
+    world.unreachable = {learner.endpoint for learner in world.cluster.learners}
+    call = stale_read(world)
+    world.pass_time(0.5)
+    assert call.served_by
+    assert len(world.unreachable.intersection(world.wanted)) == FIRST_PROBES_MAX
+
+
+def test_after_a_pause_of_the_driver_a_read_waits_briefly_for_probes():
+    world = World(FakeCluster(shards=1, learners={11: 1, 12: 1}))
+    world.lose = lambda endpoint, request: endpoint == learner_at(12) and isinstance(request, MapRequest)
+    stale_read(world)
+    world.pass_time(0.5)
+    world.core.resumed(world.now_us)
+    call = stale_read(world)
+    assert not call.done
+    world.pass_time(PAUSED_WAIT_US / 1e6)
+    assert call.served_by == learner_at(11)
+
+
+@pytest.mark.parametrize(("took_us", "expected_us"), [(QUEUEING_US_MAX, 500), (200_000, 200_000)])
+def test_a_distance_rises_with_a_longer_route_but_not_with_load(took_us, expected_us):
+    distance = RecentMinimum(QUEUEING_US_MAX)
+    distance.add(0, 500)
+    for second in range(1, SLOW_REPLIES + 1):
+        assert distance.us == 500
+        distance.add(second * 10**6, second * 10**6 + took_us)
+    assert distance.us == expected_us
+
+
+def silent_tree(**limits):
+    world = World(FakeCluster(learners={11: 1, 12: 1}), limits=RouterLimits(**limits)).ready()
+    world.core.put_many(KEYS, KEYS, world.deadline())
+    stale_read(world)
+    world.holding = True
+    return world
+
+
+@pytest.mark.parametrize("winner", [0, 1])
+def test_either_reply_completes_a_hedged_read(winner):
+    world = silent_tree()
+    call = stale_read(world)
+    world.pass_time(RouterLimits().hedge_ms_min / 1000)
+    first, second = world.outbox[winner], world.outbox[1 - winner]
+    world.deliver(*first)
+    world.deliver(*second)
+    assert first[0] != second[0]
+    assert (call.served_by, call.values) == (first[0], [KEYS[0]])
+
+
+@pytest.mark.parametrize("ordered", [True, False])
+@pytest.mark.parametrize("step", [1, -1])
+def test_a_hedged_scan_returns_each_key_once(ordered, step):
+    world, keys = silent_tree(), []
+    scan = start_scan(
+        world.core, prefix=b"", start=None, end=None, limit=None, ordered=ordered, consistency=Consistency.STALE
+    )
+    scan.step(world.deadline())
+    world.settle()
+    originals = len(world.outbox)
+    world.pass_time(0.3)
+    assert len(world.outbox) > originals
+    world.outbox, world.holding = world.outbox[::step], False
+    while not scan.finished:
+        world.settle()
+        if scan.step(world.deadline()) is None:
+            keys += [row[0] for row in scan.take_rows()]
+    assert sorted(keys) == KEYS
+
+
+def test_hedged_reads_have_a_budget():
+    world = silent_tree(fallback_burst_max=1, fallbacks_per_second=1)
+    stale_read(world)
+    world.pass_time(0.9)
+    assert len(world.outbox) == 2
+
+
+def test_a_transaction_waits_for_the_feature_level_before_it_validates_absent_keys():
+    world = World(FakeCluster(shards=1, learners={11: 1}), endpoints=[learner_at(11)])
+    world.cluster.feature_level = FEATURE_LEVEL
+    world.settle()
+    run = TransactionRun(world.core.transactions, world.deadline(), lambda: world.now_us, lambda: None)
+    run.begin()
+    for key in KEYS[:2]:
+        run.workspace.record_read(key, None, 0)
+    world.core.tasks.spawn(run.commit())
+    world.pass_time(1)
+    assert [request.consistency for _, request in world.sent] == [Consistency.SNAPSHOT]
