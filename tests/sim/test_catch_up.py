@@ -2,6 +2,7 @@
 
 import pytest
 
+from shardraft.host.reads.proofs import DISTANT_US
 from tests.sim.catch_up_scenarios import SCENARIOS, cluster_before_its_learners, serves, slow_down
 from tests.sim.cluster import Cluster
 
@@ -71,3 +72,35 @@ def test_a_split_keeps_a_learner_ready_and_its_new_shard_needs_no_leader():
     cluster.restart(learner)
     cluster.run(seconds=0.1)
     assert serves(cluster, learner)
+
+
+def below_a_cut_off_parent():
+    cluster = cluster_before_its_learners()
+    parent, child = cluster.learners()
+    cluster.restart(parent)
+    cluster.run(seconds=1)
+    for voter in cluster.members():
+        cluster.cut_one_way(voter, parent, child)
+    return cluster, child
+
+
+def test_an_empty_replica_of_an_earlier_version_gets_a_mark():
+    cluster, child = below_a_cut_off_parent()
+    store = cluster.world.invariants.stores[child]
+    store.save_shard_map(cluster.world.shard_map)
+    store.marks.clear()
+    for _ in range(2):
+        cluster.restart(child)
+        cluster.run(seconds=1)
+        assert cluster.host(child).replicas[1].machine.last_applied
+        assert not serves(cluster, child)
+        cluster.crash(child)
+
+
+def test_an_outage_while_a_learner_joins_is_not_taken_for_distance():
+    cluster, child = below_a_cut_off_parent()
+    cluster.restart(child)
+    cluster.run(seconds=2)
+    cluster.heal()
+    cluster.settle()
+    assert cluster.host(child).proofs._shards[1].round_trip_us < DISTANT_US

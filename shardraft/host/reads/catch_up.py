@@ -29,9 +29,15 @@ class CatchUp:
         self._readiness = context.readiness
         self._parent_indexes: dict[ShardId, Index] = {}
         """For each unmarked replica of a learner, its parent's commit index when it first streamed entries."""
+        empty: list[tuple[ShardId, Index]] = []
         for shard, replica in self._replicas.items():
             # A replica of an earlier version has no mark, and serves unless it is empty.
-            replica.readable_from = marks.get(shard, 0 if replica.log.last_index else NOT_CAUGHT_UP)
+            if shard in marks or replica.log.last_index:
+                replica.readable_from = marks.get(shard, 0)
+            else:
+                empty.append((shard, NOT_CAUGHT_UP))
+        if empty:
+            self._lifecycle.commands.append(MarkReplicas(tuple(empty)))
 
     def turn(self, now_us: int) -> None:
         """Mark the replicas that have caught up. Call this after ``Proofs.answer``."""
@@ -55,7 +61,8 @@ class CatchUp:
         """Let a learner serve. It waits for the disk, because it must serve again if it restarts without a parent."""
         if self._learner is not None:
             for shard, index in event.marks:
-                self._replicas[shard].readable_from = index
+                replica = self._replicas[shard]
+                replica.readable_from = min(replica.readable_from, index)
             self._readiness.has_had_all_shards()
 
     def _required_index(self, replica: Replica, now_us: int) -> Index:

@@ -216,6 +216,11 @@ class _ShardProofs:
             self.may_ask |= waiter.lacks_proof
         self.due_us = 0
 
+    @property
+    def is_measured(self) -> bool:
+        """Whether ``round_trip_us`` is reliable. A single long round trip may have been an outage."""
+        return self.round_trip_us < DISTANT_US or len(self._round_trips_us) > 1
+
     def _measure(self, took_us: int) -> None:
         recent = self._round_trips_us
         recent.append(min(took_us, ROUND_TRIP_US_MAX))
@@ -336,9 +341,10 @@ class Proofs:
     def first_index(self, replica: Replica, now_us: int) -> Index:
         """Return the shard's commit index at some time after ``replica`` was built, or else request it and return 0."""
         shard = self._of(replica)
-        if not shard.first_index:
-            self._ask_ahead(shard, 0, now_us)
-        return shard.first_index
+        if shard.first_index and shard.is_measured:
+            return shard.first_index
+        self._ask_ahead(shard, 0, now_us)
+        return 0
 
     def keep_fresh(self, replica: Replica, age_us_max: int | None, now_us: int) -> int | None:
         """Return ``age_us``, and request a fresher proof in the background for later readers.
