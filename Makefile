@@ -57,7 +57,7 @@ help:
 	@echo "  make test-install    the README's steps in fresh environments: checkout, git URL, sdist, wheels, no compiler"
 	@echo "  make upgrade         rolling upgrades from each earlier version, and back; ROUNDS=N"
 	@echo "  make test-bank       1,000 accounts keep their total in audits and backups while processes are killed; ROUNDS=N"
-	@echo "  make test-routers    2,000 routers keep their watches and registrations while each host restarts; ROUTERS=N"
+	@echo "  make test-routers    up to 2,000 routers keep watches and registrations while each host restarts; ROUTERS=N"
 	@echo "  make test-splits     one shard on three hosts grows to 16 or more on five, under load and with kill -9"
 	@echo "  make test-partitions hosts in network namespaces with cut links; reports the longest outages; needs root"
 	@echo "  make test-mounts     hosts on small and failing disks; needs root, and skips what cannot be mounted"

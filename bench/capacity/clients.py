@@ -1,13 +1,14 @@
-"""What many mostly idle clients cost the hosts, and how their reads spread over learners. All settings are defaults."""
+"""What many mostly idle clients cost the hosts, and how their reads spread over learners."""
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
 import resource
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from statistics import mean, median
 
@@ -17,6 +18,8 @@ from shardraft_router import Router, Stale, open_router
 
 SETTLE_SECONDS = 3
 """The time for groups to become quiescent after a write, and for new routers to choose their replicas."""
+_OPENING_MAX = 50
+_POLLS_PER_ROUTER = 50
 
 
 def raise_file_limit() -> None:
@@ -27,6 +30,30 @@ def raise_file_limit() -> None:
 
 async def add_router(stack: AsyncExitStack, endpoint: str) -> Router:
     return await stack.enter_async_context(open_router(endpoint, timeout_seconds=TIMEOUT_SECONDS))
+
+
+@asynccontextmanager
+async def many_routers(
+    endpoint: str, count: int, prepare: Callable[[int, Router, AsyncExitStack], Awaitable[object]]
+) -> AsyncIterator[None]:
+    """Keep ``count`` routers open. ``prepare`` gets the number of each, the router, and a stack that closes with it."""
+    stacks = [AsyncExitStack() for _ in range(count)]
+    slots = asyncio.Semaphore(_OPENING_MAX)
+
+    async def start(number: int, stack: AsyncExitStack) -> None:
+        await asyncio.sleep(number / 100)  # Separate programs do not poll and renew in step.
+        async with slots:
+            await prepare(number, await add_router(stack, endpoint), stack)
+
+    gc.disable()  # A full collection would pause all routers at once, which separate programs never do.
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            for number, stack in enumerate(stacks):
+                tasks.create_task(start(number, stack))
+        yield
+    finally:
+        gc.enable()
+        await asyncio.gather(*[stack.aclose() for stack in stacks])
 
 
 async def read_steadily(routers: Sequence[Router], period_seconds: float, seconds: float) -> Counter[str]:
@@ -79,30 +106,34 @@ async def _relative_put_cost(running: AsyncCluster, writer: Router, seconds: flo
 
 async def put_costs(counts: Sequence[int], rounds: int, seconds: float) -> dict[int, tuple[float, float]]:
     """Return the factors by which each number of idle polls at one host raises its ``_relative_put_cost``."""
+
+    async def poll(number: int, router: Router, own: AsyncExitStack) -> None:
+        # A router merges its watches into one poll, but each in-memory replica polls like a separate program.
+        router.prefer(running.endpoint_of(1))
+        for each in range(_POLLS_PER_ROUTER):
+            await own.enter_async_context(router.open_replica(f"flags/{number}/{each}/", age_seconds_max=60))
+
     costs = {}
     async with _idle_cluster() as (running, stack):
-        writer, watcher = [await add_router(stack, running.endpoint) for _ in range(2)]
-        watcher.prefer(running.endpoint_of(1))
-        opened = 0
+        writer = await add_router(stack, running.endpoint)
         for count in (0, *counts):
-            # A router merges its watches into one poll, but each in-memory replica polls like a separate program.
-            for number in range(opened, count):
-                await stack.enter_async_context(watcher.open_replica(f"flags/{number}/", age_seconds_max=60))
-            opened = count
-            samples = [await _relative_put_cost(running, writer, seconds) for _ in range(rounds)]
+            async with many_routers(running.endpoint, count // _POLLS_PER_ROUTER, poll):
+                samples = [await _relative_put_cost(running, writer, seconds) for _ in range(rounds)]
             costs[count] = [median(column) for column in zip(*samples, strict=True)]
     return {count: (costs[count][0] / costs[0][0], costs[count][1] / costs[0][1]) for count in counts}
 
 
 async def watcher_cost(routers: int, seconds: float) -> tuple[float, float]:
     """Return the share of a core that the busiest host uses without and with idle watching routers."""
-    async with _idle_cluster() as (running, stack):
+
+    async def watch(number: int, router: Router, stack: AsyncExitStack) -> None:
+        await stack.enter_async_context(router.watch(prefix=f"config/{number}/"))
+
+    async with _idle_cluster() as (running, _):
         idle = await _cores(running, seconds)
-        for number in range(routers):
-            router = await add_router(stack, running.endpoint)
-            await stack.enter_async_context(router.watch(prefix=f"config/{number}/"))
-        await asyncio.sleep(SETTLE_SECONDS)
-        return max(idle), max(await _cores(running, seconds))
+        async with many_routers(running.endpoint, routers, watch):
+            await asyncio.sleep(SETTLE_SECONDS)
+            return max(idle), max(await _cores(running, seconds))
 
 
 async def reader_cost(routers: int, seconds: float) -> tuple[float, float]:

@@ -55,7 +55,7 @@ def main(arguments: list[str] | None = None) -> None:
     clients.raise_file_limit()
     report = Report("hosts", options.out)
     if "idle-watches" in options.only:
-        for count, (added, total) in asyncio.run(clients.put_costs((200, 2_000), rounds, seconds)).items():
+        for count, (added, total) in asyncio.run(clients.put_costs((200, 2_000), rounds, 2 * seconds)).items():
             report.add_figure(f"a host's CPU per put with {count:,} idle watches, against none", added, "times", "1.2")
             report.add_figure(f"the same for one writer, including the {count:,} polls per second", total, "times")
     if "idle-routers" in options.only:
