@@ -102,6 +102,7 @@ def test_both_clients_work_after_a_second_import():
     program = """
 import sys
 from unittest import mock
+sys.modules.pop("typing", None)  # Some versions of Python have not imported it at this point.
 with mock.patch.dict(sys.modules):
     import shardraft_router.blocking, shardraft_router.shared_router
 import anyio, shardraft

@@ -13,7 +13,7 @@ import os
 import socket
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import anyio
 from anyio.abc import ByteStream, SocketAttribute
@@ -128,37 +128,43 @@ class SocketChannel:
         return self._waiting + unsent_bytes(self._socket.fileno())
 
 
-class EventLoop(Waiting, Protocol):
-    """The operations that ``AsyncDriver`` needs from trio or asyncio.
+# After a second import, ``Waiting`` may be from an earlier copy of ``typing``, and cannot be combined with this
+# ``Protocol`` at run time (compiling/reimports.py).
+if TYPE_CHECKING:
 
-    A Ctrl-C that interrupts a spawned task, or one of its ``guarded`` children, is raised in the main task instead.
-    """
+    class EventLoop(Waiting, Protocol):
+        """The operations that ``AsyncDriver`` needs from trio or asyncio.
 
-    def spawn(self, main: Callable[[], Awaitable[None]]) -> None:
-        """Run ``main``, which raises nothing but cancellation and Ctrl-C, in a task that belongs to no task group."""
-        ...
+        A Ctrl-C that interrupts a spawned task, or one of its ``guarded`` children, is raised in the main task instead.
+        """
 
-    def guarded(self, child: Child) -> Child:
-        """Wrap ``child``, a task function that ``main`` starts, so that Ctrl-C is normally not raised in it."""
-        ...
+        def spawn(self, main: Callable[[], Awaitable[None]]) -> None:
+            """Run ``main``, which raises nothing but cancellation and Ctrl-C, in a task that belongs to no
+            task group.
+            """
+            ...
 
-    def interrupt(self) -> None:
-        """Forward a Ctrl-C that was raised in an unguarded task to the main task."""
-        ...
+        def guarded(self, child: Child) -> Child:
+            """Wrap ``child``, a task function that ``main`` starts, so that Ctrl-C is normally not raised in it."""
+            ...
 
-    def channel(self, stream: ByteStream) -> Channel:
-        """Return the fastest ``Channel`` that this event loop supports for ``stream``."""
-        ...
+        def interrupt(self) -> None:
+            """Forward a Ctrl-C that was raised in an unguarded task to the main task."""
+            ...
 
-    def awaited(self) -> list[Awaited]:
-        """Return the calls and signals that tasks are waiting for."""
-        ...
+        def channel(self, stream: ByteStream) -> Channel:
+            """Return the fastest ``Channel`` that this event loop supports for ``stream``."""
+            ...
 
-    def lease_scope(self) -> LeaseScope: ...
+        def awaited(self) -> list[Awaited]:
+            """Return the calls and signals that tasks are waiting for."""
+            ...
 
-    def call_soon(self, callback: Callable[[], object]) -> None:
-        """Run ``callback`` in this loop, from any thread. Raises RuntimeError if the loop is closed."""
-        ...
+        def lease_scope(self) -> LeaseScope: ...
+
+        def call_soon(self, callback: Callable[[], object]) -> None:
+            """Run ``callback`` in this loop, from any thread. Raises RuntimeError if the loop is closed."""
+            ...
 
 
 class AsyncioWaiting:
