@@ -117,6 +117,19 @@ def test_a_distance_rises_with_a_longer_route_but_not_with_load(took_us, expecte
     assert distance.us == expected_us
 
 
+def test_a_learner_that_a_busy_client_measures_late_still_replaces_the_voters():
+    world = World(FakeCluster(shards=1))
+    stale_read(world)
+
+    def lag(endpoint, request):
+        world.now_us += 25_000
+        return False
+
+    world.lose, world.cluster.learners = lag, FakeCluster(learners={11: 1}).learners
+    tiers = [stale_read(world).tier for _ in range(400)]
+    assert set(tiers[-100:]) == {1}
+
+
 def silent_tree(**limits):
     world = World(FakeCluster(learners={11: 1, 12: 1}), limits=RouterLimits(**limits)).ready()
     world.core.put_many(KEYS, KEYS, world.deadline())

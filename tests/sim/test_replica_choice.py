@@ -12,6 +12,7 @@ from shardraft.sim.run import Simulation
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import Demand
 from shardraft_router.core.routing.links import UNUSED_US_MAX
+from shardraft_router.core.routing.replicas import PREFERRED_SURVEY_DELAY_US
 from tests.sim.cluster import Cluster
 from tests.sim.test_watches import requests_to
 
@@ -145,6 +146,17 @@ def test_the_watches_of_routers_with_one_endpoint_spread(learners, seed, nodes):
     polls = [requests_to(cluster, node, ChangesRequest) for node in nodes]
     cluster.run(seconds=1)
     assert all(3 <= len(each) <= 20 for each in polls)
+
+
+def test_a_router_with_a_preferred_learner_looks_for_an_alternative_only_later():
+    cluster = tree(2)
+    client = client_in(cluster, seeds=[101])
+    client.core.prefer(cluster.process(101).endpoint)
+    read(cluster, client, 10, pause=1)
+    assert not client.core.learners
+    cluster.run(seconds=PREFERRED_SURVEY_DELAY_US[1] / 1e6)
+    cluster.crash(*VOTERS, 101)
+    assert read(cluster, client) == {102: 1}
 
 
 def test_learners_join_a_random_world_with_regions():

@@ -10,6 +10,8 @@ from shardraft_router.core.routing.round_trips import NEAR_US, QUEUEING_US_MAX, 
 
 SAMPLES_MAX: Final = 3
 """The most map requests of one probe. The first reply that shows a replica to be near ends its probe."""
+DOUBTFUL_SAMPLES_MAX: Final = 8
+"""The same for a learner whose round trips are so short that load alone could explain them."""
 PROBE_US_MAX: Final = 10_000_000
 """A probe is abandoned after this long. The driver reports most failures much sooner."""
 PAUSED_WAIT_US: Final = 10_000
@@ -49,7 +51,9 @@ class Probes:
             if link.state is not LinkState.DOWN and now_us < probe.began_us + PROBE_US_MAX:
                 if not link.up or link.maps_in_flight:
                     continue
-                if link.distance.us > NEAR_US and link.map_requests - probe.earlier_requests < SAMPLES_MAX:
+                is_doubtful = link.tier > 0 and link.distance.us <= NEAR_US + QUEUEING_US_MAX
+                samples_max = DOUBTFUL_SAMPLES_MAX if is_doubtful else SAMPLES_MAX
+                if link.distance.us > NEAR_US and link.map_requests - probe.earlier_requests < samples_max:
                     self._maps.request_map(link, now_us)
                     continue
             del self.running[link]

@@ -10,7 +10,7 @@ from shardraft_router.core.routing.learners import LearnerReports
 from shardraft_router.core.routing.links import Link, Links
 from shardraft_router.core.routing.maps import MapSource
 from shardraft_router.core.routing.probes import Probes
-from shardraft_router.core.routing.round_trips import NEAR_US, UNMEASURED_US, near_limit_us
+from shardraft_router.core.routing.round_trips import NEAR_US, QUEUEING_US_MAX, UNMEASURED_US, near_limit_us
 
 LEARNERS_MIN: Final = 4
 """The number of learners that a router with few reads stays connected to."""
@@ -66,6 +66,8 @@ class Ranking:
         """The links that the survey has probed. They stay connected until it ends, since reads may need them."""
         self._survey_began_us = -1
         self._review_us = 0
+        self._load_us = 0
+        """The delay that load adds to reads. It delays probes as much, so it widens the range of equal distances."""
         self._refresh_us = 0
         self._first_probes = FIRST_PROBES_MAX
         self._voter_probes = 0.0
@@ -118,6 +120,8 @@ class Ranking:
         if self.is_surveyed and now_us >= self._refresh_us:
             self._refresh(now_us, uses_preferred)
         self.width = max(self.width, self._width_for_reads())
+        if now_us >= self._review_us:
+            self._review_latencies()
         self._rank(now_us)
         if now_us >= self._review_us:
             self._review_us = now_us + _REVIEW_US
@@ -131,6 +135,18 @@ class Ranking:
 
     # --- ranking
 
+    def _review_latencies(self) -> None:
+        # Judge load at the very nearest replicas. One that was admitted because of load must not keep itself admitted.
+        measured = [link for link in self._order if not link.reason and link.distance.us < UNMEASURED_US]
+        limit_us = near_limit_us(_least_distance_us(measured))
+        delays_us = [_delay_us(link) for link in measured if link.distance.us <= limit_us]
+        self._load_us = min(sum(delays_us) // max(1, len(delays_us)), QUEUEING_US_MAX)
+        # A replica that is skipped for being slow gets no reads that could show its recovery.
+        nearest = self.groups[0] if self.groups else []
+        least_delay_us = min([_delay_us(link) for link in nearest if link.up], default=0)
+        for link in nearest:
+            link.latency.lower_to(link.distance.us + least_delay_us)
+
     def _rank(self, now_us: int) -> None:
         replicas = dict.fromkeys([*self.reports.links(), *self._links.voter_links()])
         order = self._order = [link for link in self._order if link in replicas]
@@ -141,7 +157,7 @@ class Ranking:
         groups: list[list[Link]] = []
         left = [link for link in order if not link.reason]
         while left:
-            limit_us = near_limit_us(min([link.distance.us for link in left]))
+            limit_us = near_limit_us(min([link.distance.us for link in left])) + self._load_us
             near = [link for link in left if link.distance.us <= limit_us]
             left = [link for link in left if link.distance.us > limit_us]
             groups += [[link for link in near if link.tier], [link for link in near if not link.tier]]
@@ -223,7 +239,6 @@ class Ranking:
         self._refresh_us = now_us + self._period_us
         by_age = sorted(self._order, key=lambda link: link.probed_us)
         for link in by_age:
-            link.latency.lower_to(link.distance.us)  # A slow replica gets no reads that could show its recovery.
             # A router without reads leaves the voters to the rarer probes.
             if link.up and not link.maps_in_flight and (self.reads or link in self._nearest_learners[:1]):
                 self._maps.request_map(link, now_us)
@@ -249,3 +264,7 @@ class Ranking:
 
 def _least_distance_us(links: list[Link]) -> int:
     return min([link.distance.us for link in links], default=UNMEASURED_US)
+
+
+def _delay_us(link: Link) -> int:
+    return max(0, link.latency.us - link.distance.us)

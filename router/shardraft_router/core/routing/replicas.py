@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from shardraft.types import NO_HOST, HostId, ShardId
+from shardraft.types import NEVER_US, NO_HOST, HostId, ShardId
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.routing.links import Link, Links, LinkState
@@ -23,6 +23,10 @@ CONNECT_WAIT_US: Final = 200_000
 LACKING_AVOID_US_MIN: Final = 100_000
 LACKING_AVOID_US_MAX: Final = 30_000_000
 """How long a replica is tried last because it does not serve a shard, as while it receives its first copy."""
+SEED_SURVEY_DELAY_US: Final = 100_000
+"""If a seed answers the first read, the survey starts with the next read or after this long. A command needs none."""
+PREFERRED_SURVEY_DELAY_US: Final = (20_000_000, 60_000_000)
+"""While the preferred replica answers, the survey only prepares for failover, so it starts after a random delay."""
 HEDGE_ROUND_TRIPS: Final = 4
 """A read is hedged after this many of its replica's usual round trips."""
 PREFERRED_HEDGE_FACTOR: Final = 10
@@ -57,6 +61,7 @@ class Replicas:
         self._exchange = exchange
         self._rotation = 0
         self._has_answered = False
+        self._survey_due_us = NEVER_US
         self._behind: dict[ShardId, dict[str, int]] = {}
         self.ranking = Ranking(links, maps, exchange)
         self.needed = False
@@ -89,6 +94,10 @@ class Replicas:
         return self.ranking.wanted() + ([] if self.preferred is None else [self.preferred])
 
     def update(self, now_us: int) -> None:
+        if now_us >= self._survey_due_us:
+            self.ranking.begin_survey(now_us)
+        else:
+            self._exchange.wake_at(self._survey_due_us)
         self.ranking.update(now_us, self.preferred is not None and self.preferred.up)
 
     # --- choosing
@@ -101,9 +110,7 @@ class Replicas:
         link = self._preferred_for(search, now_us)
         if not ranking.is_surveyed:
             link = link or self._seed_for(search, now_us)
-            # A program that reads only once needs no other replica.
-            if link is None or self._has_answered or search.is_watch:
-                ranking.begin_survey(now_us)
+            self._schedule_survey(link, now_us)
         search.is_waiting = True
         if link is not None:
             return link if link.up else None
@@ -121,16 +128,26 @@ class Replicas:
     def choose_connected(self, search: Search, now_us: int) -> Link | None:
         """Like ``choose``, for the fast path. Returns None if the choice needs a connection or a new ranking."""
         ranking = self.ranking
-        if not ranking.is_surveyed or ranking.is_outdated:
-            return None
-        link = self._preferred_for(search, now_us)
+        link = self._preferred_for(search, now_us) if self.needed else None
         if link is not None:
             return link if link.up else None
+        if not ranking.is_surveyed or ranking.is_outdated:
+            return None
         for group in ranking.groups:
             candidates = self._candidates(group, search, now_us, True)
             if candidates:
                 return self._next_of(candidates, now_us) if all(each.up for each in candidates) else None
         return None
+
+    def _schedule_survey(self, chosen: Link | None, now_us: int) -> None:
+        if chosen is None or (chosen is not self.preferred and self._has_answered):
+            self.ranking.begin_survey(now_us)
+        elif self._survey_due_us == NEVER_US:
+            delay_us = SEED_SURVEY_DELAY_US
+            if chosen is self.preferred:
+                delay_us = self._exchange.random.randrange(*PREFERRED_SURVEY_DELAY_US)
+            self._survey_due_us = now_us + delay_us
+            self._exchange.wake_at(self._survey_due_us)
 
     def _preferred_for(self, search: Search, now_us: int) -> Link | None:
         link = self.preferred
@@ -192,7 +209,7 @@ class Replicas:
             if len(ready) > 1:
                 self._rotation += 1
             latency_us = _known_us(link.latency.us)
-            if latency_us <= NEAR_US or latency_us <= 2 * min([each.latency.us for each in ready]):
+            if latency_us <= 2 * NEAR_US or latency_us <= 2 * (NEAR_US + min([each.latency.us for each in ready])):
                 link.used_us = now_us
                 return link
 
