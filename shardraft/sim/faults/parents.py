@@ -139,9 +139,11 @@ class ParentFaults:
 
         They need not if other kinds of faults are injected, which may prevent that; if there are upgrades, which
         restart processes and run versions that do not replace a failed parent; or if there is only one voter, which has
-        no substitute.
+        no substitute. The time limits also assume short links.
         """
         options = self._world.options
+        if options.regions:
+            return False
         return all(kind in KINDS for kind in options.kinds or ()) and options.hosts > 1 and not options.upgrades
 
     def _check_healed(self, learner: Process, before: dict[ShardId, HostId], lost: HostId, *, is_stale: bool) -> None:

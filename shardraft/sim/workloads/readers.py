@@ -138,12 +138,13 @@ class ReplicaReaders:
     def require_proofs(self) -> None:
         """Check that after healing every learner can serve a linearizable read itself."""
         world, client = self.world, self._programs[0].client
+        timeout_us = 5_000_000 if world.options.regions else 1_000_000
         for learner in world.learners():
             client.core.prefer(learner.endpoint)
             for _ in range(_ATTEMPTS_AFTER_HEALING):
-                call = client.core.read(HOT_KEYS[0], Demand(0), client.clock.now_us() + 1_000_000)
+                call = client.core.read(HOT_KEYS[0], Demand(0), client.clock.now_us() + timeout_us)
                 client.pump()
-                world.run(0.2)
+                world.run(1.5 if world.options.regions else 0.2)
                 if call.served_by == learner.endpoint:
                     break
             else:
