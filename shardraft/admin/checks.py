@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from shardraft.admin.procedure import listed
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.placement.domains import Domains
-from shardraft.placement.planner import admitted_drains, hosts_needed
+from shardraft.placement.draft import Draft, admitted_drains, hosts_needed
 from shardraft.placement.state import ClusterState, HostState, ShardState
 from shardraft.reporting import counted
 from shardraft.requests.admin import named
@@ -59,11 +59,12 @@ def check_maintenance(state: ClusterState, hosts: Sequence[HostId]) -> None:
 
 def drain_warnings(state: ClusterState, hosts: Sequence[HostId]) -> list[str]:
     """Return a warning if the hosts that can take over from ``hosts`` would hold a majority in one failure domain."""
-    domains, changes = Domains(state), []
+    domains, draft, changes = Domains(state), Draft(state), []
     usable = [host for host, each in state.hosts.items() if each.answers and not (each.drain or each.away_ms)]
     for shard in shards_on(state, *hosts):
         voters = {*shard.voters} - {*hosts}
-        while len(voters) < len(shard.voters) and (free := {*usable} - voters - {*hosts}):
+        with_space = {host for host in usable if draft.has_space(host, shard.size_bytes)}
+        while len(voters) < len(shard.voters) and (free := with_space - voters - {*hosts}):
             voters.add(min([(domains.shared_pairs([*voters, host]), host) for host in free])[1])
         changes.append((shard, voters))
     return _majority_warnings(domains, changes)

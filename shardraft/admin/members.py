@@ -26,6 +26,7 @@ from shardraft.admin.procedure import (
 from shardraft.admin.redundancy import removal_warnings
 from shardraft.admin.view import ClusterView, ShardView, change_of, view_of
 from shardraft.errors import Conflict, DeadlineExceeded, InvalidArgument, ShardraftError
+from shardraft.placement.domains import Domains
 from shardraft.placement.state import ClusterState, state_of
 from shardraft.reporting import line_of
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
@@ -127,6 +128,14 @@ def change_hosts(
     return tuple(rollout.results)
 
 
+def substitute_host(state: ClusterState, stay: Sequence[HostId], others: Sequence[HostId], shard: ShardId) -> HostId:
+    """Return one of ``others`` whose failure domain has the fewest voters in ``stay``. Shards spread over equals."""
+    domains, known = Domains(state), [host for host in stay if host in state.hosts]
+    pairs = {host: domains.shared_pairs([*known, host]) for host in others}
+    best = [host for host in others if pairs[host] == min(pairs.values())]
+    return best[shard % len(best)]
+
+
 def _view() -> Procedure[ClusterView]:
     """Return the cluster view. Fetches new shard maps first, as the router's may lack a host that has just joined."""
     deadline_us = yield from new_deadline()
@@ -225,6 +234,7 @@ class _Rollout:
     ) -> None:
         self._change = change
         self._is_for_all_shards = is_for_all_shards
+        self._planner = planner
         self._is_planner_on = planner is not None and not planner.is_off
         self._usable = (
             [each.host for each in planner.hosts.values() if each.answers and not each.drain] if planner else []
@@ -296,8 +306,9 @@ class _Rollout:
         others = [host for host in self._usable if host not in shard.voters]
         if is_idle and remove and remove not in shard.voters:
             task.change = MemberChange(remove=remove)
-        elif is_idle and remove and add in shard.voters and others:
-            task.change = MemberChange(others[task.shard % len(others)], remove)
+        elif is_idle and remove and add in shard.voters and others and self._planner:
+            stay = [host for host in shard.voters if host != remove]
+            task.change = MemberChange(substitute_host(self._planner, stay, others, task.shard), remove)
         yield from self._request(task, may_retry=not is_idle)
 
     def _follow(self, task: _Task, shard: ShardView | None) -> Procedure[None]:

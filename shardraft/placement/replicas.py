@@ -165,9 +165,15 @@ class ReplicaPlanner:
         A missing voter returns with its machine. After such a change, the loss of one other machine would stop the
         shard even then, and could lose acknowledged writes. Only an operator may accept that, with a drain.
         """
-        domain = self._domains.new_majority(shard.voters, [*without(shard.voters, remove), *add])
-        if not domain or remove in self._draft.draining:
+        stay = without(shard.voters, remove)
+        if not self._domains.new_majority(shard.voters, [*stay, *add]):
             return ""
+        if remove in self._draft.draining:
+            # The drain command gives no warning if a host that has just started avoids the majority.
+            best = self._target(shard, stay, must_be_ready=False)
+            if best not in self._draft.starting or self._domains.new_majority(shard.voters, [*stay, best]):
+                return ""
+            return f"host {best}, which avoids a majority in one failure domain, is not ready yet"
         override = f"shardraft drain {remove}" if remove else "shardraft member add"
         return (
             "a new replica would put a majority of the voters in one failure domain: "

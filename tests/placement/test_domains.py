@@ -6,6 +6,7 @@ import attrs
 import pytest
 
 from shardraft.admin.checks import check_drain, check_maintenance, drain_warnings, member_warnings
+from shardraft.admin.members import substitute_host
 from shardraft.admin.selection import selected_hosts
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.placement.planner import describe, plan
@@ -74,6 +75,24 @@ def test_a_drain_overrides_the_rule_with_a_warning(host):
     (step,) = plan(machines("abca", "123", {3: host | {"drain": 1}}))
     assert describe(step).startswith(move(3, 4)[0])
     assert "warning: failure domain 'a' will hold a majority" in step.reason
+
+
+def test_a_drain_of_a_dead_host_waits_for_a_new_host_that_avoids_the_majority():
+    state = machines("abcad", "123", {3: DEAD | {"drain": 1}, 5: {"uptime_ms": 1}})
+    assert actions(state) == drain_warnings(state, [3]) == []
+    assert "host 5, which avoids a majority in one failure domain, is not ready yet" in waits(state)
+
+
+def test_a_drain_warns_if_the_host_in_the_right_domain_is_full():
+    state = machines("abcac", "123", {3: {"drain": 1}, 5: {"free_bytes": 80}})
+    assert actions(state) == move(3, 4)
+    assert drain_warnings(state, [3])
+
+
+def test_a_replacement_that_the_planner_has_overtaken_keeps_the_domains_apart():
+    state = machines("abcabc", "123")
+    assert {substitute_host(state, [1, 2], [4, 5, 6], shard) for shard in range(3)} == {6}
+    assert {substitute_host(state, [1], [4, 5, 6], shard) for shard in range(3)} == {5, 6}
 
 
 def test_commands_warn_only_of_a_new_majority():
