@@ -97,6 +97,33 @@ print(len(list(ThreadPoolExecutor(5).map(lambda name: getattr(shardraft, name), 
     assert run(program) == "5"
 
 
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "from shardraft_router import Change",
+        "from shardraft_router import blocking",
+        *(
+            pytest.param(f"from shardraft import {name}", marks=pytest.mark.slow)
+            for name in ("open_router", "open_local", "open_host", "gateway")
+        ),
+    ],
+)
+def test_a_package_that_imports_its_modules_is_locked_before_them(statement):
+    """Otherwise two threads could take the import locks in opposite orders."""
+    program = """
+import sys
+from importlib._bootstrap import _module_locks
+
+class Finder:
+    def find_spec(self, name, *_):
+        if name in ("shardraft.requests", "shardraft_router.core", "shardraft_router.blocking"):
+            print(*(locked for locked in _module_locks if locked.startswith(f"{name}.")))
+
+sys.meta_path.insert(0, Finder())
+"""
+    assert run(program + statement) == ""
+
+
 @pytest.mark.slow
 def test_both_clients_work_after_a_second_import():
     program = """

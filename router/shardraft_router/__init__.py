@@ -268,6 +268,10 @@ def __getattr__(name: str) -> object:
     module = _MODULE_OF.get(name)
     if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if module.startswith(__name__):
+        # Python locks a module before its package, but ``core`` imports its modules. If one thread began with such a
+        # module, two threads could take these locks in opposite orders and deadlock.
+        _import_lazily("shardraft_router.core")
     value = globals()[name] = getattr(_import_lazily(module), name)
     return value
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
+import shardraft_router.core  # noqa: F401 - Before its modules; shardraft_router.__getattr__ says why.
 from shardraft.errors import InvalidArgument
 from shardraft_router.core.arguments import Duration, iterator_of, plain, seconds_of, text_of
 

@@ -10,6 +10,7 @@ from typing import Any, Final, Self
 
 import attrs
 
+import shardraft_router.blocking  # noqa: F401 - Before its modules; shardraft_router.__getattr__ says why.
 from shardraft.embedding.attachment import CHECK_SECONDS, HostFailed
 from shardraft.embedding.connector import Connector
 from shardraft.embedding.host import EmbeddedHost, StrPath, absolute
