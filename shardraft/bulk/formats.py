@@ -25,7 +25,7 @@ LEADING_LINES_MAX: Final = 1000
 """The maximum number of lines, including blank lines, that are buffered while the format is detected."""
 _ENV_NAME: Final = re.compile(r"\.env(\.(?!(csv|tsv|json|jsonl|ndjson)$)\w+)*$")
 _LINE_ENDS: Final = ("\n", "\r")
-_COMMENT: Final = re.compile(r"[\s\ufeff]*(#(?! ?[,;|]|\t)|//|[;!] )")
+_COMMENT: Final = re.compile(r"[\s\ufeff]*(#(?![,;])|//|[;!] )")
 """Matches the start of a comment, but not a header whose first column is named "#" or has no name."""
 _ARRAY: Final = re.compile(r'\s*\[\s*([\[\]{"]|$)')
 _OBJECT: Final = re.compile(r"""[\s\ufeff]*\{\s*(["'}]|$)""")
@@ -60,6 +60,7 @@ def _recognize(text: TextIO, reading: FileReading, name: str) -> Iterator[Record
     # read. A table header further down still makes the file a table.
     is_env: bool | None = None
     is_named_env = _ENV_NAME.search(name) is not None
+    is_named_table = name.endswith((".csv", ".tsv"))
     comments = 0
     commented: tuple[TableHeader, int] | None = None
     while len(titles) - comments < TITLE_LINES_MAX and (line := _read_ahead(seen, text)):
@@ -82,10 +83,12 @@ def _recognize(text: TextIO, reading: FileReading, name: str) -> Iterator[Record
                 break
             return _records_of_json(seen, text, titles, reading, name)
         if not is_assignment and (found := _find_header(line, len(seen), commented, reading)) is not None:
-            header, number = found
-            _leave_out({above: title for above, title in titles.items() if above < number}, reading)
-            return records_of_table(header, number, _lines(seen[number:], text), reading)
+            return _records_below(found, seen, text, titles, reading)
+        if commented is not None and is_named_table:
+            break
         titles[len(seen)], commented = line.strip(), None
+    if commented is not None and is_named_table:  # The name decides, so the first row may be invalid or absent.
+        return _records_below(commented, seen, text, titles, reading)
     if reading.format is None and (is_env or is_named_env):
         whole_lines = io.StringIO("".join(seen), newline="").readlines()  # A long line was read in pieces.
         return records_of_env(_lines(whole_lines, text), reading)
@@ -97,6 +100,15 @@ def _recognize(text: TextIO, reading: FileReading, name: str) -> Iterator[Record
         )
     reading.detected_format = "an empty file"
     return iter(())
+
+
+def _records_below(
+    found: tuple[TableHeader, int], seen: list[str], text: TextIO, titles: dict[int, str], reading: FileReading
+) -> Iterator[Record | BadRecord]:
+    """Return the records of a table. ``found`` is its header, with the header's line number in ``seen``."""
+    header, number = found
+    _leave_out({above: title for above, title in titles.items() if above < number}, reading)
+    return records_of_table(header, number, _lines(seen[number:], text), reading)
 
 
 def _records_of_json(
@@ -126,7 +138,9 @@ def _find_header(
         return header, number
     if commented is None or is_other_format:
         return None
-    return commented if line.count(commented[0].delimiter) >= len(commented[0].names) - 1 else None
+    # A row may omit the columns after its key and value, or continue in the next line.
+    last_column = max(at for at, role in enumerate(commented[0].roles) if role and role.startswith(("key", "value")))
+    return commented if line.count(commented[0].delimiter) >= last_column else None
 
 
 def _refuse_other_formats(titles: dict[int, str], name: str) -> None:

@@ -16,7 +16,8 @@ JSON_DEPTH_MAX: Final = 256
 _LOOKAHEAD_CHARACTERS: Final = 1024
 _STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 _TOKEN: Final = re.compile(r'"(?:[^"\\\n]++|\\.)*+"|["\[\]{},]')
-_COMMENT: Final = re.compile(r"(?:#|//)[^\r\n]*")
+_COMMENT: Final = re.compile(r"#|//")
+_REST_OF_LINE: Final = re.compile(r"[^\r\n]*")
 _NOT_SPACE: Final = re.compile(r"[^\s\ufeff\x1a]")
 
 
@@ -60,6 +61,8 @@ class JsonScanner:
         """Skip whitespace and comments, and return the next character without consuming it, or "" at the end."""
         while (char := self._skip_whitespace()) in ("#", "/") and self.take(_COMMENT):
             self._warnings.add("left out: comments", f"line {self._line}")
+            while self.take(_REST_OF_LINE):  # One match is limited to _LOOKAHEAD_CHARACTERS.
+                pass
         return char
 
     def _skip_whitespace(self) -> str:

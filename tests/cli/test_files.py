@@ -193,7 +193,15 @@ def test_an_export_to_a_directory_stays_inside_it(
 
 
 @pytest.mark.parametrize(
-    "comment", ["# columns: name, key, value\n", "#ORDER=id,key,value\n", "# more\n" * 150], ids=len
+    "comment",
+    [
+        "# columns: name, key, value\n",
+        "#ORDER=id,key,value\n",
+        "# more\n" * 150,
+        "# | key | value |\n# |---|---|\n",
+        "#\tkey\tvalue\n",
+    ],
+    ids=len,
 )
 @pytest.mark.parametrize("text", ["k=a,b,c\n", '{"key": "k", "value": "a,b,c"}\n', 'key,value\nk,"a,b,c"\n'])
 def test_a_comment_does_not_decide_the_format(comment: str, text: str) -> None:
@@ -205,9 +213,22 @@ def test_comments_around_a_json_object_do_not_change_its_format() -> None:
     assert list(records_of_file(file, FileReading(), "a.json")) == [Record(b"k", b"v")]
 
 
-@pytest.mark.parametrize("header", ["#,key,value", "# id,key,value", "#id,key,value\n"])
-def test_a_header_may_look_like_a_comment_if_its_rows_follow(header: str) -> None:
-    assert read(f"{header}\n1,k,v\n2,l,w".encode()) == [Record(b"k", b"v"), Record(b"l", b"w")]
+def test_a_long_comment_in_a_json_array_is_left_out_entirely() -> None:
+    comment = b"//" + b" " * 2000 + b'{"key": "old", "value": "v"},'
+    assert read(b"[\n" + comment + b'\n{"key": "k", "value": "v"}]') == [Record(b"k", b"v")]
+
+
+@pytest.mark.parametrize("row", ["YQ==,k,v", "note: old,k,v", ""])
+def test_a_file_named_csv_needs_no_typical_row_below_a_header_that_looks_like_a_comment(row: str) -> None:
+    file = io.BytesIO(f"#id,key,value\n{row}".encode())
+    assert list(records_of_file(file, FileReading(), "a.csv")) == ([Record(b"k", b"v")] if row else [])
+
+
+@pytest.mark.parametrize("delimiter", ",\t|")
+@pytest.mark.parametrize("header", ["#,key,value", "#id,key,value,note", "# id,key,value", "#id,key,value\n"])
+def test_a_header_may_look_like_a_comment_if_its_rows_follow(header: str, delimiter: str) -> None:
+    text = f"{header}\n1,k,v\n2,l,w".replace(",", delimiter)
+    assert read(text.encode()) == [Record(b"k", b"v"), Record(b"l", b"w")]
 
 
 @pytest.mark.parametrize(
