@@ -64,8 +64,12 @@ def find_endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
 def default_data_dir() -> Path | None:
     """Return the default data directory of ``shardraft dev``; None for a user without a home directory."""
     base = os.environ.get("XDG_DATA_HOME")
+    path = Path(base or "", "shardraft", "dev")
     try:
-        return (Path(base).expanduser() if base else Path.home() / ".local" / "share") / "shardraft" / "dev"
+        if not base:
+            return Path.home() / ".local" / "share" / path
+        # Earlier versions did not expand "~", so a cluster may exist below a directory of that name.
+        return path if os.path.lexists(path) else path.expanduser()
     except RuntimeError:
         return None
 

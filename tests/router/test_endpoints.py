@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardraft.errors import InvalidArgument
-from shardraft_router.endpoints import parse_endpoints
+from shardraft_router.endpoints import default_data_dir, parse_endpoints
 
 
 @pytest.mark.parametrize(
@@ -65,3 +65,13 @@ def test_a_path_or_query_after_an_address_is_named(rest: str, named: str) -> Non
     with pytest.raises(InvalidArgument, match=f"'h1:7400' is followed by {named}") as raised:
         parse_endpoints(f"shardraft://h1:7400{rest}")
     assert "secret" not in str(raised.value)
+
+
+def test_a_tilde_in_xdg_data_home_is_expanded_unless_the_directory_exists_as_written(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_DATA_HOME", "~/data")
+    assert default_data_dir() == tmp_path / "data/shardraft/dev"
+    earlier = tmp_path / "~/data/shardraft/dev"
+    earlier.mkdir(parents=True)
+    assert default_data_dir().samefile(earlier)
