@@ -27,6 +27,7 @@ from shardraft.gateway.tunnel import Tunnel, refuse_websocket, tunnel_refusal
 from shardraft.gateway.ui.survey import SharedSurvey
 from shardraft.gateway.unsupported import check_no_streamed_body
 from shardraft_router import open_router
+from shardraft_router.arguments import Duration
 from shardraft_router.endpoints import Certificates, find_credentials, parse_endpoints
 from shardraft_router.shared_router import SharedRouter
 
@@ -53,7 +54,7 @@ class Gateway:
         *,
         near: str | None = None,
         allowed_hosts: Iterable[str] = (),
-        timeout_seconds: float = 10.0,
+        timeout_seconds: Duration = 10.0,
         limits: GatewayLimits | None = None,
         certificates: Certificates = None,
         takes_plain: bool = False,
