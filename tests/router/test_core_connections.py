@@ -117,12 +117,13 @@ def test_a_distance_rises_with_a_longer_route_but_not_with_load(took_us, expecte
     assert distance.us == expected_us
 
 
-def test_a_learner_that_a_busy_client_measures_late_still_replaces_the_voters():
+@pytest.mark.parametrize("lag_us", [25_000, 200_000])
+def test_a_learner_that_a_busy_client_measures_late_still_replaces_the_voters(lag_us):
     world = World(FakeCluster(shards=1))
     stale_read(world)
 
     def lag(endpoint, request):
-        world.now_us += 25_000
+        world.now_us += lag_us
         return False
 
     world.lose, world.cluster.learners = lag, FakeCluster(learners={11: 1}).learners

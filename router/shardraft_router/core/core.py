@@ -591,11 +591,12 @@ class RouterCore:
 
     def _check_slow_replies(self, now_us: int) -> None:
         exchange = self._exchange
+        due_us = self._maps.timer_fired(now_us)
         self._is_check_postponed = now_us > exchange.check_us + _LATE_TICK_US and not self._is_check_postponed
         if self._is_check_postponed:
             exchange.check_us = now_us + _LATE_TICK_US
             return
-        exchange.check_us = self._links.check_leaders(now_us)
+        exchange.check_us = min(due_us, self._links.check_leaders(now_us))
         if self._replicas.needed:
             for link in self._links.by_endpoint.values():
                 if link.pending:

@@ -92,11 +92,18 @@ class Link:
         """The number of consecutive probes that found the host distant or unreachable."""
         self.distance = RecentMinimum(QUEUEING_US_MAX)
         """The round trip of the network. Only map requests can raise it, because a host answers them at once."""
+        self.unexplained_us = -1
+        """The longest part of a map request's round trip that the program's own lag cannot explain; -1 before any."""
         self.latency = RecentMinimum(0)
         """The usual round trip of a read, including queueing and waits for proofs."""
         self.stalled_us = 0
         self.lacking: dict[ShardId, tuple[int, int]] = {}
         """For each shard that the host does not serve: since when, and until when the host is tried last."""
+
+    @property
+    def least_distance_us(self) -> int:
+        """How near the host may be. It is below ``distance`` only if the program was busy during all measurements."""
+        return self.distance.us if self.unexplained_us < 0 else min(self.unexplained_us, self.distance.us)
 
     @property
     def is_stalled(self) -> bool:

@@ -16,11 +16,15 @@ from shardraft.requests import (
 from shardraft.types import NEVER_US
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.routing.links import Link, Links
+from shardraft_router.core.routing.round_trips import NEAR_US, QUEUEING_US_MAX
 
 _LEVEL_REFRESH_US: Final = 250_000
 """How often to request the feature level from hosts again while callers need a higher level."""
 FUTILE_REFRESHES_MAX: Final = 3
 """After this many refreshes in a row, each further one also connects to a voter, which may have a newer map."""
+LAG_TIMER_US: Final = 5_000
+"""The interval of a timer that runs while distances are measured. It is late for as long as the program is busy."""
+_TIMER_PRECISION_US: Final = 2_000
 _BACK_OFF_RESET_US: Final = 5_000_000
 """The backoff between map refreshes is reset if no refresh was needed for this long."""
 
@@ -28,11 +32,12 @@ _BACK_OFF_RESET_US: Final = 5_000_000
 class MapAttempt:
     """One request for the shard map, while it is in flight. The request names the digest of ``known``."""
 
-    __slots__ = ("known", "sent_us", "source", "timeout_from_us")
+    __slots__ = ("known", "lag_us", "sent_us", "source", "timeout_from_us")
 
-    def __init__(self, source: MapSource, known: MapReply | None) -> None:
+    def __init__(self, source: MapSource, known: MapReply | None, lag_us: int) -> None:
         self.source = source
         self.known = known
+        self.lag_us = lag_us
         self.sent_us = self.timeout_from_us = 0
 
     def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
@@ -40,6 +45,8 @@ class MapAttempt:
             reply = self.known
         if isinstance(reply, MapReply):
             self.source.ended(link)
+            lag_us = self.source.lag_us(now_us) - self.lag_us
+            link.unexplained_us = max(link.unexplained_us, now_us - self.sent_us - lag_us, 0)
             self.source.received(link, reply, self.sent_us, now_us)
         elif isinstance(reply, ErrorReply):
             self.source.ended(link)
@@ -76,19 +83,35 @@ class MapSource:
         self._in_flight = 0
         self._likely_reply: MapReply | None = None
         """The reply that a host which was never asked is most likely to give: preferably one without learners."""
+        self._lag_us = 0
+        self._doubtful: list[Link] = []
+        """The links with a map request in flight that are not known to be either near or distant."""
         self.resumed_us = -NEVER_US
         """When the driver last continued after a pause in which it read no replies."""
         self._level_requested_us = -_LEVEL_REFRESH_US
         self._due_us = NEVER_US
         """The time of the next periodic refresh."""
 
+    def lag_us(self, now_us: int) -> int:
+        """Return the total time for which the timer ``check_us`` has been overdue, except in pauses of the driver."""
+        return self._lag_us + max(0, now_us - max(self._exchange.check_us, self.resumed_us) - _TIMER_PRECISION_US)
+
+    def timer_fired(self, now_us: int) -> int:
+        """Record how late ``check_us`` has fired, and return when it must fire again."""
+        self._lag_us = self.lag_us(now_us)
+        self._doubtful = [link for link in self._doubtful if link.maps_in_flight]
+        return now_us + LAG_TIMER_US if self._doubtful else NEVER_US
+
     def request_map(self, link: Link, now_us: int) -> None:
         self._in_flight += 1
         link.maps_in_flight += 1
         link.map_requests += 1
+        if link.distance.us > NEAR_US and link.unexplained_us <= NEAR_US + QUEUEING_US_MAX:
+            self._doubtful.append(link)
+            self._exchange.check_at(now_us + LAG_TIMER_US)
         known = link.map_reply or self._likely_reply
         request = MapRequest(self._exchange.take_request_id(), 0 if known is None else known.digest)
-        self._exchange.send(link, MapAttempt(self, known), request, now_us)
+        self._exchange.send(link, MapAttempt(self, known, self.lag_us(now_us)), request, now_us)
 
     def ended(self, link: Link) -> None:
         self._in_flight -= 1

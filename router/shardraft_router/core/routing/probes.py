@@ -53,7 +53,7 @@ class Probes:
                     continue
                 is_doubtful = link.tier > 0 and link.distance.us <= NEAR_US + QUEUEING_US_MAX
                 samples_max = DOUBTFUL_SAMPLES_MAX if is_doubtful else SAMPLES_MAX
-                if link.distance.us > NEAR_US and link.map_requests - probe.earlier_requests < samples_max:
+                if link.least_distance_us > NEAR_US and link.map_requests - probe.earlier_requests < samples_max:
                     self._maps.request_map(link, now_us)
                     continue
             del self.running[link]
@@ -63,7 +63,7 @@ class Probes:
 
     def may_find_near_replica(self) -> bool:
         """Returns whether a probe is running whose replica is not already known to be distant."""
-        return any(not NEAR_US + QUEUEING_US_MAX < link.distance.us < UNMEASURED_US for link in self.running)
+        return any(not NEAR_US + QUEUEING_US_MAX < link.least_distance_us < UNMEASURED_US for link in self.running)
 
     def driver_resumed(self, now_us: int) -> None:
         self._maps.resumed_us = now_us

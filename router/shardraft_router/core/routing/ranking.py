@@ -8,7 +8,7 @@ from shardraft.requests import LearnerAddress
 from shardraft_router.core.exchange import Exchange
 from shardraft_router.core.routing.learners import LearnerReports
 from shardraft_router.core.routing.links import Link, Links
-from shardraft_router.core.routing.maps import MapSource
+from shardraft_router.core.routing.maps import LAG_TIMER_US, MapSource
 from shardraft_router.core.routing.probes import Probes
 from shardraft_router.core.routing.round_trips import NEAR_US, QUEUEING_US_MAX, UNMEASURED_US, near_limit_us
 
@@ -32,6 +32,8 @@ PROBE_BACK_OFF_US_MAX: Final = 300_000_000
 """The longest interval between two probes of a distant or unreachable learner."""
 SURVEY_WAIT_US: Final = 200_000
 """How long the first reads wait for a near learner to be found, in addition to a few round trips."""
+SURVEY_LAG_US_MAX: Final = 2_000_000
+"""The most by which a busy program lengthens that wait."""
 _NEAR_PROBE_US: Final = 2 * NEAR_US
 """The probe of a near replica normally ends within this time."""
 _REVIEW_US: Final = 1_000_000
@@ -65,6 +67,9 @@ class Ranking:
         self._surveyed: dict[Link, None] = {}
         """The links that the survey has probed. They stay connected until it ends, since reads may need them."""
         self._survey_began_us = -1
+        self._earlier_lag_us = 0
+        self._survey_lag_us = 0
+        """How much longer the survey may take because the program is busy."""
         self._review_us = 0
         self._load_us = 0
         """The delay that load adds to reads. It delays probes as much, so it widens the range of equal distances."""
@@ -103,6 +108,7 @@ class Ranking:
         if self._survey_began_us >= 0:
             return
         self._survey_began_us, self._refresh_us = now_us, now_us + self._period_us
+        self._earlier_lag_us = self._maps.lag_us(now_us)
         self._voter_probes = self._exchange.random.random() - 0.5  # Routers that start together must drift apart.
         for link in [*self._links.voter_links(), *self._links.untried_seeds()]:
             if link.distance.us > NEAR_US or now_us > link.probed_us + _REVIEW_US:
@@ -116,6 +122,9 @@ class Ranking:
         if not (self.is_outdated or is_surveying or now_us >= self._review_us):
             return
         self.is_outdated = False
+        if is_surveying:
+            self._survey_lag_us = min(self._maps.lag_us(now_us) - self._earlier_lag_us, SURVEY_LAG_US_MAX)
+            self._exchange.check_at(now_us + LAG_TIMER_US)
         self.probes.advance(now_us)
         if self.is_surveyed and now_us >= self._refresh_us:
             self._refresh(now_us, uses_preferred)
@@ -138,7 +147,7 @@ class Ranking:
     def _review_latencies(self) -> None:
         # Judge load at the very nearest replicas. One that was admitted because of load must not keep itself admitted.
         measured = [link for link in self._order if not link.reason and link.distance.us < UNMEASURED_US]
-        limit_us = near_limit_us(_least_distance_us(measured))
+        limit_us = near_limit_us(_nearest_of(measured))
         delays_us = [_delay_us(link) for link in measured if link.distance.us <= limit_us]
         self._load_us = min(sum(delays_us) // max(1, len(delays_us)), QUEUEING_US_MAX)
         # A replica that is skipped for being slow gets no reads that could show its recovery.
@@ -158,8 +167,8 @@ class Ranking:
         left = [link for link in order if not link.reason]
         while left:
             limit_us = near_limit_us(min([link.distance.us for link in left])) + self._load_us
-            near = [link for link in left if link.distance.us <= limit_us]
-            left = [link for link in left if link.distance.us > limit_us]
+            near = [link for link in left if link.least_distance_us <= limit_us]
+            left = [link for link in left if link.least_distance_us > limit_us]
             groups += [[link for link in near if link.tier], [link for link in near if not link.tier]]
         self.groups = [group for group in groups if group]
         nearest = groups[0][: self.width] if groups else []
@@ -168,16 +177,16 @@ class Ranking:
             self._links.changed = True
         is_forgotten = now_us > self._learner_seen_us + LOST_LEARNER_US_MAX
         if is_forgotten or not self._has_lost_learners():
-            self._learner_distance_us, self._learner_seen_us = _least_distance_us(nearest), now_us
+            self._learner_distance_us, self._learner_seen_us = _nearest_of(nearest), now_us
 
     def _has_lost_learners(self) -> bool:
-        return _least_distance_us(self._nearest_learners) > near_limit_us(self._learner_distance_us)
+        return _nearest_of(self._nearest_learners) > near_limit_us(self._learner_distance_us)
 
     def _has_near_learner(self) -> bool:
-        return _least_distance_us(self._nearest_learners) <= NEAR_US
+        return any(link.least_distance_us <= NEAR_US for link in self._nearest_learners)
 
     def _nearest_us(self) -> int:
-        return _least_distance_us(self.groups[0]) if self.groups else UNMEASURED_US
+        return _nearest_of(self.groups[0]) if self.groups else UNMEASURED_US
 
     # --- probing
 
@@ -186,14 +195,19 @@ class Ranking:
             self._surveyed[link] = None
         # Reaching a voter and then a learner takes three round trips each, and one more with TLS.
         wait_us = SURVEY_WAIT_US + min(8 * self._nearest_us(), 2 * _REVIEW_US)
-        end_us = self._survey_began_us + (_NEAR_PROBE_US if self._has_near_learner() else wait_us)
+        end_us = self._survey_began_us + self._survey_lag_us + (_NEAR_PROBE_US if self._has_near_learner() else wait_us)
         if now_us < end_us and self.probes.may_find_near_replica():
-            widen_us = self._survey_began_us + _NEAR_PROBE_US
+            widen_us = self._survey_began_us + self._survey_lag_us + _NEAR_PROBE_US
             self._exchange.wake_at(widen_us if now_us < widen_us else end_us)
         else:
             self.is_surveyed, self._surveyed = True, {}
             self._links.changed = True
             self._exchange.wake_at(now_us)
+
+    def _has_survey_widened(self, now_us: int) -> bool:
+        """Returns whether the first probes had time to find a near learner. More would only burden a busy program."""
+        lag_us = self._maps.lag_us(now_us) - self._earlier_lag_us
+        return now_us >= self._survey_began_us + _NEAR_PROBE_US + 2 * lag_us
 
     def _probe_unmeasured(self, now_us: int) -> None:
         """Probe the learners that would get reads if they were near, or all of them if none has proved to be near."""
@@ -201,13 +215,11 @@ class Ranking:
             self._wants_all_reports = False
             for link in self._links.voter_links():
                 self.probes.start(link, now_us)
-        wants_all = self._wants_all_learners or (
-            not self._has_near_learner() and now_us >= self._survey_began_us + _NEAR_PROBE_US
-        )
+        wants_all = self._wants_all_learners or (not self._has_near_learner() and self._has_survey_widened(now_us))
         limit_us, places = near_limit_us(self._nearest_us()), self.width
         for link in self._order:
             is_unmeasured = link.distance.us == UNMEASURED_US and not link.futile_probes
-            if link.reason or not (is_unmeasured or link.distance.us <= limit_us):
+            if link.reason or not (is_unmeasured or link.least_distance_us <= limit_us):
                 continue
             is_wanted = places > 0 or wants_all or not link.tier
             if is_unmeasured and is_wanted and self._first_probes and link not in self.probes.running:
@@ -262,7 +274,7 @@ class Ranking:
             self._order.append(movable[0])
 
 
-def _least_distance_us(links: list[Link]) -> int:
+def _nearest_of(links: list[Link]) -> int:
     return min([link.distance.us for link in links], default=UNMEASURED_US)
 
 
