@@ -2,11 +2,12 @@
 
 import pytest
 
-from shardraft.errors import Unavailable
+from shardraft.errors import NotYet, Unavailable
 from shardraft.kv.commands import ADD
 from shardraft.levels import FEATURE_LEVEL
-from shardraft.requests import Consistency, MapRequest, ReadRequest
+from shardraft.requests import Consistency, ErrorReply, MapRequest, ReadRequest
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.freshness import Demand
 from shardraft_router.core.routing.links import SLOW_LEADER_US
 from shardraft_router.core.routing.probes import PAUSED_WAIT_US
 from shardraft_router.core.routing.ranking import FIRST_PROBES_MAX
@@ -189,3 +190,37 @@ def test_a_transaction_waits_for_the_feature_level_before_it_validates_absent_ke
     world.core.tasks.spawn(run.commit())
     world.pass_time(1)
     assert [request.consistency for _, request in world.sent] == [Consistency.SNAPSHOT]
+
+
+def test_a_first_addition_asks_again_for_a_map_that_was_refused():
+    world = World(FakeCluster(shards=1))
+    world.refuse = lambda *sent: Unavailable("this host has no shard map yet")
+    call = world.core.additions.add(b"counter", 1, 0, world.deadline(), False)
+    world.pass_time(0.1)
+    world.refuse = lambda *sent: None
+    world.pass_time(1)
+    assert (call.done, call.error) == (True, None)
+
+
+def test_a_read_leaves_a_lagging_tier_whose_refusals_arrive_after_hedging():
+    cluster = TreeCluster(set(), False)
+    cluster.learners = FakeCluster(learners=dict.fromkeys(range(11, 19), 1)).learners
+    world, held = World(cluster), []
+    for _ in range(200):
+        world.read(b"key", stale=True)
+        world.settle()
+
+    def hold(endpoint, request):
+        is_held = isinstance(request, ReadRequest) and cluster.host_of(endpoint)[1] > 0
+        if is_held:
+            held.append((world.deadline(0.25), endpoint, ErrorReply(request.request_id, NotYet(applied_index=0))))
+        return is_held
+
+    world.lose, began_us = hold, world.now_us
+    call = world.core.read(b"key", Demand(is_causal=True), world.deadline())
+    while not call.done:
+        world.pass_time(0.01)
+        while held and held[0][0] <= world.now_us:
+            world.core.received(*held.pop(0)[1:], world.now_us)
+    assert world.now_us - began_us <= 500_000
+    assert (call.error, call.tier) == (None, 0)

@@ -499,7 +499,7 @@ class RouterCore:
         self._exchange.flush_lanes(now_us)
         if self.tasks.ready:
             self._exchange.wake_at(now_us)
-        if self._unmapped or self._maps.is_wanted(now_us):
+        if self._unmapped or (self._level_waits and self._lanes is None) or self._maps.is_wanted(now_us):
             self._maps.refresh(now_us)
         if self._host_calls.waiting:
             self._host_calls.flush(now_us)

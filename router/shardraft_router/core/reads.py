@@ -8,8 +8,10 @@ from typing import Protocol
 from shardraft.errors import (
     ErrorCode,
     InvalidArgument,
+    NotYet,
     ProtocolError,
     ShardraftError,
+    TooStale,
     Unimplemented,
     WrongShard,
 )
@@ -409,6 +411,9 @@ class ReadLane:
         Reads have no side effects, so they are retried unless the error is final.
         """
         if attempt.is_hedged:
+            # A lagging replica waits before it refuses. Reads would otherwise be hedged around its tier indefinitely.
+            if isinstance(error, (TooStale, NotYet)):
+                self._target.refused(link, error, now_us)
             return
         self._ended(attempt)
         self._cause = error
@@ -434,7 +439,7 @@ class ReadLane:
         self._exchange.queue(self)
 
     def hedge(self, attempt: ReadWave | PageAttempt) -> None:
-        """Queue the calls of ``attempt`` again. Its reply can still complete them, but its failure is ignored."""
+        """Queue the calls of ``attempt`` again. Its reply can still complete them, but cannot fail them."""
         attempt.is_hedged = True
         self._ended(attempt)
         calls: Sequence[ReadCall | PageCall] = attempt.calls if isinstance(attempt, ReadWave) else [attempt.call]
