@@ -27,6 +27,8 @@ A learner's log is always a gapless prefix of the committed log:
 
 from __future__ import annotations
 
+from typing import Final
+
 from shardraft.config import Limits, TransportConfig
 from shardraft.learner.messages import (
     AttachReply,
@@ -54,6 +56,9 @@ from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.entry import Entry
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, NO_HOST, HostId, Index, ShardId
+
+SILENT_ROUND_TRIPS: Final = 8
+"""A parent may be silent for this many round trips, up to four times ``silence_ms_max``."""
 
 
 class BadParent(Exception):
@@ -171,8 +176,11 @@ class Learner:
 
         The next ``LearnerReady.proof_requests`` lists the chosen connections.
         """
-        self._shards[shard].round_trip_us = round_trip_us
-        self._sources.proof_requested(self._shards[shard], number, now_us)
+        followed = self._shards[shard]
+        followed.round_trip_us = round_trip_us
+        if round_trip_us and followed.source is not None:
+            followed.source.round_trip_us = min(followed.source.round_trip_us, round_trip_us)
+        self._sources.proof_requested(followed, number, now_us)
 
     def proof_received(self, connection: int, shard: ShardId, number: int, index: Index, now_us: int) -> bool:
         """Handle a freshness proof. Returns False if the connection is not to a parent, or the shard is unknown."""
@@ -239,7 +247,7 @@ class Learner:
 
     def tick(self, now_us: int) -> None:
         """Close the links to parents that have timed out, and find a source for each shard that needs one."""
-        for link in [link for link in self._links.values() if now_us - link.received_us >= self._silence_us]:
+        for link in [link for link in self._links.values() if now_us >= self._timeout_us(link)]:
             self._close(link, "the parent is silent", now_us)
         if now_us >= self._sources.due_us:
             self._sources.arrange(now_us)
@@ -250,8 +258,13 @@ class Learner:
         """The time at which ``tick`` is due, or None if no timer is running."""
         due_us = 0 if self._sources.proof_requests else self._sources.due_us
         for link in self._links.values():
-            due_us = min(due_us, link.received_us + self._silence_us)
+            due_us = min(due_us, self._timeout_us(link))
         return None if due_us == NEVER_US else due_us
+
+    def _timeout_us(self, link: Uplink) -> int:
+        """Return when ``link`` counts as silent. On a long line, TCP needs several round trips to repair a loss."""
+        round_trip_us = min(link.round_trip_us, self._silence_us // 2)
+        return link.received_us + max(self._silence_us, SILENT_ROUND_TRIPS * round_trip_us)
 
     def _close(self, link: Uplink, why: str, now_us: int) -> None:
         self._parents.closes.append(link.connection)

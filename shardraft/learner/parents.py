@@ -30,7 +30,7 @@ class Uplink:
     hello: ParentHello | None = None
     """The latest hello of the other host. The link cannot be used before the first has arrived."""
     round_trip_us: int = 0
-    """How long the first hello took to arrive."""
+    """How long the first hello took to arrive, or proofs take if that is less. Either may include other waits."""
     has_new_map: bool = False
     """Whether the shard map in ``hello`` has yet to be compared with the learner's."""
     outbox: list[LearnerMessage] = attrs.field(factory=list)

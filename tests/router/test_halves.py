@@ -21,6 +21,7 @@ async def test_stale_readers_are_woken_in_halves() -> None:
         async with open_router(server.endpoints, timeout_seconds=5) as router:
             await router.put(b"key", b"value")
             await router.read(b"key", Stale())
+            await anyio.wait_all_tasks_blocked()  # The reply to a probe would send a part of the first wave.
             server.requests.clear()
 
             async def read_ten() -> None:
@@ -45,6 +46,7 @@ async def test_multi_key_readers_are_woken_in_halves(policy: ReadPolicy) -> None
         async with open_router(server.endpoints, timeout_seconds=5) as router:
             await router.put_many(dict.fromkeys(keys, b"value"))
             await router.get_many(keys, policy)
+            await anyio.wait_all_tasks_blocked()  # The reply to a probe would send a part of the first wave.
             server.requests.clear()
 
             async def read_ten() -> None:

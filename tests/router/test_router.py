@@ -218,7 +218,8 @@ async def test_an_invalid_condition_is_rejected(
 
 
 async def test_operations_of_all_tasks_share_batches(router: Router, server: FakeServer) -> None:
-    await router.status()  # Connects to all hosts.
+    await router.get_many(b"key %d" % number for number in range(200))  # Connects to all leaders.
+    await anyio.wait_all_tasks_blocked()
     server.requests.clear()
     async with anyio.create_task_group() as tasks:
         for number in range(200):

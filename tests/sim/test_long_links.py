@@ -143,3 +143,16 @@ def test_a_snapshot_starts_again_if_its_sender_is_dead():
     scenario.run(seconds=SENDER_WAIT_US_MAX / 1e6)
     assert scenario.parents()[101] != 1
     scenario.run_until(lambda: scenario.has_all(101), seconds_max=30)
+
+
+def test_a_distant_parent_may_be_silent_for_several_round_trips():
+    scenario = Scenario({101: (1, 2)})
+    separate(scenario, [101], VOTERS, 300)
+    scenario.begin().run(seconds=5)
+    links = scenario.host(101).tree.learner._links
+    [connection] = links
+    scenario.process(1).pause(60_000_000)
+    scenario.run(seconds=1.8)
+    assert connection in links
+    scenario.run(seconds=1.5)
+    assert connection not in links

@@ -153,11 +153,14 @@ class ParentFaults:
         if lost in after.values() or is_stale:
             raise SimulationFailure(f"the tree has not healed: learner {learner.node} follows {after}, and is behind")
         for shard, former in before.items():
-            parent = self._world.processes[former]
+            processes = self._world.processes
+            parent = processes[former]
             # Switching parents is an error only if the former parent was a permanent choice. Even without a fault, a
-            # learner may leave a fallback parent, or a leader with too many children.
+            # learner may leave a fallback parent, or a leader with too many children, and return to an earlier parent.
             is_lasting = parent.endpoint in learner.parents and (parent.is_learner or self._has_small_first_tier())
-            if after[shard] != former != lost and is_lasting:
+            earlier = learner.parents[: learner.parents.index(parent.endpoint)] if is_lasting else ()
+            has_returned = any(each.node == after[shard] and each.endpoint in earlier for each in processes.values())
+            if after[shard] != former != lost and is_lasting and not has_returned:
                 raise SimulationFailure(f"learner {learner.node} left {former} without need, for {after[shard]}")
 
     def _has_installed_snapshot(self) -> bool:

@@ -237,6 +237,8 @@ class Links:
         link = self.at(endpoint)
         assert not link.pending, f"requests from the previous connection to {endpoint} are still pending"
         if link.host != host:
+            if self.by_host.get(link.host) is link:  # A load balancer's address has led to another host this time.
+                self.by_host[link.host] = self._advertised.get(link.host, link)
             link.distance, link.latency = RecentMinimum(QUEUEING_US_MAX), RecentMinimum(0)
         link.host, link.tier = host, tier
         link.state, link.reason, link.last_received_us = LinkState.UP, "", now_us
