@@ -16,12 +16,12 @@ def keys_asked_for(server: FakeServer) -> list[int]:
     return [len(request.keys) for _, request in server.requests if isinstance(request, ReadRequest)]
 
 
-async def test_stale_readers_are_woken_in_halves() -> None:
+async def test_stale_readers_are_woken_in_halves(quiesce) -> None:
     async with serving(shards=1, learners={11: 1}) as server:
         async with open_router(server.endpoints, timeout_seconds=5) as router:
             await router.put(b"key", b"value")
             await router.read(b"key", Stale())
-            await anyio.wait_all_tasks_blocked()  # The reply to a probe would send a part of the first wave.
+            await quiesce()
             server.requests.clear()
 
             async def read_ten() -> None:
@@ -39,14 +39,14 @@ async def test_stale_readers_are_woken_in_halves() -> None:
 
 
 @pytest.mark.parametrize("policy", [Linearizable(), Stale()], ids=["linearizable", "stale"])
-async def test_multi_key_readers_are_woken_in_halves(policy: ReadPolicy) -> None:
+async def test_multi_key_readers_are_woken_in_halves(policy: ReadPolicy, quiesce) -> None:
     """This also applies to linearizable reads, because a multi-key read completes only with its last shard's reply."""
     keys = [b"key %d" % number for number in range(20)]
     async with serving(shards=1, learners={11: 1}) as server:
         async with open_router(server.endpoints, timeout_seconds=5) as router:
             await router.put_many(dict.fromkeys(keys, b"value"))
             await router.get_many(keys, policy)
-            await anyio.wait_all_tasks_blocked()  # The reply to a probe would send a part of the first wave.
+            await quiesce()
             server.requests.clear()
 
             async def read_ten() -> None:

@@ -217,9 +217,9 @@ async def test_an_invalid_condition_is_rejected(
 # --- coalescing
 
 
-async def test_operations_of_all_tasks_share_batches(router: Router, server: FakeServer) -> None:
+async def test_operations_of_all_tasks_share_batches(router: Router, server: FakeServer, quiesce) -> None:
     await router.get_many(b"key %d" % number for number in range(200))  # Connects to all leaders.
-    await anyio.wait_all_tasks_blocked()
+    await quiesce()
     server.requests.clear()
     async with anyio.create_task_group() as tasks:
         for number in range(200):
