@@ -145,7 +145,8 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, tmp_path: Path)
         ran = run(block, cluster, tmp_path)
         if block.language == "python":
             printed.append(ran.stdout)
-    assert re.fullmatch(r"(b'hello'\n1000\nb'(hi|hello)'\ntaken, at revision .*\n){2}", "".join(printed)), printed
+    output = "".join(printed).replace("leader: None\n", "", 1)  # From the page on locks, which runs once.
+    assert re.fullmatch(r"(b'hello'\n1000\nb'(hi|hello)'\ntaken, at revision .*\n){2}", output), printed
 
 
 @pytest.mark.slow

@@ -129,6 +129,9 @@ class ParentFaults:
         stale = [learner.node for learner in world.learners() if not read_at(learner, _AGE_US_MAX)]
         if world.agenda.now_us < end_us:
             world.agenda.after(_READ_US, self._read, before, lost, end_us)
+            if not lost and self._must_heal():  # A learner that left without need would have returned by the end.
+                for node, sources in before.items():
+                    self._check_stayed(world.processes[node], sources, lost)
         elif self._must_heal():
             for node, sources in before.items():
                 self._check_healed(world.processes[node], sources, lost, is_stale=node in stale)
@@ -152,6 +155,12 @@ class ParentFaults:
             return  # A snapshot transfer may take arbitrarily long, and the learner serves no reads meanwhile.
         if lost in after.values() or is_stale:
             raise SimulationFailure(f"the tree has not healed: learner {learner.node} follows {after}, and is behind")
+        self._check_stayed(learner, before, lost)
+
+    def _check_stayed(self, learner: Process, before: dict[ShardId, HostId], lost: HostId) -> None:
+        after = sources_of(learner)
+        if self._has_installed_snapshot():
+            return
         for shard, former in before.items():
             processes = self._world.processes
             parent = processes[former]
