@@ -116,10 +116,13 @@ class Tunnel:
             return members
         if allowed := [each for each in members if each in self._configured or Endpoint.of(each) in self._allowed]:
             return allowed
+        remedy = (
+            "check that the gateway can reach the hosts, or start it" if self._requires_tls else "start the gateway"
+        )
         raise tunnel_refusal(
             403,
             f"{members[0]} is not on the tunnel's allow-list, which applies unless hosts and gateway require TLS: "
-            f"start the gateway with --http-tunnel-allow {members[0]}",
+            f"{remedy} with --http-tunnel-allow {members[0]}",
         )
 
     async def _look_up_members(self, router: Router) -> None:

@@ -80,7 +80,8 @@ class HttpsSession:
         if isinstance(error, ssl.SSLCertVerificationError):
             return (
                 f"the HTTPS certificate of {self._server} was rejected ({error.verify_message}): "
-                "check the name in the URL, and set SSL_CERT_FILE if it comes from a private CA"
+                "check the name in the URL, and set SSL_CERT_FILE if it comes from a private CA. "
+                "If this is a host's own port and not a gateway's, remove https://"
             )
         hint = "" if self._is_established else ": if it serves plain HTTP, use http://"
         return f"HTTPS to {self._server} failed ({(error.reason or str(error)).lower().replace('_', ' ')}){hint}"

@@ -9,6 +9,7 @@ from shardraft.shards.keyspace import prefix_range
 from shardraft.sim.network import both_ways
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import Simulation
+from shardraft.types import NOT_CAUGHT_UP
 from shardraft_router.core import RouterLimits
 from shardraft_router.core.freshness import Demand
 from shardraft_router.core.routing.links import UNUSED_US_MAX
@@ -163,3 +164,21 @@ def test_learners_join_a_random_world_with_regions():
     simulation = Simulation(SimulationOptions(seed=1, seconds=3, learners=(2, 1), regions=2, late_learners=2))
     simulation.run()
     assert simulation.world.effect_counts["late learner"] == 2
+
+
+def test_the_error_of_a_firewalled_reader_names_its_learner():
+    cluster = tree(1)
+    client = client_in(cluster, seeds=[101])
+    cluster.world.cut(both_ways([client.node], VOTERS))
+    read(cluster, client)
+
+    def error():
+        call = client.core.read(b"key", Consistency.STALE, client.clock.now_us() + 8_000_000)
+        client.pump()
+        cluster.wait(call)
+        return str(call.error)
+
+    cluster.host(101).replicas[1].readable_from = NOT_CAUGHT_UP
+    assert "has not caught up" in error()
+    cluster.crash(101)
+    assert cluster.process(101).endpoint in error()

@@ -525,6 +525,8 @@ class ReadLane:
         return earliest
 
     def _timeout_error(self, why: ShardraftError | None) -> ShardraftError:
+        if why is not None and self._cause is not None and self.consistency is not Consistency.LINEARIZABLE:
+            why = Unavailable(f"{why}; the last attempt: {self._cause}")  # A learner could have answered.
         return deadline_exceeded("no", self.route.shard.shard, why or self._cause)
 
     def _calls_in_flight(self) -> Iterable[ReadCall | PageCall]:

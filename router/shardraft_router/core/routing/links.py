@@ -280,6 +280,7 @@ class Links:
                 return None
             return Unavailable("no majority of the hosts can be reached: " + "; ".join(down))
         reasons = [f"{link.endpoint}: {link.reason or 'not connected yet'}" for link in links]
+        reasons += [f"{seed.endpoint}: {seed.reason}" for seed in self.seeds if seed.reason and seed not in links]
         if learners := [seed.endpoint for seed in self.seeds if seed.up and seed.tier]:
             reasons.append(f"only a learner answers, at {learners[0]}")
         return Unavailable("no host can be reached: " + "; ".join(reasons))
