@@ -12,6 +12,7 @@ from shardraft.errors import (
     ProtocolError,
     ShardraftError,
     TooStale,
+    Unavailable,
     Unimplemented,
     WrongShard,
 )
