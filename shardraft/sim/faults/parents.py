@@ -167,7 +167,8 @@ class ParentFaults:
             # Switching parents is an error only if the former parent was a permanent choice. Even without a fault, a
             # learner may leave a fallback parent, or a leader with too many children, and return to an earlier parent.
             is_lasting = parent.endpoint in learner.parents and (parent.is_learner or self._has_small_first_tier())
-            earlier = learner.parents[: learner.parents.index(parent.endpoint)] if is_lasting else ()
+            position = learner.parents.index(parent.endpoint) if is_lasting else 0
+            earlier = learner.parents[:position]
             has_returned = any(each.node == after[shard] and each.endpoint in earlier for each in processes.values())
             if after[shard] != former != lost and is_lasting and not has_returned:
                 raise SimulationFailure(f"learner {learner.node} left {former} without need, for {after[shard]}")
