@@ -51,6 +51,10 @@ class Certificate:
     begins: int
     ends: int
     names: tuple[str, ...]
+    common_name: str = ""
+    """Identifies the holder to operators, and grants no rights. An outside CA may put any text here, or none."""
+    serial: str = ""
+    """The serial number in hexadecimal, as OpenSSL prints it."""
 
     @classmethod
     def of(cls, decoded: Mapping[str, Any]) -> Certificate:
@@ -61,6 +65,8 @@ class Certificate:
             ssl.cert_time_to_seconds(decoded["notBefore"]),
             ssl.cert_time_to_seconds(decoded["notAfter"]),
             tuple(name for kind, name in names if kind == "DNS"),
+            {kind: text for part in decoded.get("subject", ()) for kind, text in part}.get("commonName", ""),
+            decoded.get("serialNumber", ""),
         )
 
     def warning(self) -> str:
