@@ -40,7 +40,7 @@ def toctrees(index: str) -> str:
     """A hidden toctree for each section of the index, which thus needs no Sphinx syntax to list its pages."""
     trees = []
     for section in index.split("\n## ")[1:]:
-        pages = re.findall(r"^\| \[.+?\]\(([\w-]+)\.md\)", section, re.MULTILINE)
+        pages = re.findall(r"^\| \[.+?\]\(([\w/-]+)\.md\)", section, re.MULTILINE)
         trees.append("\n".join(["```{toctree}", ":hidden:", f":caption: {section.splitlines()[0]}", "", *pages, "```"]))
     return "\n\n".join(trees)
 

@@ -67,7 +67,7 @@ struct Hello {
 }
 
 struct PeerIdentity {
-  # The identity that a host or learner presents to another (docs/protocol.md, "Cluster identity").
+  # The identity that a host or learner presents to another (docs/protocol/identity.md, "Cluster identity").
 
   foundingId @0 :Data;
   # The sender's founding id, encoded like `HelloReply.foundingId`.

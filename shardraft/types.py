@@ -114,8 +114,8 @@ class Membership:
 class Identity:
     """The cluster and host that own a data directory, and which start of that host last used the directory.
 
-    The identity is stored in a file, in the log and in the state, and the three must agree (docs/protocol.md, "Host
-    identity").
+    The identity is stored in a file, in the log and in the state, and the three must agree (docs/protocol/identity.md,
+    "Host identity").
     """
 
     cluster_id: bytes

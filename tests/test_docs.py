@@ -30,12 +30,14 @@ from tests.rules import ROOT, product
 
 README = (ROOT / "README.md").read_text()
 CONTRIBUTING = (ROOT / "CONTRIBUTING.md").read_text()
-PAGES = {page.name: page.read_text().split(generate.MARKER)[0] for page in sorted((ROOT / "docs").glob("*.md"))}
+PAGES = {
+    page.relative_to(ROOT / "docs").as_posix(): page.read_text().split(generate.MARKER)[0]
+    for page in sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("docs/protocol/*.md")])
+}
 """The handwritten part of each page."""
-INTERNALS = ("architecture.md", "protocol.md", "storage.md")
+INTERNALS = ("architecture.md", "storage.md", *(name for name in PAGES if name.startswith("protocol")))
 GUIDE = {name: text for name, text in PAGES.items() if name not in (*INTERNALS, *generate.REFERENCES)}
 GUIDE_PAGE_LINES_MAX = 260
-OPERATING = PAGES["operating.md"]
 TUTORIAL = PAGES["tutorial.md"]
 NOT_RUN = {
     "import shardraft_router.adapters.limits  # Registers shardraft://": "needs an extra; see make test-adapters",
@@ -85,8 +87,8 @@ BLOCKS = [block for page in (README, *PAGES.values()) if page is not TUTORIAL fo
 
 FILE_ENDINGS = (".json", ".md", ".py", ".toml", ".capnp")
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
-HEADING = re.compile(r"^##+ (.+)$", re.MULTILINE)
-CITATION = re.compile(r'docs/(\w+\.md), "([^"]+)"(?: and "([^"]+)")?')
+HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
+CITATION = re.compile(r'docs/([\w/-]+\.md)(?:, "([^"]+)"(?: and "([^"]+)")?)?')
 
 
 def sources() -> Iterator[Path]:
@@ -212,7 +214,7 @@ def test_the_index_lists_every_example() -> None:
 
 
 def test_the_index_lists_every_page_once() -> None:
-    listed = re.findall(r"^[\w-]+$", generate.toctrees(PAGES["index.md"]), re.MULTILINE)
+    listed = re.findall(r"^[\w/-]+$", generate.toctrees(PAGES["index.md"]), re.MULTILINE)
     assert sorted(f"{name}.md" for name in [*listed, "index"]) == sorted(PAGES)
 
 
@@ -295,7 +297,7 @@ def test_the_documented_commands_start_three_hosts_and_two_learners_and_replace_
 
 def test_the_table_of_limits_has_the_current_defaults() -> None:
     limits = Limits()
-    table = OPERATING.split("## Limits")[1].split("\n## ")[0]
+    table = PAGES["limits.md"].split("## Limits")[1].split("\n## ")[0]
     expected = [
         f"{limits.key_bytes_max} bytes",
         f"{limits.batch_operations_max:,} operations",
@@ -378,13 +380,14 @@ def names_of_the_code() -> set[str]:
 
 
 def test_every_heading_that_the_code_cites_exists_in_the_docs() -> None:
-    """A citation has the form ``docs/PAGE.md, "HEADING"``."""
+    """A citation has the form ``docs/PAGE.md`` or ``docs/PAGE.md, "HEADING"``."""
     headings = {name: set(HEADING.findall(text)) for name, text in PAGES.items()}
     found = 0
     for path in sources():
         text = " ".join(path.read_text().split())
         for page, first, second in CITATION.findall(text):
-            assert {first, second or first} <= headings[page], f"{path}: {page} lacks {first} {second}"
+            assert page in headings, f"{path}: there is no {page}"
+            assert {first, second} - {""} <= headings[page], f"{path}: {page} lacks {first} {second}"
             found += 1
     assert found
 

@@ -1,4 +1,4 @@
-"""Forced recovery of shards that lost their majority (docs/protocol.md, "Lineage")."""
+"""Forced recovery of shards that lost their majority (docs/protocol/recovery.md, "Lineage")."""
 
 from __future__ import annotations
 

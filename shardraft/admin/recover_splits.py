@@ -1,4 +1,4 @@
-"""Chooses the shard map that a forced recovery continues with (docs/protocol.md, "Lineage").
+"""Chooses the shard map that a forced recovery continues with (docs/protocol/recovery.md, "Lineage").
 
 A split is preserved if any survivor or the backup has a record of it. A split that only the lost hosts carried out is
 undone: the parent gets its whole range back. Every shard is then recovered with its range in the resulting map.

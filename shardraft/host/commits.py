@@ -1,7 +1,7 @@
 """Log batches in flight, and the messages that must wait until they are durable.
 
 At most ``turns_in_flight_max`` batches are in flight. At that limit the host still processes all events, but new writes
-accumulate in the next batch, together with the votes and acknowledgements that depend on them (docs/protocol.md,
+accumulate in the next batch, together with the votes and acknowledgements that depend on them (docs/protocol/raft.md,
 "Persistence").
 """
 

@@ -1,6 +1,6 @@
-"""When a log is compacted, and for which replicas entries are retained (docs/protocol.md, "Compaction").
+"""When a log is compacted, and for which replicas entries are retained (docs/protocol/log.md, "Compaction").
 
-A log is compacted when it exceeds a size limit, and never beyond the flushed ``last_applied`` (docs/protocol.md,
+A log is compacted when it exceeds a size limit, and never beyond the flushed ``last_applied`` (docs/protocol/log.md,
 "Applied state"). Entries are *retained* longer for replicas that would otherwise need a snapshot: a leader retains them
 for each follower that responded recently, and any replica for the current and recent receivers of its snapshots.
 

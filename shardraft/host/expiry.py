@@ -1,4 +1,4 @@
-"""When a leader proposes the entries that expire keys and idle sessions (docs/protocol.md, "Expiry")."""
+"""When a leader proposes the entries that expire keys and idle sessions (docs/protocol/expiry.md, "Expiry")."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """When applied state is written to disk. ``compaction`` then drops the log entries that it covers.
 
-Entries are applied in memory and flushed atomically, as *images* (docs/protocol.md, "Applied state"). An image takes
-the stored state to exactly the state at its ``last_applied``, and is submitted only once the log is persisted up to
-that index. The log, not the flush, makes a write durable.
+Entries are applied in memory and flushed atomically, as *images* (docs/protocol/log.md, "Applied state"). An image
+takes the stored state to exactly the state at its ``last_applied``, and is submitted only once the log is persisted up
+to that index. The log, not the flush, makes a write durable.
 """
 
 from __future__ import annotations

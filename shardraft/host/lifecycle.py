@@ -1,4 +1,4 @@
-"""Creates and removes the replicas of this host (docs/protocol.md, "Members").
+"""Creates and removes the replicas of this host (docs/protocol/members.md).
 
 When a leader addresses a replica that this host does not have, the host creates it empty, and the leader brings it up
 to date. A replica is removed once it has applied a configuration that excludes it. A tombstone then prevents its

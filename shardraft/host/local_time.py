@@ -1,4 +1,4 @@
-"""The log's time in a local store, which never pauses (docs/protocol.md, "The log's time").
+"""The log's time in a local store, which never pauses (docs/protocol/expiry.md, "The log's time").
 
 A cluster stops this time during an outage, to protect clients that could not renew their keys. A local store is closed
 most of the time, so with that rule its keys would never expire.

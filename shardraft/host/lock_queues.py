@@ -1,4 +1,4 @@
-"""A leader's index of lock queues, and the requests that wait in them (docs/protocol.md, "Locks").
+"""A leader's index of lock queues, and the requests that wait in them (docs/protocol/locks.md).
 
 The index is a cache of the claims' keys in order of revision. It is loaded by a scan and kept current from the change
 history, so it is neither replicated nor stored, and it includes the claims of clients that never send a

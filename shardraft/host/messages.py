@@ -52,7 +52,7 @@ class SnapshotDelegation(ShardMessage):
     """The leader of ``term`` instructs replica ``source`` to send ``target`` a snapshot at ``index_min`` or later.
 
     The message is sent to both replicas. A delegation that names the leader as ``source`` revokes the previous one. See
-    docs/protocol.md, "Snapshot transfers".
+    docs/protocol/log.md, "Snapshot transfers".
     """
 
     delegation_id: int
@@ -109,8 +109,8 @@ class HashCheck(ShardMessage):
 class RemovalNotice(ShardMessage):
     """A reply to a vote request: the removal of ``to_replica`` from the group is committed.
 
-    The requester may have missed its removal, and the entry may be compacted in every other log (docs/protocol.md,
-    "Members").
+    The requester may have missed its removal, and the entry may be compacted in every other log
+    (docs/protocol/members.md).
     """
 
 

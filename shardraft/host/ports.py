@@ -33,7 +33,7 @@ class RecoveredShard:
     """One shard as the store holds it at startup, with its log and state made consistent.
 
     If the log ended below the state's ``last_applied``, or had another term at that index, the store has reset it to
-    that index (docs/protocol.md, "Snapshot transfers").
+    that index (docs/protocol/log.md, "Snapshot transfers").
     """
 
     shard: ShardId
@@ -346,7 +346,7 @@ def _recovered_state(command: InstallSnapshot, recovery: ForcedRecovery, source:
 def begin_recovery_epoch(
     former: MachineState, start: Index, term: Term, membership: bytes, last_replica: ReplicaId
 ) -> MachineState:
-    """Return the first state of a new recovery epoch (docs/protocol.md, "Lineage").
+    """Return the first state of a new recovery epoch (docs/protocol/recovery.md, "Lineage").
 
     The caller must reset the log to (``start``, ``term``).
     """

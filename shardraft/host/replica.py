@@ -238,7 +238,7 @@ class Replica:
     def answer_read(self, pending: Pending) -> int:
         """Answer a get or a scan from the applied state, and return the cost in bytes.
 
-        The shard's range is checked here, after any wait (docs/protocol.md, "Keys and shards").
+        The shard's range is checked here, after any wait (docs/protocol/routing.md, "Keys and shards").
 
         In two cases the request stays unanswered, and the caller must call again later: a scan has used up its budget
         before finding a key, or the read must wait for a transaction, which sets ``pending.blocker``.
@@ -350,7 +350,7 @@ class Replica:
 
 
 class HashChecker:
-    """Compares one replica's rolling hash with its leader's (docs/protocol.md, "Comparing replicas").
+    """Compares one replica's rolling hash with its leader's (docs/protocol/log.md, "Comparing replicas").
 
     Each replica records its hash every ``hash_check_entries`` entries, and the leader sends its own to the other
     members. A member compares the two once it has applied that index. A difference means that one of the replicas has

@@ -1,4 +1,7 @@
-"""Host-level heartbeat rounds, which replace the heartbeats of quiescent groups (docs/protocol.md, "Idle groups")."""
+"""Host-level heartbeat rounds, which replace the heartbeats of quiescent groups.
+
+See docs/protocol/raft.md, "Idle groups".
+"""
 
 from __future__ import annotations
 

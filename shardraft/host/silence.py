@@ -1,7 +1,7 @@
 """Detects a connection to another host that is still open but silently discards what is sent.
 
 A firewall may lose the state of open connections and discard their data, while it lets new connections through. So a
-host that receives anything on a connection replies there about once a second (docs/protocol.md, "Connections"). The
+host that receives anything on a connection replies there about once a second (docs/protocol/connections.md). The
 sender polls at about the same rate, and reconnects after several polls without a reply.
 """
 

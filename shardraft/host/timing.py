@@ -167,7 +167,7 @@ class DiskWatch:
     """Detects a stalled disk: the host's oldest log batch is still not durable after a maximum election timeout.
 
     A group sees only its own writes. So an idle group would keep its leader on a stalled disk until the next client
-    write, and would then lose another election timeout (docs/protocol.md, "Stalled disks"; hashicorp/raft#503).
+    write, and would then lose another election timeout (docs/protocol/raft.md, "Stalled disks"; hashicorp/raft#503).
     ``stalled`` is cleared once the batch is durable, however long that takes.
     """
 

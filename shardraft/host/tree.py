@@ -136,7 +136,7 @@ class Tree:
         """Pass the commit index of ``voter`` to the feed, so that children get new entries without delay.
 
         Only a running replica with a vote feeds children. If such a replica is removed, it finds out when it campaigns.
-        A staging replica never campaigns, so it could lag forever without noticing (docs/protocol.md, "The read tree").
+        A staging replica never campaigns, so it could lag forever without noticing (docs/protocol/tree.md).
         """
         shard = voter.shard
         if voter.stopped or not voter.raft.is_voter:

@@ -125,7 +125,7 @@ class SplitStates:
 class InstallSnapshot:
     """Replace the state of ``shard`` with the staged snapshot, then reset its log to (``index``, ``term``).
 
-    The state must be durable before the log is reset, and the hard state is preserved (docs/protocol.md, "Snapshot
+    The state must be durable before the log is reset, and the hard state is preserved (docs/protocol/log.md, "Snapshot
     transfers"). ``host.ports.install`` does the first half. Answered with ``SnapshotInstalled``, or with
     ``SnapshotRejected`` if the chunks do not form the state at ``index``.
     """

@@ -67,7 +67,7 @@ class ReplicaHosts(dict[ReplicaId, HostId]):
 
     The dictionary is a cache of Raft's configurations: the current one, and former ones that are still in the log. It
     also covers *unconfirmed* senders, such as a leader or candidate from a later configuration than this replica has
-    seen. Their messages must be accepted, and replies go to the host that sent them (docs/protocol.md, "Members";
+    seen. Their messages must be accepted, and replies go to the host that sent them (docs/protocol/members.md;
     thesis 4.1).
     """
 
@@ -231,7 +231,7 @@ class Voter(Replica):
         """Decode, validate and append a write, or fail ``pending``. An invalid batch must never reach the log.
 
         Transactions, and writes to held keys, are put into ``deferred`` instead. ``level`` is the feature level in use.
-        See docs/protocol.md, "Entries".
+        See docs/protocol/log.md, "Entries".
         """
         try:
             if self.raft.role is not Role.LEADER:
@@ -485,7 +485,7 @@ class Voter(Replica):
     def _fail_waiting(self) -> None:
         """Fail the appended writes and the reads that are in no ReadIndex round yet, with ``NotLeader``.
 
-        The next leader may still commit the writes, so their outcome is unknown (docs/protocol.md, "Sessions").
+        The next leader may still commit the writes, so their outcome is unknown (docs/protocol/writes.md, "Sessions").
         """
         appended, self._appended = self._appended, {}
         sent_again, self._sent_again = self._sent_again, {}

@@ -1,14 +1,14 @@
 """Batches of client writes, their validation before they are appended, and their results.
 
 A batch is columnar: it has one sequence per property, and operation ``i`` consists of item ``i`` of each. The encoded
-batch is both the client's request and the payload of the log entry (docs/protocol.md, "Entries"). The classes here are
-its decoded form.
+batch is both the client's request and the payload of the log entry (docs/protocol/log.md, "Entries"). The classes here
+are its decoded form.
 
 A plain batch is not a transaction: its operations are applied in order, and each sees the earlier ones and has its own
 outcome. Only an ``atomic`` batch is all or nothing.
 
 An operation is identified by (session, sequence number of its batch, position in that batch). It keeps this identity
-through every retry (docs/protocol.md, "Sessions").
+through every retry (docs/protocol/writes.md, "Sessions").
 """
 
 from __future__ import annotations

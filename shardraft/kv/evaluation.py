@@ -56,8 +56,8 @@ def evaluate(
     Operations are evaluated in order, and each sees the earlier ones. An unconditional plain put reads nothing, so a
     batch of only such puts (``only_puts``) needs no evaluation.
 
-    An operation whose key is outside of ``key_range`` gets WRONG_SHARD (docs/protocol.md, "Keys and shards"). For an
-    atomic batch this is checked before any condition, so that the result does not depend on this shard's values.
+    An operation whose key is outside of ``key_range`` gets WRONG_SHARD (docs/protocol/routing.md, "Keys and shards").
+    For an atomic batch this is checked before any condition, so that the result does not depend on this shard's values.
 
     The caller evaluates range checks. ``failed_range`` is the index of the first one that failed, or -1 if none did.
     """

@@ -1,7 +1,7 @@
 """The expiry index of a shard: rows of (time, key), which are in memory until a flush writes them to the store.
 
 The rows are replicated state. Every replica must consume the same rows in the same order, no matter how many of them it
-has flushed (docs/protocol.md, "Expiry").
+has flushed (docs/protocol/expiry.md, "Expiry").
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The state machine of one shard: applies committed entries, maintains the sessions and serves reads.
 
 Applied writes go to a write buffer, which is flushed to the store as one atomic ``MachineImage``. A read checks the
-buffer, then the image that is being flushed, then the store (docs/protocol.md, "Applied state").
+buffer, then the image that is being flushed, then the store (docs/protocol/log.md, "Applied state").
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The ranges of keys that transactions check, hold and read (docs/protocol.md, "Ranges in transactions")."""
+"""The ranges of keys that transactions check, hold and read (docs/protocol/ranges.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Exactly-once sessions (thesis 6.3; docs/protocol.md, "Sessions").
+"""Exactly-once sessions (thesis 6.3; docs/protocol/writes.md, "Sessions").
 
 An operation is identified by (session, sequence number of the batch in which it was first sent, position in that
 batch). The table stores the result of every operation whose sequence number is at least the session's

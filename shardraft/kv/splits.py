@@ -1,4 +1,4 @@
-"""The log entries of shard splits, and the split state of a shard (docs/protocol.md, "Splits")."""
+"""The log entries of shard splits, and the split state of a shard (docs/protocol/splits.md)."""
 
 from __future__ import annotations
 

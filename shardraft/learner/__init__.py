@@ -1,8 +1,7 @@
 """The read tree: replication of committed entries from voters to learners, and from learners to further learners.
 
 Learners are outside of Raft. This package never votes, counts towards a quorum, proposes, or sends or stores an
-uncommitted entry. It is pure: the host opens the connections and stores the entries. See docs/protocol.md, "The read
-tree".
+uncommitted entry. It is pure: the host opens the connections and stores the entries. See docs/protocol/tree.md.
 
 - ``messages``: the messages between a parent and a child.
 - ``ready``: the interface to the host: the logs that it provides, the output that it handles, and status.

@@ -1,4 +1,4 @@
-"""Chooses the source of each shard of a learner: the host that feeds it (docs/protocol.md, "The read tree").
+"""Chooses the source of each shard of a learner: the host that feeds it (docs/protocol/tree.md).
 
 Each shard has at most one source. A shard that came from a split prefers the source of the shard that it was split
 from, so that the tree keeps its shape. A shard is in one of these phases::

@@ -1,4 +1,6 @@
-"""Turns host reports into the requests that carry out the plan (docs/protocol.md, "The placement coordinator").
+"""Turns host reports into the requests that carry out the plan.
+
+See docs/protocol/placement.md, "The placement coordinator".
 
 The coordinator's only state is the progress of membership changes and the recent failures of hosts. Losing that state
 only delays work, so it is neither persisted nor handed over to the next coordinator.

@@ -1,4 +1,4 @@
-"""The requests that start a split and finish it, derived from host reports (docs/protocol.md, "Splits").
+"""The requests that start a split and finish it, derived from host reports (docs/protocol/splits.md).
 
 The placement coordinator and ``shardraft split`` both use them, so either can finish a split that the other started.
 """

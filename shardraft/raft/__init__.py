@@ -44,7 +44,7 @@ The caller's contract, for one group (``host`` implements it for all groups of a
 Several writes may be in flight, and they must complete in order. A leader replicates entries in parallel with its own
 write (thesis 10.2.1), and counts itself toward the majority only in ``persisted``. Each write carries the log's
 *generation*, which a truncation or a restore increments. So when a write of overwritten entries completes late, it
-cannot mark their replacements as persisted (docs/protocol.md, "Log generations").
+cannot mark their replacements as persisted (docs/protocol/raft.md, "Log generations").
 
 The caller transfers and installs snapshots::
 
@@ -63,7 +63,8 @@ configuration::
     Raft(..., membership=membership.UNKNOWN)  # a newly added replica with an empty log
     raft.has_left                             # the replica may be deleted; its id is never reused
 
-An idle group becomes *quiescent* if the caller runs host-level heartbeat rounds (docs/protocol.md, "Idle groups")::
+An idle group becomes *quiescent* if the caller runs host-level heartbeat rounds (docs/protocol/raft.md, "Idle
+groups")::
 
     Raft(..., contact_of=...)             # returns the caller's ``Contact`` for a host
     raft.quiesce(contact, group, now_us)  # a host-level round lists this follower; False: report it as excepted

@@ -1,4 +1,4 @@
-"""The log's time, by which keys and sessions expire (docs/protocol.md, "The log's time").
+"""The log's time, by which keys and sessions expire (docs/protocol/expiry.md, "The log's time").
 
 This time advances only while the group has a running leader. Otherwise every session and TTL could expire during an
 outage. Followers track it too: if a new leader continued from the last entry's timestamp alone, the time since that

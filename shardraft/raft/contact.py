@@ -1,8 +1,8 @@
 """The liveness of one peer host, shared by all local groups, and the list of quiescent groups that depend on it.
 
 A quiescent group sends no heartbeats. Its leader and followers rely on the host-level rounds between their hosts, and
-read the ``Contact`` only when they need its timestamps (docs/protocol.md, "Idle groups"). The host owns each contact
-and runs the rounds. A Raft group only adds itself, removes itself and reads the timestamps.
+read the ``Contact`` only when they need its timestamps (docs/protocol/raft.md, "Idle groups"). The host owns each
+contact and runs the rounds. A Raft group only adds itself, removes itself and reads the timestamps.
 """
 
 from __future__ import annotations

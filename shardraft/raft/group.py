@@ -112,7 +112,7 @@ class Group:
         self.acknowledged_term: Term = hard_state.current_term
         """An upper bound on the last term in which this replica acknowledged entries. It starts as the stored term.
 
-        Followers use it to detect lost state (docs/protocol.md, "Lost state").
+        Followers use it to detect lost state (docs/protocol/identity.md, "Lost state").
         """
         self.time_floor_us = time_us
         """A lower bound on the last entry's ``time_us``. It preserves the log's time when all entries are compacted."""
@@ -134,7 +134,7 @@ class Group:
         self.keeps_leadership = False
         """Whether this replica was explicitly chosen to lead, and so does not pass the leadership on to ``preferred``.
 
-        It is cleared when the replica follows another leader (docs/protocol.md, "Handing over leadership").
+        It is cleared when the replica follows another leader (docs/protocol/raft.md, "Handing over leadership").
         """
         self.contact_of = contact_of
         """Returns the ``Contact`` for a host. If None, the group never becomes quiescent."""
@@ -158,7 +158,7 @@ class Group:
         """
         self.lease_us = config.lease_ms * 1000
         # Before a restart, this replica may have acknowledged a heartbeat on which the leader's lease still depends. So
-        # it withholds its vote for one lease period after starting (docs/protocol.md, "Leases").
+        # it withholds its vote for one lease period after starting (docs/protocol/reads.md, "Leases").
         self.no_vote_until_us = now_us + self.lease_us if self.lease_us else 0
         """Until this time the replica grants no new vote and does not campaign, except in a leadership transfer.
 
@@ -323,8 +323,9 @@ class Group:
 
     @property
     def lease_blocks_votes(self) -> bool:
-        """Whether a leader may still hold a lease that depends on this replica not voting (docs/protocol.md,
-        "Leases").
+        """Whether a leader may still hold a lease that depends on this replica not voting.
+
+        See docs/protocol/reads.md, "Leases".
         """
         return self.now_us < self.no_vote_until_us
 

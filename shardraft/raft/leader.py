@@ -175,7 +175,7 @@ class CommitPush:
 
 
 class Quiescence:
-    """Decides when a leader's group is quiescent (docs/protocol.md, "Idle groups").
+    """Decides when a leader's group is quiescent (docs/protocol/raft.md, "Idle groups").
 
     A group becomes quiescent when nothing is in progress, and every live follower has persisted the entire log and
     knows that it is committed. A follower that was silent for an election timeout is left out. If its connection is

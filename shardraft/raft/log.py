@@ -11,7 +11,7 @@ the store. ``RaftLog`` does not depend on the roles: a learner uses one that has
 *Generations.* Several writes may be in flight, and a truncation may overwrite entries whose write has not completed. So
 a truncation or a reset increments ``generation``, and each write carries the generation in which it was taken. When a
 write of an older generation completes, ``persisted_index`` stays below the lowest index that was overwritten since.
-This prevents the append ABA race of etcd-io/raft (docs/protocol.md, "Log generations").
+This prevents the append ABA race of etcd-io/raft (docs/protocol/raft.md, "Log generations").
 """
 
 from __future__ import annotations

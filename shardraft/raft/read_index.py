@@ -2,8 +2,8 @@
 
 A leader records its commit index when a read arrives, and then confirms that it still leads: it sends a numbered round
 of heartbeats and waits for a quorum to acknowledge it. A read must use a round sent *after* it arrived, because another
-leader may have been elected since an earlier round (docs/protocol.md, "Linearizable reads"). All reads of one turn
-share one round.
+leader may have been elected since an earlier round (docs/protocol/reads.md, "Linearizable reads"). All reads of one
+turn share one round.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class LeaderLease:
     A voter that acknowledges a round grants no vote for ``lease_ms`` on its own clock. So once a quorum has
     acknowledged a round, no other leader can be elected within ``lease_ms`` of when it was *sent*. The lease starts at
     the send time because the arrival time is unknown. It is shortened by ``rho_ppm`` twice, because the two clocks may
-    drift in opposite directions. All times are on the leader's clock. See docs/protocol.md, "Leases".
+    drift in opposite directions. All times are on the leader's clock. See docs/protocol/reads.md, "Leases".
     """
 
     __slots__ = ("_duration_us", "_ended", "_expires_us", "_rounds")

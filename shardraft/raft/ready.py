@@ -59,7 +59,7 @@ class LogWrite:
     generation: int
     """The log's count of truncations and resets when this write was created.
 
-    It reveals whether the write's entries were overwritten while it was in flight (docs/protocol.md, "Log
+    It reveals whether the write's entries were overwritten while it was in flight (docs/protocol/raft.md, "Log
     generations").
     """
     truncate_from: Index | None = None
@@ -134,7 +134,7 @@ class StateLost:
 
     The leader has an acknowledgement up to ``index``, but the log ends earlier, at ``last_index``, or the replica
     started from the state of an earlier term. A vote may have been lost too, so the host must stop the replica, and an
-    operator must replace it (docs/protocol.md, "Lost state").
+    operator must replace it (docs/protocol/identity.md, "Lost state").
     """
 
     shard: ShardId

@@ -143,7 +143,7 @@ class LeadershipTransfer:
     def send_timeout_now(self, replica: ReplicaId, keep: bool = False) -> None:
         """Send TimeoutNow to ``replica``.
 
-        The lease must end first, because the election ignores it (docs/protocol.md, "Leases").
+        The lease must end first, because the election ignores it (docs/protocol/reads.md, "Leases").
         """
         raft = self._leader.raft
         self._leader.lease.end()

@@ -1,4 +1,4 @@
-"""The request with which a client learns its position in the queue of a lock (docs/protocol.md, "Locks")."""
+"""The request with which a client learns its position in the queue of a lock (docs/protocol/locks.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The requests of the placement coordinator, and the hosts' reports (docs/protocol.md, "The placement coordinator")."""
+"""The requests of the placement coordinator, and the hosts' reports.
+
+See docs/protocol/placement.md, "The placement coordinator".
+"""
 
 from __future__ import annotations
 

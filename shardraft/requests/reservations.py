@@ -1,4 +1,4 @@
-"""The request with which conflicting transactions queue at a shard's leader (docs/protocol.md, "Transactions")."""
+"""The request with which conflicting transactions queue at a shard's leader (docs/protocol/fairness.md)."""
 
 from __future__ import annotations
 

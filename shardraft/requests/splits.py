@@ -1,4 +1,4 @@
-"""The requests that prepare and carry out a split (docs/protocol.md, "Splits"). Late or repeated ones are harmless."""
+"""The requests that prepare and carry out a split (docs/protocol/splits.md). Late or repeated ones are harmless."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Founding ids, and the identity that hosts present to each other (docs/protocol.md, "Cluster identity").
+"""Founding ids, and the identity that hosts present to each other (docs/protocol/identity.md, "Cluster identity").
 
 The first byte of a founding id gives its origin (``FRESH``, ``UPGRADED`` or ``RESTORED``), and the rest is random. An
 incomplete id is a prefix of every id that it may become. It is empty while nothing is known, and ``UPGRADED`` alone in

@@ -1,4 +1,4 @@
-"""Slots, tags and ranges of routing keys (docs/protocol.md, "Keys and shards").
+"""Slots, tags and ranges of routing keys (docs/protocol/routing.md, "Keys and shards").
 
 The router converts a user's key into a *routing key*, and all layers below it use only routing keys. With hash
 partitioning, the routing key is a big-endian two-byte slot followed by the user's key, so a range of slots is a range
@@ -71,7 +71,7 @@ def slot_of(key: bytes, slots: int) -> int:
     """Return the slot of a user's key: the CRC-16 (XMODEM, initial value 0) of its tag, modulo ``slots``.
 
     The tag is the text between the first ``{`` and the next ``}``. If there is none, or it is empty, the whole key is
-    hashed (docs/protocol.md, "Keys and shards").
+    hashed (docs/protocol/routing.md, "Keys and shards").
     """
     return tag_crc16(key) % slots
 

@@ -1,4 +1,7 @@
-"""The first index and revision of a shard after a forced recovery or a restore (docs/protocol.md, "Lineage")."""
+"""The first index and revision of a shard after a forced recovery or a restore.
+
+See docs/protocol/recovery.md, "Lineage".
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The description and encoding of shard splits, and the rule for range boundaries (docs/protocol.md, "Splits")."""
+"""The description and encoding of shard splits, and the rule for range boundaries (docs/protocol/splits.md)."""
 
 from __future__ import annotations
 

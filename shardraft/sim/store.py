@@ -108,7 +108,7 @@ class StoredLog:
     def reconcile(self, applied: Index, applied_term: Term) -> None:
         """Reset the log during recovery if it ends before the state's last applied entry, or has another term there.
 
-        Raises ``StorageError`` if there is a gap between the state and the log. See docs/protocol.md, "Snapshot
+        Raises ``StorageError`` if there is a gap between the state and the log. See docs/protocol/log.md, "Snapshot
         transfers".
         """
         if self.first_index > applied + 1:

@@ -1,9 +1,9 @@
 """The identity of a data directory: creating the directory, checking its identity, and advancing it at each start.
 
 The identity is stored three times: in the ``identity`` file, in the log and in the state. All three must agree, because
-a voter that starts from an empty, foreign or outdated disk could vote twice in one term (docs/protocol.md, "Host
-identity"). Each start advances all three to the next incarnation, with a new boot nonce. It takes four steps, and each
-is durable before the next begins:
+a voter that starts from an empty, foreign or outdated disk could vote twice in one term (docs/protocol/identity.md,
+"Host identity"). Each start advances all three to the next incarnation, with a new boot nonce. It takes four steps, and
+each is durable before the next begins:
 
   1. Write the next identity to ``identity.starting``.
   2. Write it to the log.

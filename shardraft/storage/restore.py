@@ -1,4 +1,4 @@
-"""Creates the data directories of a new cluster from a backup (docs/protocol.md, "Lineage")."""
+"""Creates the data directories of a new cluster from a backup (docs/protocol/recovery.md, "Lineage")."""
 
 from __future__ import annotations
 

@@ -442,7 +442,7 @@ def recover_shard(log: SegmentedLog, stored: StoredLog, state: MachineState, rep
 
     The state can legitimately be ahead of the log in only one case: a snapshot was installed, which writes the state
     first, and the process crashed before resetting the log. The log then ends below ``last_applied`` or has another
-    term there, so it is durably reset to that index (docs/protocol.md, "Snapshot transfers").
+    term there, so it is durably reset to that index (docs/protocol/log.md, "Snapshot transfers").
 
     Any other mismatch means that the log or the state is outdated, and raises ``StorageError``.
     """

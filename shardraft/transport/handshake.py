@@ -1,4 +1,4 @@
-"""The hello exchange: one message in each direction, before any other frame (docs/protocol.md, "Connections").
+"""The hello exchange: one message in each direction, before any other frame (docs/protocol/connections.md).
 
 The connecting side sends nothing more until it has the reply, so ``HELLO_BYTES_MAX`` bounds what an unknown peer may
 send. Both handshake functions need the connection's writer to be running, and the caller must apply a timeout.

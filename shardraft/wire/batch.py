@@ -1,4 +1,7 @@
-"""The encoding of a client's batch. The same bytes are sent and stored in every log (docs/protocol.md, "Entries")."""
+"""The encoding of a client's batch. The same bytes are sent and stored in every log.
+
+See docs/protocol/log.md, "Entries".
+"""
 
 from __future__ import annotations
 

@@ -96,7 +96,7 @@ class StoreSnapshotsContract(StoreFixtures):
     ) -> None:
         """The state is installed before the log is reset, so the crash leaves the log at index 3 and the state at 40.
 
-        See docs/protocol.md, "Snapshot transfers".
+        See docs/protocol/log.md, "Snapshot transfers".
         """
         target.install_snapshot(1, *send_snapshot(filled, 1, target))
         again = started(world.crash(target))

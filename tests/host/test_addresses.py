@@ -201,7 +201,7 @@ def test_clients_never_receive_an_uncommitted_configuration(cluster: Cluster) ->
 
 
 def test_the_stored_map_keeps_the_initial_configurations(cluster: Cluster) -> None:
-    """A store creates replicas from this map, so it must list only initial members (docs/protocol.md, "Members")."""
+    """A store creates replicas from this map, so it must list only initial members (docs/protocol/members.md)."""
     first = cluster.processes[1]
     cluster.send_request(first, ChangeMembersRequest(7, SHARD, 5_000, add=4, remove=0))
     cluster.settle()

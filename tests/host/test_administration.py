@@ -70,7 +70,7 @@ def test_a_transfer_is_answered_once_the_target_leads(cluster: Cluster) -> None:
 
 
 def test_the_preferred_leader_does_not_take_a_transferred_shard_back(cluster: Cluster) -> None:
-    """Host 1 would otherwise lead again after five seconds (docs/protocol.md, "Handing over leadership")."""
+    """Host 1 would otherwise lead again after five seconds (docs/protocol/raft.md, "Handing over leadership")."""
     cluster.send_request(cluster.processes[1], TransferRequest(7, SHARD, 5_000, host=3))
     cluster.run(30)
     assert leads(cluster, 3)

@@ -1,6 +1,6 @@
 """Logs are compacted at their limits, but retain entries for replicas that would otherwise need a snapshot.
 
-See docs/protocol.md, "Compaction".
+See docs/protocol/log.md, "Compaction".
 """
 
 from __future__ import annotations

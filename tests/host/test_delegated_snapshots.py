@@ -1,6 +1,6 @@
 """Snapshot transfers that a leader delegates to a follower: the choice of sender, takeover, and invalid messages.
 
-See docs/protocol.md, "Snapshot transfers".
+See docs/protocol/log.md, "Snapshot transfers".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Replicas compare their rolling hashes at equal indexes. A replica that differs from its leader stops and logs that.
 
-See docs/protocol.md, "Comparing replicas".
+See docs/protocol/log.md, "Comparing replicas".
 """
 
 from __future__ import annotations

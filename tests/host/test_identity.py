@@ -1,4 +1,4 @@
-"""Founding a cluster, joining it, and admitting peers (docs/protocol.md, "Cluster identity")."""
+"""Founding a cluster, joining it, and admitting peers (docs/protocol/identity.md, "Cluster identity")."""
 
 from random import Random
 

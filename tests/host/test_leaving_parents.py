@@ -1,6 +1,6 @@
 """A host feeds a shard to learners only while its replica is a running voter. Otherwise they need another parent.
 
-See docs/protocol.md, "The read tree".
+See docs/protocol/tree.md.
 """
 
 from __future__ import annotations

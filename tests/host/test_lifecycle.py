@@ -1,6 +1,6 @@
 """A running host creates a replica when a leader addresses it, and deletes it after its removal from the group.
 
-See docs/protocol.md, "Members".
+See docs/protocol/members.md.
 """
 
 from __future__ import annotations
@@ -223,7 +223,7 @@ def test_a_host_that_was_removed_while_down_and_added_again_gets_a_new_replica(c
 
 
 def test_a_replica_that_missed_its_removal_is_notified_even_after_the_entry_is_compacted(cluster: Cluster) -> None:
-    """Any member that has applied the removal sends a ``RemovalNotice`` (docs/protocol.md, "Members")."""
+    """Any member that has applied the removal sends a ``RemovalNotice`` (docs/protocol/members.md)."""
     host = follower(cluster)
     absent = cluster.processes.pop(host)
     change(cluster, remove=(absent.host.voters[SHARD].raft.replica,))

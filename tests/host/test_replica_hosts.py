@@ -1,6 +1,6 @@
 """``ReplicaHosts``: the host of each replica, including senders that are in no known configuration.
 
-See docs/protocol.md, "Members", and thesis 4.1.
+See docs/protocol/members.md, and thesis 4.1.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ Values = dict[bytes, tuple[int, bytes]]
 
 
 class Reference:
-    """Applies one operation at a time (docs/protocol.md, "Revisions"), without session windows or buffers."""
+    """Applies one operation at a time (docs/protocol/writes.md, "Revisions"), without session windows or buffers."""
 
     def __init__(self, key_range: KeyRange) -> None:
         self.key_range = key_range

@@ -1,6 +1,6 @@
 """The machine applies batches: revisions, conditions, atomic batches, ranges, the rolling hash.
 
-See docs/protocol.md, "Revisions".
+See docs/protocol/writes.md, "Revisions".
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Exactly once: the session table (docs/protocol.md, "Sessions")."""
+"""Exactly once: the session table (docs/protocol/writes.md, "Sessions")."""
 
 from __future__ import annotations
 

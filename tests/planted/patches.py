@@ -3,7 +3,7 @@
 ::
 
     Mistake: the follower acknowledges entries before they are durable.
-    Breaks: docs/protocol.md, "Persistence"; section 5.3 with Figure 2 ("persistent state").
+    Breaks: docs/protocol/raft.md, "Persistence"; section 5.3 with Figure 2 ("persistent state").
     Caught by: promised what is not on its disk | counts as committed but
     World: --hosts 5 --seconds 10 --kinds "shorten reigns,crash leader"
 

@@ -216,7 +216,7 @@ KNOWN = {
         "first-address-kept-forever",
     ),
 }
-"""The planted bugs by area: violations of docs/protocol.md, and bugs known from Raft's papers and other systems."""
+"""The planted bugs by area: violations of the protocol, and bugs known from Raft's papers and other systems."""
 
 
 def test_every_known_bug_is_planted() -> None:

@@ -125,7 +125,10 @@ def test_no_notification_is_due_after_piggybacking_to_all_followers(cluster: Clu
 
 
 def test_a_notification_never_exceeds_what_the_follower_acknowledged(cluster: Cluster) -> None:
-    """docs/protocol.md, "Lost state": a follower treats a commit index beyond its log as proof of lost data."""
+    """A follower treats a commit index beyond its log as proof of lost data.
+
+    See docs/protocol/identity.md, "Lost state".
+    """
     cluster.cuts |= {(3, 1)}
     entry = cluster.propose(1, "a")
     cluster.stabilize()

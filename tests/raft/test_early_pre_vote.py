@@ -1,4 +1,4 @@
-"""A closed connection to the leader starts an early pre-vote (docs/protocol.md, "Early pre-votes")."""
+"""A closed connection to the leader starts an early pre-vote (docs/protocol/raft.md, "Early pre-votes")."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MILLISECOND_US = 1000
 
 
 def test_a_closed_connection_to_the_leader_starts_an_early_pre_vote() -> None:
-    """docs/protocol.md, "Early pre-votes": after a random wait of 0 to ``pre_vote_hint_ms_max``."""
+    """docs/protocol/raft.md, "Early pre-votes": after a random wait of 0 to ``pre_vote_hint_ms_max``."""
     cluster = Cluster()
     cluster.elect(1)
     raft = cluster.raft(2)
@@ -26,7 +26,7 @@ def test_a_closed_connection_to_the_leader_starts_an_early_pre_vote() -> None:
 
 
 def test_only_the_leaders_connection_matters_to_a_follower() -> None:
-    """docs/protocol.md, "Early pre-votes": the failure of another follower starts no pre-vote."""
+    """docs/protocol/raft.md, "Early pre-votes": the failure of another follower starts no pre-vote."""
     cluster = Cluster()
     cluster.elect(1)
     timer_us = cluster.raft(2).deadline_us
@@ -44,7 +44,7 @@ def test_reconnecting_cancels_the_early_pre_vote() -> None:
 
 
 def test_a_voter_that_is_connected_to_the_leader_rejects_an_early_pre_vote() -> None:
-    """docs/protocol.md, "Early pre-votes": a voter with a live leader rejects the request."""
+    """docs/protocol/raft.md, "Early pre-votes": a voter with a live leader rejects the request."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.disconnect(2, 1)
@@ -56,7 +56,10 @@ def test_a_voter_that_is_connected_to_the_leader_rejects_an_early_pre_vote() -> 
 
 
 def test_a_dead_leader_is_replaced_quickly_when_all_connections_to_it_close() -> None:
-    """docs/protocol.md, "Early pre-votes": its followers start a pre-vote at once instead of waiting out the timer."""
+    """Its followers start a pre-vote at once instead of waiting out the timer.
+
+    See docs/protocol/raft.md, "Early pre-votes".
+    """
     for seed in range(20):
         cluster = Cluster(seed=seed)
         cluster.elect(1)
@@ -151,7 +154,7 @@ def test_a_pre_candidate_that_grants_a_vote_abandons_its_pre_vote() -> None:
 
 
 def test_a_pre_vote_won_with_a_stalled_disk_starts_no_election() -> None:
-    """The disk may stall after the pre-vote has started (docs/protocol.md, "Stalled disks")."""
+    """The disk may stall after the pre-vote has started (docs/protocol/raft.md, "Stalled disks")."""
     for hangs, role in ((True, Role.FOLLOWER), (False, Role.CANDIDATE)):
         cluster = Cluster()
         raft = cluster.raft(1)

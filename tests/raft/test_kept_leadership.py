@@ -1,6 +1,6 @@
 """A leader that an operator has chosen does not transfer the leadership to the preferred replica.
 
-See docs/protocol.md, "Handing over leadership".
+See docs/protocol/raft.md, "Handing over leadership".
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from tests.raft.cluster import Cluster
 
 
 def test_a_transfer_with_keep_overrides_the_preferred_replica() -> None:
-    """docs/protocol.md, "Handing over leadership": the override lasts as long as the new leader leads."""
+    """docs/protocol/raft.md, "Handing over leadership": the override lasts as long as the new leader leads."""
     cluster = Cluster(preferred=3)
     cluster.elect(3).transfer(2, cluster.now_us, keep=True)
     cluster.stabilize()

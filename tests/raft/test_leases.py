@@ -1,4 +1,4 @@
-"""Lease reads, off by default, one test per sentence of docs/protocol.md, "Leases"."""
+"""Lease reads, off by default, one test per sentence of docs/protocol/reads.md, "Leases"."""
 
 from __future__ import annotations
 

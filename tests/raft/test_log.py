@@ -200,7 +200,7 @@ def test_a_write_is_handed_out_once() -> None:
 
 
 def test_a_late_completion_of_overwritten_entries_persists_only_what_was_not_overwritten() -> None:
-    """docs/protocol.md, "Log generations": the append ABA race of etcd-io/raft."""
+    """docs/protocol/raft.md, "Log generations": the append ABA race of etcd-io/raft."""
     log = empty_log()
     log.append(entries(1, (1, 1, 1)))
     first = log.take_write()

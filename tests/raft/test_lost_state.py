@@ -1,6 +1,6 @@
 """A replica that has lost acknowledged state logs ``StateLost``, and does not reply to the leader.
 
-See docs/protocol.md, "Lost state".
+See docs/protocol/identity.md, "Lost state".
 """
 
 from __future__ import annotations

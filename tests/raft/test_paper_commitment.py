@@ -14,7 +14,7 @@ def entry(index: int, term: int) -> Entry:
 
 
 def test_a_leader_commits_only_what_a_majority_has_persisted() -> None:
-    """Section 5.3, and docs/protocol.md, "Persistence": the leader counts itself only when its own disk is done."""
+    """Section 5.3; docs/protocol/raft.md, "Persistence": the leader counts itself only when its own disk is done."""
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.nodes[1].disk_paused = True
@@ -37,7 +37,7 @@ def test_a_leader_may_commit_before_its_own_disk_when_enough_others_persisted() 
 
 
 def test_a_group_of_one_commits_only_after_its_own_sync() -> None:
-    """docs/protocol.md, "Persistence"; etcd #14370 acknowledged before."""
+    """docs/protocol/raft.md, "Persistence"; etcd #14370 acknowledged before."""
     cluster = Cluster((1,))
     cluster.campaign(1)
     cluster.stabilize()
@@ -51,7 +51,7 @@ def test_a_group_of_one_commits_only_after_its_own_sync() -> None:
 def test_a_new_leader_counts_itself_by_what_was_persisted_before_its_election() -> None:
     """A leader's own match_index is its persisted_index, also right after its election.
 
-    See docs/protocol.md, "Persistence".
+    See docs/protocol/raft.md, "Persistence".
     """
     cluster = Cluster()
     node = cluster.nodes[1]

@@ -79,7 +79,7 @@ def test_election_timeouts_are_random_between_one_and_two_times_the_configured_o
 def test_a_candidate_increments_its_term_and_votes_for_itself() -> None:
     """Section 5.2: to begin an election, a follower increments its current term and votes for itself.
 
-    docs/protocol.md, "Terms and votes": RequestVote is sent only after both are durable.
+    docs/protocol/raft.md, "Terms and votes": RequestVote is sent only after both are durable.
     """
     cluster = Cluster()
     raft = cluster.raft(1)
@@ -153,7 +153,7 @@ def test_a_vote_survives_a_restart() -> None:
 
 
 def test_a_vote_is_sent_only_once_it_is_durable() -> None:
-    """docs/protocol.md, "Terms and votes": the term and the vote are durable before the reply is sent."""
+    """docs/protocol/raft.md, "Terms and votes": the term and the vote are durable before the reply is sent."""
     cluster = Cluster()
     raft = cluster.raft(1)
     raft.step(RequestVote(SHARD, 1, 2, 1, 0, 0), 0)
@@ -324,7 +324,7 @@ def test_a_leader_that_reaches_one_of_two_followers_keeps_leading() -> None:
 def test_partial_connectivity_does_not_depose_leaders_for_ever() -> None:
     """This needs both pre-vote and check-quorum. Replicas 1 and 3 are disconnected, and 2 reaches both.
 
-    See docs/protocol.md, "Terms and votes".
+    See docs/protocol/raft.md, "Terms and votes".
     """
     cluster = Cluster()
     cluster.elect(1)
@@ -346,7 +346,7 @@ def test_a_group_of_one_elects_itself_at_once() -> None:
 def test_a_replica_never_leads_in_a_term_it_has_not_persisted() -> None:
     """The votes of all others do not help a candidate whose own term is not durable.
 
-    See docs/protocol.md, "Terms and votes".
+    See docs/protocol/raft.md, "Terms and votes".
     """
     cluster = Cluster((1, 2, 3, 4, 5))
     raft = cluster.raft(1)
@@ -362,7 +362,10 @@ def test_a_replica_never_leads_in_a_term_it_has_not_persisted() -> None:
 
 
 def test_an_older_write_does_not_make_a_candidate_leader() -> None:
-    """docs/protocol.md, "Terms and votes": the candidate must wait for the write that has its current term and vote."""
+    """The candidate must wait for the write that has its current term and vote.
+
+    See docs/protocol/raft.md, "Terms and votes".
+    """
     cluster = Cluster((1,))
     node = cluster.nodes[1]
     node.raft.step(RequestVoteReply(SHARD, 3, 2, 1, False), 0)
@@ -399,8 +402,8 @@ def test_timeout_now_starts_an_election_that_voters_accept_despite_a_live_leader
 
 
 def test_no_term_above_the_limit_is_ever_campaigned_for() -> None:
-    """docs/protocol.md, "Terms and votes": no correct cluster reaches ``TERM_MAX``, but reaching it must not cause a
-    crash.
+    """docs/protocol/raft.md, "Terms and votes": no correct cluster reaches ``TERM_MAX``, but reaching it must not cause
+    a crash.
     """
     cluster = Cluster()
     cluster.prepare(1, (), current_term=TERM_MAX)

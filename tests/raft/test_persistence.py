@@ -29,7 +29,7 @@ def acknowledgements(ready: Ready) -> list[int]:
 
 
 def test_an_acknowledgement_waits_for_the_write_of_its_entries() -> None:
-    """docs/protocol.md, "Persistence": votes, acknowledgements and replies are sent only after the sync they
+    """docs/protocol/raft.md, "Persistence": votes, acknowledgements and replies are sent only after the sync they
     depend on.
     """
     follower = Cluster().raft(2)
@@ -76,7 +76,7 @@ def test_a_held_message_waits_for_every_write_before_it_and_for_no_later_one() -
 def test_an_acknowledgement_keeps_the_term_that_accepted_the_entries() -> None:
     """A later term, or a truncation, does not change what is acknowledged and to whom.
 
-    See docs/protocol.md, "Persistence".
+    See docs/protocol/raft.md, "Persistence".
     """
     cluster = Cluster()
     node = cluster.nodes[2]
@@ -89,7 +89,7 @@ def test_an_acknowledgement_keeps_the_term_that_accepted_the_entries() -> None:
 
 
 def test_a_late_completion_does_not_make_a_new_entry_look_persisted() -> None:
-    """docs/protocol.md, "Log generations"; etcd-io/raft's append ABA race.
+    """docs/protocol/raft.md, "Log generations"; etcd-io/raft's append ABA race.
 
     Entry 2 of term 2 replaces entry 2 of term 1 while the latter is being written. The completion of the first write
     must not mark the new entry as persisted.
@@ -132,7 +132,7 @@ def test_a_deposed_leaders_late_write_does_not_mark_new_entries_as_persisted() -
 
 
 def test_a_heartbeat_is_answered_at_once_when_the_term_is_durable_whatever_the_disk_does() -> None:
-    """docs/protocol.md, "Persistence": a hung write must not look like a dead follower."""
+    """docs/protocol/raft.md, "Persistence": a hung write must not look like a dead follower."""
     cluster = Cluster()
     cluster.elect(1)
     cluster.nodes[2].disk_paused = True
@@ -144,7 +144,10 @@ def test_a_heartbeat_is_answered_at_once_when_the_term_is_durable_whatever_the_d
 
 
 def test_a_heartbeat_of_a_term_that_is_not_durable_is_answered_after_the_write() -> None:
-    """docs/protocol.md, "Persistence": a heartbeat reply depends on the term, so it waits until the term is durable."""
+    """A heartbeat reply depends on the term, so it waits until the term is durable.
+
+    See docs/protocol/raft.md, "Persistence".
+    """
     follower = Cluster().raft(2)
     follower.step(Heartbeat(SHARD, 3, 1, 2, 0, 1), 0)
     ready = follower.take_ready()
@@ -184,7 +187,10 @@ def test_unpersisted_entries_are_lost_in_a_crash_and_resent() -> None:
 
 
 def test_a_leader_whose_write_hangs_for_an_election_timeout_steps_down() -> None:
-    """docs/protocol.md, "Stalled disks": a host whose disk stalls neither leads nor campaigns (hashicorp/raft#503)."""
+    """A host whose disk stalls neither leads nor campaigns (hashicorp/raft#503).
+
+    See docs/protocol/raft.md, "Stalled disks".
+    """
     cluster = Cluster()
     cluster.elect(1)
     cluster.nodes[1].disk_paused = True
@@ -223,7 +229,7 @@ def test_reporting_a_write_that_was_never_taken_is_a_bug() -> None:
 def test_a_term_learned_from_a_snapshot_only_is_adopted_and_written() -> None:
     """An install writes the state before the log, so a crash in between may leave an older hard state.
 
-    See docs/protocol.md, "Snapshot transfers".
+    See docs/protocol/log.md, "Snapshot transfers".
     """
     cluster = Cluster()
     node = cluster.nodes[1]

@@ -1,4 +1,4 @@
-"""Linearizable reads without log entries (thesis 6.4; docs/protocol.md, "Linearizable reads")."""
+"""Linearizable reads without log entries (thesis 6.4; docs/protocol/reads.md, "Linearizable reads")."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_confirmed_read_uses_the_commit_index_at_its_arrival() -> None:
 
 
 def test_reads_of_one_turn_share_a_round() -> None:
-    """docs/protocol.md, "Linearizable reads": ReadIndex reads batched into one round per turn."""
+    """docs/protocol/reads.md, "Linearizable reads": ReadIndex reads batched into one round per turn."""
     cluster = Cluster()
     leader = cluster.elect(1)
     for context in range(5):
@@ -43,7 +43,7 @@ def test_reads_of_one_turn_share_a_round() -> None:
 
 
 def test_a_read_joins_the_first_round_sent_after_it_arrived() -> None:
-    """docs/protocol.md, "Linearizable reads": an older round proves nothing about the time since."""
+    """docs/protocol/reads.md, "Linearizable reads": an older round proves nothing about the time since."""
     cluster = Cluster()
     leader = cluster.elect(1)
     leader.read_index(1, cluster.now_us)
@@ -137,7 +137,7 @@ def test_a_group_of_one_waits_for_its_first_commit_too() -> None:
 def test_a_change_of_term_voids_every_read() -> None:
     """This covers reads that wait for the term's first commit, for the next round, and for a round's replies.
 
-    See docs/protocol.md, "Linearizable reads".
+    See docs/protocol/reads.md, "Linearizable reads".
     """
     cluster = Cluster()
     leader = cluster.elect(1)

@@ -1,6 +1,6 @@
 """Changes of membership as the leader drives them, one test per rule (section 6; thesis 4).
 
-See docs/protocol.md, "Members".
+See docs/protocol/members.md.
 """
 
 from __future__ import annotations

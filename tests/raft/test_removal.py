@@ -110,7 +110,7 @@ def test_a_removed_replica_is_sent_no_snapshot() -> None:
 def test_a_removed_replica_that_requests_votes_learns_of_its_removal() -> None:
     """Here the leader's log still records the removal. After compaction, the hosts notify the replica instead.
 
-    See docs/protocol.md, "Members".
+    See docs/protocol/members.md.
     """
     cluster = Cluster()
     cluster.elect(1)
@@ -165,7 +165,7 @@ def test_the_host_of_a_former_member_is_known_until_compaction() -> None:
 def test_a_replica_outside_the_configuration_is_answered() -> None:
     """The receiver's own configuration is never a reason to refuse AppendEntries or a vote request.
 
-    See docs/protocol.md, "Members".
+    See docs/protocol/members.md.
     """
     cluster = Cluster()
     cluster.elect(1)

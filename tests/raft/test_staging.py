@@ -1,6 +1,6 @@
 """A new replica catches up as a staging replica, and is part of no quorum until then (thesis 4.2.1).
 
-See docs/protocol.md, "Members".
+See docs/protocol/members.md.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def with_two_staging() -> Cluster:
 
 
 def test_staging_replicas_do_not_count_toward_a_commit() -> None:
-    """docs/protocol.md, "Members": staging replicas receive all entries, but are part of no quorum."""
+    """docs/protocol/members.md: staging replicas receive all entries, but are part of no quorum."""
     cluster = with_two_staging()
     cluster.propose(1, "x")
     cluster.stabilize()

@@ -1,6 +1,6 @@
 """Leadership transfer and the preferred leader, one test per rule (thesis 3.10). See also ``scenarios``.
 
-See docs/protocol.md, "Handing over leadership".
+See docs/protocol/raft.md, "Handing over leadership".
 """
 
 from __future__ import annotations
@@ -236,7 +236,7 @@ def test_no_change_of_membership_begins_or_goes_on_during_a_transfer() -> None:
 
 
 def test_a_target_with_a_stalled_disk_does_not_become_leader() -> None:
-    """docs/protocol.md, "Stalled disks": such a host neither leads nor campaigns."""
+    """docs/protocol/raft.md, "Stalled disks": such a host neither leads nor campaigns."""
     cluster = Cluster()
     leader = cluster.elect(1)
     cluster.nodes[3].disk_paused = True

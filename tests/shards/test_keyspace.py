@@ -1,4 +1,4 @@
-"""Slots, tags, routing keys and ranges (docs/protocol.md, "Keys and shards")."""
+"""Slots, tags, routing keys and ranges (docs/protocol/routing.md, "Keys and shards")."""
 
 from __future__ import annotations
 

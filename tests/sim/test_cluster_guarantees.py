@@ -170,8 +170,9 @@ def test_a_partial_partition_of_three_hosts_keeps_one_leader() -> None:
 
 
 def test_when_the_leaders_process_dies_its_followers_elect_at_once() -> None:
-    """The leader's connections close, so followers need not wait for a timeout (docs/protocol.md, "Early
-    pre-votes").
+    """The leader's connections close, so followers need not wait for a timeout.
+
+    See docs/protocol/raft.md, "Early pre-votes".
     """
     cluster = Cluster()
     leader = cluster.elect()

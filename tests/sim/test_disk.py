@@ -202,8 +202,9 @@ def test_a_snapshot_install_writes_the_state_and_resets_the_log_after_pending_wr
 
 
 def test_a_crash_can_occur_between_the_two_steps_of_a_snapshot_install() -> None:
-    """Recovery repairs a log that was not reset after the state was installed (docs/protocol.md, "Snapshot
-    transfers").
+    """Recovery repairs a log that was not reset after the state was installed.
+
+    See docs/protocol/log.md, "Snapshot transfers".
     """
     seen = set()
     for seed in range(60):

@@ -1,4 +1,4 @@
-"""Scenarios in which the read tree heals itself (docs/protocol.md, "The read tree")."""
+"""Scenarios in which the read tree heals itself (docs/protocol/tree.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The read tree over long and thin links (docs/protocol.md, "Proofs" and "The read tree")."""
+"""The read tree over long and thin links (docs/protocol/reads.md, "Proofs", and docs/protocol/tree.md)."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A host whose disk lost data, but which its peers admit anyway (docs/protocol.md, "Lost state")."""
+"""A host whose disk lost data, but which its peers admit anyway (docs/protocol/identity.md, "Lost state")."""
 
 from __future__ import annotations
 

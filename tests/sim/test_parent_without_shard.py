@@ -1,4 +1,4 @@
-"""Scenarios in which a learner's parent does not have a shard any more (docs/protocol.md, "The read tree")."""
+"""Scenarios in which a learner's parent does not have a shard any more (docs/protocol/tree.md)."""
 
 from __future__ import annotations
 

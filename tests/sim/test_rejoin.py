@@ -1,4 +1,4 @@
-"""Hosts with emptied disks that rejoin while some peers are unreachable (docs/protocol.md, "Rejoining")."""
+"""Hosts with emptied disks that rejoin while some peers are unreachable (docs/protocol/identity.md, "Rejoining")."""
 
 from random import Random
 

@@ -1,4 +1,4 @@
-"""Which replica answers, and which connections a router keeps (docs/protocol.md, "Choosing a replica")."""
+"""Which replica answers, and which connections a router keeps (docs/protocol/routing.md, "Choosing a replica")."""
 
 from collections import Counter
 

@@ -1,7 +1,7 @@
 """Sessions, and batches that are numbered and frozen when they are first sent.
 
-Every retry repeats the same sequence number and operations, so a batch applies only once (thesis 6.3; docs/protocol.md,
-"Sessions").
+Every retry repeats the same sequence number and operations, so a batch applies only once (thesis 6.3;
+docs/protocol/writes.md, "Sessions").
 
 A session belongs to one router and one shard, and its id is derived from the router's random 128-bit number. So the
 identity of an operation, (session, sequence, position), is unique in the cluster, even if session tables were merged.

@@ -1,4 +1,4 @@
-"""Lists the locks that are held, by scanning for the keys of their claims (docs/protocol.md, "Locks")."""
+"""Lists the locks that are held, by scanning for the keys of their claims (docs/protocol/locks.md)."""
 
 from __future__ import annotations
 

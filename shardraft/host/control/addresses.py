@@ -3,7 +3,8 @@
 The *stored map* has the hosts, and the *marks*: operators' settings such as drains and maintenance periods. For each
 shard without a local replica, it has the last configuration that the placement coordinator pushed. The configuration of
 a local replica is replicated state, and the stored map may be far behind it. So clients get the *present map*: the
-stored map, updated with the committed configurations of the local replicas (docs/protocol.md, "Host addresses").
+stored map, updated with the committed configurations of the local replicas (docs/protocol/members.md, "Host
+addresses").
 """
 
 from __future__ import annotations

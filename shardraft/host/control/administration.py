@@ -390,7 +390,7 @@ def _change(voter: Voter, add: tuple[HostId, ...], remove: tuple[HostId, ...]) -
 def next_replica(voter: Voter) -> ReplicaId:
     """Return an unused replica id for the shard: one above the highest in the log and the applied state.
 
-    Replica ids are never reused (docs/protocol.md, "Members").
+    Replica ids are never reused (docs/protocol/members.md).
     """
     configurations = [voter.raft.membership, *voter.raft.configurations.since(0)]
     known = [member.replica for each in configurations for member in each.members]

@@ -1,4 +1,6 @@
-"""Force-recovers a shard that has lost its majority, on the host that was chosen for it (docs/protocol.md, "Lineage").
+"""Force-recovers a shard that has lost its majority, on the host that was chosen for it.
+
+See docs/protocol/recovery.md, "Lineage".
 
 The local replica is withdrawn from service and applies its whole log, committed or not. Its state is then written in
 one flush, with the new index, revision and configuration. The rest works like a snapshot install: the log is reset

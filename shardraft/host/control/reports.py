@@ -1,7 +1,7 @@
 """Builds a host's reports for the planner, and decides when this host acts as the placement coordinator.
 
 The host sends no requests itself. Whenever its driver is awake, the driver checks ``is_due``, collects the reports of
-all hosts, and passes them to ``coordinator``. See docs/protocol.md, "The placement coordinator".
+all hosts, and passes them to ``coordinator``. See docs/protocol/placement.md, "The placement coordinator".
 """
 
 from __future__ import annotations

@@ -10,5 +10,5 @@ change this cluster's data. Each decision is persisted before it is announced.
 - ``upgrade``: gives a founding id to a cluster that predates founding ids.
 - ``rejoin``: returns an emptied host to its cluster, with new replica ids.
 
-Start with ``record`` and ``guard``. See docs/protocol.md, "Host identity", "Cluster identity" and "Rejoining".
+Start with ``record`` and ``guard``. See docs/protocol/identity.md, "Host identity", "Cluster identity" and "Rejoining".
 """

@@ -1,8 +1,9 @@
 """Remembers the latest start of each peer, to detect a wiped disk or an old copy of a disk.
 
 A host that lost its disk has forgotten its votes, so under its old id it could vote twice in one term
-(docs/protocol.md, "Host identity"). Each start from a disk has a higher incarnation than the previous start, and a new
-nonce. A host rejects a peer that presents a lower incarnation than before, or the same incarnation with another nonce.
+(docs/protocol/identity.md, "Host identity"). Each start from a disk has a higher incarnation than the previous start,
+and a new nonce. A host rejects a peer that presents a lower incarnation than before, or the same incarnation with
+another nonce.
 """
 
 from __future__ import annotations

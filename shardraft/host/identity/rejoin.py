@@ -2,7 +2,7 @@
 
 The driver collects host reports until ``plan_rejoin`` succeeds, prepares a new directory with ``install``, and restarts
 the host on it. While ``IdentityRecord.is_rejoining`` is true, it then sends the requests from ``replacement_steps``.
-See docs/protocol.md, "Rejoining".
+See docs/protocol/identity.md, "Rejoining".
 """
 
 from __future__ import annotations

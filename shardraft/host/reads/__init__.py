@@ -9,5 +9,5 @@ on comparing the clocks of two hosts.
 - ``scans``: selects the rows of one page of a scan of one shard.
 - ``ordered``: answers a scan of several shards in the order of user keys.
 
-Start with ``Proofs.read``, after docs/protocol.md, "Proofs".
+Start with ``Proofs.read``, after docs/protocol/reads.md, "Proofs".
 """

@@ -1,4 +1,4 @@
-"""Decides when a new replica may begin to serve reads (docs/protocol.md, "New replicas").
+"""Decides when a new replica may begin to serve reads (docs/protocol/reads.md, "New replicas").
 
 A replica has *caught up* once it has applied everything that was committed when it was created. Its parent's commit
 index does not show that, because the parent may be new or cut off too. So the replica obtains a proof of age 0.

@@ -1,4 +1,4 @@
-"""Freshness proofs: upper bounds on the age of a voter's or learner's state (docs/protocol.md, "Proofs").
+"""Freshness proofs: upper bounds on the age of a voter's or learner's state (docs/protocol/reads.md, "Proofs").
 
 A learner sends a proof request (``Ask``) to its parent, and a follower to its leader, which runs ReadIndex. The reply
 is a ``Proof``. Every host answers from a proof that it already has if that is fresh enough, so the leader's load does

@@ -9,5 +9,5 @@ install. It never opens a file: it reads chunks through the store, and issues co
 - ``delegation_leader``: a leader delegates a transfer to a follower, and retries failed transfers.
 - ``delegation_follower``: the source and the target of a delegated transfer.
 
-Start with ``service``, and see docs/protocol.md, "Snapshot transfers".
+Start with ``service``, and see docs/protocol/log.md, "Snapshot transfers".
 """

@@ -1,4 +1,4 @@
-"""The followers' side of a delegated snapshot transfer (docs/protocol.md, "Snapshot transfers").
+"""The followers' side of a delegated snapshot transfer (docs/protocol/log.md, "Snapshot transfers").
 
 ``DelegatedSnapshots`` runs on the *source*, the follower that sends the snapshot. It sends through ``outbound``, under
 the same limits as a leader. ``SnapshotAdmission`` runs on the *target*, the follower that receives the snapshot.
@@ -180,7 +180,7 @@ class SnapshotAdmission:
     """Decides, on the target of a delegation, whether to accept chunks that another follower sends.
 
     Only messages from the leader may change the term or identify the leader. A delegated chunk does neither, whether it
-    is accepted or rejected. See docs/protocol.md, "Snapshot transfers".
+    is accepted or rejected. See docs/protocol/log.md, "Snapshot transfers".
     """
 
     def __init__(self) -> None:

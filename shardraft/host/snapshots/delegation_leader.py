@@ -1,4 +1,4 @@
-"""The leader's side of delegated snapshot transfers, and its retries (docs/protocol.md, "Snapshot transfers").
+"""The leader's side of delegated snapshot transfers, and its retries (docs/protocol/log.md, "Snapshot transfers").
 
 The leader delegates a transfer to a follower that has caught up (the *source*), and polls the progress. The leader
 sends the snapshot itself if no follower can, or if the source reports a failure or stops replying.

@@ -1,7 +1,7 @@
 """Connects snapshot transfers to Raft, the learner feed, state flushes and the outbox.
 
 ``outbound`` and ``transfer`` run the transfers. In a delegated transfer, ``SnapshotDelegations`` is the leader's side,
-``DelegatedSnapshots`` the source's and ``SnapshotAdmission`` the target's (docs/protocol.md, "Snapshot transfers").
+``DelegatedSnapshots`` the source's and ``SnapshotAdmission`` the target's (docs/protocol/log.md, "Snapshot transfers").
 ``SnapshotRetries`` decides when a failed transfer is repeated.
 """
 

@@ -1,4 +1,4 @@
-"""Splits shards, and measures their size and load for the planner (docs/protocol.md, "Splits").
+"""Splits shards, and measures their size and load for the planner (docs/protocol/splits.md).
 
 - ``leader``: a leader appends the entries that record, prepare and decide a split.
 - ``durations``: measures how long transactions stay open, which decides how long a split waits for them.

@@ -1,4 +1,4 @@
-"""The leaders' side of a split (docs/protocol.md, "Splits").
+"""The leaders' side of a split (docs/protocol/splits.md).
 
 The leader of shard 1, the *register shard*, records the *intent*: the list of all earlier splits and the next split.
 The leader of the parent shard then appends ``FLUSH``, followed by ``DIVIDE`` or ``CANCEL``.

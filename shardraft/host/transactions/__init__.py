@@ -19,5 +19,5 @@ applied state in ``kv.transactions``.
 - ``status``: stuck transactions and counters for the host's status.
 - ``reservations``: optional queues that reduce conflicts between optimistic transactions.
 
-Start with docs/protocol.md, "Transactions across shards", then read ``coordinator`` and ``participant``.
+Start with docs/protocol/transactions.md, "Transactions across shards", then read ``coordinator`` and ``participant``.
 """

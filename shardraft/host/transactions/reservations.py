@@ -1,4 +1,4 @@
-"""A leader's queues of transactions that compete for keys (docs/protocol.md, "Transactions").
+"""A leader's queues of transactions that compete for keys (docs/protocol/fairness.md).
 
 Reservations only save wasted attempts: every commit still checks its conditions. So they are neither stored nor
 replicated, and may be dropped at any time.

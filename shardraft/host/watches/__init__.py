@@ -1,4 +1,4 @@
-"""The host's side of watches: long polls that any replica answers from its log (docs/protocol.md, "Watches").
+"""The host's side of watches: long polls that any replica answers from its log (docs/protocol/watches.md).
 
 A host must never queue changes for a watcher. Each poll carries the watcher's position, so a slow watcher needs no more
 memory than a fast one.

@@ -1,4 +1,4 @@
-"""The changes that one shard's applied entries made, for watchers (docs/protocol.md, "Watches").
+"""The changes that one shard's applied entries made, for watchers (docs/protocol/watches.md).
 
 Keys and values stay in the log and are decoded again on demand. The history stores only what the log lacks: the
 revision before each entry, and an *annotation* with the outcomes of an entry that was not all newly applied puts.

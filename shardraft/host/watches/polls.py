@@ -1,4 +1,4 @@
-"""The long polls of watchers, which wait until a watched key changes or they time out (docs/protocol.md, "Watches").
+"""The long polls of watchers, which wait until a watched key changes or they time out (docs/protocol/watches.md).
 
 No changes are queued for a watcher. A poll carries its position in each shard, and is answered from that shard's
 history. A search that has reached the end of the history is *parked*. New entries are looked up once in an index of all

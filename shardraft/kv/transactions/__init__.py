@@ -1,4 +1,4 @@
-"""The replicated state of transactions across shards (docs/protocol.md, "Transactions across shards").
+"""The replicated state of transactions across shards (docs/protocol/transactions.md, "Transactions across shards").
 
 This package only applies committed steps of two-phase commit, deterministically. ``host.transactions`` decides which
 steps to propose.

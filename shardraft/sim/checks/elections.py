@@ -1,7 +1,7 @@
 """Checks of elections: pre-votes never depose a live leader, and no leader is elected while another holds a lease.
 
-See docs/protocol.md, "Leases". Leases are checked directly, because a lease that lasts too long causes a stale read
-only if a client happens to read during those few milliseconds.
+See docs/protocol/reads.md, "Leases". Leases are checked directly, because a lease that lasts too long causes a stale
+read only if a client happens to read during those few milliseconds.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ class PreVotes:
     """Checks that a voter never grants a pre-vote while it is in contact with its leader (thesis 4.2.3, 9.6).
 
     A follower whose connection to the leader has closed starts a pre-vote early, and a voter that is still in contact
-    with the leader must reject it (docs/protocol.md, "Early pre-votes"). Otherwise a healthy leader would be deposed,
-    which no other check would detect.
+    with the leader must reject it (docs/protocol/raft.md, "Early pre-votes"). Otherwise a healthy leader would be
+    deposed, which no other check would detect.
     """
 
     def __init__(self) -> None:

@@ -1,6 +1,6 @@
 """The invariants that must hold after every event. They are checked incrementally, never by rescanning all state.
 
-They are the properties of Figure 3 in the Raft paper, and the rules of docs/protocol.md whose violation a single host
+They are the properties of Figure 3 in the Raft paper, and the rules in docs/protocol/ whose violation a single host
 cannot detect:
 
 - *Election safety*: a term has at most one leader.
@@ -61,8 +61,8 @@ class FlushedState:
     """Compares the disks in ``stores`` with the committed history. Every ``check_*`` raises ``SimulationFailure``.
 
     Each flush must equal the state at its ``last_applied``, and must not be ahead of the persisted log
-    (docs/protocol.md, "Applied state"). A running replica hides such a bug, because it reads from memory first. The bug
-    would only become visible after a restart.
+    (docs/protocol/log.md, "Applied state"). A running replica hides such a bug, because it reads from memory first. The
+    bug would only become visible after a restart.
     """
 
     def __init__(self, stores: Mapping[HostId, SimStore], oracle: Callable[[ShardId], ShardOracle]) -> None:
@@ -309,7 +309,7 @@ class Invariants:
     def check_persisted(self, host: HostId, messages: Iterable[PeerMessage]) -> None:
         """Check that votes, vote requests and acknowledgements are backed by persisted state.
 
-        See docs/protocol.md, "Persistence".
+        See docs/protocol/raft.md, "Persistence".
         """
         logs = self.stores[host].logs
         for message in messages:
@@ -343,7 +343,7 @@ class Invariants:
     def check_hung(self, process: Process, turn: Turn, now_us: int) -> None:
         """Check that a host neither leads nor campaigns once its log has hung for longer than an election timeout.
 
-        See docs/protocol.md, "Stalled disks".
+        See docs/protocol/raft.md, "Stalled disks".
         """
         since_us = process.disk.log_commit_started_us
         if process.host is None or since_us is None or now_us - since_us <= self._hang_us_max:

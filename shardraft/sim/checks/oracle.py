@@ -1,8 +1,8 @@
 """The oracle: a simple, independent implementation of a shard's state machine.
 
 The oracle applies each committed entry of a shard once, in order, to plain dictionaries, and retains every version of
-every key. It follows docs/protocol.md, "Sessions", "Revisions" and "Expiry". Replicas, acknowledgements and reads are
-compared with it.
+every key. It follows docs/protocol/writes.md, "Sessions" and "Revisions", and docs/protocol/expiry.md, "Expiry".
+Replicas, acknowledgements and reads are compared with it.
 """
 
 from __future__ import annotations

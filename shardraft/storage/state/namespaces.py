@@ -125,7 +125,7 @@ def read_replica(transaction: Transaction, meta: Database, shard: ShardId) -> Re
 def read_replicas(transaction: Transaction, meta: Database) -> dict[ShardId, ReplicaRecord]:
     """Return this host's replica ids and tombstones, by shard. Raises ``StorageError``.
 
-    The id of a removed replica is never reused (docs/protocol.md, "Members"), so its record becomes a tombstone. A
+    The id of a removed replica is never reused (docs/protocol/members.md), so its record becomes a tombstone. A
     tombstone also covers all lower ids, because a host has one replica of a shard at a time and ids only increase.
     """
     found: dict[ShardId, ReplicaRecord] = {}

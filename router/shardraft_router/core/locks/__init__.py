@@ -1,4 +1,4 @@
-"""The client side of locks, and of keys that a router keeps alive (docs/protocol.md, "Locks").
+"""The client side of locks, and of keys that a router keeps alive (docs/protocol/locks.md).
 
 A lock is a queue of ordinary keys with a TTL. A claim must never report that it holds the lock after its lease has
 expired.

@@ -1,4 +1,4 @@
-"""Locks, built from keys that expire (docs/protocol.md, "Locks").
+"""Locks, built from keys that expire (docs/protocol/locks.md).
 
 Each claim writes its own key under the lock's prefix, and renews it. The key with the lowest revision holds the lock,
 and the shard's leader notifies a waiter when its key is first. All of this runs as tasks of the core.

@@ -1,4 +1,4 @@
-"""Replicates an application's own class on top of batches, reads and watches (docs/protocol.md, "State machines").
+"""Replicates an application's own class on top of batches, reads and watches (docs/protocol/machines.md).
 
 These modules are not compiled, so their classes must not inherit from other classes of the core.
 

@@ -1,4 +1,4 @@
-"""Binds a router to the first cluster that it reaches (docs/protocol.md, "Cluster identity")."""
+"""Binds a router to the first cluster that it reaches (docs/protocol/identity.md, "Cluster identity")."""
 
 from __future__ import annotations
 

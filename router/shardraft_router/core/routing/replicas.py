@@ -1,4 +1,7 @@
-"""Chooses the replica for each read or watch that does not need the leader (docs/protocol.md, "Choosing a replica")."""
+"""Chooses the replica for each read or watch that does not need the leader.
+
+See docs/protocol/routing.md, "Choosing a replica".
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client side of transactions (docs/protocol.md, "Transactions" and "Transactions across shards").
+"""The client side of transactions (docs/protocol/transactions.md).
 
 Transactions are optimistic. An attempt reads keys, and commits an atomic batch with a condition on each key that it
 read, and on the number of keys in each range that it scanned. After a conflict the transaction is retried.

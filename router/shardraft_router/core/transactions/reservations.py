@@ -1,4 +1,4 @@
-"""How a transaction queues for its keys at the leaders of their shards (docs/protocol.md, "Transactions").
+"""How a transaction queues for its keys at the leaders of their shards (docs/protocol/fairness.md).
 
 Reservations are advisory: one that is refused, lost or expired costs only another attempt.
 """

@@ -1,4 +1,4 @@
-"""The attempts of a transaction: reading, committing, and waiting to retry (docs/protocol.md, "Transactions").
+"""The attempts of a transaction: reading, committing, and waiting to retry (docs/protocol/transactions.md).
 
 The caller runs the user's function. Everything else is here, as steps that yield the call to wait for::
 

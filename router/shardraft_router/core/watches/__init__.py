@@ -1,4 +1,4 @@
-"""The client side of watches and in-memory replicas (docs/protocol.md, "Watches" and "In-memory replicas").
+"""The client side of watches and in-memory replicas (docs/protocol/watches.md).
 
 A watch is a series of long polls. The router tracks its position, so any replica can answer the next poll. A watch must
 never skip a change silently: if no replica has the next changes, it fails or lists its keys again.

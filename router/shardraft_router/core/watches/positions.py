@@ -1,4 +1,4 @@
-"""A watcher's position, and the token that lets any router resume from it (docs/protocol.md, "Watches")."""
+"""A watcher's position, and the token that lets any router resume from it (docs/protocol/watches.md)."""
 
 from __future__ import annotations
 
