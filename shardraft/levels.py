@@ -52,7 +52,10 @@ KEY_INDEX_LEVEL: Final = 4
 RANGES_LEVEL: Final = 4
 """The operation ``CHECK_RANGE``, and snapshot reads of ranges."""
 
-FEATURE_LEVEL: Final = 4
+PARALLEL_PREPARE_LEVEL: Final = 5
+"""The message ``TryPrepare``, and the vote ``BLOCKED``."""
+
+FEATURE_LEVEL: Final = 5
 """The highest feature level that this version supports; each hello announces it.
 
 A level's features may be sent only to peers that support that level. Versions that predate feature levels have level 0.

@@ -14,6 +14,7 @@ import attrs
 
 from shardraft.errors import Compacted, InvalidArgument, ProtocolError, SnapshotRefused, StorageError
 from shardraft.host.transactions import messages
+from shardraft.host.transactions.messages import TryPrepare
 from shardraft.kv.commands import BatchResult
 from shardraft.kv.ranges import RangeQuery, check_query, encode_query
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
@@ -108,6 +109,7 @@ def _payloads():
     result = BatchResult(40, b"\x01\x04\x02", (39,), (40, 0, 42))
     items = [
         Prepare(1, 2, samples.BATCH, True),
+        TryPrepare(Prepare(1, 2, samples.BATCH, True), 4096),
         Apply(1, 2, samples.BATCH),
         OpenList(1, 2, (3, 4)),
         messages.Receipt(1, result),

@@ -12,7 +12,7 @@ from shardraft.host.disk_space import RETRY_MS
 from shardraft.host.pending import Pending
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.held_keys import HELD_RETRY_MS
-from shardraft.host.transactions.messages import OpenListRequest, Receipt, Vote
+from shardraft.host.transactions.messages import OpenListRequest, Receipt, TryPrepare, Vote
 from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.restarts import Restarts
 from shardraft.host.transactions.snapshot_reads import SnapshotReads
@@ -34,6 +34,7 @@ from shardraft.kv.transactions.steps import (
     part_to_prepare,
 )
 from shardraft.kv.transactions.table import TransactionRecord
+from shardraft.levels import PARALLEL_PREPARE_LEVEL
 from shardraft.requests import ReadReply, WriteReply
 from shardraft.requests.error_texts import KEY_HELD, OUTCOME_LOST, Reason, with_reason
 from shardraft.types import NEVER_US, ShardId
@@ -87,13 +88,17 @@ class _Progress:
             self.positions.setdefault(shard, []).append(position)
         by_key = sorted([(self.batch.keys[positions[0]], shard) for shard, positions in self.positions.items()])
         self.shards = [shard for _, shard in by_key]
-        """The transaction's shards, ascending by key, so the coordinator is first. Preparing in this order prevents
-        deadlocks.
+        """The transaction's shards, ascending by key, so the coordinator is first. To prevent deadlocks, the
+        transaction waits in a shard only if it has asked no later one.
         """
         self.prepared = 1
         """The number of leading ``shards`` that are prepared. ``Begin`` prepares the coordinator's own part."""
+        self.asked = 1
+        """The number of leading ``shards`` that this leader has asked to prepare."""
         self.is_preparing = False
+        self.was_blocked = False
         self.votes: dict[ShardId, Vote] = {}
+        """Each shard's first final vote. They are counted in the order of ``shards``, whenever they arrive."""
         self.read_bytes = 0
         self.receipts: dict[ShardId, BatchResult] = {}
         self.result: BatchResult | None = None
@@ -111,6 +116,8 @@ class _Progress:
 
     def misses_a_range(self) -> bool:
         """Returns whether a participant of this snapshot read returned no rows for a range, because it was divided."""
+        if not self.is_read:
+            return False
         for shard, vote in self.votes.items():
             for offset, position in enumerate(self.positions[shard]):
                 if self.batch.kinds[position] == CHECK_RANGE and not vote.revisions[offset]:
@@ -160,7 +167,7 @@ class Coordinator:
         self._contacted: set[ShardId] = set()
         """The participants that this object has sent a ``Prepare``."""
         for number in self._machine.transactions.records:
-            self.begun(number, now_us)
+            self.begun(number, now_us, in_order=False)  # An earlier leader may have asked all shards.
 
     # Transactions whose ``Begin`` is not applied yet.
 
@@ -170,18 +177,17 @@ class Coordinator:
         The ``Commit`` or ``Abort`` that follows has no effect unless ``step`` creates the record with that number.
         """
         progress = self.open[number] = _Progress(number, TransactionRecord(step, self._machine.time_us), now_us)
-        self._prepare_next(progress, now_us)
+        self._prepare_next(progress, now_us, in_order=False)
 
     def abandon(self, number: int) -> None:
         """Release the early holds of a transaction whose applied ``Begin`` did not create the record ``number``."""
         progress = self.open.pop(number)
-        end = progress.prepared + 1
-        for shard in progress.shards[1:end]:
+        for shard in progress.shards[1 : progress.asked]:
             self.send_open_list(shard)
 
     # Handlers for applied steps. Later entries may have been applied too, so the record may no longer exist.
 
-    def begun(self, number: int, now_us: int) -> None:
+    def begun(self, number: int, now_us: int, in_order: bool) -> None:
         record = self._machine.transactions.records.get(number)
         if record is None:
             return
@@ -192,7 +198,7 @@ class Coordinator:
         if record.is_committed:
             self.committed(number, now_us)
         else:
-            self._prepare_next(progress, now_us)
+            self._prepare_next(progress, now_us, in_order)
 
     def committed(self, number: int, now_us: int) -> None:
         progress, own = self.open.get(number), self._machine.transactions.receipts.get((self._shard, number))
@@ -202,23 +208,27 @@ class Coordinator:
         self.receipt(self._shard, Receipt(number, own))
         self._send_applies(progress, now_us, is_retry=False)
 
-    def finished(self, step: End | Abort) -> None:
+    def finished(self, step: End | Abort) -> list[tuple[Pending, Begin]]:
+        """Answer the transaction's clients. If it was blocked, return them instead, to begin it again in order."""
         progress, context = self.open.pop(step.number, None), self._context
         if progress is None:
-            return
+            return []
+        if progress.record.is_committed:
+            self._to_notify.update(dict.fromkeys(progress.shards[1:]))
+        else:
+            for shard in progress.shards[1 : progress.asked]:
+                self.send_open_list(shard)
+            if step.result is not None and step.result.outcomes:
+                context.conflicted += 1
+            elif progress.was_blocked and step.result is None:
+                return [(client, progress.record.begin) for client in progress.clients if not client.answered]
+            elif not progress.is_read:
+                context.aborted += 1
         for client in progress.clients:
             self._answer_finished(progress, step, client)
         if step.result is not None and not step.result.outcomes:
             context.outbox.log_events.append(TransactionOutcomeLost(self._shard, step.number, tuple(progress.shards)))
-        if progress.record.is_committed:
-            self._to_notify.update(dict.fromkeys(progress.shards[1:]))
-            return
-        for shard in progress.shards[1 : progress.prepared + 1]:
-            self.send_open_list(shard)
-        if step.result is not None and step.result.outcomes:
-            context.conflicted += 1
-        elif not progress.is_read:
-            context.aborted += 1
+        return []
 
     # Clients.
 
@@ -271,11 +281,14 @@ class Coordinator:
 
     # Phase one.
 
-    def _prepare_next(self, progress: _Progress, now_us: int) -> None:
+    def _prepare_next(self, progress: _Progress, now_us: int, in_order: bool) -> None:
+        """Ask the next shard, or all others, to prepare. If none is left, commit."""
         progress.is_preparing = progress.prepared < len(progress.shards)
         progress.replied_us, progress.resend_us = now_us, NEVER_US
         if progress.is_preparing:
-            self._send_prepare(progress, now_us, is_retry=False)
+            is_parallel = not in_order and self._context.levels.in_use >= PARALLEL_PREPARE_LEVEL
+            progress.asked = len(progress.shards) if is_parallel else progress.prepared + 1
+            self._send_prepares(progress, now_us, is_retry=False)
             return
         if progress.misses_a_range():
             self.restarts.aborted(progress.batch, now_us)
@@ -293,32 +306,49 @@ class Coordinator:
         if progress is not None and vote.status is Status.OK and self._collect_values(progress, self._shard, vote):
             self._proposals.add(End(progress.number))
 
-    def _send_prepare(self, progress: _Progress, now_us: int, *, is_retry: bool) -> None:
-        shard = progress.shards[progress.prepared]
-        if shard not in self._contacted:
-            # An earlier leader may have lost a ``Begin`` after it prepared this shard. Without the list, the client's
-            # retry would wait for that hold until the participant asks.
-            self._contacted.add(shard)
-            self.send_open_list(shard)
-        part = part_to_prepare(progress.batch, progress.positions[shard])
-        progress.transfer_us = _US_PER_BYTE * sum([len(key) for key in part.keys])
-        if progress.is_read:
-            progress.transfer_us += _READ_TRANSFER_US
+    def _send_prepares(self, progress: _Progress, now_us: int, *, is_retry: bool) -> None:
+        """Send a ``Prepare`` to each asked shard that has not voted. Only the last asked shard may make it wait."""
+        # All votes are in flight together, so they share the size of one reply.
+        read_bytes_max = self._context.config.limits.page_bytes_max // (len(progress.shards) - 1)
+        progress.transfer_us = _READ_TRANSFER_US if progress.is_read else 0
+        for position in range(progress.prepared, progress.asked):
+            shard = progress.shards[position]
+            if shard in progress.votes:
+                continue
+            if shard not in self._contacted:
+                # An earlier leader may have lost a ``Begin`` after it prepared this shard. Without the list, the
+                # client's retry would wait for that hold until the participant asks.
+                self._contacted.add(shard)
+                self.send_open_list(shard)
+            part = part_to_prepare(progress.batch, progress.positions[shard])
+            progress.transfer_us += _US_PER_BYTE * sum([len(key) for key in part.keys])
+            step = Prepare(self._shard, progress.number, part, progress.is_read)
+            item = step if position == progress.asked - 1 else TryPrepare(step, read_bytes_max)
+            self._context.messenger.send(self._shard, shard, item, is_retry=is_retry)
         progress.resend_us = now_us + RESEND_US + progress.transfer_us
-        step = Prepare(self._shard, progress.number, part, progress.is_read)
-        self._context.messenger.send(self._shard, shard, step, is_retry=is_retry)
 
     def vote(self, shard: ShardId, vote: Vote, now_us: int) -> None:
         progress = self.open.get(vote.number)
-        if progress is None or not progress.is_preparing or shard != progress.waiting_for:
+        if progress is None or not progress.is_preparing or shard not in progress.positions:
             return
-        if vote.status is Status.WAITING:
-            if any(not client.answered for client in progress.clients):
-                progress.replied_us = now_us
-        elif vote.status is Status.OK:
+        if vote.status is not Status.WAITING:
+            progress.votes.setdefault(shard, vote)
+        elif shard == progress.waiting_for and any(not client.answered for client in progress.clients):
+            progress.replied_us = now_us
+        while progress.is_preparing and progress.waiting_for in progress.votes:
+            self._count_vote(progress, progress.waiting_for, now_us)
+
+    def _count_vote(self, progress: _Progress, shard: ShardId, now_us: int) -> None:
+        vote = progress.votes[shard]
+        if vote.status is Status.OK:
             if not progress.is_read or self._collect_values(progress, shard, vote):
-                progress.prepared += 1
-                self._prepare_next(progress, now_us)
+                progress.prepared, progress.replied_us = progress.prepared + 1, now_us
+                if progress.prepared == progress.asked:
+                    self._prepare_next(progress, now_us, in_order=True)
+        elif vote.status is Status.BLOCKED:
+            # The holds in later shards must go before it waits. Only the end of a transaction releases holds safely.
+            progress.was_blocked = True
+            self._abort(progress, None)
         elif vote.conflict is not None:
             self._abort(progress, batch_conflict(vote.conflict, progress.positions[shard], len(progress.batch.keys)))
             failed = progress.positions[shard][vote.conflict.outcomes.index(Outcome.CONFLICT)]
@@ -349,7 +379,7 @@ class Coordinator:
         win.
         """
         progress.is_preparing, progress.resend_us, progress.error = False, NEVER_US, error
-        if not isinstance(error, WrongShard):
+        if not (isinstance(error, WrongShard) or progress.was_blocked):
             self.restarts.settled(progress.batch)  # Retries that fail for other reasons must not delay splits forever.
         self._proposals.add(Abort(progress.number, result))
 
@@ -399,7 +429,7 @@ class Coordinator:
             if not progress.is_preparing:
                 self._send_applies(progress, now_us, is_retry=True)
             elif now_us - progress.replied_us < self._silence_us_max + progress.transfer_us:
-                self._send_prepare(progress, now_us, is_retry=True)
+                self._send_prepares(progress, now_us, is_retry=True)
             else:
                 self._context.silent_since_us[progress.waiting_for] = now_us
                 self._abort(progress, None, refusal_error(Status.WAITING, progress.waiting_for, self._voter))

@@ -7,7 +7,7 @@ from shardraft.host.pending import Pending
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.coordinator import Coordinator, refusal_error
 from shardraft.host.transactions.held_keys import key_held_error
-from shardraft.host.transactions.messages import DelaySplits, Item, Receipt, Vote
+from shardraft.host.transactions.messages import DelaySplits, Item, Receipt, TryPrepare, Vote
 from shardraft.host.transactions.participant import Participant, lacks_disk_space
 from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.snapshot_reads import SnapshotReads
@@ -95,7 +95,7 @@ class TransactionLeader:
         elif not self.coordinator.attach(self.voter.machine.transactions.number_of(batch), client):
             self._begin(client, batch, now_us, is_read=False)
 
-    def _begin(self, client: Pending, batch: Batch, now_us: int, *, is_read: bool) -> None:
+    def _begin(self, client: Pending, batch: Batch, now_us: int, *, is_read: bool, in_order: bool = False) -> None:
         shard_map, shard = self._context.addresses.shard_map, self.voter.shard
         assert shard_map is not None, "a voter host must have a shard map"
         if shard_map.shard_of(min(batch.keys)).shard != shard:
@@ -108,7 +108,9 @@ class TransactionLeader:
             if error is not None:
                 self._context.pending.fail(client, error)
             else:
-                self._enqueue(Waiter(step, part_to_prepare(batch, positions_in(step, shard)), client, now_us))
+                waiter = Waiter(step, part_to_prepare(batch, positions_in(step, shard)), client, now_us)
+                waiter.in_order = in_order
+                self._enqueue(waiter)
 
     def _enqueue(self, waiter: Waiter) -> None:
         if not self._queue.add(waiter):
@@ -120,6 +122,8 @@ class TransactionLeader:
     def received(self, sender: ShardId, item: Item, now_us: int) -> None:
         if isinstance(item, Prepare):
             self._participant.prepare(item, now_us)
+        elif isinstance(item, TryPrepare):
+            self._participant.try_prepare(item, now_us)
         elif isinstance(item, Vote):
             self.coordinator.vote(sender, item, now_us)
         elif isinstance(item, Apply):
@@ -144,7 +148,7 @@ class TransactionLeader:
             _wait_again(waiter)
         elif isinstance(step, Begin):
             if outcome.status is Status.OK:
-                self.coordinator.begun(outcome.number, now_us)
+                self.coordinator.begun(outcome.number, now_us, waiter is not None and waiter.in_order)
             if waiter is not None:
                 self._answer_begin(waiter, outcome)
         elif isinstance(step, Prepare):
@@ -156,7 +160,8 @@ class TransactionLeader:
         elif isinstance(step, Apply):
             self._participant.applied(step, outcome)
         elif isinstance(step, (End, Abort)) and outcome.status is Status.OK:
-            self.coordinator.finished(step)
+            for client, begin in self.coordinator.finished(step):
+                self._begin(client, begin.batch, now_us, is_read=begin.is_read, in_order=True)
 
     def _answer_begin(self, waiter: Waiter, outcome: StepResult) -> None:
         client = waiter.pending
@@ -196,6 +201,7 @@ class TransactionLeader:
             elif client is not None:
                 self._queue.remove(waiter)
                 self.voter.append_deferred(client, waiter.part, now_us)
+        self._participant.refuse_blocked()
         if is_paused:
             # A backup is waiting for the open records to end, and cannot see a ``Begin`` that is only queued.
             self.proposals.is_urgent = True
@@ -213,7 +219,7 @@ class TransactionLeader:
     def _may_prepare_early(self, waiter: Waiter) -> bool:
         # After a split has aborted a slow transaction, the early ``Prepare`` of its retry would meet the old holds
         # before they are released. It would be refused, and splits would no longer wait for the transaction.
-        if not self.coordinator.restarts.is_idle:
+        if waiter.in_order or not self.coordinator.restarts.is_idle:
             return False
         return self.proposals.can_reserve and self._queue.will_take_hold(waiter)
 

@@ -15,6 +15,15 @@ from shardraft.types import Revision
 
 
 @attrs.frozen(slots=True)
+class TryPrepare:
+    """A ``Prepare`` that must not wait, because its transaction may already have holds in later shards."""
+
+    step: Prepare
+    read_bytes_max: int
+    """The most bytes of values that the vote of a snapshot read may have."""
+
+
+@attrs.frozen(slots=True)
 class Vote:
     """The reply to ``Prepare``. For a snapshot read it has ``values`` and ``revisions``; revision 0 means an absent
     key.
@@ -63,7 +72,7 @@ class RouteSignal(IntEnum):
     """The sending shard gets no replies, so the receiving host should search for a route back to it."""
 
 
-Item: TypeAlias = Prepare | Apply | OpenList | Vote | Receipt | OpenListRequest | DelaySplits | RouteSignal
+Item: TypeAlias = Prepare | TryPrepare | Apply | OpenList | Vote | Receipt | OpenListRequest | DelaySplits | RouteSignal
 
 
 _VOTE: Final = 32
@@ -71,6 +80,7 @@ _RECEIPT: Final = 33
 _OPEN_LIST_REQUEST: Final = 34
 _DELAY_SPLITS: Final = 35
 _ROUTE_SIGNAL: Final = 36
+_TRY_PREPARE: Final = 37
 _STATUSES: Final = {int(status): status for status in Status}
 """Calling ``Status`` runs interpreted code, so decoding does that only to raise the error for an unknown value."""
 
@@ -86,6 +96,9 @@ def encode_item(item: Item) -> bytes:
     elif isinstance(item, Receipt):
         writer.header(_RECEIPT, 0, 0, item.number)
         writer.result(item.result)
+    elif isinstance(item, TryPrepare):
+        writer.header(_TRY_PREPARE, 0, 0, item.read_bytes_max)
+        return writer.finish() + encode_step(item.step)
     elif isinstance(item, OpenListRequest):
         writer.header(_OPEN_LIST_REQUEST, 0, 0, 0)
     elif isinstance(item, DelaySplits):
@@ -120,6 +133,11 @@ def _read_item(reader: Reader) -> Item:
         return DelaySplits(number)
     if kind == _ROUTE_SIGNAL:
         return RouteSignal(flag)
+    if kind == _TRY_PREPARE:
+        step = read_step(reader, reader.header())
+        if not isinstance(step, Prepare):
+            raise ValueError("a TryPrepare must contain a Prepare")
+        return TryPrepare(step, number)
     step = read_step(reader, header)
     if isinstance(step, (Prepare, Apply, OpenList)):
         return step

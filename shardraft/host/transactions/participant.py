@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.host.transactions.context import TransactionContext
-from shardraft.host.transactions.messages import OpenListRequest, Receipt, Vote
+from shardraft.host.transactions.messages import OpenListRequest, Receipt, TryPrepare, Vote
 from shardraft.host.transactions.proposals import Proposals
 from shardraft.host.transactions.snapshot_reads import SnapshotReads
 from shardraft.host.transactions.wait_queue import Waiter, WaitQueue
@@ -46,6 +46,8 @@ class Participant:
         self._proposals = proposals
         self._reads = reads
         self._preparing: dict[TransactionId, None] = {}
+        self._trying: dict[TransactionId, TryPrepare] = {}
+        """The transactions in ``_preparing`` that must not wait."""
         self._applying: dict[TransactionId, None] = {}
         self._seen: dict[TransactionId, None] = {}
         """The transactions that had a hold or a stored result here at the previous periodic check.
@@ -67,16 +69,41 @@ class Participant:
         else:
             self.vote(step, StepResult(Status.FULL))
 
+    def try_prepare(self, item: TryPrepare, now_us: int) -> None:
+        self._trying[item.step.coordinator, item.step.number] = item
+        self.prepare(item.step, now_us)
+
+    def refuse_blocked(self) -> None:
+        """Refuse each ``TryPrepare`` that the last pass over the queue has left waiting."""
+        if not self._trying:
+            return
+        for waiter in list(self._queue.waiters):
+            step, hold = waiter.step, waiter.hold
+            if (
+                waiter.is_proposed
+                or not isinstance(step, Prepare)
+                or (step.coordinator, step.number) not in self._trying
+            ):
+                continue
+            # A transaction that is being applied waits for nothing, so waiting for it cannot close a cycle.
+            if hold is None or hold.transaction not in self._applying:
+                self._queue.remove(waiter)
+                self.vote(step, StepResult(Status.BLOCKED))
+
     def vote(self, step: Prepare, outcome: StepResult) -> None:
         transaction = step.coordinator, step.number
         if step.is_read and outcome.status is Status.OK:
             self._preparing[transaction] = None
-            self._reads.start(transaction, step.batch)
+            tried = self._trying.get(transaction)
+            self._reads.start(transaction, step.batch, None if tried is None else tried.read_bytes_max)
         else:
             self.send_vote(step.coordinator, Vote(step.number, outcome.status, outcome.result))
 
     def send_vote(self, coordinator: ShardId, vote: Vote) -> None:
         self._preparing.pop((coordinator, vote.number), None)
+        tried = self._trying.pop((coordinator, vote.number), None)
+        if tried is not None and tried.step.is_read and vote.status is Status.OK and not _fits(vote, tried):
+            vote = Vote(vote.number, Status.BLOCKED)
         self._context.messenger.send(self._voter.shard, coordinator, vote)
 
     def apply(self, step: Apply) -> None:
@@ -114,6 +141,11 @@ class Participant:
         old = {each[0] for each in self._seen if each in earlier and each[0] != shard}
         for coordinator in sorted(old):
             self._context.messenger.send(shard, coordinator, OpenListRequest(), is_retry=True)
+
+
+def _fits(vote: Vote, tried: TryPrepare) -> bool:
+    is_complete = len(vote.values) == len(tried.step.batch.keys)
+    return is_complete and sum([len(value) for value in vote.values]) <= tried.read_bytes_max
 
 
 def _finishes_any(step: OpenList, transactions: list[TransactionId]) -> bool:

@@ -106,8 +106,8 @@ class SnapshotReads:
     def is_idle(self) -> bool:
         return not self._parts
 
-    def start(self, transaction: TransactionId, part: Batch) -> None:
-        self._parts[transaction] = _PartRead(part, self._bytes_max)
+    def start(self, transaction: TransactionId, part: Batch, bytes_max: int | None = None) -> None:
+        self._parts[transaction] = _PartRead(part, min(bytes_max or self._bytes_max, self._bytes_max))
 
     def advance(self) -> list[tuple[ShardId, Vote]]:
         """Do one turn's work. Returns the coordinator and the vote of each part that is finished."""

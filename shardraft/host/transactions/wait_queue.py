@@ -50,6 +50,8 @@ class Waiter:
         self.is_proposed = False
         self.reserved_number = 0
         """The number under which the participants of a proposed ``Begin`` are already being prepared, or 0."""
+        self.in_order = False
+        """Whether the participants of a ``Begin`` must be prepared one at a time, because one was blocked before."""
         self.takes_hold = True
         """Whether the waiter is expected to take a hold once it is proposed.
 

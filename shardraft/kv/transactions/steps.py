@@ -142,6 +142,8 @@ class Status(IntEnum):
     """
     NO_DISK_SPACE = 11
     """The leader rejected the step because it is low on disk space. Used only in replies, never for an applied step."""
+    BLOCKED = 12
+    """A ``TryPrepare`` would have to wait, or its values exceed its share of the reply. Used only in replies."""
 
 
 @attrs.frozen(slots=True)

@@ -1,0 +1,127 @@
+"""All participants are prepared at once, and in order after one was blocked."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from shardraft.config import Limits
+from shardraft.errors import TooLarge
+from shardraft.host.messages import TransactionMessage
+from shardraft.host.transactions.messages import TryPrepare, Vote, decode_items, encode_item
+from shardraft.kv.commands import Outcome
+from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Status
+from shardraft.levels import PARALLEL_PREPARE_LEVEL
+from tests.host.transacting import TransactingCluster, batch_of, put
+
+
+@pytest.fixture
+def cluster():
+    cluster = TransactingCluster()
+    yield cluster
+    cluster.finish()
+
+
+def holders(cluster, shard):
+    """Return the coordinators of the holds in ``shard``."""
+    return [coordinator for coordinator, _ in cluster.machine(shard).transactions.holds]
+
+
+def recorded(cluster):
+    """Return a list that receives every later item between shards."""
+    items, loses = [], cluster.loses
+
+    def record(source, target, message):
+        if isinstance(message, TransactionMessage):
+            items.extend(decode_items(message.payload))
+        return loses is not None and loses(source, target, message)
+
+    cluster.loses = record
+    return items
+
+
+def block_shard_2(cluster):
+    """Make a transaction that shard 2 coordinates hold ``b`` until the losses end."""
+    cluster.lose(Vote, to=2)
+    reply = cluster.transact(put(cluster.b, b"first"), put(cluster.key(3, b"other")))
+    cluster.run(0.15)
+    assert holders(cluster, 2) == [2]
+    return reply
+
+
+@pytest.mark.parametrize(("level", "last"), [(PARALLEL_PREPARE_LEVEL, [1]), (PARALLEL_PREPARE_LEVEL - 1, [])])
+def test_a_later_shard_prepares_before_an_earlier_one_has_voted(cluster, level, last):
+    for process in cluster.processes.values():
+        process.host.levels.in_use = level
+    cluster.lose(Vote)
+    cluster.transact(put(cluster.a), put(cluster.b), put(cluster.c))
+    assert (holders(cluster, 2), holders(cluster, 3)) == ([1], last)
+
+
+def test_a_blocked_transaction_releases_the_later_shards_and_waits_in_order(cluster):
+    first = block_shard_2(cluster)
+    items = recorded(cluster)
+    second = cluster.transact(put(cluster.a), put(cluster.b), put(cluster.c))
+    cluster.run(0.3)
+    assert second() is None
+    assert cluster.write(put(cluster.c, b"free"))().result.outcomes[0] == Outcome.WRITTEN
+    assert [type(item) for item in items].count(TryPrepare) == 1
+    cluster.finish()
+    assert (first().result.revisions, second().result.revisions) == ((1, 2), (1, 2, 3))
+    assert not any(process.host.transactions.aborted for process in cluster.processes.values())
+
+
+def test_a_transaction_waits_for_one_that_is_being_applied(cluster):
+    items = recorded(cluster)
+    replies = [cluster.transact(put(cluster.a), put(cluster.b), put(cluster.c), settle=False) for _ in range(5)]
+    cluster.run(0)
+    assert [reply().result.revisions for reply in replies] == [(n, n, n) for n in range(1, 6)]
+    assert Status.BLOCKED not in [item.status for item in items if isinstance(item, Vote)]
+
+
+def test_the_conflict_of_the_first_shard_is_reported_although_its_vote_is_last(cluster):
+    cluster.lose(TryPrepare)
+    reply = cluster.transact(put(cluster.a), put(cluster.b, condition=7), put(cluster.c, condition=7))
+    cluster.finish()
+    assert reply().result.outcomes.index(Outcome.CONFLICT) == 1
+
+
+@pytest.mark.parametrize("is_blocked", [False, True])
+@pytest.mark.parametrize("lost", [TryPrepare, Prepare, Vote, Apply, OpenList])
+def test_a_restart_at_any_stage_applies_the_transaction_once(cluster, lost, is_blocked):
+    batch = batch_of(100, [put(cluster.a), put(cluster.b), put(cluster.c)])
+    if is_blocked:
+        block_shard_2(cluster)
+    cluster.lose(lost)
+    cluster.send(batch)
+    cluster.run(0.1)
+    for host in cluster.processes:
+        cluster.crash(host).start(cluster.now_us)
+    for pair in ((1, 2), (1, 3), (2, 3)):
+        cluster.connect(*pair)
+    cluster.finish()
+    assert cluster.value(cluster.a) == cluster.value(cluster.c)
+    assert cluster.send(batch)().result.revisions[0] == 1
+    assert [cluster.machine(shard).revision for shard in (1, 2, 3)] == [1, 1 + is_blocked, 1 + is_blocked]
+
+
+def test_values_above_a_shards_share_of_the_reply_are_read_in_order(cluster):
+    value = bytes(Limits().page_bytes_max // 10)
+    keys = [cluster.key(2, b"%d" % number) for number in range(11)]
+    for key in keys:
+        cluster.write(put(key, value))
+    items = recorded(cluster)
+    assert cluster.snapshot(cluster.a, *keys[:9], cluster.c)().values == [None, *[value] * 9, None]
+    votes = [item for item in items if isinstance(item, Vote)]
+    assert Status.BLOCKED in [vote.status for vote in votes]
+    assert sum(list(vote.values).count(value) for vote in votes) == 9
+    assert isinstance(cluster.snapshot(cluster.a, *keys, cluster.c)().error, TooLarge)
+
+
+def test_the_messages_of_level_5_keep_their_format():
+    sample = json.loads((Path(__file__).parents[1] / "formats" / "prepares-5.json").read_text())
+    payload = bytes.fromhex(sample["items"])
+    tried, vote = decode_items(payload)
+    assert (tried.step.number, list(tried.step.batch.keys), tried.read_bytes_max) == (512, [b"\0\0key"], 4096)
+    assert (vote.number, vote.status) == (512, Status.BLOCKED)
+    assert encode_item(tried) + encode_item(vote) == payload
