@@ -10,6 +10,7 @@ For durability, start with ``files``.
 - ``clock``: a monotonic clock that includes suspension, the identity of the boot, and the CPU time of threads.
 - ``files``: syncs, preallocation, page cache eviction and the limit on open files. Needs a POSIX system.
 - ``pinned_directory``: a path that follows an open directory when it is renamed. Needs a POSIX system.
+- ``memory_maps``: the limit on address space, and the readahead of a mapped file. Needs a POSIX system.
 - ``names``: name lookups that outlive an attempt to connect.
 - ``polling``: eventfd, poll and epoll, or portable substitutes.
 - ``process_groups``: runs a command so that it can be stopped together with its descendants.

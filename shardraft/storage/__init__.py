@@ -13,6 +13,7 @@ the error is a ``SnapshotFailed``, which affects only one snapshot.
 - ``identity_record``: the file ``founding.json``.
 - ``directory``: the paths in a data directory, its lock, keeping to it after a rename, and atomic file replacement.
 - ``environment``: a wrapper of LMDB that rejects all writes after a failed one.
+- ``readahead``: turns the kernel's readahead on for bulk reads of the state, and off for lookups.
 - ``layout``: the byte formats of LMDB keys and metadata records.
 - ``inspection``: checks of the files before they are opened, and their eviction from the page cache.
 - ``verify``: a child process that reads an LMDB file that may be truncated.

@@ -13,8 +13,10 @@ import lmdb
 
 from shardraft.errors import StorageError
 from shardraft.platform.files import flush_drive_cache_at
+from shardraft.platform.memory_maps import readahead_switch
 from shardraft.storage.directory import explain_removal
 from shardraft.storage.layout import FORMAT_KEY, IDENTITY_KEY, check_format, encode_format
+from shardraft.storage.readahead import Readahead
 from shardraft.types import Identity
 from shardraft.wire.stored import decode_identity, encode_identity
 
@@ -95,6 +97,7 @@ class Environment:
                 f"{path} is not the {purpose.decode()} environment of a host ({error}): "
                 "put back the one that belongs here"
             ) from error
+        self.readahead = Readahead(readahead_switch(path / "data.mdb"))
 
     @property
     def database_names(self) -> tuple[bytes, ...]:

@@ -56,9 +56,10 @@ def shrink_state(directory: Path) -> ShrinkResult:
             before = old.stat()
             unapplied = _apply_log(store, read_limits(paths.path) if store.level >= STORED_LIMITS_LEVEL else None)
             _check_merge_space(store)
-            store.state.purge()
-            _check_space(store.state, paths.free_bytes())
-            _copy_rows(store.state, paths.snapshots)
+            with store.state.readahead.bulk_read():
+                store.state.purge()
+                _check_space(store.state, paths.free_bytes())
+                _copy_rows(store.state, paths.snapshots)
             with new.open("rb") as file:
                 os.fchmod(file.fileno(), before.st_mode)
                 os.fchown(file.fileno(), before.st_uid, before.st_gid)

@@ -285,7 +285,8 @@ class DiskStore:
 
     def remove_replica(self, shard: ShardId, replica: ReplicaId) -> None:
         self._incoming.discard(shard)
-        self._state.remove_replica(shard, replica)
+        with self._state.readahead.bulk_read():
+            self._state.remove_replica(shard, replica)
 
     def remove_log(self, shard: ShardId) -> None:
         self._log.remove(shard)
@@ -348,7 +349,8 @@ class DiskStore:
         self._outgoing.pin(list(shards))
 
     def spool_snapshot(self, shard: ShardId, snapshot_id: int, level: int = 0) -> tuple[Index, Term, int]:
-        return self._outgoing.spool(shard, snapshot_id, level)
+        with self._state.readahead.bulk_read():
+            return self._outgoing.spool(shard, snapshot_id, level)
 
     def read_chunk(self, snapshot_id: int, number: int) -> bytes:
         self.snapshot_chunks += 1
@@ -364,7 +366,8 @@ class DiskStore:
     def install_snapshot(
         self, shard: ShardId, index: Index, term: Term, convert: Convert | None = None
     ) -> MachineState:
-        return self._incoming.install(shard, index, term, convert or (lambda state: state))
+        with self._state.readahead.bulk_read():
+            return self._incoming.install(shard, index, term, convert or (lambda state: state))
 
     def split_shard(self, parent: MachineState, child: MachineState) -> None:
         self._state.split_shard(parent, child)

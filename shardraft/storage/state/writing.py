@@ -165,6 +165,7 @@ class StateEnvironment(StateReader):
             self.close()
             raise
         self._refresh_runs()
+        self._measure_rows()
         self._checked: set[int] = set()
         """The runs that ``_check_next_run`` has verified since they were filled."""
         self._filled_at: dict[int, float] = {}
@@ -220,7 +221,7 @@ class StateEnvironment(StateReader):
 
         If the run had lost a row unnoticed, reads would return an older value of that key.
         """
-        with self.lmdb.begin(buffers=True) as reader, self.error_context("runs"):
+        with self.readahead.bulk_read(), self.lmdb.begin(buffers=True) as reader, self.error_context("runs"):
             return check_run(reader, self._run_databases[run], expected)
 
     def _check_next_run(self, runs: Iterable[int]) -> bool:
@@ -290,6 +291,12 @@ class StateEnvironment(StateReader):
             self._pace.begin_transaction()
             budget -= self._check_or_merge(MERGED_UNDER_PRESSURE if self._pace.is_saturated else 1)
         self.sweep()
+        self._measure_rows()
+
+    def _measure_rows(self) -> None:
+        with self.reading(META) as transaction:
+            trees = [transaction.stat(database) for database in (self._keys, *self._runs_to_read)]
+        self.readahead.set_size(sum(tree["entries"] for tree in trees), sum(tree["overflow_pages"] for tree in trees))
 
     def _check_or_merge(self, times: int) -> int:
         """Verify a run of the current merge that may have left the page cache, or else continue like ``_merge``."""
@@ -417,7 +424,7 @@ class StateEnvironment(StateReader):
         The transactions have a bounded size, because LMDB never releases the memory of their dirty pages.
         """
         run = self._run_databases[number]
-        with self.writing() as transaction:
+        with self.readahead.bulk_read(), self.writing() as transaction:
             if transaction.stat(run)["entries"]:
                 transaction.drop(run, delete=False)
         found = EMPTY_SUM
@@ -470,7 +477,8 @@ class StateEnvironment(StateReader):
 
     def scrub(self) -> bool:
         """Verify the next rows for corruption. Returns False if the pass is complete and the next is not yet due."""
-        return self._scrubbing.step()
+        with self.readahead.bulk_read():
+            return self._scrubbing.step()
 
     def runs_bytes(self) -> int:
         """Return the disk space used by all visible runs."""
@@ -498,7 +506,7 @@ class StateEnvironment(StateReader):
         """
         merging = [self._run_databases[number] for number in self._merging]
         merged = 0
-        with self._changing() as transaction, self.lmdb.begin(buffers=True) as reader:
+        with self.readahead.bulk_read(), self._changing() as transaction, self.lmdb.begin(buffers=True) as reader:
             for _ in range(times):
                 rows = next_rows(reader, merging, self._merged_to, MERGE_RECORDS_MAX, TRANSACTION_BYTES_MAX)
                 if not rows:
@@ -618,6 +626,7 @@ class StateEnvironment(StateReader):
         with self._changing() as transaction:
             self._put_machine(transaction, state, namespace)
         self.namespaces[state.shard] = KeyNamespace.of(namespace, state.key_range)
+        self._measure_rows()
         # A forced recovery may narrow the shard's range to a part of the snapshot. Delete the rows outside that range.
         if state.lineage and state.epoch > FIRST_EPOCH:
             self._sweeper.schedule(self.namespaces[state.shard])
@@ -702,11 +711,13 @@ class StateEnvironment(StateReader):
                 self._start_merge()
             self._check_or_merge(1)
             return True
-        return self._indexer.build(self._shard_ranges())
+        with self.readahead.bulk_read():
+            return self._indexer.build(self._shard_ranges())
 
     def sweep_index(self) -> bool:
         """Do one step of deleting the key index's entries that no shard owns. Returns False if there are none."""
-        return self.is_indexing and self._indexer.sweep(self._shard_ranges())
+        with self.readahead.bulk_read():
+            return self.is_indexing and self._indexer.sweep(self._shard_ranges())
 
     def _shard_ranges(self) -> list[tuple[bytes, bytes]]:
         return [(each.start, each.end) for each in map(self.namespaces.__getitem__, self._digests.indexes)]
@@ -731,7 +742,8 @@ class StateEnvironment(StateReader):
 
     def sweep(self) -> bool:
         """Delete a batch of rows that no shard owns, or move a batch of expiry rows. Returns whether more remain."""
-        return self._sweeper.sweep()
+        with self.readahead.bulk_read():
+            return self._sweeper.sweep()
 
 
 def _rows_of(image: MachineImage, prefix: bytes) -> list[Row]:

@@ -1,0 +1,44 @@
+"""The limit on a process's address space, and the readahead of a file that a library has mapped."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import resource
+from collections.abc import Callable
+from pathlib import Path
+
+
+def address_space_limit() -> int | None:
+    """Return the limit that ``ulimit -v`` sets, in bytes, or None if there is none."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_AS)
+    return None if soft == resource.RLIM_INFINITY else soft
+
+
+def readahead_switch(path: Path) -> Callable[[bool], object]:
+    """Return a function that turns readahead on or off for this process's memory map of the file ``path``.
+
+    The function does nothing on a system without ``/proc``, where readahead therefore stays on.
+    """
+    addresses = _find_map(path)
+    if addresses is None:
+        return lambda is_on: None
+    start, size = ctypes.c_void_p(addresses.start), ctypes.c_size_t(len(addresses))
+    # PyDLL keeps the GIL. The call takes a microsecond, and regaining the GIL can take hundreds.
+    madvise = ctypes.PyDLL(None).madvise
+    return lambda is_on: madvise(start, size, mmap.MADV_NORMAL if is_on else mmap.MADV_RANDOM)
+
+
+def _find_map(path: Path) -> range | None:
+    try:
+        name = os.path.realpath(os.fsencode(path)).replace(b"\n", b"\\012")
+        lines = Path("/proc/self/maps").read_bytes().split(b"\n")
+    except OSError:
+        return None
+    for line in lines:
+        fields = line.split(maxsplit=5)
+        if fields[5:] == [name]:
+            start, end = fields[0].split(b"-")
+            return range(int(start, 16), int(end, 16))
+    return None
