@@ -15,7 +15,7 @@ from shardraft.wire.schema import load, open_message
 from shardraft.wire.thread_switch import allow_thread_switch
 
 UNCACHED_SHARDS_MAX: Final = 32
-"""The codec remembers the last map with more shards. Routers request it every few seconds, but it rarely changes."""
+"""The decoder remembers the last map with more shards. Routers request it every few seconds, but it rarely changes."""
 
 
 def shard_map_bytes(shard_map: ShardMap) -> int:
@@ -39,10 +39,7 @@ def write_shard_map(builder: Any, shard_map: ShardMap) -> None:
     for item, host in zip(builder.init("hosts", len(shard_map.hosts)), shard_map.hosts, strict=True):
         item.host = host.host
         item.endpoint = host.endpoint
-    if len(shard_map.shards) > UNCACHED_SHARDS_MAX:
-        builder.shards = _encoded_shards(shard_map.shards)
-    else:
-        _write_shards(builder, shard_map.shards)
+    builder.shards = _encoded_shards(shard_map.shards)
     _write_marks(builder, "marks", [mark for mark in shard_map.marks if mark.kind <= MarkKind.PLANNER_OFF])
     _write_marks(builder, "laterMarks", [mark for mark in shard_map.marks if mark.kind > MarkKind.PLANNER_OFF])
     if shard_map.splits:
@@ -64,6 +61,7 @@ def _write_shards(builder: Any, shards: tuple[Shard, ...]) -> None:
 
 @lru_cache(maxsize=1)
 def _encoded_shards(shards: tuple[Shard, ...]) -> Any:
+    """Return the encoded list. Each new router requests it, and copying it costs much less than encoding it."""
     message = load("common").ShardMap.new_message()
     _write_shards(message, shards)
     return message.as_reader().shards
