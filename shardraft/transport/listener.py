@@ -75,13 +75,11 @@ class Listener:
                     nursery.start_soon(self._poll_forever)
                     if self._tls is not None:
                         nursery.start_soon(self._tls.run)
-                        listeners = [
-                            EagerListener(each) if isinstance(each, trio.SocketListener) else each for each in listeners
-                        ]
                     accept = partial(trio.serve_listeners, handler_nursery=handlers)
                     for listener in listeners:
                         serve = partial(self.serve_stream, is_owner=isinstance(listener, OwnerListener))
-                        await nursery.start(accept, serve, [listener])
+                        eager = EagerListener(listener) if isinstance(listener, trio.SocketListener) else listener
+                        await nursery.start(accept, serve, [eager])
                     task_status.started()
 
     def stop(self) -> None:

@@ -55,7 +55,7 @@ async def open_listeners(endpoint: Endpoint, *, insecure: bool = False) -> list[
 class EagerListener(trio.abc.Listener[trio.SocketStream]):
     """Accepts several connections per pass of the event loop, whereas trio's listener accepts one.
 
-    TLS handshakes make passes slow, and the kernel's backlog is FIFO. Once the wait in the backlog exceeds the clients'
+    A busy host makes few passes, and the kernel's backlog is FIFO. Once the wait in the backlog exceeds the clients'
     timeout, only abandoned connections are accepted, and the clients' retries keep the backlog full.
     """
 

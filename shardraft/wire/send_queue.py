@@ -29,6 +29,11 @@ class SendQueue:
         self._unsent_since_us: int | None = None
         """The time of the oldest send that was not fully transmitted at the last poll; None if there was none."""
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether any bytes were still waiting at the last poll."""
+        return self._unsent_since_us is not None
+
     def sent(self, size: int, now_us: int) -> None:
         """Record that ``size`` more bytes were sent, whether or not the socket has accepted them yet."""
         self._sent += size

@@ -12,6 +12,7 @@ from shardraft_router import blocking, open_router
 from shardraft_router.blocking.connection import PolledConnection
 from shardraft_router.runtime.async_driver import AsyncConnection
 from shardraft_router.runtime.dispatcher import now_us
+from shardraft_router.runtime.driver import RESTART_SECONDS_MIN, RETRY_SECONDS_MIN
 from tests.router.server import serving
 
 pytestmark = pytest.mark.anyio
@@ -145,3 +146,14 @@ async def test_an_event_loop_may_end_at_any_step_of_a_connection(interruptions, 
         lambda server: anyio.to_thread.run_sync(program, server.endpoints),
     )
     assert all(driver.dispatcher.closed and driver.fault is None for driver in drivers)
+
+
+async def test_a_lost_host_is_dialed_less_often_while_another_is_connected():
+    async with serving(hosts=2) as server, open_router(server.endpoints) as router:
+        await router.put_many({f"key/{number}": b"" for number in range(32)})
+        driver, (first, second) = router._driver, server.endpoints
+        driver.disconnected(driver._connections[first], "it was killed")
+        assert driver.retry_seconds(1, first) <= RETRY_SECONDS_MIN
+        assert driver.retry_seconds(2, first) >= RESTART_SECONDS_MIN / 2
+        driver.disconnected(driver._connections[second], "it was killed")
+        assert driver.retry_seconds(2, first) <= 2 * RETRY_SECONDS_MIN

@@ -16,9 +16,9 @@ from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HelloReply, decode_hello, encode_hello_reply
 from shardraft_router import Router
 from shardraft_router.core import RouterLimits
-from shardraft_router.runtime.async_driver import AsyncDriver
+from shardraft_router.runtime.async_driver import AsyncConnection, AsyncDriver
 from shardraft_router.runtime.dispatcher import now_us
-from shardraft_router.runtime.driver import Settings
+from shardraft_router.runtime.driver import UNPOLLED_BYTES_MAX, Settings
 from tests.router.cluster import CLUSTER_ID, FakeCluster
 from tests.router.server import has_arrived
 
@@ -114,4 +114,23 @@ async def test_a_reply_that_arrives_while_the_event_loop_is_blocked_prevents_a_r
             client.pass_time(2 * SILENCE_US)
     assert client.router.writes_retried == 0
     assert not has_arrived(host.listener)
+    await client.driver.close()
+
+
+@pytest.mark.parametrize(("size", "is_polled"), [(100, False), (UNPOLLED_BYTES_MAX, True)])
+async def test_send_queues_are_polled_only_while_they_may_delay_requests(host, monkeypatch, size, is_polled):
+    polls, poll = [], AsyncConnection.poll_send_queue
+    monkeypatch.setattr(AsyncConnection, "poll_send_queue", lambda self, now: polls.append(now) or poll(self, now))
+    client = Client(host, monkeypatch)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(client.router.put, b"key", bytes(size))
+        while WriteRequest not in host.answer():
+            await anyio.lowlevel.checkpoint()
+    counts = []
+    for _ in range(3):
+        client.pass_time(SILENCE_US)
+        await anyio.wait_all_tasks_blocked()
+        counts.append(len(polls))
+    assert bool(polls) == is_polled
+    assert counts[0] == counts[-1]
     await client.driver.close()

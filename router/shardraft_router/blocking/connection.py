@@ -127,6 +127,7 @@ class PolledConnection:
         else:
             self._unsent += transfer.outgoing[transfer.sent_bytes :]
             self._queue.sent(len(transfer.outgoing), sent_us)
+        self._driver.count_sent(len(transfer.outgoing or transfer.unsealed), sent_us)
 
     def continue_receiving(self, transfer: Transfer) -> None:
         """Handle the bytes that the fast path has read."""
@@ -147,10 +148,14 @@ class PolledConnection:
             return None
         return self._queue.poll(len(self._unsent) + unsent_bytes(self.socket.fileno()), now_us)
 
+    @property
+    def has_backlog(self) -> bool:
+        return self._progress is _Progress.UP and self._queue.has_backlog
+
     def drop(self) -> None:
         self.close()
         self._failures += 1
-        self.due_us = now_us() + round(self._driver.retry_seconds(self._failures) * 1e6)
+        self.due_us = now_us() + round(self._driver.retry_seconds(self._failures, self.endpoint) * 1e6)
 
     def close(self) -> None:
         if self.socket is not None:

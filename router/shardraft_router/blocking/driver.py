@@ -128,7 +128,7 @@ class BlockingDriver(Driver):
         """
         self._background: _Sleeper | None = None
         self._background_due_us = NEVER_US
-        self._driven_us = self._queues_polled_us = now_us()
+        self._driven_us = now_us()
         self.fast_path = FastPath(self.dispatcher, partial(self.call, self._await_flight))
         self._handover = Handover(self.fast_path, self.dispatcher, self._connections, _Sleeper())
 
@@ -308,9 +308,7 @@ class BlockingDriver(Driver):
             self._sleeping.pop(me, None)
 
     def _drive(self, me: _Sleeper, waker: Waker, deadline_us: int) -> None:
-        tick_us = self.core.next_deadline_us
-        if tick_us != NEVER_US:
-            tick_us = min(tick_us, self._queues_polled_us + self._queue_poll_us)
+        tick_us = min(self.core.next_deadline_us, self._queues_due_us)
         sockets: list[object] = []
         for connection in self._connections.values():
             if connection.only_reads:
@@ -396,8 +394,7 @@ class BlockingDriver(Driver):
     def _serve(self, polled: _Polled, events: list[tuple[int, int]]) -> None:
         self._read(polled, events)
         now = self._driven_us = now_us()
-        if now >= self._queues_polled_us + self._queue_poll_us:
-            self._queues_polled_us = now
+        if now >= self._queues_due_us:
             self._poll_queues(now)
         if now >= self.core.next_deadline_us:
             # Other threads may have delayed this thread. Read the replies first, so that no host is wrongly considered

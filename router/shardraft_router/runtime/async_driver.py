@@ -34,6 +34,7 @@ from shardraft_router.runtime.waiting import Awaited, Child, Signal, ignore_aban
 
 _PASSES_TO_READ: Final = 3
 """The number of event loop passes after which every connection's task has read the data that had arrived."""
+_TIMER_PRECISION_US: Final = 2_000
 
 
 class AsyncDriver(Driver):
@@ -199,7 +200,7 @@ class AsyncDriver(Driver):
             if dispatcher.yield_before_flush:
                 # Replies have woken some callers. Let them run first, so that their next calls join this flush.
                 dispatcher.yield_before_flush = False
-                await anyio.lowlevel.checkpoint()
+                await self._loop.checkpoint()
             dispatcher.flush_scheduled = False
             self.pump()
             # Wake the callers that ``wake_done`` held back until this flush. The flushed requests are sent before those
@@ -209,21 +210,21 @@ class AsyncDriver(Driver):
     async def _run_timers(self) -> None:
         core = self.core
         while True:
-            if core.next_deadline_us == NEVER_US:
-                self._tick_us = NEVER_US
+            began_us = now_us()
+            self._tick_us = min(core.next_deadline_us, self._queues_due_us)
+            if self._tick_us == NEVER_US:
                 await self._time_changed.wait()
             else:
-                now = now_us()
-                self._tick_us = min(core.next_deadline_us, now + self._queue_poll_us)
-                with anyio.move_on_after(max(0.0, (self._tick_us - now) / 1e6)):
-                    await self._time_changed.wait()
-            if now_us() > self._tick_us + self._queue_poll_us:
-                # The program blocked the event loop. Read the replies that have arrived before the timers run, so that
-                # no host is wrongly considered unresponsive.
-                for _ in range(_PASSES_TO_READ):
-                    await anyio.lowlevel.checkpoint()
+                await self._loop.wait_at_most(self._time_changed, max(0.0, (self._tick_us - began_us) / 1e6))
             now = now_us()
-            self._poll_queues(now)
+            if now > self._tick_us + _TIMER_PRECISION_US and now > began_us + self._queue_poll_us:
+                # The program may have blocked the event loop for long. Read the replies that have arrived before the
+                # timers run, so that no host is wrongly considered unresponsive.
+                for _ in range(_PASSES_TO_READ):
+                    await self._loop.checkpoint()
+                now = now_us()
+            if now >= self._queues_due_us:
+                self._poll_queues(now)
             if now >= core.next_deadline_us:
                 core.tick(now)
                 self._pump(now)
@@ -288,6 +289,10 @@ class AsyncConnection:
     def poll_send_queue(self, now_us: int) -> tuple[int, int] | None:
         return None if self._outbox is None else self._queue.poll(self._outbox.unsent_bytes(), now_us)
 
+    @property
+    def has_backlog(self) -> bool:
+        return self._outbox is not None and self._queue.has_backlog
+
     def drop(self) -> None:
         self._outbox = None
         if self._session is not None:
@@ -306,7 +311,7 @@ class AsyncConnection:
                 if await self._connect_and_serve():
                     failures = 0
                 failures += 1
-                await anyio.sleep(self._owner.retry_seconds(failures))
+                await anyio.sleep(self._owner.retry_seconds(failures, self.endpoint))
 
     async def _connect_and_serve(self) -> bool:
         """Make one attempt to connect, and serve the connection until it ends.

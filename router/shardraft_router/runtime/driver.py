@@ -39,8 +39,15 @@ CONNECT_SECONDS_MAX: Final = 2.0
 RETRY_SECONDS_MIN: Final = 0.02
 RETRY_SECONDS_MAX: Final = 1.0
 """The cap of the reconnect backoff, which starts at ``RETRY_SECONDS_MIN``, doubles, and is jittered."""
+RESTART_SECONDS_MIN: Final = 0.5
+"""The backoff continues from here if a host has gone away while others are connected.
+
+A process takes about this long to restart, and earlier attempts of all its clients would only take CPU time.
+"""
 _QUEUE_POLLS: Final = 8
 """How many times the send queues are polled within ``silence_ms_max``, the timeout for an unresponsive host."""
+UNPOLLED_BYTES_MAX: Final = 4 << 10
+"""Empty send queues are polled again only after this many bytes were sent. Fewer cause no delay worth a wake-up."""
 _CLEANUP_POLL_SECONDS: Final = 0.005
 
 LOGGER: Final = logging.getLogger("shardraft_router")
@@ -87,6 +94,10 @@ class Connection(Protocol):
 
         Returns None if there is no such delay to report. See ``SendQueue``.
         """
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the last ``poll_send_queue`` found bytes that were not transmitted."""
 
     def drop(self) -> None:
         """Close the connection, which the core already considers disconnected, and reconnect."""
@@ -147,6 +158,11 @@ class Driver(ABC):
         self._tick_us = NEVER_US
         """The time at which the driver next wakes up to run the core's timers."""
         self._queue_poll_us = self.limits.silence_ms_max * 1000 // _QUEUE_POLLS
+        self._queues_due_us = NEVER_US
+        """When the send queues are polled next."""
+        self._unpolled_bytes = 0
+        self._is_up: dict[str, bool] = {}
+        """For each wanted endpoint that has been connected, whether it still is."""
         self._connections: dict[str, Connection] = {}
         self._unreachable_since_us: dict[str, int] = {}
         self.renewals: set[KeyRenewal] = set()
@@ -376,9 +392,12 @@ class Driver(ABC):
         self._stale_reads_in_flight = output.stale_reads_in_flight
         for endpoint, frames in encode_requests(output.requests):
             self._connections[endpoint].send(frames, now)
+            if self._queues_due_us == NEVER_US:
+                self.count_sent(len(frames), now)
         self.dispatcher.wake_done(output)
         for endpoint in output.drops:
             if endpoint in self._connections:  # The connection may have been closed since.
+                self._is_up[endpoint] = False
                 self._connections[endpoint].drop()
                 self._log_outage(endpoint, "it gave no usable answer in time")
         if output.wanted is not None:
@@ -388,16 +407,28 @@ class Driver(ABC):
         if core.next_deadline_us < self._tick_us:
             self._tick_sooner()
 
+    def count_sent(self, size: int, sent_us: int) -> None:
+        """Schedule a poll of the send queues if they may hold enough bytes to delay a request."""
+        self._unpolled_bytes += size
+        if self._unpolled_bytes > UNPOLLED_BYTES_MAX:
+            self._queues_due_us = min(self._queues_due_us, sent_us + self._queue_poll_us)
+            if self._queues_due_us < self._tick_us:
+                self._tick_sooner()
+
     def _poll_queues(self, now: int) -> None:
         """Report requests that were delayed in a send queue to the core, which postpones their timeouts."""
+        self._queues_due_us, self._unpolled_bytes = NEVER_US, 0
         for endpoint, connection in self._connections.items():
             late = connection.poll_send_queue(now)
             if late is not None:
                 self.core.sending_delayed(endpoint, *late)
+            if connection.has_backlog:
+                self._queues_due_us = now + self._queue_poll_us
 
     def _connect_to(self, wanted: Sequence[str]) -> None:
         for endpoint in [endpoint for endpoint in self._connections if endpoint not in wanted]:
             self._connections.pop(endpoint).close()
+            self._is_up.pop(endpoint, None)
             self.core.host_disconnected(endpoint, now_us(), "it is not needed")
             self.dispatcher.flush_soon()
         for endpoint in wanted:
@@ -435,9 +466,12 @@ class Driver(ABC):
         self.destinations.check_host(endpoint, reply.host)
         return reply.host, reply.tier
 
-    def retry_seconds(self, failures: int) -> float:
+    def retry_seconds(self, failures: int, endpoint: str = "") -> float:
         """Return the backoff before the next attempt to connect, after ``failures`` consecutive failures."""
-        longest: float = min(RETRY_SECONDS_MIN * 2 ** min(failures - 1, 16), RETRY_SECONDS_MAX)
+        first, doublings = RETRY_SECONDS_MIN, failures - 1
+        if doublings and endpoint in self._is_up and any(self._is_up.values()):
+            first, doublings = RESTART_SECONDS_MIN, doublings - 1
+        longest: float = min(first * 2 ** min(doublings, 16), RETRY_SECONDS_MAX)
         return longest * (0.5 + self._random.random() / 2)
 
     def connected(self, connection: Connection, host: int, tier: int) -> None:
@@ -447,6 +481,7 @@ class Driver(ABC):
         now = now_us()
         if (since_us := self._unreachable_since_us.pop(connection.endpoint, None)) is not None:
             self.log(logging.INFO, "reconnected to %s after %.1f s", connection.endpoint, (now - since_us) / 1e6)
+        self._is_up[connection.endpoint] = True
         self.destinations.connected(connection.endpoint)
         self.core.host_connected(connection.endpoint, host, tier, now)
         self._pump(now)
@@ -475,6 +510,8 @@ class Driver(ABC):
 
     def disconnected(self, connection: Connection, reason: str) -> None:
         """Handle a lost connection, or a failed attempt to connect."""
+        if connection.endpoint in self._is_up:
+            self._is_up[connection.endpoint] = False
         reason = self.destinations.describe(connection.endpoint, reason)
         self._log_outage(connection.endpoint, reason)
         self.core.host_disconnected(connection.endpoint, now_us(), reason)

@@ -21,7 +21,7 @@ from anyio.abc import ByteStream, SocketAttribute
 from shardraft.platform.tcp import SOCKETS_ARE_FILES, unsent_bytes
 from shardraft_router.runtime.driver import RECEIVE_BYTES, LeaseScope
 from shardraft_router.runtime.lease_scopes import AsyncioLeaseScope
-from shardraft_router.runtime.waiting import Awaited, Child, Waiting, wrong_caller_error
+from shardraft_router.runtime.waiting import Awaited, Child, Signal, Waiting, wrong_caller_error
 
 _PIECE_BYTES: Final = 64 << 10
 """The most bytes that are passed to a stream in one send.
@@ -156,6 +156,14 @@ if TYPE_CHECKING:
             """Return the fastest ``Channel`` that this event loop supports for ``stream``."""
             ...
 
+        async def wait_at_most(self, signal: Signal, seconds: float) -> None:
+            """Wait until ``signal`` is set or ``seconds`` have passed."""
+            ...
+
+        def checkpoint(self) -> Awaitable[None]:
+            """Let the other tasks run once."""
+            ...
+
         def awaited(self) -> list[Awaited]:
             """Return the calls and signals that tasks are waiting for."""
             ...
@@ -195,6 +203,17 @@ class AsyncioWaiting:
             raise
         finally:
             self._awaited.discard(call)
+
+    async def wait_at_most(self, signal: Signal, seconds: float) -> None:
+        # A timeout scope would cancel the task, which costs several times as much.
+        timer = self._loop.call_later(seconds, signal.set)
+        try:
+            await signal.wait()
+        finally:
+            timer.cancel()
+
+    def checkpoint(self) -> Awaitable[None]:
+        return asyncio.sleep(0)
 
     def awaited(self) -> list[Awaited]:
         return [call for call in self._awaited if call.waiter is not None]

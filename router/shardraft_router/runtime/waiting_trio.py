@@ -26,7 +26,7 @@ from shardraft_router.runtime.driver import LeaseScope
 from shardraft_router.runtime.event_loops import Channel, SocketChannel
 from shardraft_router.runtime.lease_scopes import TrioLeaseScope
 from shardraft_router.runtime.wait_slots import WaitSlots
-from shardraft_router.runtime.waiting import Child
+from shardraft_router.runtime.waiting import Child, Signal
 
 _REUSABLE_TRAPS: Final = ("0.32.", "0.33.", "0.34.", "0.35.")
 """Reusing traps relies on the internals of these trio versions. Other versions use the slower, documented calls."""
@@ -93,6 +93,13 @@ class TrioWaiting:
         self.wake = slots.wake
         self.awaited = slots.awaited
         self._token = trio.lowlevel.current_trio_token()
+
+    async def wait_at_most(self, signal: Signal, seconds: float) -> None:
+        with trio.move_on_after(seconds):
+            await signal.wait()
+
+    def checkpoint(self) -> Awaitable[None]:
+        return trio.lowlevel.checkpoint()
 
     def lease_scope(self) -> LeaseScope:
         return TrioLeaseScope() if block_stays_in_task() else LeaseScope()
