@@ -336,6 +336,12 @@ class BucketTransaction(Generic[Value]):
         """Write ``value`` at the commit. Without ``ttl_seconds`` the key keeps its remaining TTL."""
         self._raw.put(self._encoding.raw_key(key), self._encoding.encode(value), ttl_seconds=ttl_seconds)
 
+    async def add(
+        self, key: str, amount: int = 1, *, if_present: bool = False, ttl_seconds: Duration | None = None
+    ) -> int:
+        """Add to a counter at the commit, and return the total. Like ``Bucket.add``, it bypasses the codec."""
+        return await self._raw.add(self._encoding.raw_key(key), amount, if_present=if_present, ttl_seconds=ttl_seconds)
+
     def delete(self, key: str) -> None:
         """Delete ``key`` at the commit."""
         self._raw.delete(self._encoding.raw_key(key))
@@ -348,15 +354,21 @@ class BucketTransaction(Generic[Value]):
         end: str | None = None,
         limit: int | None = None,
         reverse: bool = False,
+        keys_only: bool = False,
     ) -> TransactionScan[tuple[str, Value]]:
-        """Read ``(key, value)`` pairs in order. See ``Transaction.scan``."""
+        """Read ``(key, value)`` pairs in order. With ``keys_only``, each value is None. See ``Transaction.scan``."""
+        encoding = self._encoding.without_values() if keys_only else self._encoding
         keys = self._encoding.selection(prefix, start, end)
-        raw = self._raw.scan(**keys, limit=limit, reverse=reverse)
+        raw = self._raw.scan(**keys, limit=limit, reverse=reverse, keys_only=keys_only)
 
         async def fetch() -> list[tuple[str, Value]]:
-            return [self._encoding.pair(pair) for pair in await raw]
+            return [encoding.pair(pair) for pair in await raw]
 
         return TransactionScan(fetch)
+
+    async def count(self, *, prefix: str = "", start: str | None = None, end: str | None = None) -> int:
+        """Return the number of keys in the bucket, or in a prefix or range of it. See ``Transaction.count``."""
+        return await self._raw.count(**self._encoding.selection(prefix, start, end))
 
     def bucket(self, other: Bucket[Other]) -> BucketTransaction[Other]:
         """Return this transaction with the keys and values of ``other``, a bucket of the same router."""

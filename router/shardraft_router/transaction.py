@@ -8,9 +8,11 @@ from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 from shardraft.errors import DeadlineExceeded, InvalidArgument, Unavailable
+from shardraft.kv.counters import parse_counter
 from shardraft.reporting import counted
 from shardraft.shards.keyspace import KeyRange
 from shardraft_router.core.arguments import Default, Duration
+from shardraft_router.core.counters import absent_counter, amount_of, not_a_counter
 from shardraft_router.core.keys import Key, encode_key, encode_keys, encode_range
 from shardraft_router.core.limits import check_key, check_scan, check_value, ttl_ms_of
 from shardraft_router.core.scans import wanted_range
@@ -113,6 +115,25 @@ class Transaction:
         value = check_value(value, self._driver.limits)
         self._workspace.put(key, value, 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds))
 
+    async def add(
+        self, key: Key, amount: int = 1, *, if_present: bool = False, ttl_seconds: Duration | None = None
+    ) -> int:
+        """Add ``amount`` to the decimal counter at ``key`` (0 if absent) at the commit, and return the new total.
+
+        The arguments are those of ``Router.add``. The key is read, so the commit fails if it changes meanwhile.
+        """
+        key, amount = encode_key(key), amount_of(amount)
+        ttl_ms = 0 if ttl_seconds is None else ttl_ms_of(ttl_seconds)
+        value = await self.get(key)
+        if value is None and if_present:
+            raise absent_counter(key)
+        base = parse_counter(value)
+        if base is None:
+            raise not_a_counter(key)
+        self._check_open()
+        self._workspace.put(key, b"%d" % (base + amount), ttl_ms if value is None else 0)
+        return base + amount
+
     def delete(self, key: Key) -> None:
         """Remove ``key`` at the commit."""
         key = encode_key(key)
@@ -127,12 +148,14 @@ class Transaction:
         end: Key | None = None,
         limit: int | None = None,
         reverse: bool = False,
+        keys_only: bool = False,
     ) -> TransactionScan[tuple[bytes, bytes]]:
         """Read up to ``limit`` keys that begin with ``prefix`` and are in [``start``, ``end``), in order, with values.
 
         The result includes the transaction's own writes. The commit fails if a key appears, changes or disappears in
         the range meanwhile. If the limit is reached, that range ends at the last key returned. Every key returned
-        counts towards the transaction's limit of 4,096 keys, above which ``TooLarge`` is raised.
+        counts towards the transaction's limit of 4,096 keys, above which ``TooLarge`` is raised. With ``keys_only``,
+        values are not transferred, and each is ``b""``.
         """
         self._check_open()
         prefix, start, end = encode_range(prefix, start, end)
@@ -141,14 +164,20 @@ class Transaction:
         # One more byte is allowed, so that a scan can continue after the longest key.
         if max(len(wanted.start), len(wanted.end)) > bytes_max + 1:
             raise InvalidArgument(f"the prefix, start or end of a scan is longer than a key of {bytes_max} bytes")
-        return TransactionScan(lambda: self._scan(wanted, limit, bool(reverse)))
+        return TransactionScan(lambda: self._scan(wanted, limit, bool(reverse), bool(keys_only)))
 
-    async def _scan(self, wanted: KeyRange, limit: int | None, reverse: bool) -> list[tuple[bytes, bytes]]:
+    async def count(self, *, prefix: Key = b"", start: Key | None = None, end: Key | None = None) -> int:
+        """Return the number of keys that ``scan`` would return, with the same conflicts and the same limit."""
+        return len(await self.scan(prefix=prefix, start=start, end=end, keys_only=True))
+
+    async def _scan(
+        self, wanted: KeyRange, limit: int | None, reverse: bool, keys_only: bool
+    ) -> list[tuple[bytes, bytes]]:
         self._check_open()
         if limit == 0 or wanted.is_empty():
             return []
         workspace, keys_max = self._workspace, self._driver.limits.batch_operations_max
-        scan = workspace.begin_scan(wanted, reverse, limit, keys_max)
+        scan = workspace.begin_scan(wanted, reverse, limit, keys_max, keys_only)
         if not workspace.fetch_from_snapshot(scan):
             await self._perform(self._run.fetch(scan))
         return workspace.finish_scan(scan, keys_max)

@@ -10,7 +10,7 @@ from shardraft import testing
 from shardraft.kv.commands import COUNTED_KEYS_MAX, RANGE_CHECKS_MAX
 from shardraft.tls.authority import Authority
 from shardraft.types import NEVER_US
-from shardraft_router.blocking import TEXT, InvalidArgument, PermissionDenied, TooLarge, open_router
+from shardraft_router.blocking import TEXT, Conflict, InvalidArgument, PermissionDenied, TooLarge, open_router
 from shardraft_router.transaction import _ENCLOSING
 
 
@@ -59,8 +59,12 @@ def test_a_scan_agrees_with_a_sorted_dictionary_and_sees_its_own_writes(router, 
             start, end = random.choice((None, start)), random.choice((None, end))
             limit, reverse = random.choice((None, 0, 1, 3)), random.random() < 0.5
             inside = [pair for pair in model.items() if (start or b"") <= pair[0] < (end or b"~")]
+            assert transaction.count(prefix=prefix, start=start, end=end) == len(inside)
+            listed = transaction.scan(prefix=prefix, start=start, end=end, limit=limit, reverse=reverse, keys_only=True)
+            assert transaction.get_many(names[::5]) == {key: model[key] for key in names[::5] if key in model}
             found = transaction.scan(prefix=prefix, start=start, end=end, limit=limit, reverse=reverse)
             assert found == sorted(inside, reverse=reverse)[:limit]
+            assert listed == [(key, b"") for key, _ in found]
 
     for _ in range(8):
         router.transact(change_and_scan)
@@ -96,7 +100,8 @@ def attempts_with(router, prefix, change, writes, **options):
 @pytest.mark.parametrize("form", ["%s/", "{%s}/"])
 def test_a_transaction_runs_again_only_if_the_range_up_to_its_limit_changes(router, form, writes):
     for name, change in CHANGES.items():
-        prefixes = [form % f"{name} {writes} {number}" for number in range(5)]
+        prefixes = [form % f"{name} {writes} {number}" for number in range(6)]
+        assert attempts_with(router, prefixes[5], change, writes, keys_only=True) == 2
         assert attempts_with(router, prefixes[0], change, writes) == 2
         assert attempts_with(router, prefixes[1], change, writes, limit=2) == 2
         assert attempts_with(router, prefixes[2], change, writes, limit=1) == 1
@@ -185,10 +190,14 @@ async def test_the_async_client_awaits_a_scan_or_iterates_over_it(cluster):
         async def remaining(transaction):
             return await transaction.scan(prefix="todo/")
 
+        async def tally(transaction):
+            return await transaction.add("b", 5), await transaction.count(), await transaction.scan(keys_only=True)
+
         async def use_foreign(transaction):
             transaction.bucket(todo)
 
         assert await todo.transact(move) == [("b", 2), ("c", 3)]
+        assert await done.transact(tally) == (7, 2, [("b", None), ("c", None)])
         assert await router.transact(remaining) == [(b"todo/a", b"1")]
         async with shardraft_router.open_router(cluster.endpoints) as other:
             with pytest.raises(InvalidArgument, match="another router"):
@@ -391,3 +400,72 @@ def test_an_interrupt_at_the_start_of_the_function_does_not_nest_later_transacti
     finally:
         sys.setprofile(None)
     assert _ENCLOSING.get() is None
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_overlapping_scans_that_were_too_large_count_once(router, writes):
+    router.put_many({b"crowded/%04d" % number + bytes(50): b"" for number in range(4200)})
+
+    def function(transaction):
+        for number in range(18):
+            with pytest.raises(TooLarge):
+                transaction.count(prefix="crowded/", start=b"crowded/%04d" % number)
+        if writes:
+            transaction.put("crowded", b"")
+        return "committed"
+
+    assert router.transact(function) == "committed"
+
+
+@pytest.mark.parametrize("read", ["get", "scan"])
+@pytest.mark.parametrize("changes", [1, 2])
+def test_a_value_is_fetched_at_the_revision_that_was_listed(router, read, changes):
+    prefix, seen = f"listed/{read}{changes}/", []
+    router.put(prefix + "size", b"1")
+
+    def function(transaction):
+        seen.append(transaction.count(prefix=prefix))
+        if len(seen) <= changes:
+            router.put_many({f"{prefix}{len(seen)}": b"", prefix + "size": b"%d" % (len(seen) + 1)})
+        if len(seen) == 1:
+            return None  # So the snapshot for the next attempt has no values.
+        return transaction.get(prefix + "size") if read == "get" else transaction.scan(prefix=prefix)[-1][1]
+
+    assert int(router.transact(function)) == seen[-1] == changes + 1
+
+
+def test_a_count_of_a_busy_range_transfers_no_values(router):
+    router.put_many({f"bulky/{number}": b"value" for number in range(3)})
+    workspaces = []
+
+    def function(transaction):
+        workspaces.append(transaction._find()[1]._workspace)
+        count = transaction.count(prefix="bulky/")
+        router.put(f"bulky/{count}", b"value")
+        return count
+
+    assert router.transact(function) == 4
+    assert {value for workspace in workspaces for value, _ in workspace.reads.values()} == {b""}
+
+
+def test_an_addition_follows_the_rules_of_a_counter(router):
+    counters, totals = router.bucket("counters/"), []
+    counters.put_many({"old": 5, "text": "five"})
+
+    def function(transaction):
+        totals.append([transaction.add(key, 2, ttl_seconds=600) for key in ("old", "new", "new")])
+        if len(totals) == 1:
+            counters.add("old")
+        with pytest.raises(Conflict, match="does not exist"):
+            transaction.add("absent", if_present=True)
+        with pytest.raises(InvalidArgument, match="not a whole number"):
+            transaction.add("text")
+        with pytest.raises(InvalidArgument, match="64 bits"):
+            transaction.add("old", 1 << 63)
+        return transaction.count(), transaction.scan(keys_only=True, limit=1)
+
+    assert counters.transact(function) == (3, [("new", None)])
+    assert totals == [[7, 2, 4], [8, 2, 4]]
+    assert dict(counters.scan()) == {"old": 8, "new": 4, "text": "five"}
+    assert counters.read("old").ttl_seconds is None
+    assert counters.read("new").ttl_seconds <= 600

@@ -164,6 +164,8 @@ class BlockingTransaction(Twin[original.Transaction]):
 
     put = buffering(original.Transaction.put)
     delete = buffering(original.Transaction.delete)
+    add = blocking(original.Transaction.add)
+    count = blocking(original.Transaction.count)
 
     def scan(
         self,
@@ -173,12 +175,15 @@ class BlockingTransaction(Twin[original.Transaction]):
         end: Key | None = None,
         limit: int | None = None,
         reverse: bool = False,
+        keys_only: bool = False,
     ) -> list[tuple[bytes, bytes]]:
         """Return the keys and values of a range as a list. See ``shardraft_router.Transaction.scan``."""
         driver, inner = self._find()
 
         async def read() -> list[tuple[bytes, bytes]]:
-            return await inner.scan(prefix=prefix, start=start, end=end, limit=limit, reverse=reverse)
+            return await inner.scan(
+                prefix=prefix, start=start, end=end, limit=limit, reverse=reverse, keys_only=keys_only
+            )
 
         return driver.run(read)
 

@@ -112,10 +112,7 @@ class Additions:
     def add(self, key: Given, amount: Given, ttl_ms: int, deadline_us: int, if_present: bool = False) -> AddCall:
         """Start an addition. ``ttl_ms`` applies only if this addition creates the key; 0 means no expiry."""
         check_key(key, self._exchange.limits)
-        number = int_of(amount, "an amount")
-        if abs(number) > AMOUNT_MAX:
-            raise InvalidArgument("an amount must fit in 64 bits")
-        call = AddCall(number, ttl_ms, deadline_us, if_present)
+        call = AddCall(amount_of(amount), ttl_ms, deadline_us, if_present)
         self._exchange.expiry_us = min(self._exchange.expiry_us, deadline_us)
         if key not in self._waiting:
             self._waiting[key] = []
@@ -177,9 +174,9 @@ class Additions:
             if read.error is not None:
                 self._fail(calls, read.error)
             elif (base := parse_counter(read.values[0])) is None:
-                self._fail(calls, InvalidArgument(f"the value of {key!r} is not a whole number in decimal digits"))
+                self._fail(calls, not_a_counter(key))
             elif if_present and not read.revisions[0]:
-                self._fail(calls, Conflict(f"the counter {key!r} does not exist", found_revision=0, key=key))
+                self._fail(calls, absent_counter(key))
             elif (calls := self._live(key)) and calls[0].if_present == if_present:
                 write = SumWrite(PUT_EXPIRING, key, calls, read.revisions[0], base)
                 core.submit_write(write)
@@ -215,6 +212,21 @@ class Additions:
     def _fail(self, calls: Sequence[AddCall], error: ShardraftError) -> None:
         for call in calls:
             self._exchange.fail(call, refusal(error, maybe_applied=False))
+
+
+def amount_of(amount: Given) -> int:
+    number = int_of(amount, "an amount")
+    if abs(number) > AMOUNT_MAX:
+        raise InvalidArgument("an amount must fit in 64 bits")
+    return number
+
+
+def not_a_counter(key: bytes) -> InvalidArgument:
+    return InvalidArgument(f"the value of {key!r} is not a whole number in decimal digits")
+
+
+def absent_counter(key: bytes) -> Conflict:
+    return Conflict(f"the counter {key!r} does not exist", found_revision=0, key=key)
 
 
 def _timeout_error(call: AddCall, why: ShardraftError | None) -> ShardraftError:

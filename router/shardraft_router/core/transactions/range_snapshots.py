@@ -29,9 +29,12 @@ class KnownRange:
     def __init__(self, keys: KeyRange, rows: list[SnapshotRow]) -> None:
         self.keys = keys
         self.rows = rows
+        self.has_values = True
 
     def fetch(self, scan: ScannedRange) -> list[SnapshotRow] | None:
         """Return the rows that ``scan`` would fetch, or None if some of them may be outside of this range."""
+        if not (self.has_values or scan.keys_only):
+            return None
         wanted, limit = scan.wanted, scan.fetch_limit
         common = self.keys.overlap(wanted)
         if common.is_empty() or (common.end != wanted.end if scan.reverse else common.start != wanted.start):

@@ -34,7 +34,11 @@ class ScannedRange:
         limit: int | None,
         own_writes: Mapping[bytes, bytes | None],
         keys_max: int,
+        keys_only: bool = False,
     ) -> None:
+        self.keys_only = keys_only
+        self.has_values = not keys_only
+        """Whether ``rows`` have their values. A snapshot may supply them although the scan needs none."""
         self.wanted = wanted
         self.reverse = reverse
         self._limit = limit
@@ -58,7 +62,7 @@ class ScannedRange:
             pairs = pairs[:limit]
             self.covered = keys_through(self.wanted, pairs[-1][0], self.reverse)
             self.rows = [row for row in self.rows if self.covered.holds(row[0])]
-        return pairs
+        return [(key, b"") for key, _ in pairs] if self.keys_only else pairs
 
     def mark_too_large(self) -> None:
         self.is_too_large = True
@@ -66,17 +70,40 @@ class ScannedRange:
             self.covered = keys_through(self.wanted, self.rows[-1][0], self.reverse)
 
 
-def join_overlapping(scans: Sequence[ScannedRange]) -> list[ScannedRange]:
-    """Return scans that cover the same keys as ``scans``, so that a key counts once against the limits of a check.
+def scans_to_check(scans: Sequence[ScannedRange]) -> list[ScannedRange]:
+    """Return scans in which repeated keys count once against the limits of a check.
 
-    Checking them is equivalent to checking ``scans``, unless there is a ``first_disagreement``. Ranges that only touch
-    stay separate, because their union may be in more shards, or beyond the prefix of a certificate.
+    Checking them implies the checks of ``scans``, unless there is a ``first_disagreement``.
+    """
+    complete = join_overlapping([scan for scan in scans if not scan.is_too_large])
+    return complete + _pieces([scan for scan in scans if scan.is_too_large])
+
+
+def _pieces(too_large: list[ScannedRange]) -> list[ScannedRange]:
+    """Divide scans at each other's bounds. Only their counts are checked, which the count of a union does not imply."""
+    bounds = sorted({bound for scan in too_large for bound in (scan.covered.start, scan.covered.end) if bound})
+    pieces: list[ScannedRange] = []
+    for index, start in enumerate(bounds):
+        scan = next((each for each in too_large if each.covered.holds(start)), None)
+        if scan is not None:
+            piece = ScannedRange(scan.wanted, False, None, {}, scan.fetch_limit - 1)
+            piece.covered = KeyRange(start, bounds[index + 1] if index + 1 < len(bounds) else b"")
+            piece.rows, piece.is_too_large = [row for row in scan.rows if piece.covered.holds(row[0])], True
+            pieces.append(piece)
+    return pieces
+
+
+def join_overlapping(scans: Sequence[ScannedRange]) -> list[ScannedRange]:
+    """Return scans that cover the same keys as ``scans``, but do not overlap.
+
+    Ranges that only touch stay separate, because their union may be in more shards, or beyond the prefix of a
+    certificate.
     """
     if len(scans) < 2:
         return list(scans)
     groups: list[list[ScannedRange]] = []
     ends: list[bytes] = []
-    for scan in sorted([each for each in scans if not each.is_too_large], key=lambda each: each.covered.start):
+    for scan in sorted(scans, key=lambda each: each.covered.start):
         end = scan.covered.end
         if groups and (not ends[-1] or scan.covered.start < ends[-1]):
             groups[-1].append(scan)
@@ -84,9 +111,7 @@ def join_overlapping(scans: Sequence[ScannedRange]) -> list[ScannedRange]:
         else:
             groups.append([scan])
             ends.append(end)
-    # Only the counts of these are checked, and the count of a union does not imply those of its parts.
-    too_large = {(scan.covered, len(scan.rows)): scan for scan in scans if scan.is_too_large}
-    return [_union(group, ends[index]) for index, group in enumerate(groups)] + list(too_large.values())
+    return [_union(group, ends[index]) for index, group in enumerate(groups)]
 
 
 def _union(scans: list[ScannedRange], end: bytes) -> ScannedRange:
@@ -104,11 +129,12 @@ def first_disagreement(scans: Sequence[ScannedRange]) -> bytes:
     """Return the start of a scan that lacks a key which another scan found in its range, or b"" if there is none."""
     if len(scans) < 2:
         return b""
-    complete = [scan for scan in scans if not scan.is_too_large]
-    keys = sorted({row[0] for scan in complete for row in scan.rows})
-    for scan in complete:
-        if _count_within(keys, scan.covered) != len(scan.rows):
-            return scan.wanted.start
+    for is_too_large in (False, True):  # The two kinds are checked separately, so they need not agree with each other.
+        group = [scan for scan in scans if scan.is_too_large == is_too_large]
+        keys = sorted({row[0] for scan in group for row in scan.rows})
+        for scan in group:
+            if _count_within(keys, scan.covered) != len(scan.rows):
+                return scan.wanted.start
     return b""
 
 
@@ -142,7 +168,7 @@ def range_checks(shard_map: ShardMap, scans: Sequence[ScannedRange]) -> dict[Ope
     Any shard map is safe: a shard that no longer owns its whole part reports ``RANGE_DIVIDED``.
     """
     checks: dict[Operation, ScannedRange] = {}
-    for scan in join_overlapping(scans):
+    for scan in scans_to_check(scans):
         for part, count in counted_parts(shard_map, scan.covered, scan.rows):
             checks[CHECK_RANGE, part.span.start, encode_query(part), count] = scan
     return checks

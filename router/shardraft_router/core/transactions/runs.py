@@ -36,7 +36,7 @@ from shardraft_router.core.transactions.range_snapshots import (
     check_range_count,
     is_unchanged,
 )
-from shardraft_router.core.transactions.ranges import ScannedRange, first_disagreement, join_overlapping, range_checks
+from shardraft_router.core.transactions.ranges import ScannedRange, first_disagreement, range_checks, scans_to_check
 from shardraft_router.core.transactions.reservations import LeaderAccess, Reservation
 from shardraft_router.core.transactions.reservations import Pause as Pause
 from shardraft_router.core.transactions.snapshot_fetch import SnapshotFetch, SnapshotReader, await_newer_map
@@ -174,7 +174,9 @@ class TransactionRun:
 
     def fetch(self, scan: ScannedRange) -> Steps:
         """Fetch the rows of ``scan`` from the shards, between ``Workspace.begin_scan`` and ``finish_scan``."""
-        options = ScanOptions(Consistency.LINEARIZABLE, scan.fetch_limit, reverse=scan.reverse)
+        options = ScanOptions(
+            Consistency.LINEARIZABLE, scan.fetch_limit, reverse=scan.reverse, keys_only=scan.keys_only
+        )
         pages = plan_scan(self._shared.core, self._shard_map, scan.wanted, options)
         try:
             while not pages.finished:
@@ -280,7 +282,7 @@ class TransactionRun:
             raise TooLarge(f"a transaction of {len(reads)} keys is above the limit of {keys_max}")
         absent = [key for key in keys if reads[key][1] == ABSENT]
         if scans:
-            yield from self._validate_ranges(join_overlapping(scans), absent)
+            yield from self._validate_ranges(scans_to_check(scans), absent)
         else:
             yield from self._validate_absent(absent)
         yield from self._read_again([key for key in keys if reads[key][1] != ABSENT])
@@ -314,7 +316,8 @@ class TransactionRun:
         self._shared.core.submit_routed(call)
         yield call
         if isinstance(call.error, TooLarge) and absent:
-            self._lost_key = absent[0]  # The reply is too large, so some of the keys probably have values now.
+            yield from self._validate_ranges(scans, [])  # This raises if the ranges alone are too large.
+            self._lost_key = absent[0]  # So some of the keys have values now.
         elif call.error is not None:
             raise self._explained(call.error)
         elif snapshot.is_divided(call):
@@ -438,7 +441,7 @@ class TransactionRun:
             raise self._explained(error) from error.__cause__
         workspace = self._next_workspace = Workspace()
         workspace.snapshot, workspace.snapshot_ranges = fetch.values, fetch.ranges
-        workspace.snapshot_revisions = fetch.revisions
+        workspace.snapshot_revisions, workspace.unfetched = fetch.revisions, fetch.unfetched
 
     def _wait_for_turn(self, ticket: KeyTicket) -> Steps:
         while ticket.blocked and self._clock() < self.deadline_us:

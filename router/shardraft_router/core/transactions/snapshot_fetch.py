@@ -51,6 +51,8 @@ class SnapshotFetch:
         self.ranges: list[KnownRange] = []
         self.revisions: list[tuple[KeyRange, Revision]] = []
         """See ``Workspace.snapshot_revisions``."""
+        self.unfetched: set[bytes] = set()
+        """The keys in ``values`` of which only the revision is known."""
         self._core = core
         self._prefixes = prefixes
         self._workspace = workspace
@@ -63,12 +65,21 @@ class SnapshotFetch:
                 yield from self._read_if_it_fits(True)
             except PermissionDenied:  # The keys of locks and other keys share no prefix that a certificate covers.
                 self._prefixes = []
+        elif not self._workspace.named_rows and all(scan.keys_only for scan in self._workspace.scans):
+            yield from self._read_keys_only()
         if not self.ranges:
             yield from self._read_if_it_fits(False)
         if not self.ranges:
             yield from self._read_without_values()
         for known in self.ranges:
-            self.values.update({key: (value, revision) for key, value, revision in known.rows})
+            for key, value, revision in known.rows:
+                self.values.setdefault(key, (value, revision))
+
+    def _read_keys_only(self) -> Steps:
+        yield from self._read(self._workspace.single_keys(), True, False)
+        for known in self.ranges:
+            known.has_values = False
+            self.unfetched.update([row[0] for row in known.rows if row[0] not in self.values])
 
     def _read_if_it_fits(self, with_prefix_rows: bool) -> Steps:
         try:
@@ -104,7 +115,8 @@ class SnapshotFetch:
         A key and a revision identify a value, so the values may come from earlier or later plain reads. A key that
         changes too often for that is named in the next snapshot read, which then returns its value.
         """
-        seen, named = dict(self._workspace.reads), self._workspace.single_keys()
+        workspace, named = self._workspace, self._workspace.single_keys()
+        seen = {key: read for key, read in workspace.reads.items() if key not in workspace.unfetched}
         for _ in range(KEYS_ONLY_READS_MAX):
             yield from self._read(named, True, False)
             seen.update(self.values)

@@ -36,6 +36,8 @@ class Workspace:
         """For some ranges of routing keys, a revision that their shard had reached at the moment of the snapshot."""
         self.reads: dict[bytes, tuple[bytes | None, Revision]] = {}
         """The first version that the attempt saw of each key, including the rows of ``scans``."""
+        self.unfetched: set[bytes] = set()
+        """The keys in ``reads``, or else in ``snapshot``, of which only the revision is known."""
         self.writes: dict[bytes, tuple[int, bytes]] = {}
         self.scans: list[ScannedRange] = []
         self.changed_key = b""
@@ -50,7 +52,7 @@ class Workspace:
         """The error of the last scan that was too large."""
 
     def has(self, key: bytes) -> bool:
-        return key in self.writes or key in self.reads
+        return key in self.writes or (key in self.reads and key not in self.unfetched)
 
     def value_of(self, key: bytes) -> bytes | None:
         if key not in self.writes:
@@ -59,13 +61,13 @@ class Workspace:
         return None if kind == DELETE else written_value(kind, value)
 
     def read_from_snapshot(self, keys: Sequence[bytes]) -> list[bytes]:
-        """Record the ``keys`` that are in ``snapshot`` as read, and return the other keys."""
+        """Record the ``keys`` that are in ``snapshot`` as read, and return those whose values must be fetched."""
         for key in keys:
             if self.snapshot_ranges and any(known.keys.holds(key) for known in self.snapshot_ranges):
                 self.snapshot.setdefault(key, (None, ABSENT))
             if key in self.snapshot:
                 self.reads.setdefault(key, self.snapshot[key])
-        return [key for key in keys if key not in self.snapshot]
+        return [key for key in keys if key not in self.snapshot or key in self.unfetched]
 
     @property
     def is_within_snapshot(self) -> bool:
@@ -90,19 +92,27 @@ class Workspace:
                 return
 
     def record_read(self, key: bytes, value: bytes | None, revision: Revision) -> None:
-        self.reads.setdefault(key, (value, revision))
+        if key not in self.unfetched:
+            self.reads.setdefault(key, (value, revision))
+            return
+        if key in self.reads and self.reads[key][1] != revision:
+            self.changed_key = key
+        self.unfetched.remove(key)
+        self.reads[key] = value, revision
 
-    def begin_scan(self, wanted: KeyRange, reverse: bool, limit: int | None, keys_max: int) -> ScannedRange:
+    def begin_scan(
+        self, wanted: KeyRange, reverse: bool, limit: int | None, keys_max: int, keys_only: bool = False
+    ) -> ScannedRange:
         """Return a scan whose ``rows`` are not fetched yet. ``wanted`` must not be empty, and ``limit`` not 0."""
         own_writes = {key: self.value_of(key) for key in self.writes if wanted.holds(key)}
-        return ScannedRange(wanted, reverse, limit, own_writes, keys_max)
+        return ScannedRange(wanted, reverse, limit, own_writes, keys_max, keys_only)
 
     def fetch_from_snapshot(self, scan: ScannedRange) -> bool:
         """Set the rows of ``scan`` from ``snapshot_ranges``. Returns False if the caller must fetch them instead."""
         for known in self.snapshot_ranges:
             rows = known.fetch(scan)
             if rows is not None:
-                scan.rows = rows
+                scan.rows, scan.has_values = rows, known.has_values
                 return True
         self.missed_scans.append(scan.wanted.start)
         return False
@@ -129,6 +139,11 @@ class Workspace:
         for key, value, revision in unread:
             reads[key] = value, revision
             self._listed.add(key)
+            if not scan.has_values:
+                self.unfetched.add(key)
+        if scan.has_values and self.unfetched:
+            for key, value, revision in scan.rows:
+                self.record_read(key, value, revision)
         return pairs
 
     def abandon(self, error: Exception) -> None:
