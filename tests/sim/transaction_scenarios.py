@@ -12,7 +12,7 @@ import attrs
 
 from shardraft.errors import Conflict
 from shardraft.host.events import PeerFrameReceived
-from shardraft.host.transactions.messages import Vote, decode_items, encode_item
+from shardraft.host.transactions.messages import TryPrepare, Vote, decode_items, encode_item
 from shardraft.kv.commands import ABSENT, ANY_REVISION, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare
 from shardraft.requests import CompactRequest, Consistency
@@ -28,9 +28,9 @@ SCENARIOS = {}
 PARTICIPANT_HOST = 4
 
 
-def scenario(function):
+def scenario(function, shards=2):
     def run(seed):
-        function(Scene(seed, splits="split" in function.__name__))
+        function(Scene(seed, splits="split" in function.__name__, shards=shards))
 
     SCENARIOS[function.__name__] = run
     return function
@@ -42,14 +42,14 @@ class Scene:
     The leader of shard 2 has no replica of shard 1, so all steps cross the network, where they can be intercepted.
     """
 
-    def __init__(self, seed, splits):
-        cluster = self.cluster = Cluster(shards=2, spares=1, seed=seed, splits=splits)
+    def __init__(self, seed, splits, shards=2):
+        cluster = self.cluster = Cluster(shards=shards, spares=1, seed=seed, splits=splits)
         world = self.world = cluster.world
         cluster.settle()
         cluster.change_members(add=PARTICIPANT_HOST, shard=2)
         cluster.answer(cluster.transfer(PARTICIPANT_HOST, 2))
         self.a, self.b = self.key_in(1), self.key_in(2)
-        oracles = {shard: world.invariants.oracle(shard) for shard in (1, 2)}
+        oracles = {shard: world.invariants.oracle(shard) for shard in range(1, shards + 1)}
         self.history = TransactionHistory(world.shard_map, oracles, b"txn-")
         world.split_listeners.append(
             lambda parent, child: self.history.add_child(world.shard_map, world.invariants.oracle(child))
@@ -441,3 +441,41 @@ def a_split_overtakes_prepare(scene):
 @scenario
 def a_split_meets_a_hold(scene):
     split_before(scene, Apply)
+
+
+def hold_b(scene):
+    """Start a batch that holds ``b``, and reaches shard 3 only once the returned list is cleared."""
+    withheld = [Prepare]
+    scene.world.step_filters.append(
+        lambda message, send: not (withheld and message.from_shard == 2 and carries(message, Prepare))
+    )
+    scene.write(scene.b, scene.key_in(3))
+    scene.first(Prepare)
+    return withheld
+
+
+@partial(scenario, shards=3)
+def new_leader_inherits_a_hold_in_a_later_shard(scene):
+    withheld = hold_b(scene)
+    scene.dropped = {TryPrepare}
+    scene.write(scene.a, scene.b, scene.key_in(3))
+    scene.world.run(0.15)
+    scene.cluster.answer(scene.cluster.transfer(scene.bystander(), 1))
+    scene.dropped = set()
+    withheld.clear()
+    scene.check()
+    if any(process.host.transactions.aborted for process in scene.world.voters()):
+        raise scene.world.failure("transaction progress: two batches waited for each other until one was aborted")
+
+
+@partial(scenario, shards=3)
+def blocked_transaction_keeps_its_place(scene):
+    withheld = hold_b(scene)
+    blocked = scene.write(scene.a, scene.b, scene.key_in(3))
+    scene.world.run(0.3)
+    later = scene.write(scene.b, scene.key_in(3), client=scene.add_client())
+    scene.world.run(0.1)
+    withheld.clear()
+    scene.check()
+    if later.revisions[0] < blocked.revisions[1]:
+        raise scene.world.failure("transaction progress: a later batch overtook one that was blocked")

@@ -40,6 +40,8 @@ class Attempt:
     origin: Origin | None = None
     ranges: list[KeyRange] = attrs.field(factory=list)
     """The ranges that the attempt scanned. It saw every key in them as absent that is not in ``reads``."""
+    present: list[bytes] = attrs.field(factory=list)
+    """The keys of which the attempt learned only that they exist."""
 
 
 @attrs.frozen(slots=True)
@@ -180,15 +182,23 @@ class TransactionHistory:
                 raise SimulationFailure(f"atomicity: {attempt.name} was applied without its delete of {key!r}")
         for key, revision in seen.items():
             if revision == ABSENT:
-                versions = self._versions_of(key)
-                end = writes.get(key, len(versions))
-                earlier = enumerate(versions[:end])
-                reads[key] = [number for number, each in earlier if each.value is None and each.committed <= ended]
+                reads[key] = self._candidates(key, False, writes, ended)
             elif (key, revision) in self._numbers:
                 reads[key] = [self._numbers[key, revision]]
             else:
                 raise SimulationFailure(f"{attempt.name} saw revision {revision} of {key!r}, which was never committed")
+        for key in attempt.present:
+            reads[key] = self._candidates(key, True, writes, ended)
+            if key in seen or not reads[key]:
+                raise SimulationFailure(f"not strictly serializable: {attempt.name} relied on the absent key {key!r}")
         return Transaction(attempt.name, attempt.began, ended, reads, writes)
+
+    def _candidates(self, key: bytes, exists: bool, writes: dict[bytes, int], ended: int) -> list[int]:
+        """Return the versions of ``key`` that a transaction may have seen, if it knows only whether the key exists."""
+        versions = self._versions_of(key)
+        end = writes.get(key, len(versions))
+        earlier = enumerate(versions[:end])
+        return [number for number, each in earlier if (each.value is not None) == exists and each.committed <= ended]
 
     def total_added(self, keys: Sequence[bytes]) -> int:
         """The sum of all that ``add`` has added to these keys."""

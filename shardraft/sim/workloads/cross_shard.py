@@ -13,7 +13,7 @@ from typing import Final
 
 import attrs
 
-from shardraft.errors import Conflict, ShardraftError
+from shardraft.errors import Conflict, ShardraftError, TooLarge
 from shardraft.kv.commands import ABSENT, ANY_REVISION, DELETE, KEEP, PUT, PUT_EXPIRING, with_ttl
 from shardraft.levels import ROUTES_LEVEL, TRANSACTIONS_LEVEL
 from shardraft.requests import Consistency
@@ -38,6 +38,8 @@ from shardraft_router.core.transactions.workspace import Operation
 _PREFIX: Final = b"txn-"
 _RANGES: Final = (_PREFIX + b"range/", _PREFIX + b"range/", _PREFIX + b"{range}/")
 """The prefixes under which keys keep appearing and disappearing. The last one is in a single shard."""
+_PAIR: Final = _PREFIX + b"pair/"
+"""A prefix with at most two keys."""
 _ROUTERS: Final = 3
 _TASKS: Final = 3
 _WAVE_US: Final = 250_000
@@ -72,6 +74,7 @@ class CrossShardWorkload:
         self._writes: list[Callable[[SimClient], Steps]] = [self._write, self._write, self._add, self._write_guarded]
         self._writes += [self._batch, self._batch, self._batch, self._batch, self._transact, self._transact]
         self._range_operations: list[Callable[[SimClient], Steps]] = [self._insert, self._list, self._book, self._book]
+        self._range_operations += [self._relieve, self._relieve]
         world.split_listeners.append(self._was_split)
 
     def _was_split(self, parent: ShardId, child: ShardId) -> None:
@@ -371,11 +374,15 @@ class CrossShardWorkload:
         wanted, reverse = prefix_range(prefix), options.random() < 0.5
         limit = options.choice((None, None, 1, 2))
         pairs: list[tuple[bytes, bytes]] = []
-        yield from scan_into(pairs, run, wanted, limit, reverse)
+        keys_only = options.random() < 0.3
+        yield from scan_into(pairs, run, wanted, limit, reverse, keys_only)
         if pairs != sorted(pairs, reverse=reverse):
             raise SimulationFailure(f"{attempt.name} returned keys out of order")
         for key, value in pairs:
-            self._history.read(attempt, key, workspace.reads[key][1], value)
+            if keys_only:
+                attempt.reads[key] = workspace.reads[key][1]
+            else:
+                self._history.read(attempt, key, workspace.reads[key][1], value)
         if limit is not None and len(pairs) == limit:
             last = pairs[-1][0]
             wanted = KeyRange(last, wanted.end) if reverse else KeyRange(wanted.start, last + b"\0")
@@ -386,6 +393,30 @@ class CrossShardWorkload:
             attempt.deletes = [key for key, _ in pairs[:2]]
             for key in attempt.deletes:
                 workspace.delete(key)
+
+    def _relieve(self, client: SimClient) -> Steps:
+        attempts: list[Attempt] = []
+        yield from self._perform(client, "catching_transactions", attempts, partial(self._catching_attempt, attempts))
+
+    def _catching_attempt(self, attempts: list[Attempt], run: TransactionRun) -> Steps:
+        """Delete one key of a pair if both exist, which only the error of a scan reveals. Otherwise write both."""
+        workspace, attempt = run.workspace, self._next_attempt("catching transact", attempts)
+        both = [_PAIR + b"a", _PAIR + b"b"]
+        pairs: list[tuple[bytes, bytes]] = []
+        attempt.puts = [_PREFIX + b"relieved"]
+        try:
+            yield from scan_into(pairs, run, prefix_range(_PAIR), keys_max=1)
+        except TooLarge:
+            attempt.present, attempt.deletes = both, [self._random.choice(both)]
+            workspace.delete(attempt.deletes[0])
+        except ShardraftError:
+            self._count("read_errors_caught")
+        else:
+            attempt.puts, attempt.ranges = both, [prefix_range(_PAIR)]
+            for key, value in pairs:
+                self._history.read(attempt, key, workspace.reads[key][1], value)
+        for key in attempt.puts:
+            workspace.put(key, attempt.value, 0)
 
     # Linearizable reads.
 

@@ -65,13 +65,15 @@ def scan_into(
     wanted: KeyRange,
     limit: int | None = None,
     reverse: bool = False,
+    keys_only: bool = False,
+    keys_max: int = _KEYS_MAX,
 ) -> Steps:
     """Scan as ``Transaction.scan`` does, and append the result to ``pairs``."""
     workspace = run.workspace
-    scan = workspace.begin_scan(wanted, reverse, limit, _KEYS_MAX)
+    scan = workspace.begin_scan(wanted, reverse, limit, keys_max, keys_only)
     if not workspace.fetch_from_snapshot(scan):
         yield from run.fetch(scan)
-    pairs.extend(workspace.finish_scan(scan, _KEYS_MAX))
+    pairs.extend(workspace.finish_scan(scan, keys_max))
 
 
 def simulated_work(client: SimClient, duration_us: int) -> Call:
