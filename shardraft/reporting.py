@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from shardraft.errors import PartialWrite, ShardraftError
@@ -21,6 +22,10 @@ CANNOT_LISTEN: Final = "cannot listen"
 
 ``shardraft.testing`` searches the host's log for it, and retries.
 """
+
+# Matches the characters to escape: the C0 controls other than tabs and line endings, DEL, the C1 controls, and the
+# Unicode controls that change the direction of text.
+_CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|\r(?!\n)")
 
 
 def exit_code_of(error: ShardraftError) -> int:
@@ -72,3 +77,11 @@ def size_in_words(size_bytes: int) -> str:
         if size_bytes >= 1 << shift:
             return f"{size_bytes / (1 << shift):,.1f}".removesuffix(".0") + f" {unit}"
     return f"{size_bytes:,} B"
+
+
+def escape_controls(text: str) -> str:
+    """Replace the control characters in ``text`` with backslash escapes.
+
+    JSON stays valid: it never contains raw C0 characters, and all other controls are escaped in JSON's own syntax.
+    """
+    return _CONTROL.sub(lambda found: repr(found[0])[1:-1] if found[0] < " " else f"\\u{ord(found[0]):04x}", text)

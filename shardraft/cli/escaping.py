@@ -6,22 +6,11 @@ bypasses the wrapper.
 
 from __future__ import annotations
 
-import re
-from typing import IO, Any, Final, TypeVar, cast
+from typing import IO, Any, TypeVar, cast
+
+from shardraft.reporting import escape_controls as escape_controls
 
 Stream = TypeVar("Stream", bound=IO[Any])
-
-# Matches the characters to escape: the C0 controls other than tabs and line endings, DEL, the C1 controls, and the
-# Unicode controls that change the direction of text.
-_CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]|\r(?!\n)")
-
-
-def escape_controls(text: str) -> str:
-    """Replace the control characters in ``text`` with backslash escapes.
-
-    JSON stays valid: it never contains raw C0 characters, and all other controls are escaped in JSON's own syntax.
-    """
-    return _CONTROL.sub(lambda found: repr(found[0])[1:-1] if found[0] < " " else f"\\u{ord(found[0]):04x}", text)
 
 
 class EscapingStream:

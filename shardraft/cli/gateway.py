@@ -78,7 +78,7 @@ def gateway_command(
     # Ignore SIGHUP: no reload is needed, because each new connection uses the current certificate files.
     signal.signal(signal.SIGHUP, lambda *_: None)
     if inherited is None:
-        listener = _listen(http, insecure or (has_tls and tls != "allow"), "https" if has_tls else "http")
+        listener = _listen(http, insecure or (has_tls and tls != "allow"))
     else:
         listener = socket.socket(fileno=inherited)
         threading.Thread(target=_stop_with_parent, name="exit-with-parent", daemon=True).start()
@@ -88,6 +88,8 @@ def gateway_command(
     from shardraft_router.shared_router import pin_founding
 
     log_to_stderr("warning", log_format)
+    if inherited is None:
+        sys.stderr.write(f"listening on {'https' if has_tls else 'http'}://{http}; Ctrl-C stops\n")
     gateway = Gateway(
         target.endpoints,
         near=None if near is None else str(near),
@@ -114,17 +116,15 @@ def _run(gateway: Gateway, listener: socket.socket) -> int:
     return 0
 
 
-def _listen(http: Endpoint, anywhere: bool, scheme: str) -> socket.socket:
+def _listen(http: Endpoint, anywhere: bool) -> socket.socket:
     from shardraft.server.gateway_process import listen_for_http
     from shardraft.transport.sockets import check_listen_address, why_not_connected
 
     check_listen_address(http.host, insecure=anywhere)
     try:
-        listener = listen_for_http(http)
+        return listen_for_http(http)
     except OSError as error:
         raise click.ClickException(f"cannot listen on {http}: {why_not_connected(error)}") from None
-    print(f"listening on {scheme}://{http}; Ctrl-C stops", file=sys.stderr)
-    return listener
 
 
 def _stop_with_parent() -> None:

@@ -14,6 +14,7 @@ from shardraft.admin.view import ClusterView, ShardView
 from shardraft.gateway.exchange import Backend
 from shardraft.gateway.limits import DURATION_BOUNDS_SECONDS
 from shardraft.gateway.ui.rates import buckets_of
+from shardraft.platform.standard_error import dropped_log_lines
 from shardraft.requests import ShardStatus, StatusReply
 from shardraft.types import NO_HOST
 
@@ -81,6 +82,10 @@ _OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]
     "process_resident_memory_bytes": (
         "Resident memory of the host or learner, including the mapped pages of its state.",
         lambda reply: dict(reply.counters).get("process_resident_bytes"),
+    ),
+    "log_lines_dropped_total": (
+        "Lines that the host or learner dropped because standard error was stalled or failed.",
+        lambda reply: dict(reply.counters).get("log_lines_dropped_total"),
     ),
     "ready": ("1 while the process is ready.", lambda reply: reply.readiness.ready),
     "feature_level": ("The feature level in use.", lambda reply: reply.level.in_use),
@@ -218,6 +223,7 @@ def _of_gateway(backend: Backend) -> Iterator[Metric]:
         ("http_held_bytes", "Large bodies that are being received or sent.", usage.held_bytes),
         ("http_client_errors_total", "Answers with a status of 400 to 499.", usage.client_errors),
         ("http_server_errors_total", "Answers with a status of 500 or more.", usage.server_errors),
+        ("gateway_log_lines_dropped_total", "Lines of standard error that this gateway dropped.", dropped_log_lines()),
         ("router_writes_retried_total", "Writes that this gateway had to send again.", backend.router.writes_retried),
     ):
         yield _family(name, text, {(): value})

@@ -21,6 +21,7 @@ from shardraft.host.identity.rejoin import RejoinPlan
 from shardraft.host.ports import Recovered
 from shardraft.platform.files import raise_open_files_limit
 from shardraft.platform.pinned_directory import PinnedDirectory
+from shardraft.platform.standard_error import drain_log
 from shardraft.reporting import CANNOT_LISTEN
 from shardraft.server.boot import (
     is_first_start,
@@ -84,11 +85,11 @@ def install_sigbus_handler(environment: Path, format_line: Callable[[StorageErro
     """
     path = environment / DATA_NAME
     error = StorageError(f"{path} cannot be read, since the disk fails or the file was cut off: {REPLACE_HOST}")
-    output = sys.stderr.fileno()
 
     def end(_: int) -> None:
         try:
-            os.write(output, format_line(error))
+            sys.stderr.write(format_line(error).decode())
+            drain_log()
         finally:
             os._exit(exit_code)
 
@@ -214,6 +215,7 @@ class ServerProcess:
 
         def stop(number: int, _frame: object) -> None:
             self._telemetry.log("stopped", signal=signal.Signals(number).name)
+            drain_log()
             os._exit(0)  # It is safe to exit at any point of startup.
 
         handlers = {number: signal.signal(number, stop) for number in (signal.SIGTERM, signal.SIGINT)}
@@ -254,6 +256,7 @@ class ServerProcess:
         self._telemetry.fail(
             StorageError("the disk does not respond; exiting without it, and no acknowledged write is lost")
         )
+        drain_log()
         os._exit(EXIT_FAILED)
 
     async def _reload_on_hangup(self, hangups: AsyncIterator[int]) -> None:

@@ -18,6 +18,7 @@ from shardraft.host.ports import Recovered
 from shardraft.host.silence import POLL_US
 from shardraft.host.turn import DiskUsage, HostLogEvent
 from shardraft.platform.processes import resident_bytes
+from shardraft.platform.standard_error import dropped_log_lines
 from shardraft.requests import AddressRequest
 from shardraft.server.boot import open_guard
 from shardraft.server.certificates import CertificateWatch
@@ -339,6 +340,8 @@ class Running:
         # A status request can come up to a second later, so a CPU rate needs the time of the measurement too.
         usage = {"process_cpu_us": time.process_time_ns() // 1000, "process_measured_us": loop.at_us}
         usage["process_busy_us"] = loop.busy_us
+        if (dropped := dropped_log_lines()) is not None:
+            usage["log_lines_dropped_total"] = dropped
         if (memory_bytes := resident_bytes()) is not None:
             usage["process_resident_bytes"] = memory_bytes
         self._host.outbox.counters.process_usage = usage

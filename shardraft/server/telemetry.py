@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import logging
 import math
@@ -24,7 +25,9 @@ from shardraft.host.turn import (
     TransactionOutcomeLost,
 )
 from shardraft.learner.ready import WHOLE_LINK, LearnerLogEvent
+from shardraft.platform.standard_error import DroppingStream
 from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
+from shardraft.reporting import escape_controls
 from shardraft.server.event_names import EVENT_NAMES
 from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed, TransportLogEvent
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Membership, ReplicaId, ShardId
@@ -83,15 +86,41 @@ def _quoted(value: object) -> object:
     if value is None:
         return "none"
     if isinstance(value, str) and (not value or not value.isprintable() or set(value) & set(' "=')):
-        return json.dumps(value)
+        return json.dumps(value, ensure_ascii=not value.isprintable())
     return value
 
 
 def log_to_stderr(level: str, log_format: str) -> None:
     """Set up logging for this process; ``log_format`` is "text" or "json"."""
+    _unblock_stderr()
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_JsonFormatter() if log_format == "json" else _TextFormatter())
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
+
+
+def _unblock_stderr() -> None:
+    """Replace ``sys.stderr`` as a whole, because a warning or a traceback would block just like a log line."""
+    try:
+        if isinstance(sys.stderr, DroppingStream) or sys.stderr.fileno() != 2:
+            return
+    except (AttributeError, ValueError):  # Standard error is closed, or the program has redirected it to memory.
+        return
+    encoding, is_terminal = sys.stderr.encoding, sys.stderr.isatty()
+
+    def encode(text: str) -> bytes:
+        return (escape_controls(text) if is_terminal else text).encode(encoding, "backslashreplace")
+
+    stream = DroppingStream(2, encode, lambda lines: _format_line(logging.WARNING, "log-lines-dropped", lines=lines))
+    sys.stderr = stream
+    atexit.register(stream.drain)
+
+
+def _format_line(level: int, event: str, **fields: object) -> str:
+    """Format a line in the configured format, without taking a lock."""
+    record = logging.root.makeRecord("shardraft", level, "", 0, event, (), None, extra={"fields": fields})
+    handlers = logging.root.handlers
+    formatter = handlers[0].formatter if handlers else None
+    return f"{(formatter or _TextFormatter()).format(record)}\n"
 
 
 class _RateLimit:
@@ -141,11 +170,7 @@ class Telemetry:
 
     def last_line(self, error: BaseException) -> bytes:
         """Return the line that ``fail`` would log, for a signal handler that cannot take the logging lock."""
-        fields = {"fields": {"host": self._host, "reason": str(error)}}
-        record = self._logger.makeRecord(self._logger.name, logging.ERROR, "", 0, "failed", (), None, extra=fields)
-        handlers = logging.getLogger().handlers
-        formatter = handlers[0].formatter if handlers else None
-        return f"{(formatter or _TextFormatter()).format(record)}\n".encode()
+        return _format_line(logging.ERROR, "failed", host=self._host, reason=str(error)).encode()
 
     def record_transport(self, log_event: TransportLogEvent) -> None:
         """Log a transport event, with rate limiting. Repeated failures are logged at DEBUG."""
