@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import inspect
 import os
 import re
 import shlex
@@ -111,13 +112,18 @@ def environment(cluster: DevCluster) -> dict[str, str]:
     return cluster.environment | {"PATH": f"{BIN}:{os.environ['PATH']}"}
 
 
+def awaits_at_top_level(program: str) -> bool:
+    code = compile(program, "<block>", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    return bool(code.co_flags & inspect.CO_COROUTINE)
+
+
 def run(block: Block, cluster: DevCluster, directory: Path) -> subprocess.CompletedProcess[str]:
     """Run a block of Python or shell against the cluster, and require that it succeeds."""
     assert not re.search(r"10\.0\.0\.\d+:", block.text), "it would connect to other machines"
     text = block.text.replace("127.0.0.1:7400", cluster.endpoints[0]).replace(
         "127.0.0.1:7480", cluster.ready_info["http"]
     )
-    if block.language == "python" and re.search(r"^(async with|(\w+ = )?await) ", text, re.MULTILINE):
+    if block.language == "python" and awaits_at_top_level(text):
         text = WITH_A_ROUTER.format(endpoint=cluster.endpoints[0], body=textwrap.indent(text, 8 * " "))
     command = [sys.executable, "-c", text] if block.language == "python" else ["bash", "-euc", text]
     ran = subprocess.run(
@@ -139,7 +145,7 @@ def test_the_blocks_work_from_top_to_bottom(cluster: DevCluster, tmp_path: Path)
     The pages that a new user starts with then run again, on the data that they left.
     """
     printed = []
-    for block in (*BLOCKS, *blocks_of(README), *blocks_of(PAGES["client.md"])):
+    for block in (*BLOCKS, *blocks_of(README), *blocks_of(PAGES["client.md"] + PAGES["scans.md"])):
         if block.is_server or block.first_line in NOT_RUN or block.language not in ("sh", "python"):
             continue
         if "curl " in block.text and shutil.which("curl") is None:
