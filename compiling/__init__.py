@@ -1,6 +1,6 @@
 """Compiles the pure packages and ``wire`` with mypyc, for wheels and for the benchmark.
 
-See docs/architecture.md, "The compiled core".
+See docs/compiled.md.
 
     python -m compiling build/compiled      # both packages in a wheel's layout, with compiled modules
 

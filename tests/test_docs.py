@@ -36,7 +36,8 @@ PAGES = {
     for page in sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("docs/protocol/*.md")])
 }
 """The handwritten part of each page."""
-INTERNALS = ("architecture.md", "storage.md", *(name for name in PAGES if name.startswith("protocol")))
+INTERNALS = re.findall(r"\]\((.+?)\)", PAGES["index.md"].split("## Internals")[1])
+"""The pages that the index lists under "Internals" and in the sections after it."""
 GUIDE = {name: text for name, text in PAGES.items() if name not in (*INTERNALS, *generate.REFERENCES)}
 GUIDE_PAGE_LINES_MAX = 260
 TUTORIAL = PAGES["tutorial.md"]

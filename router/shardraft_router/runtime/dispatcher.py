@@ -1,6 +1,6 @@
 """The steps at the start and end of every call that do not themselves wait.
 
-This module is compiled, so it must have no async functions (docs/architecture.md, "The compiled core"). A call
+This module is compiled, so it must have no async functions (docs/compiled.md). A call
 therefore runs only a few interpreted frames: the ``Router`` method, and the event loop's code that suspends and resumes
 the task.
 """
