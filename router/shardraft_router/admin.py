@@ -183,12 +183,13 @@ class Admin:
     ) -> tuple[HostUnreachable, ...]:
         """Set the address of ``host`` on every voter host. An empty ``endpoint`` removes it from the shard map.
 
-        Waits until ``host`` responds at the new address. Returns the hosts that could not be updated; they learn the
-        address when ``host`` connects to them. Raises ``Conflict`` if a different host responds at ``endpoint``, or if
+        Waits until ``host`` responds at the new address. Returns the hosts that could not be updated; they find
+        ``host`` later by themselves. Raises ``Conflict`` if a different host responds at ``endpoint``, or if
         the host to remove may still hold a replica.
         """
-        host = _number_of(host, "host")
-        missed = await self._run(operations.set_address(host, _address_of(endpoint, "endpoint")), timeout_seconds)
+        host, endpoint = _number_of(host, "host"), _address_of(endpoint, "endpoint")
+        procedure = operations.set_address(host, endpoint, lambda: self._driver.core.voters)
+        missed = await self._run(procedure, timeout_seconds)
         return tuple(HostUnreachable(*each) for each in missed.items())
 
     async def hold_level(

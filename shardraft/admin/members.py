@@ -179,8 +179,11 @@ def _announce(host: HostId, address: str, on_progress: OnProgress) -> Procedure[
     missed = yield from operations.set_address(host, address)
     yield from report(on_progress, f"host {host} listens at {address}")
     for endpoint, error in missed.items():
-        text = f"could not update {endpoint} ({line_of(error)}); it learns the address when host {host} connects"
-        yield from report(on_progress, text)
+        yield from report(on_progress, not_updated_message(host, endpoint, error))
+
+
+def not_updated_message(host: HostId, endpoint: str, error: ShardraftError) -> str:
+    return f"could not update {endpoint} ({line_of(error)}); it finds host {host} later by itself"
 
 
 def _forget(host: HostId, on_progress: OnProgress) -> Procedure[None]:

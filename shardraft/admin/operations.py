@@ -72,22 +72,38 @@ def compact(shard: ShardId, host: HostId) -> Procedure[CompactReply]:
     return expect(reply, CompactReply)
 
 
-def set_address(host: HostId, address: str) -> Procedure[dict[str, ShardraftError]]:
+def set_address(
+    host: HostId, address: str, endpoints: Callable[[], Sequence[str]] = tuple
+) -> Procedure[dict[str, ShardraftError]]:
     """Set the address of ``host`` on every host, and return the errors of the unreachable endpoints.
 
-    An empty address removes ``host`` from the shard map.
+    An empty address removes ``host`` from the shard map. ``endpoints`` returns where the caller reaches the hosts,
+    which differs from the map if other hosts have moved too.
     """
     deadline_us = yield from new_deadline()
     shard_map = yield from known_map(deadline_us)
-    request = AddressRequest(0, host, address)
+    request, stored = AddressRequest(0, host, address), shard_map.host_by_id(host)
+    targets = list(endpoints() if address else ()) or [each.endpoint for each in shard_map.hosts]
+    if stored is not None:
+        if stored.endpoint in targets:
+            targets.remove(stored.endpoint)  # Remove only one entry, because another host may have taken the address.
+        # The host must store its own address too: its clients, and the hosts that are down now, get it from there.
+        targets = [each for each in targets if each != address] + ([address] if address else [])
     missed: dict[str, ShardraftError] = {}
-    for endpoint in [each.endpoint for each in shard_map.hosts if address or each.host != host]:
-        while isinstance(outcome := (yield from _attempt(endpoint, request, deadline_us)), Overloaded):
+    is_verified = False
+    # Send concurrently, because connecting to a former address may take until the deadline.
+    outcomes = yield from request_all(targets, request, deadline_us, changes=True)
+    for endpoint, first in zip(targets, outcomes, strict=True):
+        outcome = first
+        # A host may be unable to reach its own advertised address, so do not wait for that once a peer has reached it.
+        while isinstance(outcome, Overloaded) and (outcome is first or endpoint != address or not is_verified):
             yield from _back_off(outcome, deadline_us, outcome, "no")
-        if isinstance(outcome, Unavailable | DeadlineExceeded):
+            outcome = yield from _attempt(endpoint, request, deadline_us)
+        if isinstance(outcome, Unavailable | DeadlineExceeded | Overloaded):
             missed[endpoint] = outcome
         else:
             expect(outcome, AddressReply)
+            is_verified = True
     return missed
 
 

@@ -1,4 +1,4 @@
-"""``shardraft member``: add, remove or replace hosts while the cluster runs."""
+"""``shardraft member``: add, remove or replace hosts, or change their addresses, while the cluster runs."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from typing import Any, TypeVar
 
 import click
 
-from shardraft.admin.members import WITHIN_SECONDS, ShardChange, removal_message
+from shardraft.admin.members import WITHIN_SECONDS, ShardChange, not_updated_message, removal_message
 from shardraft.admin.procedure import Progress, listed
 from shardraft.cli.common import endpoint as endpoint_type
-from shardraft.cli.common import json_option, positive_id, print_done, target_of, target_options
+from shardraft.cli.common import json_option, positive_id, print_done, print_json, target_of, target_options
 from shardraft.cli.operating import Done, Report, operate
 from shardraft.cli.selecting import single_option
-from shardraft.errors import ShardraftError
+from shardraft.errors import InvalidArgument, ShardraftError, Unavailable
+from shardraft.reporting import line_of
 from shardraft.types import Endpoint, HostId, ShardId
 from shardraft_router import Admin, Router
 
@@ -35,10 +36,10 @@ def member_command() -> None:
     shardraft member add --host 4
     shardraft member replace --host 3 --by 4
     shardraft member remove --host 3
+    shardraft member set-address --host 3 --at 10.0.0.7:7400
 
     Start a new host first, with shardraft host --join. In each shard it catches up as a non-voter (staging) and is then
-    promoted. Shards stay available throughout, and a change that would cost a shard its quorum is refused. Use --at if
-    a host has a new address; the cluster verifies it before changing anything.
+    promoted. Shards stay available throughout, and a change that would cost a shard its quorum is refused.
 
     The planner makes such changes automatically: see shardraft drain and shardraft plan. It does not rebalance for two
     minutes after a manual change.
@@ -66,16 +67,17 @@ def member_options(command: Decorated) -> Decorated:
 
 @member_command.command("add")
 @single_option("--host", type=positive_id, required=True, metavar="ID", help="The new host.")
-@single_option("--at", "address", type=endpoint_type, metavar="HOST:PORT", help="Where it listens, if it has moved.")
+@single_option(
+    "--at", "address", type=endpoint_type, metavar="HOST:PORT", help="Its address, if not the one that it advertises."
+)
 @member_options
 def add_command(host: HostId, address: Endpoint | None, **options: Any) -> int:
     """Add a host as a voter to every shard, or to one.
 
     \b
     shardraft member add --host 4
-    shardraft member add --host 3 --at 10.0.0.7:7400
 
-    The second example tells the cluster the new address of an existing voter.
+    To change only the address of a host, use shardraft member set-address.
     """
     return _change(Admin.add_host, host=host, address=address and str(address), **options)
 
@@ -99,7 +101,11 @@ def remove_command(host: HostId, **options: Any) -> int:
 @single_option("--host", type=positive_id, required=True, metavar="OLD", help="The host that leaves; it may be dead.")
 @single_option("--by", type=positive_id, required=True, metavar="NEW", help="The host that takes its place.")
 @single_option(
-    "--at", "address", type=endpoint_type, metavar="HOST:PORT", help="Where the new host listens, if it has moved."
+    "--at",
+    "address",
+    type=endpoint_type,
+    metavar="HOST:PORT",
+    help="The new host's address, if not the one that it advertises.",
 )
 @member_options
 def replace_command(host: HostId, by: HostId, address: Endpoint | None, **options: Any) -> int:
@@ -111,6 +117,45 @@ def replace_command(host: HostId, by: HostId, address: Endpoint | None, **option
     if host == by:
         raise click.UsageError("--host and --by are the same host")
     return _change(Admin.replace_host, host=host, by=by, address=address and str(address), **options)
+
+
+@member_command.command("set-address")
+@single_option("--host", type=positive_id, required=True, metavar="ID", help="The host that has a new address.")
+@single_option("--at", "address", type=endpoint_type, required=True, metavar="HOST:PORT", help="Its new address.")
+@json_option
+@target_options
+def set_address_command(
+    host: HostId, address: Endpoint, as_json: bool, endpoints: tuple[str, ...], timeout_seconds: float
+) -> int:
+    """Change the address of a host. This changes no membership, and needs no quorum.
+
+    \b
+    shardraft member set-address --host 3 --at 10.0.0.7:7400
+
+    Start the host at its new address first: each host stores the address only if that host answers there. Hosts that
+    are unreachable now find it later by themselves.
+    """
+
+    async def set_address(router: Router) -> int:
+        known = await router.admin.addresses()
+        if host not in known:
+            raise InvalidArgument(f"there is no host {host} in this cluster: its hosts are {listed(sorted(known))}")
+        missed = {each.endpoint: each.error for each in await router.admin.set_address(host, str(address))}
+        if str(address) in missed:
+            raise Unavailable(
+                f"host {host} has not stored its new address, although other hosts may have "
+                f"({line_of(missed[str(address)])}): repeat the command, or restart the host with the new address "
+                "in --peer, or in --advertise if it uses --join"
+            )
+        if as_json:
+            print_json({"host": host, "address": str(address), "not_updated": list(missed)})
+            return 0
+        for endpoint, error in missed.items():
+            click.echo(not_updated_message(host, endpoint, error), err=True)
+        print_done(f"host {host} has the address {address}")
+        return 0
+
+    return operate(target_of(endpoints, timeout_seconds), set_address, "see shardraft hosts")
 
 
 def _change(

@@ -38,6 +38,7 @@ The network:
 - ``enrollment``: probes for founding and rejoining a cluster.
 - ``peer_book``: persists the peers' incarnations and the last ``--peer`` list.
 - ``peer_leaders``: asks the peers whether shards that seem leaderless here have a leader, for readiness.
+- ``moved_peers``: finds and verifies the new addresses of peers.
 - ``restored_addresses``: chooses between a backup's addresses and those of ``--peer``.
 - ``placement``: sends the placement coordinator's requests.
 - ``certificates``: checks and reloads the process's certificates.

@@ -195,7 +195,7 @@ class Enrollment:
         guard, record = self._guard, self._context.telemetry.record_transport
         refusals = self._host.readiness.refusals
         try:
-            reply = await self._exchange_hellos(address)
+            reply = await self.exchange_hellos(address)
         except ProtocolError as error:
             record(ConnectionRefused(address.endpoint, error.code, str(error)))
             if error.code in (ErrorCode.PERMISSION_DENIED, ErrorCode.UNIMPLEMENTED):
@@ -217,7 +217,8 @@ class Enrollment:
         guard.probe_answered(address.host, start, reply.identity, is_restored=is_restored)
         return reply
 
-    async def _exchange_hellos(self, address: HostAddress) -> HelloReply:
+    async def exchange_hellos(self, address: HostAddress) -> HelloReply:
+        """Send one probe. Raises like ``request_once``, and ``ProtocolError`` if another host answers."""
         context, start = self._context, self._guard.probe_start
         if not is_endpoint(address.endpoint):
             raise OSError("invalid address")

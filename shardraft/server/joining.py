@@ -67,14 +67,19 @@ async def fetch_shard_map(options: ServerOptions, telemetry: Telemetry) -> Shard
 
     async def ask(connection: Connection) -> ShardMap:
         await shake_hands_as_client(connection, Hello(role=Role.CLIENT))
-        connection.send(encode_request(MapRequest(1)))
-        frames = await connection.receive_frames()
-        reply = decode_reply(frames[0]) if frames else None
-        if not isinstance(reply, MapReply):
-            raise ProtocolError(ErrorCode.UNAVAILABLE, "it sent no shard map")
-        return reply.shard_map
+        return await request_map(connection)
 
     return await _ask_in_turn(options.join, options.config.limits.frame_bytes_max, ask, options, telemetry)
+
+
+async def request_map(connection: Connection) -> ShardMap:
+    """Request the shard map on a client connection. Raises ``ProtocolError`` if the reply is anything else."""
+    connection.send(encode_request(MapRequest(1)))
+    frames = await connection.receive_frames()
+    reply = decode_reply(frames[0]) if frames else None
+    if not isinstance(reply, MapReply):
+        raise ProtocolError(ErrorCode.UNAVAILABLE, "it sent no shard map")
+    return reply.shard_map
 
 
 async def _ask_in_turn(

@@ -153,6 +153,10 @@ class PeerLink:
         self._on_stale = on_stale
         self._answered = False
         """Whether the peer accepted the hello of the current attempt."""
+        self._is_address_taken = False
+        """Whether another host answered last. Attempts are then only probes, because that host would take each of them
+        for this host's new link, and close the one that works.
+        """
         self._connection: Connection | None = None
         self._watch: LinkMonitor | None = None
         self._feature_level = 0
@@ -163,10 +167,14 @@ class PeerLink:
 
     def connected(self, connection: Connection, reply: HelloReply) -> None:
         self._answered = True
+        was_probe, self._is_address_taken = self._is_address_taken, reply.host != self._host
         try:
             self._link_context.connections.check_peer(reply, self._host)
         except ProtocolError as error:
             connection.fail(error)
+            return
+        if was_probe:
+            connection.close()  # The peer is back at its address, so the next attempt opens the link.
             return
         self._connection = connection
         self._link_context.refusals.clear()
@@ -207,7 +215,8 @@ class PeerLink:
 
     def _make_hello(self) -> Hello:
         self._answered = False
-        return self._link_context.connections.introduce(self._link_context.make_hello(), self._host)
+        hello = self._link_context.connections.introduce(self._link_context.make_hello(), self._host)
+        return attrs.evolve(hello, is_probe=self._is_address_taken)
 
     def _record(self, log_event: TransportLogEvent) -> None:
         self._link_context.telemetry.record_transport(log_event)

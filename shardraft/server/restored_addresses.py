@@ -1,7 +1,7 @@
 """Decides between the address in a backup and the one in ``--peer``, if they differ in a restored cluster.
 
 Either may be outdated. The backup's is, if the cluster was restored onto other machines. The ``--peer`` address is, if
-the host had moved with ``member add --at``, which leaves the command lines unchanged. So the first start stores the
+the host had moved with ``member set-address``, which leaves the command lines unchanged. So the first start stores the
 ``--peer`` address, and keeps the other as a fallback until the host has answered at one of them.
 """
 

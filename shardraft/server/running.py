@@ -31,6 +31,7 @@ from shardraft.server.joining import AddressChecks
 from shardraft.server.links import LinkContext, ParentLinks, PeerLinks
 from shardraft.server.local_store import LocalStoreService
 from shardraft.server.loop_meter import LoopMeter
+from shardraft.server.moved_peers import MovedPeers
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
 from shardraft.server.peer_leaders import PeerLeaders
@@ -46,7 +47,7 @@ from shardraft.transport.listener import Listener
 from shardraft.transport.log_events import HandlerFailed, TransportLogEvent
 from shardraft.types import NO_HOST, HostId, ReplicaId, ShardId
 from shardraft.wire.client import CapnpBatchCodec
-from shardraft.wire.hello import Hello, Role
+from shardraft.wire.hello import Hello, HelloReply, Role
 
 _TRANSFER_SECONDS_MAX: Final = 2.0
 """How long shutdown waits for all leadership transfers: twice the timeout of a single transfer.
@@ -144,6 +145,9 @@ class Running:
         self._enrollment = Enrollment(
             self._host, self._guard, self._link_context(), self._peer_links, self._placement.ask_all, self._rejoin
         )
+        self._moved_peers = MovedPeers(
+            self._host.addresses, self._guard, options, self._link_context(), self._enrollment.exchange_hellos
+        )
         self._peer_leaders = PeerLeaders(self._host, self._placement.ask_all)
         self._connections.on_peer = self._enrollment.peer_connected
 
@@ -156,13 +160,18 @@ class Running:
     def _make_listener(self) -> Listener:
         options, credentials = self._options, self._options.credentials
         return Listener(
-            self._connections.admit,
+            self._admit,
             self._connections.serve,
             limits=options.config.limits,
             timing=options.config.transport,
             record=self._record,
             tls=None if credentials is None else TlsAcceptor(credentials, takes_plain=options.takes_plain),
         )
+
+    def _admit(self, hello: Hello) -> HelloReply:
+        reply = self._connections.admit(hello)
+        self._moved_peers.hello_received(hello)
+        return reply
 
     def request_stop(self) -> None:
         """Request a graceful stop, after which ``serve`` returns."""
@@ -249,6 +258,7 @@ class Running:
                 nursery.start_soon(self._peer_links.run)
                 nursery.start_soon(self._placement.run)
                 nursery.start_soon(self._enrollment.run)
+                nursery.start_soon(self._moved_peers.run)
                 nursery.start_soon(self._peer_leaders.run)
                 for host in self._book.fallbacks:
                     nursery.start_soon(self._settle_address, host)
@@ -328,6 +338,7 @@ class Running:
             self._parent_links.poll()
             self._placement.poll()
             self._enrollment.poll()
+            self._moved_peers.poll()
             self._peer_leaders.poll()
             collector.poll()
             # Links measure silence by counting polls. So keep a steady rate, and do not catch up after a pause.

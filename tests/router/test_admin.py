@@ -139,16 +139,16 @@ async def test_set_address_updates_every_host_and_returns_the_unreachable_ones(
     server: FakeServer, router: Router
 ) -> None:
     assert await router.admin.set_address(4, "d:1") == ()
-    assert server.cluster.address_updates == [(1, 4, "d:1"), (2, 4, "d:1"), (3, 4, "d:1")]
+    assert sorted(server.cluster.address_updates) == [(1, 4, "d:1"), (2, 4, "d:1"), (3, 4, "d:1")]
     server.silent = lambda endpoint, request: endpoint == server.endpoints[1] and isinstance(request, AddressRequest)
     (missed,) = await router.admin.set_address(4, "e:1", timeout_seconds=3)
     assert missed.endpoint == server.endpoints[1]
-    assert server.cluster.address_updates[-1] == (3, 4, "e:1")
+    assert (3, 4, "e:1") in server.cluster.address_updates
 
 
 async def test_the_removal_of_an_address_is_not_sent_to_the_removed_host(server: FakeServer, router: Router) -> None:
     await router.admin.set_address(3, "")
-    assert server.cluster.address_updates == [(1, 3, ""), (2, 3, "")]
+    assert sorted(server.cluster.address_updates) == [(1, 3, ""), (2, 3, "")]
 
 
 async def test_hold_level_is_sent_to_every_host(server: FakeServer, router: Router) -> None:
@@ -178,13 +178,13 @@ async def test_set_address_retries_until_the_host_listens_at_the_new_address(
     refusals = iter([True, True])
 
     def refuse(endpoint: str, request: ClientRequest) -> bytes | None:
-        if isinstance(request, AddressRequest) and next(refusals, False):
+        if isinstance(request, AddressRequest) and endpoint == server.endpoints[0] and next(refusals, False):
             return encode_reply(ErrorReply(request.request_id, Overloaded("nobody there", retry_after_ms=1)))
         return None
 
     server.instead = refuse
     assert await router.admin.set_address(4, "d:1") == ()
-    assert asked(server, AddressRequest) == [1, 1, 1, 2, 3]
+    assert sorted(asked(server, AddressRequest)) == [1, 1, 1, 2, 3]
     assert await router.admin.addresses() == {server.cluster.host_of(each)[0]: each for each in server.endpoints}
 
 

@@ -37,7 +37,7 @@ from shardraft.server.peer_book import PeerBook
 from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
 from shardraft.types import Endpoint, HostId, Identity
-from shardraft.wire.hello import Hello, HelloRefused, HelloReply, Role, encode_hello_reply
+from shardraft.wire.hello import Hello, HelloRefused, HelloReply, Role, decode_hello, encode_hello_reply
 from shardraft.wire.peer import (
     KEEPALIVE_FRAME,
     decode_link_frame,
@@ -60,7 +60,8 @@ class AcceptingConnections:
     """A stub for ``Connections`` that accepts every peer and parent."""
 
     def check_peer(self, reply: HelloReply, expected: HostId) -> None:
-        assert reply.host == expected
+        if reply.host != expected:
+            raise ProtocolError(ErrorCode.PERMISSION_DENIED, "another host answered")
 
     def check_parent(self, reply: HelloReply) -> None:
         """Accept every parent."""
@@ -146,6 +147,15 @@ async def test_a_lasting_refusal_is_remembered_until_a_connection_succeeds(linke
             await trio.lowlevel.checkpoint()
     async with await linked.accepted():
         assert not refusals
+
+
+async def test_an_address_that_another_host_has_taken_is_only_probed_until_the_peer_is_back(linked: Linked) -> None:
+    probes = []
+    for host in (3, 3, PEER, PEER):
+        async with await linked.listener.accept() as theirs:
+            probes.append(decode_hello(bytes(await theirs.receive_some())).is_probe)
+            await theirs.send_all(encode_hello_reply(HelloReply(host=host)))
+    assert probes == [False, True, True, False]
 
 
 async def test_a_link_stays_open_while_the_peer_sends_keepalives(linked: Linked) -> None:

@@ -4,6 +4,7 @@ Procedures that span several hosts do not belong here: they are in ``admin`` and
 
 - ``administration``: leadership transfers, membership changes, and log compaction on request.
 - ``addresses``: the host's shard map, with the addresses of all hosts and operators' settings such as drains.
+- ``address_search``: where to look for peers that have moved.
 - ``reports``: host reports for the planner, and whether this host is the placement coordinator.
 - ``busy_time``: the share of time for which the main loop is busy, for those reports.
 - ``priorities``: leader priorities in the transfers that a host starts by itself.

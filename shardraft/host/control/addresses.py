@@ -91,8 +91,12 @@ class AddressBook:
 
     def lacks_address(self, host: HostId) -> bool:
         """Returns whether the stored map has no valid address for ``host``."""
+        return not is_endpoint(self.endpoint_of(host))
+
+    def endpoint_of(self, host: HostId) -> str:
+        """Return the stored address of ``host``, or an empty string if it is not in the map."""
         address = None if self._map is None else self._map.host_by_id(host)
-        return address is None or not is_endpoint(address.endpoint)
+        return "" if address is None else address.endpoint
 
     @property
     def others(self) -> tuple[HostId, ...]:
@@ -111,6 +115,16 @@ class AddressBook:
             and is_endpoint(event.endpoint)
         ):
             self._put(HostAddress(event.host, str(Endpoint.of(event.endpoint))))
+
+    def replace_address(self, host: HostId, old: str, new: str) -> bool:
+        """Store the verified address of a peer that has moved. Returns whether it was stored, which needs a turn.
+
+        Nothing changes if an operator has removed the peer, or replaced ``old``, during the verification.
+        """
+        if not self.knows(host) or self.endpoint_of(host) != old:
+            return False
+        self._put(HostAddress(host, new))
+        return True
 
     def address_requested(self, connection: int, request: AddressRequest, now_us: int) -> None:
         """Handle an operator's request to set a host's address or to remove the host. Replies once that is durable."""

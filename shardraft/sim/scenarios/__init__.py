@@ -4,6 +4,7 @@
 - ``read_tree``: learners in distant regions, and learners that join (``--regions``, ``--late-learners``).
 - ``disaster``: a majority of the hosts is lost at the end, and an operator recovers the cluster (``--disaster``).
 - ``paused_recovery``: pauses in that recovery, during which survivors restart and shards split.
+- ``moved_peers``: how hosts find each other in that scenario.
 - ``empty_disks``: a separate cluster is founded or upgraded, and then disks are emptied (``--empty-disks``).
 - ``enrollment``: the simulated hosts of ``empty_disks``, which run the real code for founding and rejoining.
 
