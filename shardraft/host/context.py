@@ -12,6 +12,7 @@ from shardraft.host.pending import PendingRequests
 from shardraft.host.ports import Codec, Store
 from shardraft.host.reads.answerable import AnswerableReads
 from shardraft.host.replica import Replica
+from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.raft.log import MemoryMeter
 from shardraft.types import HostId, ShardId
 
@@ -59,11 +60,20 @@ class HostContext:
     reporter: HostReporter
     readiness: ReadinessCheck
 
-    def __init__(self, host: HostId, incarnation: int, config: HostConfig, store: Store, codec: Codec) -> None:
+    def __init__(
+        self,
+        host: HostId,
+        incarnation: int,
+        config: HostConfig,
+        store: Store,
+        codec: Codec,
+        time_slice: TimeSlice = UNLIMITED,
+    ) -> None:
         self.host = host
         self.config = config
         self.store = store
         self.codec = codec
+        self.time_slice = time_slice
         self.first_number = incarnation << 32
         """The number from which this incarnation counts its heartbeat rounds, proof requests and snapshots.
 
@@ -74,7 +84,7 @@ class HostContext:
         """Set only in a local store."""
         self.outbox = Outbox()
         self.pending = PendingRequests(config.limits, self.outbox)
-        self.reads = AnswerableReads(config.limits.turn_read_bytes_max, self.pending)
+        self.reads = AnswerableReads(config.limits.turn_read_bytes_max, self.pending, time_slice)
         self.flusher = Flusher(config.limits)
         self.meter = MemoryMeter()
         self.commits = Commits(config.limits.turns_in_flight_max)

@@ -8,6 +8,7 @@ from shardraft.config import Limits
 from shardraft.errors import Overloaded
 from shardraft.kv.expiries import EXPIRY_BUDGET, NEVER_MS
 from shardraft.kv.machine import ShardStateMachine
+from shardraft.kv.prefetch import probe_due_keys
 from shardraft.raft.core import Raft
 from shardraft.raft.entry import EntryKind
 from shardraft.types import NEVER_US, Index
@@ -31,6 +32,8 @@ CATCH_UP_ENTRIES: Final = 8
 
 It is low because clients' writes wait behind these entries.
 """
+ROUND_ROWS_MIN: Final = 16
+"""The number of keys whose expiry a leader proposes even if other shards have used up the time slice."""
 
 
 class ExpiryTimer:
@@ -118,13 +121,25 @@ class ExpiryTimer:
         if expiries.earliest_ms == NEVER_MS:
             return
         if row is not None and 1000 * row[0] <= time_us:
-            for _ in range(CATCH_UP_ENTRIES if 1000 * row[0] <= self._round_time_us else 1):
-                self._propose(EntryKind.KEY_EXPIRY, self._budget, now_us)
+            self._propose_round(CATCH_UP_ENTRIES if 1000 * row[0] <= self._round_time_us else 1, time_us, now_us)
             self._round_time_us = time_us
         elif self._raft.clock.passed_us >= self._unlogged_us_max:
             # Record the elapsed time in an empty entry. After a restart, a host knows the time by which keys expire
             # only from the timestamps of its entries.
             self._propose(EntryKind.NOOP, b"", now_us)
+
+    def _propose_round(self, entries: int, time_us: int, now_us: int) -> None:
+        """Propose up to ``entries`` expiry entries, but only for as many keys as one time slice can read.
+
+        Otherwise the renewal of a lock could wait behind thousands of disk reads. Each entry contains its limits, so
+        all replicas expire the same keys.
+        """
+        rows_max = entries * self._rows_max
+        rows = probe_due_keys(self._machine, time_us // 1000, rows_max, entries * self._bytes_max)
+        rows = min(rows_max, max(rows, ROUND_ROWS_MIN))
+        while rows > 0:
+            self._propose(EntryKind.KEY_EXPIRY, EXPIRY_BUDGET.pack(min(rows, self._rows_max), self._bytes_max), now_us)
+            rows -= self._rows_max
 
     def _may_propose(self, now_us: int) -> bool:
         is_in_flight = self._term == self._raft.term and self._machine.last_applied < self._proposed

@@ -80,9 +80,13 @@ class Flusher:
         """Whether the write buffers are so large that no entry may be applied until a flush completes."""
         return self.buffer_bytes >= self._stalled_bytes_min
 
-    @property
-    def is_turn_full(self) -> bool:
-        """Whether this turn has done ``turn_apply_bytes_max`` of work, so other replicas must wait for the next."""
+    def must_postpone(self, replica: Replica) -> bool:
+        """Returns whether ``replica`` must wait for the next turn, because others have used up this one.
+
+        Entries that read nothing from the store need no time slice, so they never wait for another shard's disk reads.
+        """
+        if replica.is_prefetching and replica.machine.time_slice.is_over:
+            return True
         return self._turn_apply_bytes >= self._turn_apply_bytes_max
 
     @property
@@ -161,6 +165,8 @@ class Flusher:
                 items += min(machine.buffer_bytes // _SAMPLED_BYTES, SAMPLE_KEYS_MAX)
                 flush.replicas.append(replica)
                 flush.images.append(replica.begin_flush(flush.history_bytes_max))
+                if machine.time_slice.is_over:
+                    break
         return not flush.uncaptured
 
     def flushed(self, number: int) -> tuple[Replica, ...]:

@@ -54,6 +54,7 @@ from shardraft.host.turn import LevelTurn, LogBatch, Outcome, StateBatch, Turn
 from shardraft.host.voter import Voter
 from shardraft.host.watches.polls import Polls
 from shardraft.kv.expiries import NEVER_MS
+from shardraft.kv.time_slice import TimeSlice
 from shardraft.learner.learner import Learner
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.messages import RequestPreVote, ShardMessage
@@ -84,6 +85,9 @@ class Host:
     ``feature_level`` is the highest level that this version supports. The process does not raise its data directory
     above ``level_hold``, even if the limit that an operator has stored is higher. Only the host of a local store has
     ``local_time``.
+
+    ``read_clock`` returns microseconds, and is used only to limit the time for which a turn reads ``store``. Each part
+    of a turn has its own time slice, so that slow scans cannot starve writes, nor the reverse.
     """
 
     def __init__(
@@ -101,10 +105,13 @@ class Host:
         feature_level: int = FEATURE_LEVEL,
         level_hold: int = LEVEL_NOT_HELD,
         local_time: LocalTime | None = None,
+        read_clock: Callable[[], int] | None = None,
     ) -> None:
         self.host = recovered.identity.host
         self.config = config
-        context = self._context = HostContext(self.host, recovered.identity.incarnation, config, store, codec)
+        self._time_slice = TimeSlice(read_clock)
+        context = HostContext(self.host, recovered.identity.incarnation, config, store, codec, self._time_slice)
+        self._context = context
         context.local_time = local_time
         self.outbox, self.pending, self.reads = context.outbox, context.pending, context.reads
         self.flusher, self.commits = context.flusher, context.commits
@@ -427,10 +434,12 @@ class Host:
         self.proofs.ask(now_us)
         if now_us >= self.splits.deadline_us:
             self.splits.campaign(now_us)
+        self._time_slice.begin()
         touched, self._context.touched = self._context.touched, {}
         for voter in touched.values():
             self._run_voter(voter, now_us)
         if now_us >= self.transactions.deadline_us:
+            self._time_slice.begin()
             # Run these voters again, so that their transaction steps share this turn's frames and log write.
             for voter in self.transactions.turn(now_us):
                 self._run_voter(voter, now_us)
@@ -444,6 +453,7 @@ class Host:
             self._catch_up.turn(now_us)
         self._piggybacking.turn()
         self.reads.turn(now_us)
+        self._time_slice.begin()
         self.polls.turn(now_us)
         self.lock_queues.turn(now_us)
         self.reservations.turn(now_us)
@@ -461,6 +471,7 @@ class Host:
         self.lifecycle.turn(self.snapshots, self.commits.has_unsubmitted, now_us)
         if self.recovery.withdrawn:
             self.recovery.turn()
+        self._time_slice.begin()  # The events and timers of the next turn share this slice.
         return self._take_turn(levels, log_batch, state_batch)
 
     def _flush_and_split(self, now_us: int) -> StateBatch | None:
@@ -542,7 +553,7 @@ class Host:
     def _apply(self, voter: Voter, now_us: int) -> None:
         if self.flusher.stalled or voter.installing:
             return  # The voter is touched again when the flush or the snapshot install completes.
-        if self.flusher.is_turn_full:
+        if self.flusher.must_postpone(voter):
             self._postponed[voter.shard] = voter
             return
         self.flusher.apply(voter, now_us)

@@ -261,7 +261,7 @@ class LockQueues:
                 else:
                     self._outbox.reply(waiter.connection, ErrorReply(waiter.request.request_id, error))
         for queue in list(index.changed.values()):
-            if queue.load_from is not None and self._turn_bytes > 0:
+            if queue.load_from is not None and self._turn_bytes > 0 and not voter.machine.time_slice.is_over:
                 self._turn_bytes -= index.load_page(queue, voter.machine, self._turn_bytes)
             if queue.load_from is not None:
                 self._has_work = True

@@ -18,6 +18,7 @@ from shardraft.kv.commands import FIRST_EXPIRY, BatchCodec, Expiry, Stored
 from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.scan import IndexedKeys, RowIterator
 from shardraft.kv.splits import SplitState, encode_split_state
+from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.raft.membership import encode_membership
 from shardraft.raft.ready import HardState, LogReader, LogSummary
 from shardraft.shards.keyspace import KeyRange
@@ -148,15 +149,24 @@ class Store(LogReader, Protocol):
         """Return the flushed value of a routing key, or None if the key is absent."""
         ...
 
-    def get_many(self, shard: ShardId, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
+    def get_many(
+        self, shard: ShardId, keys: Sequence[bytes], bytes_max: int, time_slice: TimeSlice = UNLIMITED
+    ) -> list[Stored | None]:
         """Return the flushed values of a prefix of ``keys``, all from the same state.
 
-        The result ends with the value that takes the total size above ``bytes_max``.
+        The result ends with the value that takes the total size above ``bytes_max``, or when ``time_slice`` is over.
+        It always includes the first key.
         """
         ...
 
     def scan(
-        self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+        self,
+        shard: ShardId,
+        start: bytes,
+        end: bytes,
+        within: KeyRange | None = None,
+        reverse: bool = False,
+        time_slice: TimeSlice = UNLIMITED,
     ) -> RowIterator:
         """Iterate over the flushed keys in [``start``, ``end``) in ascending order, or descending if ``reverse``.
 
@@ -166,6 +176,7 @@ class Store(LogReader, Protocol):
 
         The scan also yields two kinds of rows that the caller must skip: deleted keys, which have no record, and a
         key's older records, which follow its newest record. That lets the caller count them towards its limit on work.
+        Once ``time_slice`` is over, a scan that skips slots yields absent keys as deleted, so that the caller can stop.
         """
         ...
 
@@ -178,11 +189,13 @@ class Store(LogReader, Protocol):
         with_records: bool,
         rows_max: int,
         bytes_max: int,
+        time_slice: TimeSlice = UNLIMITED,
     ) -> IndexedKeys | None:
         """Return the first flushed keys in the range ``within`` of user keys, in descending order if ``reverse``.
 
         Each of ``shards`` contributes the routing keys in its item of ``spans``, all from the same state. Reading stops
-        after about ``rows_max`` keys, or once the work exceeds ``bytes_max``, but always covers a part of ``within``.
+        after about ``rows_max`` keys, once the work exceeds ``bytes_max``, or when ``time_slice`` is over. But it
+        always covers a part of ``within``.
 
         Returns None unless the key index is complete for all of ``shards``. Only a store with hash partitioning has the
         index, from ``KEY_INDEX_LEVEL`` on.

@@ -94,6 +94,8 @@ class Replica:
 
         No entry may be appended or applied meanwhile.
         """
+        self.is_prefetching = False
+        """Whether the next entry was not applied in the last attempt, because it must read more of the store."""
         self.written_bytes = 0
         """The size of all entries applied since this process started: an upper bound on the shard's growth."""
         self.compaction_due_us = 0
@@ -141,6 +143,7 @@ class Replica:
         lookups_max = machine.lookups + _APPLY_LOOKUPS_MAX
         for entry in self.log.entries(low, high, _APPLY_BYTES_MAX):
             self.apply_entry(entry, may_defer=True)
+            self.is_prefetching = machine.last_applied < entry.index and self.split_entry is None
             if machine.last_applied < entry.index:
                 break
             self.written_bytes += len(entry.encoded)
@@ -196,7 +199,7 @@ class Replica:
 
     def _apply_steps(self, entry: Entry, may_defer: bool) -> None:
         machine, steps = self.machine, self.steps_of(entry)
-        if may_defer and not prefetch_steps(machine, steps):
+        if may_defer and (machine.time_slice.is_over or not prefetch_steps(machine, steps)):
             return
         before = machine.revision
         results = apply_steps(machine, entry.index, entry.term, entry.time_us, entry.checksum, steps)

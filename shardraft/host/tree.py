@@ -235,7 +235,7 @@ class Tree:
         for replica in behind.values():
             if replica.installing:
                 continue
-            if self._flusher.is_turn_full:
+            if self._flusher.must_postpone(replica):
                 self._behind[replica.shard] = replica
                 continue
             self._flusher.apply(replica, now_us)

@@ -1,7 +1,7 @@
 """The replicated state machine of a shard: batches of writes, their results, and exactly-once sessions.
 
 Applying an entry must be deterministic and must not fail, because every replica applies it. So the package is pure: it
-has no consensus, disk, network or clock, and its only time is the timestamp of entries. Keys are routing keys.
+has no consensus, disk or network, and outcomes depend on no time but the timestamps of entries. Keys are routing keys.
 
 - ``commands``: batches, their results, and validation before a batch is appended.
 - ``batches``: helpers for batches that need no state.
@@ -14,7 +14,8 @@ has no consensus, disk, network or clock, and its only time is the timestamp of 
 - ``scan``: merges the write buffer and the store into pages of sorted keys.
 - ``walk``: reads and counts the keys of several shards in the order of user keys.
 - ``empty_ranges``: the ranges of deleted keys that walks need not read again.
-- ``prefetch``: reads the keys of a large batch, and counts its ranges, over several turns.
+- ``prefetch``: reads the keys of the next entry, and counts its ranges, over several turns.
+- ``time_slice``: limits the time for which a turn reads the store.
 - ``ranges``: the ranges of keys that transactions check, hold and read.
 - ``expiries``: the queue of keys by expiry time.
 - ``renewals``: new expiry times for large values.

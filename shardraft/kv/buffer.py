@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from functools import partial
-from itertools import compress, islice
+from itertools import compress, filterfalse, islice
 from operator import not_
 from typing import Final
 
@@ -188,6 +188,11 @@ class WriteBuffer:
         if found is MISSING and self._flushing is not None:
             return self._flushing.changes.get(key, MISSING)
         return found
+
+    def missing(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Return those of ``keys`` for which the store must be read."""
+        missing = list(filterfalse(self._active.changes.__contains__, keys))
+        return missing if self._flushing is None else list(filterfalse(self._flushing.changes.__contains__, missing))
 
     def install(self, changes: dict[bytes, Record | None]) -> None:
         """Make applied ``changes`` visible to reads."""

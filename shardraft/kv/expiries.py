@@ -10,12 +10,14 @@ import heapq
 import struct
 from collections import deque
 from collections.abc import Mapping
+from itertools import islice
 from typing import Final, Protocol
 
 import attrs
 
 from shardraft.kv.buffer import ENTRY_BYTES
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
+from shardraft.kv.time_slice import TimeSlice
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NEVER_US, Revision, ShardId
 
@@ -52,12 +54,13 @@ class Expiries:
     The changes have two layers, like the write buffer. True marks an added row, and False a removed one.
     """
 
-    def __init__(self, shard: ShardId, reader: ExpiryReader) -> None:
+    def __init__(self, shard: ShardId, reader: ExpiryReader, time_slice: TimeSlice) -> None:
         self.earliest_ms = 0
         """A lower bound for the time of every row. It is exact after ``first`` has returned a row."""
         self.size_bytes = 0
         self._shard = shard
         self._reader = reader
+        self._time_slice = time_slice
         self._active: dict[Expiry, bool] = {}
         self._flushing: dict[Expiry, bool] = {}
         self._flushing_bytes = 0
@@ -86,8 +89,8 @@ class Expiries:
     def first(self, key_range: KeyRange) -> Expiry | None:
         """Return the earliest row whose key is in ``key_range``, or None.
 
-        After None, ``earliest_ms`` is ``NEVER_MS`` if there is no such row. Otherwise the search has paused after
-        skipping too many rows of other shards, and the next call continues it.
+        After None, ``earliest_ms`` is ``NEVER_MS`` if there is no such row. Otherwise the search has paused, after
+        skipping too many rows of other shards or because the time slice is over, and the next call continues it.
         """
         unflushed = self._unflushed
         while unflushed and not self._exists(unflushed[0], key_range):
@@ -102,7 +105,8 @@ class Expiries:
     def take_due(self, until_ms: int, key_range: KeyRange) -> Expiry | None:
         """Remove and return the earliest row, or return None if no row is due by ``until_ms``."""
         row = self.first(key_range)
-        while row is None and self.earliest_ms <= until_ms:
+        while row is None and self._read_after is not None and self.earliest_ms <= until_ms:
+            self._read_page(self._read_after, key_range)  # The result must not depend on where a search pauses.
             row = self.first(key_range)
         if row is None or row[0] > until_ms:
             return None
@@ -113,14 +117,28 @@ class Expiries:
     def prefetch(self, until_ms: int, rows: int, key_range: KeyRange) -> bool:
         """Read ahead for up to ``rows`` calls of ``take_due``.
 
-        Returns False if it paused after skipping too many rows of other shards, and must be called again.
+        Returns False if it has paused like ``first``, and must be called again.
         """
         skipped = 0
         while len(self._read_ahead) < rows and self._read_after is not None and self._read_after[0] <= until_ms:
-            if skipped >= SKIPPED_ROWS_MAX:
+            if skipped >= SKIPPED_ROWS_MAX or self._time_slice.is_over:
                 return False
             skipped += self._read_page(self._read_after, key_range)
         return True
+
+    def drop_removed(self, rows: int, key_range: KeyRange) -> None:
+        """Drop prefetched rows that have been removed since, until the first ``rows`` of them all exist."""
+        ahead = self._read_ahead
+        existing: list[Expiry] = []
+        while ahead and len(existing) < rows:
+            row = ahead.popleft()
+            if self._exists(row, key_range):
+                existing.append(row)
+        ahead.extendleft(reversed(existing))
+
+    def prefetched_keys(self, until_ms: int, low: int, high: int) -> list[bytes]:
+        """Return the keys of the prefetched rows at the positions [``low``, ``high``) that are due by ``until_ms``."""
+        return [row[1] for row in islice(self._read_ahead, low, high) if row[0] <= until_ms]
 
     def _exists(self, row: Expiry, key_range: KeyRange) -> bool:
         return self._active.get(row, self._flushing.get(row, True)) and key_range.holds(row[1])
@@ -132,7 +150,7 @@ class Expiries:
                 if self._exists(ahead[0], key_range):
                     return ahead[0]
                 ahead.popleft()
-            if self._read_after is None or skipped >= SKIPPED_ROWS_MAX:
+            if self._read_after is None or skipped >= SKIPPED_ROWS_MAX or self._time_slice.is_over:
                 return None
             skipped += self._read_page(self._read_after, key_range)
 
@@ -141,9 +159,10 @@ class Expiries:
 
         The halves of a split share one index until the store has separated their rows.
         """
+        self._time_slice.count_read()
         page = self._reader.due(self._shard, NEVER_MS, self._page_rows, after)
         own = [row for row in page if key_range.holds(row[1])]
-        self._read_ahead.extend(own)
+        self._read_ahead.extend([row for row in own if self._active.get(row, self._flushing.get(row, True))])
         self._read_after = page[-1] if len(page) == self._page_rows else None
         self._page_rows = min(2 * self._page_rows, _PAGE_ROWS_MAX)
         return len(page) - len(own)

@@ -33,13 +33,14 @@ from shardraft.kv.commands import (
 )
 from shardraft.kv.evaluation import Effects, Evaluation, evaluate
 from shardraft.kv.expiries import EXPIRY_BUDGET, ExpiredKeys, Expiries, ExpiryReader
-from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN, Prefetch, RangeCounts
+from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN, Prefetch, RangeCounts, keys_read_by
 from shardraft.kv.records import Record, row_bytes, stored_in
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, Renewal, RenewalBuffer
 from shardraft.kv.scan import ROW_BYTES, SORT_BYTES, IndexedKeys, Page, RowIterator, read_page
 from shardraft.kv.sessions import OperationResult, Session, SessionRecord, SessionTable, join_results, split_result
 from shardraft.kv.size import SizeEstimate
 from shardraft.kv.splits import DIVIDE, FLUSH, RECORD, SplitState, SplitStep, decode_split_state, encode_split_state
+from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.kv.transactions.table import EXPIRY_DELAY_MS, TransactionTable
 from shardraft.levels import RENEWALS_LEVEL
 from shardraft.octets.functions import crc32, is_all, mix
@@ -63,10 +64,18 @@ class StateReader(ExpiryReader, Protocol):
 
     def get(self, shard: ShardId, key: bytes) -> Stored | None: ...
 
-    def get_many(self, shard: ShardId, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]: ...
+    def get_many(
+        self, shard: ShardId, keys: Sequence[bytes], bytes_max: int, time_slice: TimeSlice = UNLIMITED
+    ) -> list[Stored | None]: ...
 
     def scan(
-        self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+        self,
+        shard: ShardId,
+        start: bytes,
+        end: bytes,
+        within: KeyRange | None = None,
+        reverse: bool = False,
+        time_slice: TimeSlice = UNLIMITED,
     ) -> RowIterator: ...
 
     def read_index(
@@ -78,6 +87,7 @@ class StateReader(ExpiryReader, Protocol):
         with_records: bool,
         rows_max: int,
         bytes_max: int,
+        time_slice: TimeSlice = UNLIMITED,
     ) -> IndexedKeys | None: ...
 
 
@@ -137,7 +147,11 @@ class ShardStateMachine:
     equal on all replicas. No other limit affects how an entry is applied, so the others may differ.
     """
 
-    def __init__(self, state: MachineState, reader: StateReader, limits: Limits) -> None:
+    def __init__(
+        self, state: MachineState, reader: StateReader, limits: Limits, time_slice: TimeSlice = UNLIMITED
+    ) -> None:
+        self.time_slice = time_slice
+        """Shared by all machines of a host. It may shorten pages and prefetching, but must not affect applying."""
         self._reader = reader
         self._limits = limits
         self._flushing_index: Index = 0
@@ -183,7 +197,7 @@ class ShardStateMachine:
         self._counts: RangeCounts | None = None
         """The ranges that were counted for the next entry. They are dropped as soon as a key changes."""
         self._renewals = RenewalBuffer()
-        self.expiries = Expiries(state.shard, self._reader)
+        self.expiries = Expiries(state.shard, self._reader, self.time_slice)
         self._sessions = SessionTable(state.sessions, self._limits)
 
     @property
@@ -293,11 +307,12 @@ class ShardStateMachine:
         """
         if CHECK_RANGE in batch.kinds and not self.prefetch_ranges([batch]):
             return False
-        if len(batch.kinds) < PREFETCH_OPERATIONS_MIN or (not batch.conditions and is_all(batch.kinds, PUT)):
+        is_short = len(batch.kinds) < PREFETCH_OPERATIONS_MIN and not self.time_slice.is_over
+        if is_short or (not batch.conditions and is_all(batch.kinds, PUT)):
             return True
         if self._prefetch is None:
-            self._prefetch = Prefetch()
-        return self._prefetch.advance(batch, self._buffer, self.get)
+            self._prefetch = Prefetch(keys_read_by(batch), self._buffer)
+        return self._prefetch.advance(self)
 
     def prefetch_ranges(self, batches: list[Batch]) -> bool:
         """Count the ranges that ``batches`` of the next entry check. Returns whether it is done, like ``prefetch``."""
@@ -418,7 +433,16 @@ class ShardStateMachine:
 
     def prefetch_expiries(self, time_us: int, budget: bytes) -> bool:
         """Read ahead for a key expiry entry. Returns whether it can be applied, like ``prefetch``."""
-        return self.expiries.prefetch(time_us // 1000, EXPIRY_BUDGET.unpack(budget)[0], self.key_range)
+        rows_max, bytes_max = EXPIRY_BUDGET.unpack(budget)
+        if self._prefetch is None:
+            self.expiries.drop_removed(rows_max, self.key_range)
+        if not self.expiries.prefetch(time_us // 1000, rows_max, self.key_range):
+            return False
+        if self._prefetch is None:
+            keys = self.expiries.prefetched_keys(time_us // 1000, 0, rows_max)
+            # The sizes of the values decide where the entry stops, so placeholders must not replace them.
+            self._prefetch = Prefetch(keys, self._buffer, bytes_max)
+        return self._prefetch.advance(self)
 
     def apply_key_expiry(self, index: Index, term: Term, time_us: int, checksum: int, budget: bytes) -> ExpiredKeys:
         """Delete the keys that are due at the entry's time, earliest first, until its ``budget`` is used up."""
@@ -431,7 +455,7 @@ class ShardStateMachine:
                 break
             self.lookups += 1
             expires_ms, key = row
-            found = self.get(key)
+            found = self._get_for_write(key)
             rows_left -= 1
             bytes_left -= 0 if found is None else len(found.value)
             if isinstance(found, Expiring) and found.expires_ms == expires_ms:
@@ -440,6 +464,7 @@ class ShardStateMachine:
                 else:
                     deleted[key] = None
         self._buffer.install(deleted)
+        self._prefetch = None
         ended = ExpiredKeys(self.revision + 1, tuple(deleted))
         self.revision += len(deleted)
         # Mix the revision into the hash to detect a replica that expired a different number of keys. The entry lists no
@@ -579,33 +604,51 @@ class ShardStateMachine:
         found = self._buffer.find(key)
         if found is MISSING:
             self.lookups += 1
+            self.time_slice.count_read()
             stored = self._reader.get(self.shard, key)
         else:
             stored = None if found is None else stored_in(found)
         if stored is None or len(stored.value) <= REWRITTEN_VALUE_BYTES_MAX:
             return stored
         self.lookups += len(stored.value) // LOOKUP_BYTES
+        self.time_slice.count_bytes(len(stored.value))
         return self._renewals.apply_to(key, stored)
+
+    def get_flushed(self, keys: list[bytes], bytes_max: int) -> list[Stored | None]:
+        """Like ``get_many``, for keys that are not in the write buffer. The cost is added to ``lookups``."""
+        found = self._reader.get_many(self.shard, keys, bytes_max, self.time_slice)
+        self.lookups += len(found)
+        for index, stored in enumerate(found):
+            if stored is not None and len(stored.value) > REWRITTEN_VALUE_BYTES_MAX:
+                self.lookups += len(stored.value) // LOOKUP_BYTES
+                found[index] = self._renewals.apply_to(keys[index], stored)
+        return found
 
     def get_many(self, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
         """Return the values of ``keys`` as of ``last_applied``, with None for an absent key.
 
-        The list ends early, after the value that takes the total size above ``bytes_max``.
+        The list ends early, after the value that takes the total size above ``bytes_max``, or when the time slice is
+        over. It always includes the first key.
         """
         if len(keys) == 1 and not self._renewals.size_bytes and isinstance(only := self._buffer.find(keys[0]), bytes):
             return [stored_in(only)]  # The most frequent read needs none of the lists below.
         records = [self._buffer.find(key) for key in keys]
         missing = [key for key, record in zip(keys, records, strict=True) if record is MISSING]
-        flushed = iter(self._reader.get_many(self.shard, missing, bytes_max)) if missing else iter(())
+        flushed = self._reader.get_many(self.shard, missing, bytes_max, self.time_slice) if missing else []
+        taken = 0
         found: list[Stored | None] = []
         for record in records:
-            stored = next(flushed) if record is MISSING else None if record is None else stored_in(record)
+            if record is not MISSING:
+                stored = None if record is None else stored_in(record)
+            elif taken < len(flushed):
+                stored = flushed[taken]
+                taken += 1
+            else:
+                break
             found.append(stored)
             if stored is not None:
                 bytes_max -= len(stored.value)
                 if bytes_max < 0:
-                    # ``flushed`` cannot run out before this point: the store applied the same limit to only some of
-                    # these values.
                     break
         if self._renewals.size_bytes:
             for index, stored in enumerate(found):
@@ -625,8 +668,8 @@ class ShardStateMachine:
         """Return a page of the keys in [``start``, ``end``) as of ``last_applied``. An empty ``end`` is unbounded.
 
         The keys and values total at most ``bytes_max`` bytes, unless the first row alone is larger. ``bytes_max`` also
-        limits the work of sorting and of skipping deleted keys, so a page may be short or empty although ``next_start``
-        is set.
+        limits the work of sorting and of skipping deleted keys, and the page ends with the time slice. So it may be
+        short or empty although ``next_start`` is set.
 
         ``within`` selects a range of user keys in each slot, at the cost of one seek per slot that has keys.
         """
@@ -635,8 +678,8 @@ class ShardStateMachine:
         if any(unsorted):
             return Page([], end if reverse else start, bytes_max)
         buffered = [scan for layer in reversed(layers) for scan in layer.scans(start, end, within, reverse)]
-        with closing(self._reader.scan(self.shard, start, end, within, reverse)) as stored:
-            page = read_page(buffered, stored, entries_max, bytes_max, reverse)
+        with closing(self._reader.scan(self.shard, start, end, within, reverse, self.time_slice)) as stored:
+            page = read_page(buffered, stored, entries_max, bytes_max, reverse, self.time_slice)
         if not self._renewals.size_bytes:
             return page
         rows = [(key, self._renewals.apply_to(key, found)) for key, found in page.rows]
@@ -648,7 +691,7 @@ class ShardStateMachine:
 
     def update_size(self) -> None:
         """Add the changes since the last call to ``size``."""
-        self.size.update(self._buffer.layers()[-1], self._former_bytes)
+        self.size.update(self._buffer.layers()[-1], self._former_bytes, self.time_slice)
 
     def _former_bytes(self, key: bytes) -> int:
         """Return the size of ``key`` and its record below the buffer's active layer; 0 if it is absent there."""

@@ -11,6 +11,7 @@ import attrs
 
 from shardraft.kv.commands import Stored
 from shardraft.kv.records import HEADER_BYTES, Record, decode_record, stored_in
+from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.shards.keyspace import SLOT_BYTES, SLOTS_MAX, KeyRange
 
 RowIterator: TypeAlias = Generator[tuple[bytes, Record | None], None, None]
@@ -70,7 +71,10 @@ def keys_after(within: KeyRange, last: bytes, reverse: bool) -> KeyRange | None:
 
 
 def skip_scan(
-    seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], start: bytes, within: KeyRange
+    seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]],
+    start: bytes,
+    within: KeyRange,
+    time_slice: TimeSlice = UNLIMITED,
 ) -> RowIterator:
     """Scan a hash-partitioned shard from the routing key ``start``, and yield the rows whose user keys are in
     ``within``.
@@ -78,6 +82,9 @@ def skip_scan(
     Rows are sorted by hash slot and then by user key, so each slot has its own sequence of matching rows, and the scan
     skips from one sequence to the next. ``seek(key)`` must return the rows at and after the routing key ``key``. It is
     called about once per slot.
+
+    Once ``time_slice`` is over, the scan also yields a deleted key outside ``within`` before a seek. Otherwise the
+    caller could not stop a scan that finds nothing.
     """
     low, high = within.start, within.end
     while True:
@@ -90,12 +97,20 @@ def skip_scan(
             yield row
         if slot == SLOTS_MAX:
             return
+        if not time_slice.count_read():
+            # A client may get this key as its position, so it must not reveal a stored key outside ``within``.
+            position = row[0][:SLOT_BYTES] + (high if key >= low else b"")
+            if position > start:
+                yield position, None
         # Always advance past the current row, even if the keys have no slot prefix.
         start = max(slot.to_bytes(SLOT_BYTES, "big") + low, row[0] + b"\0")
 
 
 def skip_scan_back(
-    seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], end: bytes, within: KeyRange
+    seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]],
+    end: bytes,
+    within: KeyRange,
+    time_slice: TimeSlice = UNLIMITED,
 ) -> RowIterator:
     """Like ``skip_scan``, but in descending order from before ``end``, which is unbounded if it is empty.
 
@@ -112,21 +127,29 @@ def skip_scan_back(
             yield row
         if slot < 0:
             return
+        if not time_slice.count_read():
+            yield row[0], None
         end = min(slot.to_bytes(SLOT_BYTES, "big") + high if high else row[0][:SLOT_BYTES], row[0])
 
 
 def read_page(
-    changes: Sequence[RowIterator], stored: RowIterator, entries_max: int, bytes_max: int, reverse: bool = False
+    changes: Sequence[RowIterator],
+    stored: RowIterator,
+    entries_max: int,
+    bytes_max: int,
+    reverse: bool = False,
+    time_slice: TimeSlice = UNLIMITED,
 ) -> Page:
     """Merge the buffer's ``changes``, newest layer first, over the ``stored`` rows, and return the first live keys.
 
     The page has at most ``entries_max`` rows, whose keys and values total at most ``bytes_max`` bytes. A single larger
     row is returned alone. Any number of deleted or overwritten rows may come between live keys, so the page also ends
-    once skipping such rows has cost more than ``bytes_max``.
+    once skipping such rows has cost more than ``bytes_max``. Once ``time_slice`` is over, it visits no further key.
     """
     rows: list[tuple[bytes, Stored]] = []
     found_bytes = passed_bytes = 0
     changed = heapq.merge(*changes, key=_key_of, reverse=reverse)
+    time_slice.count_read()
     change, flushed = next(changed, None), next(stored, None)
     last: bytes | None = None
     next_start: bytes | None = None
@@ -141,7 +164,7 @@ def read_page(
         key, record = row
         row_bytes = len(key) + len(record) - HEADER_BYTES if record else 0
         is_full = len(rows) >= entries_max or (bool(rows) and found_bytes + row_bytes > bytes_max)
-        if key != last and (is_full or passed_bytes > bytes_max):
+        if key != last and (is_full or passed_bytes > bytes_max or (time_slice.is_over and last is not None)):
             next_start = key + b"\0" if reverse else key
             break
         if key == last or not record:
@@ -153,5 +176,7 @@ def read_page(
         if is_change:
             change = next(changed, None)
         else:
+            time_slice.count_bytes(row_bytes)
+            time_slice.count_read()
             flushed = next(stored, None)
     return Page(rows, next_start, ROW_BYTES * len(rows) + found_bytes + passed_bytes)

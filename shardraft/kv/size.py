@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final
 
 from shardraft.kv.buffer import ENTRY_BYTES, Layer
+from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 
 SAMPLE_SHARE: Final = 16
 SAMPLE_KEYS_MIN: Final = 4
@@ -82,33 +83,42 @@ class SizeEstimate:
         """Record that a flush has replaced the active layer with an empty one."""
         self.buffered_bytes = self._seen_keys = self._seen_bytes = 0
 
-    def update(self, layer: Layer, former_bytes: Callable[[bytes], int]) -> None:
+    def update(self, layer: Layer, former_bytes: Callable[[bytes], int], time_slice: TimeSlice = UNLIMITED) -> None:
         """Add the changes of the active ``layer`` since the last call.
 
-        ``former_bytes`` returns the size that a key and its record had before the layer changed them, or 0.
+        ``former_bytes`` returns the size that a key and its record had before the layer changed them, or 0. The
+        sample is smaller if ``time_slice`` ends.
         """
         fresh, live_bytes = len(layer.changes) - self._seen_keys, layer.live_bytes()
-        replaced_bytes = self._replaced_by(layer, fresh, former_bytes) if fresh else 0
+        replaced_bytes = self._replaced_by(layer, fresh, former_bytes, time_slice) if fresh else 0
         growth_bytes = live_bytes - self._seen_bytes - replaced_bytes
         self.growth_bytes += growth_bytes
         self.buffered_bytes += growth_bytes
         self.replaced_bytes += replaced_bytes
         self._seen_keys, self._seen_bytes = len(layer.changes), live_bytes
 
-    def _replaced_by(self, layer: Layer, fresh: int, former_bytes: Callable[[bytes], int]) -> int:
+    def _replaced_by(
+        self, layer: Layer, fresh: int, former_bytes: Callable[[bytes], int], time_slice: TimeSlice
+    ) -> int:
         """Estimate the former size of the ``fresh`` keys that were added to ``layer`` last."""
         changes = layer.changes
         keys = list(islice(reversed(changes), fresh))
         count = min(max(fresh // SAMPLE_SHARE, SAMPLE_KEYS_MIN), SAMPLE_KEYS_MAX)
-        if fresh <= count:
-            return sum([former_bytes(key) for key in keys])
-        numbers = range(self._samples, self._samples + count)
-        self._samples += count
-        sample = [keys[(number * _GOLDEN_RATIO & 0xFFFF) * fresh >> 16] for number in numbers]
-        before = [former_bytes(key) for key in sample]
-        before_bytes = sum(before)
-        if not before_bytes:
-            return 0
+        sample = keys
+        if fresh > count:
+            numbers = range(self._samples, self._samples + count)
+            self._samples += count
+            sample = [keys[(number * _GOLDEN_RATIO & 0xFFFF) * fresh >> 16] for number in numbers]
+        before: list[int] = []
+        for key in sample:
+            if not time_slice.count_read() and before:
+                break
+            before.append(former_bytes(key))
+            time_slice.count_bytes(before[-1])
+        count, before_bytes = len(before), sum(before)
+        sample = sample[:count]
+        if count == fresh or not before_bytes:
+            return before_bytes
         if all(changes[key] is not None for key in sample):
             # Scale by bytes and not by keys, so that overwrites of values of different sizes cause no error.
             weights = [len(key) + len(changes[key] or b"") for key in sample]

@@ -69,7 +69,7 @@ class KeyWalk:
 
         The machines must share a store, and each span must be inside its machine's range. The page has at most
         ``rows_max`` keys, which total at most ``bytes_max`` bytes with their values, unless the first alone is larger.
-        ``bytes_max`` also limits the work, so a page may be short or empty although it has a ``rest``.
+        ``bytes_max`` and the time slice limit the work, so a page may be short or empty although it has a ``rest``.
 
         Returns None if the work reached its limit before the first key was known. The caller must then call again in a
         later turn, and the page may combine rows that were read in different turns.
@@ -122,8 +122,10 @@ class KeyWalk:
         self, machines: list[ShardStateMachine], spans: list[KeyRange], within: KeyRange, rows_max: int, bytes_max: int
     ) -> IndexedKeys | None:
         shards = [machine.shard for machine in machines]
-        reader = machines[0].reader
-        return reader.read_index(shards, spans, within, self._reverse, self._with_values, rows_max, bytes_max)
+        reader, time_slice = machines[0].reader, machines[0].time_slice
+        return reader.read_index(
+            shards, spans, within, self._reverse, self._with_values, rows_max, bytes_max, time_slice
+        )
 
     def _fill_page(
         self,
@@ -154,7 +156,7 @@ class KeyWalk:
             buffered.merge(stored, keys, records, self._with_values)
             spent_bytes += stored.spent_bytes + KEY_BYTES * buffered.count
             rest = None if buffered.last is None else keys_after(within, buffered.last, self._reverse)
-            if rest is None or len(keys) >= rows_max or spent_bytes >= bytes_max:
+            if rest is None or len(keys) >= rows_max or spent_bytes >= bytes_max or machines[0].time_slice.is_over:
                 break
             wanted = min(_SKIP_GROWTH * wanted, 1 + bytes_max // ROW_BYTES)
             more = self._read_index(machines, spans, rest, wanted, bytes_max - spent_bytes)
@@ -238,10 +240,10 @@ class _Search:
         self._spent_bytes = 0
 
     def advance(self, machines: list[ShardStateMachine], rows_max: int, bytes_max: int) -> KeyPage | None:
-        """Scan until the work reaches ``bytes_max``. Returns the page once all spans are scanned."""
+        """Scan until the work reaches ``bytes_max`` or the time is over. Returns the page once it is complete."""
         self._spent_bytes = 0
         while self._index < len(self.spans):
-            if self._spent_bytes >= bytes_max:
+            if self._spent_bytes >= bytes_max or (self._spent_bytes and machines[0].time_slice.is_over):
                 return None
             unread = self._step(machines[self._index], rows_max, bytes_max)
             if unread is not None and not unread.is_empty():

@@ -98,6 +98,7 @@ class Running:
             is_learner=bool(options.parents),
             parents=tuple(str(parent) for parent in options.parents),
             level_hold=options.level_hold,
+            read_clock=now_us,
             local_time=None if self._local is None else self._local.time,
         )
         telemetry.host_of = self._host_of

@@ -185,6 +185,7 @@ class Process:
             is_learner=self.is_learner,
             parents=self.parents,
             feature_level=self.feature_level,
+            read_clock=lambda: store.reading_us,
         )
         self._world.process_started(self)
         self._schedule_turn()
@@ -270,7 +271,9 @@ class Process:
         assert host is not None
         self._turn_is_due = False
         self.turns += 1
-        now_us = self.clock.now_us()  # No time passes within a turn.
+        now_us = self.clock.now_us()  # No time passes within a turn. Slow reads delay the next one instead.
+        store = self.disk.store
+        reading_us = store.reading_us
         events, self._inbox = self._inbox, self._inbox[self._events_max :]
         if self._inbox:
             del events[self._events_max :]  # A turn handles at most ``turn_events_max`` events, oldest first.
@@ -286,7 +289,9 @@ class Process:
                 if boot != self.boot:
                     return
             self._carry_out(host.begin_turn(now_us))
-            if boot == self.boot and not self._turn_is_due:
+            if boot == self.boot and store.reading_us > reading_us:
+                self.pause(store.reading_us - reading_us)
+            elif boot == self.boot and not self._turn_is_due:
                 self._schedule_wakeup(host.next_deadline_us, now_us)
         except StorageError as error:
             self.disk_failed(error)

@@ -21,6 +21,7 @@ from shardraft.kv.machine import MachineImage, MachineState
 from shardraft.kv.records import decode_record, encode_record
 from shardraft.kv.renewals import renewed
 from shardraft.kv.scan import ROW_BYTES, IndexedKeys, RowIterator, user_key_in
+from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.levels import KEY_INDEX_LEVEL
 from shardraft.raft.entry import EntryError, decode_entry
 from shardraft.raft.ready import HardState, LogSummary, LogWrite
@@ -180,6 +181,10 @@ class SimStore:
         """The disk space for all spooled and staged snapshots together; None if it is unlimited."""
         self.size_bytes: int | None = None
         """The disk space for all logs and states together; None if it is unlimited."""
+        self.read_us = 0
+        """The time that reading one key of the state takes. It is 0 while the state is in the page cache."""
+        self.reading_us = 0
+        """The total time of all reads of the state, which is the host's ``read_clock``."""
         self._chunk_bytes = chunk_bytes
         self._first_nonce = first_nonce
         self._cached_logs: dict[ShardId, StoredLog] | None = None
@@ -258,7 +263,8 @@ class SimStore:
         return copy
 
     def heal(self) -> None:
-        """Remove all corruption and all limits on disk space."""
+        """Remove all corruption, slow reads and limits on disk space."""
+        self.read_us = 0
         self.snapshot_space_bytes = self.size_bytes = None
         self.damages_next_chunk = False
         self.flipped = None
@@ -415,20 +421,29 @@ class SimStore:
 
     def get(self, shard: ShardId, key: bytes) -> Stored | None:
         """The flushed value of a routing key."""
+        self.reading_us += self.read_us
         stored = self.states[shard].items.get(key)
         if stored is None or stored is not self.flipped:
             return stored
         return _read_flipped(key, stored)
 
-    def get_many(self, shard: ShardId, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
+    def get_many(
+        self, shard: ShardId, keys: Sequence[bytes], bytes_max: int, time_slice: TimeSlice = UNLIMITED
+    ) -> list[Stored | None]:
         """Return the flushed values of a prefix of ``keys``.
 
-        Stops after the value that exceeds ``bytes_max`` in total.
+        Stops after the value that exceeds ``bytes_max`` in total, or when ``time_slice`` is over.
         """
-        return look_up(keys, lambda key: self.get(shard, key), bytes_max)
+        return look_up(keys, lambda key: self.get(shard, key), bytes_max, time_slice)
 
     def scan(
-        self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+        self,
+        shard: ShardId,
+        start: bytes,
+        end: bytes,
+        within: KeyRange | None = None,
+        reverse: bool = False,
+        time_slice: TimeSlice = UNLIMITED,
     ) -> RowIterator:
         """Flushed keys in [``start``, ``end``) in ascending order, or descending; an empty ``end`` means no end."""
         kept = self.states[shard]
@@ -440,6 +455,7 @@ class SimStore:
             key = ordered[high - 1 - offset if reverse else low + offset]
             if within is not None and not within.holds(key[SLOT_BYTES:]):
                 continue
+            self.reading_us += self.read_us
             yield key, self._record_of(key, kept.items[key])
 
     def _record_of(self, key: bytes, stored: Stored) -> bytes:
@@ -455,6 +471,7 @@ class SimStore:
         with_records: bool,
         rows_max: int,
         bytes_max: int,
+        time_slice: TimeSlice = UNLIMITED,
     ) -> IndexedKeys | None:
         """Return the flushed keys at one end of ``within``, or None if a shard's index is incomplete."""
         is_hashed = self.shard_map is not None and self.shard_map.partitioning is Partitioning.HASH
@@ -470,14 +487,16 @@ class SimStore:
         last: bytes | None = None
         spent_bytes = 0
         for key in sorted(found, key=user_key_in, reverse=reverse):
+            has_time = time_slice.count_read()
             if (
                 keys
-                and (len(keys) >= rows_max or spent_bytes > bytes_max)
+                and (len(keys) >= rows_max or spent_bytes > bytes_max or not has_time)
                 and key[SLOT_BYTES:] != keys[-1][SLOT_BYTES:]
             ):
                 last = keys[-1][SLOT_BYTES:]
                 break
             keys.append(key)
+            self.reading_us += self.read_us
             spent_bytes += ROW_BYTES + len(found[key].value) if with_records else len(key)
         records = [self._record_of(key, found[key]) for key in keys] if with_records else []
         return IndexedKeys(keys, records, last, spent_bytes)
@@ -486,6 +505,7 @@ class SimStore:
         """Return up to ``rows_max`` flushed expiry rows after ``after`` that are due by ``until_ms``, earliest
         first.
         """
+        self.reading_us += self.read_us
         return sorted(row for row in self.states[shard].expiries if row > after and row[0] <= until_ms)[:rows_max]
 
     # Snapshots.
@@ -590,10 +610,14 @@ def _read_flipped(key: bytes, stored: Stored) -> Stored:
     return decode_record(key, _flip(encode_record(key, stored)))
 
 
-def look_up(keys: Sequence[bytes], find: Callable[[bytes], Stored | None], bytes_max: int) -> list[Stored | None]:
-    """Return ``find(key)`` for a prefix of ``keys``. Stops after the value that exceeds ``bytes_max`` in total."""
+def look_up(
+    keys: Sequence[bytes], find: Callable[[bytes], Stored | None], bytes_max: int, time_slice: TimeSlice = UNLIMITED
+) -> list[Stored | None]:
+    """Return ``find(key)`` for a prefix of ``keys``, with the limits of ``Store.get_many``."""
     found: list[Stored | None] = []
     for key in keys:
+        if not time_slice.count_read() and found:
+            break
         stored = find(key)
         found.append(stored)
         if stored is not None:

@@ -22,6 +22,7 @@ from shardraft.host.turn import DiskUsage, LogBatch, StateBatch
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.kv.machine import MachineState
 from shardraft.kv.scan import RowIterator
+from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.raft.ready import HardState, LogSummary
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
@@ -338,9 +339,15 @@ class DiskStore:
         return self._state.merge_when_idle() or self._state.scrub()
 
     def scan(
-        self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+        self,
+        shard: ShardId,
+        start: bytes,
+        end: bytes,
+        within: KeyRange | None = None,
+        reverse: bool = False,
+        time_slice: TimeSlice = UNLIMITED,
     ) -> RowIterator:
-        return self._state.scan(shard, start, end, within, reverse)
+        return self._state.scan(shard, start, end, within, reverse, time_slice)
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         return self._state.due(shard, until_ms, rows_max, after)

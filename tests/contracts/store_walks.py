@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from itertools import count
 
 import attrs
 import pytest
@@ -13,6 +14,7 @@ from shardraft.kv.commands import KEEP, PUT_EXPIRING, with_ttl
 from shardraft.kv.expiries import EXPIRY_BUDGET
 from shardraft.kv.machine import MachineState, ShardStateMachine
 from shardraft.kv.scan import ROW_BYTES
+from shardraft.kv.time_slice import TIME_SLICE_US, TimeSlice
 from shardraft.kv.walk import KeyCount, KeyWalk
 from shardraft.levels import KEY_INDEX_LEVEL
 from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range, routing_key, slot_of, slot_range
@@ -28,7 +30,10 @@ PLENTY_BYTES = 4 << 20
 class WalkedHost:
     """The state machines of one host on a store, and a dictionary of the keys that they must have."""
 
-    def __init__(self, world, partitioning=Partitioning.HASH, *, level=KEY_INDEX_LEVEL, shards=3, slots=16, seed=0):
+    def __init__(
+        self, world, partitioning=Partitioning.HASH, *, level=KEY_INDEX_LEVEL, shards=3, slots=16, seed=0, clock=None
+    ):
+        self.time_slice = TimeSlice(clock)
         self.world, self.partitioning, self.slots = world, partitioning, slots
         self.random = random.Random(seed)
         self.store = world.make_store()
@@ -42,7 +47,9 @@ class WalkedHost:
         self._start()
 
     def _start(self):
-        self.machines = [ShardStateMachine(each.state, self.store, Limits()) for each in self.store.recover().shards]
+        self.machines = [
+            ShardStateMachine(each.state, self.store, Limits(), self.time_slice) for each in self.store.recover().shards
+        ]
         self._images = None
 
     def routing(self, key):
@@ -86,7 +93,7 @@ class WalkedHost:
         for machine in self.machines:
             budget = EXPIRY_BUDGET.pack(1024, 1 << 20)
             while not machine.prefetch_expiries(self._time_us, budget):
-                pass
+                self.time_slice.begin()
             self._expect(machine, machine.apply_key_expiry(machine.last_applied + 1, 1, self._time_us, 0, budget).keys)
 
     def begin_flush(self):
@@ -125,7 +132,7 @@ class WalkedHost:
             self.store.create_replica(1, MachineState(child.shard, child.key_range, 1))
             self.store.split_shard(state, child)
             parent.restore(state)
-            self.machines.append(ShardStateMachine(child, self.store, Limits()))
+            self.machines.append(ShardStateMachine(child, self.store, Limits(), self.time_slice))
 
     def install_snapshot(self, machine=None):
         """Replace a shard's state with its own snapshot, which moves its rows to a new key namespace."""
@@ -154,9 +161,10 @@ class WalkedHost:
         machines = machines or self.machines
         spans = spans or [machine.key_range for machine in machines]
         while within is not None:
+            self.time_slice.begin()
             walk = KeyWalk(within, self.partitioning.slot_bytes, **options)
             while (page := walk.read(machines, spans, rows_max, bytes_max)) is None:
-                pass
+                self.time_slice.begin()
             assert len(page.keys) <= rows_max
             size = sum(map(len, page.keys)) + sum(len(each.value) for each in page.found)
             assert size <= bytes_max or len(page.keys) == 1
@@ -221,8 +229,17 @@ class StoreWalksContract(StoreFixtures):
             (Partitioning.RANGE, KEY_INDEX_LEVEL, 16),
         ],
     )
-    def test_walks_agree_with_a_sorted_dictionary(self, world, partitioning, level, slots):
-        WalkedHost(world, partitioning, level=level, slots=slots).run(25)
+    @pytest.mark.parametrize("is_slow", [False, True])
+    def test_walks_agree_with_a_sorted_dictionary(self, world, partitioning, level, slots, is_slow):
+        clock = count(step=TIME_SLICE_US // 3).__next__ if is_slow else None
+        WalkedHost(world, partitioning, level=level, slots=slots, clock=clock).run(25)
+
+    def test_reads_end_with_the_time_slice_but_always_advance(self, world):
+        host = WalkedHost(world, shards=1, clock=count(step=TIME_SLICE_US).__next__)
+        host.apply([put(b"%d" % number) for number in range(9)])
+        host.flush()
+        assert [len(page.keys) for page in host.pages()][:9] == [1] * 9
+        assert host.machines[0].get_many(list(host.expected), PLENTY_BYTES) == [host.expected[host.routing(b"0")]]
 
     @pytest.mark.parametrize("reverse", [False, True])
     def test_the_head_of_a_queue_stays_cheap_and_shows_keys_that_are_put_before_it(self, world, reverse):

@@ -107,6 +107,7 @@ class Process:
             feature_level=self.feature_level,
             level_hold=self.level_hold,
             local_time=self.local_time,
+            read_clock=lambda: self.store.reading_us,
         )
 
 

@@ -26,6 +26,7 @@ from shardraft.kv.machine import MachineImage, MachineState, ShardStateMachine
 from shardraft.kv.records import decode_record, encode_record
 from shardraft.kv.renewals import renewed
 from shardraft.kv.scan import RowIterator
+from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.levels import FEATURE_LEVEL
 from shardraft.shards.keyspace import KeyRange
 from shardraft.sim.store import look_up
@@ -101,14 +102,22 @@ class MemoryStore:
         self.reads += 1
         return self.rows.get(key)
 
-    def get_many(self, shard: int, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
+    def get_many(
+        self, shard: int, keys: Sequence[bytes], bytes_max: int, time_slice: TimeSlice = UNLIMITED
+    ) -> list[Stored | None]:
         assert shard == self.state.shard
         assert keys, "the store is asked only for what it alone can tell"
         self.reads += 1
         return look_up(keys, self.rows.get, bytes_max)
 
     def scan(
-        self, shard: int, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+        self,
+        shard: int,
+        start: bytes,
+        end: bytes,
+        within: KeyRange | None = None,
+        reverse: bool = False,
+        time_slice: TimeSlice = UNLIMITED,
     ) -> RowIterator:
         assert shard == self.state.shard
         for key in sorted(filter(KeyRange(start, end).holds, self.rows.keys() | self.deleted), reverse=reverse):

@@ -42,6 +42,9 @@ class EmptyStore:
     def get(self, shard, key):
         return None
 
+    def get_many(self, shard, keys, bytes_max, time_slice):
+        return [None] * len(keys)
+
 
 def new_machine(state=None):
     return ShardStateMachine(state or MachineState(1, KeyRange(b"", b"n"), 1), EmptyStore(), Limits())

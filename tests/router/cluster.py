@@ -31,6 +31,7 @@ from shardraft.kv.commands import (
 from shardraft.kv.machine import MachineState, ShardStateMachine
 from shardraft.kv.records import encode_record
 from shardraft.kv.scan import RowIterator
+from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.requests import (
     ClientReply,
     ClientRequest,
@@ -74,14 +75,22 @@ class MemoryReader:
     def get(self, shard: ShardId, key: bytes) -> Stored | None:
         return self._entries.get(key)
 
-    def get_many(self, shard: ShardId, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
+    def get_many(
+        self, shard: ShardId, keys: Sequence[bytes], bytes_max: int, time_slice: TimeSlice = UNLIMITED
+    ) -> list[Stored | None]:
         return look_up(keys, self._entries.get, bytes_max)
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:
         return []
 
     def scan(
-        self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+        self,
+        shard: ShardId,
+        start: bytes,
+        end: bytes,
+        within: KeyRange | None = None,
+        reverse: bool = False,
+        time_slice: TimeSlice = UNLIMITED,
     ) -> RowIterator:
         held = KeyRange(start, end)
         for key in sorted(self._entries, reverse=reverse):

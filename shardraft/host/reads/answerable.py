@@ -11,6 +11,7 @@ from shardraft.host.transactions.held_keys import (
     HOLD_WAIT_US_MAX,
     key_held_error,
 )
+from shardraft.kv.time_slice import TimeSlice
 from shardraft.kv.transactions.table import Hold
 from shardraft.types import NEVER_US
 
@@ -20,10 +21,11 @@ class AnswerableReads:
 
     A request takes about a hundred bytes, but its reply up to ``page_bytes_max``. Without a limit per turn, one
     connection could exhaust the memory and delay the heartbeats of all shards for seconds. A scan that skips many
-    deleted keys takes several turns.
+    deleted keys takes several turns. Reads of one shard and reads of several shards each have a time slice too.
     """
 
-    def __init__(self, bytes_max: int, pending: PendingRequests) -> None:
+    def __init__(self, bytes_max: int, pending: PendingRequests, time_slice: TimeSlice) -> None:
+        self._time_slice = time_slice
         self._bytes_max = bytes_max
         self._pending = pending
         self._ready: deque[tuple[Replica, Pending]] = deque()
@@ -92,7 +94,8 @@ class AnswerableReads:
         if not self.waiting:
             return
         ready, bytes_left = self._ready, self._bytes_max
-        while ready and bytes_left > 0:
+        self._time_slice.begin()
+        while ready and bytes_left > 0 and not self._time_slice.is_over:
             replica, pending = ready.popleft()
             if pending.answered:
                 continue  # Its deadline passed.
@@ -116,7 +119,8 @@ class AnswerableReads:
     def _answer_shared(self, bytes_left: int, now_us: int) -> None:
         """Spend the rest of the turn's budget on reads of several shards. One runs even if nothing is left."""
         bytes_left = max(bytes_left, 1)
-        while self._shared and bytes_left > 0:
+        self._time_slice.begin()
+        while self._shared and bytes_left > 0 and not self._time_slice.is_over:
             read = self._shared.popleft()
             if read.whole.connection in self._closed:
                 self._pending.drop(read.whole)

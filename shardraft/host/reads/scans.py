@@ -52,7 +52,8 @@ def _page_from_index(
     if (request.within is None and not is_lowest) or held.start != machine.key_range.start:
         return None
     within = request.within or KeyRange()
-    if within.is_empty() or machine.reader.read_index([machine.shard], [held], within, False, False, 1, 1) is None:
+    reader, time_slice = machine.reader, machine.time_slice
+    if within.is_empty() or reader.read_index([machine.shard], [held], within, False, False, 1, 1, time_slice) is None:
         return None
     found = KeyWalk(within, SLOT_BYTES).read([machine], [held], entries_max, bytes_max)
     if found is None or not (found.rest is None or (is_lowest and len(found.keys) == entries_max)):
@@ -97,4 +98,6 @@ def _scan_lowest(machine: ShardStateMachine, held: KeyRange, within: KeyRange, c
         found_bytes = sum([len(key) + len(stored.value) for key, stored in rows])
         if len(rows) == count:
             within = within.overlap(KeyRange(b"", rows[-1][0][SLOT_BYTES:]))
+        if machine.time_slice.is_over:
+            break
     return Page(sorted(rows, key=lambda row: row[0]), start, spent_bytes)

@@ -13,6 +13,7 @@ from shardraft.host.context import HostContext
 from shardraft.host.pending import Pending
 from shardraft.host.voter import Voter
 from shardraft.kv.records import row_bytes
+from shardraft.kv.time_slice import TIME_SLICE_US
 from shardraft.requests.splits import MeasureReply, MeasureRequest
 from shardraft.shards.boundaries import MiddleFinder, middle_slot, slots_in
 from shardraft.shards.keyspace import KeyRange, Partitioning
@@ -23,6 +24,8 @@ STEP_KEYS_MAX: Final = 2048
 STEP_BYTES_MAX: Final = 1 << 20
 """The most keys and bytes that a walk, the scan that measures a shard, reads in one turn."""
 _STEP_US: Final = 4_000
+_SLOW_STEP_US: Final = 4 * TIME_SLICE_US
+"""The interval after a step that used up its time slice, so that a walk does not make every turn wait for the disk."""
 _US_PER_KEY: Final = 8
 """A walk, the scan that measures a shard, reads at most one key per this many microseconds.
 
@@ -145,7 +148,8 @@ class Measuring:
         else:
             self._finish(walk, now_us)
         self._stepped_us = now_us
-        self.deadline_us = now_us + _STEP_US if self._walks else NEVER_US
+        step_us = _SLOW_STEP_US if voter.machine.time_slice.is_over else _STEP_US
+        self.deadline_us = now_us + step_us if self._walks else NEVER_US
 
     def _finish(self, walk: _Walk, now_us: int) -> None:
         shard, shard_map = walk.voter.shard, self._shard_map()

@@ -51,6 +51,8 @@ class _Sample:
     read_bytes: int = 0
     row_bytes: int = 0
     """The mean size of the sampled rows, or 0 if the sample covers the whole shard."""
+    is_interrupted: bool = False
+    """Whether the time slice ended before the sample did. A later report then takes the sample again."""
 
 
 class ShardSizes:
@@ -70,6 +72,7 @@ class ShardSizes:
         left.
         """
         self._store = context.store
+        self._time_slice = context.time_slice
         self._voters = context.voters
         self._measuring = context.measuring
         self._samples: dict[ShardId, _Sample] = {}
@@ -91,9 +94,10 @@ class ShardSizes:
             is_next = (position - self._rotation) % len(self._voters) < REFRESHED_SHARDS_MAX
             if is_next or sample is None or sample.end != machine.key_range.end or machine.size.size_bytes is None:
                 sample = self._sample(voter)
-                machine.update_size()
-                if voter.serving and not sample.row_bytes and not machine.is_flushing:
-                    machine.size.correct(sample.read_bytes + machine.size.buffered_bytes)
+                if not self._time_slice.is_over:
+                    machine.update_size()
+                    if voter.serving and not sample.row_bytes and not machine.is_flushing:
+                        machine.size.correct(sample.read_bytes + machine.size.buffered_bytes)
             samples[shard] = sample
             if (size_bytes := machine.size.size_bytes) is not None:
                 sizes[shard] = size_bytes
@@ -113,6 +117,7 @@ class ShardSizes:
             state_bytes -= sizes[shard] - machine.size.buffered_bytes if shard in sizes else sample.read_bytes
             if shard in sizes:
                 continue
+            is_known = is_known and not sample.is_interrupted
             if not sample.row_bytes:
                 weights[shard] = 0
             elif shard_map.partitioning is Partitioning.RANGE:
@@ -189,8 +194,10 @@ class ShardSizes:
     def _sample(self, voter: Voter) -> _Sample:
         index, end = voter.machine.flushed_index, voter.machine.key_range.end
         known = self._samples.get(voter.shard, _Sample(0, end))
-        if (known.index == index and known.end == end) or not voter.serving:
+        if (known.index == index and known.end == end and not known.is_interrupted) or not voter.serving:
             return known
+        if not self._time_slice.count_read():
+            return _Sample(index, end, known.read_bytes, max(1, known.row_bytes), is_interrupted=True)
         rows = read_bytes = 0
         shards = len(self._voters)
         scan = self._store.scan(voter.shard, b"", end)
@@ -200,6 +207,8 @@ class ShardSizes:
                 read_bytes += len(key) + len(record or b"")
                 if rows * shards > _SAMPLE_ROWS_MAX or read_bytes * shards > _SAMPLE_BYTES_MAX:
                     return _Sample(index, end, read_bytes, read_bytes // rows)
+                if not self._time_slice.count_read():
+                    return _Sample(index, end, read_bytes, read_bytes // rows, is_interrupted=True)
         finally:
             scan.close()
         return _Sample(index, end, read_bytes, 0)

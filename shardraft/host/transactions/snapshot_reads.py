@@ -1,6 +1,6 @@
 """Reads a shard's part of each snapshot read at the leader, once the shard holds it.
 
-A range may take several turns. Its rows are consistent nevertheless, because the hold blocks every write to it.
+A part may take several turns. Its rows are consistent nevertheless, because the hold blocks every write to it.
 """
 
 from __future__ import annotations
@@ -62,11 +62,11 @@ class _PartRead:
         self._bytes_left = bytes_max
 
     def step(self, machine: ShardStateMachine, page_bytes_max: int) -> int:
-        """Read one page of a range, or else all single keys, and return the cost in bytes.
+        """Read one page of a range, or else the next single keys, and return the cost in bytes.
 
         A part that exceeds the size of a reply ends early, with fewer values than it has operations.
         """
-        if len(self.values) == len(self._ranges):
+        if len(self.values) >= len(self._ranges):
             return self._read_keys(machine)
         query = self._ranges[len(self.values)]
         if not query.is_inside(machine.key_range):
@@ -82,10 +82,10 @@ class _PartRead:
         return spent_bytes
 
     def _read_keys(self, machine: ShardStateMachine) -> int:
-        first, bytes_left = len(self._ranges), self._bytes_left
+        first, bytes_left = len(self.values), self._bytes_left
         for stored in machine.get_many(self._part.keys[first:], max(0, bytes_left)):
             self._add(b"" if stored is None else stored.value, 0 if stored is None else stored.revision)
-        self.is_done = True
+        self.is_done = self._bytes_left < 0 or len(self.values) == len(self._part.keys)
         return bytes_left - self._bytes_left
 
     def _add(self, value: bytes, revision: Revision) -> None:
@@ -116,7 +116,7 @@ class SnapshotReads:
         for transaction, read in list(self._parts.items()):
             # A hold ends early only if the transaction has ended at the coordinator, which then needs no values.
             is_held = transaction in machine.transactions.holds
-            while is_held and not read.is_done and bytes_left > 0 and steps_left > 0:
+            while is_held and not read.is_done and bytes_left > 0 and steps_left > 0 and not machine.time_slice.is_over:
                 bytes_left -= read.step(machine, self._bytes_max)
                 steps_left -= 1
             if read.is_done or not is_held:

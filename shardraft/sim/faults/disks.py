@@ -16,6 +16,7 @@ from typing import Final, Protocol
 from shardraft.host.events import DiskSpace
 from shardraft.host.turn import DiskUsage
 from shardraft.kv.commands import Stored
+from shardraft.kv.time_slice import TIME_SLICE_US
 from shardraft.sim.network import Node
 from shardraft.sim.process import Process
 from shardraft.sim.store import COPY_NONCES, SimStore
@@ -73,7 +74,7 @@ class DiskFaults:
             self._wipe_disk,
             self._put_old_disk_back,
         )
-        self.named_only: tuple[Callable[[], bool | None], ...] = (self._small_disk, self._shrink_disk)
+        self.named_only: tuple[Callable[[], bool | None], ...] = (self._small_disk, self._shrink_disk, self._slow_reads)
 
     def _any(self) -> Process:
         return self._schedule.random.choice(list(self._world.processes.values()))
@@ -88,6 +89,19 @@ class DiskFaults:
             self._world.record(f"the log of {process.node} is {slowness} times slower")
             process.disk.log_slowness = slowness
         schedule.later((100_000, 3_000_000), lambda: self._good_disk(process))
+
+    def _slow_reads(self) -> None:
+        """Flush a host's state and evict it from the page cache, so that time slices end after a few keys."""
+        process = self._any()
+        store = process.disk.store
+        store.read_us = self._schedule.random.choice((1_000, 7_000, TIME_SLICE_US))
+        self._world.record(f"each read of the state of {process.node} takes {store.read_us} us")
+        if process.host is not None:
+            process.host.flusher.want()
+        self._schedule.later((500_000, 5_000_000), lambda: self._fast_reads(store))
+
+    def _fast_reads(self, store: SimStore) -> None:
+        store.read_us = 0
 
     def _tear_batch(self) -> None:
         """Slow a host's log so much that batches queue up, then crash the host while they are queued."""

@@ -17,6 +17,7 @@ key* is a namespace prefix followed by a routing key. A shard's *machine state* 
 its state except its keys and expiry rows. ``storage.layout`` has the formats.
 
 - ``reading``: ``StateReader``, for gets, scans, and the reads of snapshots and recovery.
+- ``lookups``: finds keys in the runs and the main tree.
 - ``writing``: ``StateEnvironment``, for flushes, merges, snapshot installs and splits.
 - ``sweeping``: deletes the rows that no shard owns.
 - ``runs``: flushed rows that are not yet merged into the main tree.

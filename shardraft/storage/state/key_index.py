@@ -21,6 +21,7 @@ from typing import Any, Final, TypeAlias
 from shardraft.errors import StorageError
 from shardraft.kv.records import HEADER_BYTES, Record
 from shardraft.kv.scan import KEY_BYTES, ROW_BYTES, IndexedKeys, keys_after, keys_through
+from shardraft.kv.time_slice import TimeSlice
 from shardraft.octets.functions import find_row, first_index_key, list_index, open_record
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.storage.environment import CORRUPTION_ADVICE
@@ -120,12 +121,15 @@ class _Source:
 class IndexRead:
     """One read of the index, in a read transaction whose default database is the main tree."""
 
-    def __init__(self, transaction: Any, reverse: bool, with_records: bool, rows_max: int, bytes_max: int) -> None:
+    def __init__(
+        self, transaction: Any, reverse: bool, with_records: bool, rows_max: int, bytes_max: int, time_slice: TimeSlice
+    ) -> None:
         self._transaction = transaction
         self._reverse = reverse
         self._with_records = with_records
         self._rows_max = rows_max
         self._bytes_max = bytes_max
+        self._time_slice = time_slice
         self.db_keys: list[bytes] = []
         self._records: list[Record] = []
         self._record_bytes = 0
@@ -133,6 +137,7 @@ class IndexRead:
     def read(self, runs: Sequence[Any], bounds: Bounds, within: KeyRange) -> IndexedKeys:
         """Read the keys inside ``bounds``; see ``host.ports.Store.read_index``. ``runs`` must be newest first."""
         transaction, reverse = self._transaction, self._reverse
+        self._time_slice.count_read()
         sources = [_Source(transaction.cursor(run), run, reverse) for run in runs]
         sources.append(_Source(transaction.cursor(), None, reverse))
         sources = [source for source in sources if source.begin(within)]
@@ -154,7 +159,8 @@ class IndexRead:
             if rest is None:
                 break
             block_bytes += sum([len(source.block) for source in sources if source.edge == edge])
-            if self._is_full() or block_bytes // _ENTRY_BYTES * KEY_BYTES > self._bytes_max:
+            is_full = self._is_full() or block_bytes // _ENTRY_BYTES * KEY_BYTES > self._bytes_max
+            if is_full or not self._time_slice.count_read():
                 last = edge
                 break
             sources = [source for source in sources if source.edge != edge or source.advance()]
@@ -172,7 +178,7 @@ class IndexRead:
         if self._with_records:
             for position in range(count):
                 self._add_record(db_keys[position], sources[origins[position]])
-                if self._record_bytes > self._bytes_max:
+                if self._record_bytes > self._bytes_max or not self._time_slice.count_read():
                     count = position + 1
                     break
         while count < len(db_keys) and db_keys[count][_HEAD_BYTES:] == db_keys[count - 1][_HEAD_BYTES:]:
@@ -194,5 +200,6 @@ class IndexRead:
                 f"the key index has the key {db_key[_HEAD_BYTES:][:64]!r}, but its row is missing: {CORRUPTION_ADVICE}"
             )
         record = bytes(found)
+        self._time_slice.count_bytes(len(record))
         self._records.append(record)
         self._record_bytes += len(record) - HEADER_BYTES

@@ -19,7 +19,7 @@ from shardraft.kv.machine import MachineState
 from shardraft.kv.records import decode_record
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, renewed
 from shardraft.kv.scan import IndexedKeys, RowIterator, skip_scan, skip_scan_back
-from shardraft.octets.functions import find_row
+from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
 from shardraft.storage.environment import META, Cursor, Database, Environment, Transaction
@@ -38,6 +38,7 @@ from shardraft.storage.layout import (
 from shardraft.storage.state.digests import check_namespace
 from shardraft.storage.state.expiries import ExpiryIndexes
 from shardraft.storage.state.key_index import Bounds, IndexRead, bounds_of, covers, damaged_index, ranges_in
+from shardraft.storage.state.lookups import look_up_keys
 from shardraft.storage.state.namespaces import (
     KeyNamespace,
     KeyNamespaces,
@@ -50,12 +51,11 @@ from shardraft.storage.state.runs import (
     RUN_NAMES,
     Row,
     check_run,
-    damaged_leaf,
     newest_rows,
     rows_of_run,
     rows_of_run_back,
 )
-from shardraft.storage.state.scrubbing import check_absent, seek
+from shardraft.storage.state.scrubbing import seek
 from shardraft.types import ShardId
 from shardraft.wire.stored import (
     decode_machine_state,
@@ -126,46 +126,27 @@ class StateReader(Environment):
         """
         return self.get_many(shard, (key,), 0)[0]
 
-    def get_many(self, shard: ShardId, keys: Sequence[bytes], bytes_max: int) -> list[Stored | None]:
+    def get_many(
+        self, shard: ShardId, keys: Sequence[bytes], bytes_max: int, time_slice: TimeSlice = UNLIMITED
+    ) -> list[Stored | None]:
         """Return the flushed values of ``keys`` in order, from one read transaction, with None for an absent key.
 
-        The result ends early, after the value that brings the total size above ``bytes_max``.
+        The result ends early, after the value that brings the total size above ``bytes_max``, or when ``time_slice``
+        is over.
         """
         prefix = self.namespaces[shard].prefix
-        found: list[Stored | None] = []
         try:
-            transaction, databases = self._begin_get()
+            transaction, runs = self._begin_get()
+            self.readahead.suspend()
             try:
-                get = transaction.get
-                runs = [transaction.cursor(database) for database in databases]
-                for key in keys:  # The lookup is inlined, because a function call per key would add 50 %.
-                    db_key = prefix + key
-                    record = None
-                    for run in runs:
-                        if run.set_range(db_key):
-                            record = find_row(run.value(), db_key)
-                            if record is not None:
-                                break
-                    else:
-                        record = get(db_key)
-                        if record is None:
-                            check_absent(transaction.cursor(), db_key)
-                        elif runs:
-                            record = bytes(record)
-                    stored = decode_record(key, record) if record else None
-                    found.append(stored)
-                    if stored is not None:
-                        bytes_max -= len(stored.value)
-                        if bytes_max < 0:
-                            break
+                found = look_up_keys(transaction, runs, prefix, keys, bytes_max, time_slice)
                 if prefix in self._renewed_prefixes:
                     self._apply_renewals(self._renewals(transaction, prefix), keys, found)
             finally:
+                self.readahead.resume()
                 transaction.abort()
         except lmdb.Error as error:
             raise self.read_error(error) from error
-        except ValueError as error:
-            raise damaged_leaf(db_key) from error
         return found
 
     def _renewals(self, transaction: Transaction, prefix: bytes) -> StoredRenewals:
@@ -192,14 +173,20 @@ class StateReader(Environment):
             transaction.abort()
 
     def scan(
-        self, shard: ShardId, start: bytes, end: bytes, within: KeyRange | None = None, reverse: bool = False
+        self,
+        shard: ShardId,
+        start: bytes,
+        end: bytes,
+        within: KeyRange | None = None,
+        reverse: bool = False,
+        time_slice: TimeSlice = UNLIMITED,
     ) -> RowIterator:
         """Yield the routing keys and unverified records in [``start``, ``end``); see ``host.ports.Store.scan``."""
         namespace = self.namespaces[shard]
         with self.reading(KEYS) as transaction:
             sources = self._sources(transaction, namespace, start, end, reverse)
             skip, edge = (skip_scan_back, end) if reverse else (skip_scan, start)
-            scans = [source(edge) if within is None else skip(source, edge, within) for source in sources]
+            scans = [source(edge) if within is None else skip(source, edge, within, time_slice) for source in sources]
             yield from heapq.merge(*scans, key=_key_of, reverse=reverse)
 
     def read_index(
@@ -211,6 +198,7 @@ class StateReader(Environment):
         with_records: bool,
         rows_max: int,
         bytes_max: int,
+        time_slice: TimeSlice = UNLIMITED,
     ) -> IndexedKeys | None:
         """Return the flushed keys at one end of a range of user keys; see ``host.ports.Store.read_index``."""
         bounds = self._select(list(map(self.namespaces.__getitem__, shards)), spans)
@@ -218,12 +206,14 @@ class StateReader(Environment):
             return None
         try:
             transaction, runs = self._begin_get()
+            self.readahead.suspend()
             try:
-                reading = IndexRead(transaction, reverse, with_records, rows_max, bytes_max)
+                reading = IndexRead(transaction, reverse, with_records, rows_max, bytes_max, time_slice)
                 found = reading.read(runs, bounds, within)
                 if self._renewed_prefixes:
                     self._renew_records(transaction, reading.db_keys, found.records)
             finally:
+                self.readahead.resume()
                 transaction.abort()
         except lmdb.Error as error:
             raise self.read_error(error) from error
