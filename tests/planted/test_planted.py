@@ -144,6 +144,7 @@ KNOWN = {
     "expiry and locks": (
         "log-time-goes-back",
         "expiry-removes-a-newer-value",
+        "expiry-ends-with-the-time-slice",
         "outage-expires-everybody",
         "lock-lease-from-a-repeated-sending",
         "former-holder-writes-late",
