@@ -25,8 +25,8 @@ from shardraft.errors import InvalidArgument, TooLarge, WrongShard
 from shardraft.kv.counters import ADD_VALUE
 from shardraft.kv.ranges import RangeQuery, check_query, decode_query
 from shardraft.levels import ADD_LEVEL, EXPIRY_LEVEL, GROUPS_LEVEL, PRESENT_LEVEL, RANGES_LEVEL, TRANSACTIONS_LEVEL
-from shardraft.octets.functions import is_all, measure
-from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
+from shardraft.octets.functions import are_within, is_all, measure
+from shardraft.shards.keyspace import SLOT_BYTES, KeyRange, prefix_range
 from shardraft.types import INTEGER_MAX, Revision, SessionId, ShardId
 
 PUT: Final = 1
@@ -264,6 +264,17 @@ RANGES_NOT_IN_USE: Final = (
 )
 
 
+def shared_ttl(batch: Batch) -> int:
+    """Return the TTL in milliseconds if ``batch`` has only puts with the same valid TTL, and otherwise 0."""
+    if not batch.kinds or not is_all(batch.kinds, PUT_EXPIRING):
+        return 0
+    head = batch.values[0][:TTL_BYTES]
+    # Values with a common prefix form a range, which one call can check.
+    if len(head) < TTL_BYTES or ttl_in(head) > TTL_MS_MAX:
+        return 0
+    return ttl_in(head) if are_within(batch.values, head, prefix_range(head).end) else 0
+
+
 def level_of(batch: Batch) -> int:
     """Return the feature level that must be in use before ``batch`` may be appended."""
     kinds = batch.kinds
@@ -371,6 +382,9 @@ def _check_operations(batch: Batch, limits: Limits, slot_bytes: int, ranges_byte
     key_bytes_min, key_bytes_max, keys_bytes = measure(batch.keys)
     if is_all(batch.kinds, PUT):
         _, value_bytes_max, values_bytes = measure(batch.values)
+    elif key_bytes_max <= EXPIRING_KEY_BYTES_MAX and shared_ttl(batch):
+        _, value_bytes_max, values_bytes = measure(batch.values)
+        value_bytes_max, values_bytes = value_bytes_max - TTL_BYTES, values_bytes - TTL_BYTES * len(batch.values)
     else:
         sizes = [_value_bytes(kind, batch.keys[index], batch.values[index]) for index, kind in enumerate(batch.kinds)]
         value_bytes_max, values_bytes = max(sizes), sum(sizes)

@@ -48,6 +48,11 @@ class Effects:
         self.renewals: dict[bytes, tuple[Renewal, int]] = {}
 
 
+def ttl_start_ms(time_us: int) -> int:
+    """Return the time from which the TTLs of an entry count. It is rounded up, so that no key expires early."""
+    return (time_us + 999) // 1000
+
+
 def evaluate(
     batch: Batch, first_revision: Revision, key_range: KeyRange, read: Read, time_us: int, failed_range: int = -1
 ) -> tuple[BatchResult, Effects]:
@@ -88,7 +93,7 @@ class Evaluation(Effects):
     def __init__(self, read: Read, time_us: int) -> None:
         super().__init__()
         self._read = read
-        self._time_ms = (time_us + 999) // 1000  # Rounded up, so that no key expires early.
+        self._time_ms = ttl_start_ms(time_us)
         self.outcomes = bytearray()
         self.found_revisions: list[Revision] = []
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import heapq
 import struct
 from collections import deque
-from collections.abc import Mapping
-from itertools import islice
+from collections.abc import Mapping, Sequence
+from itertools import islice, repeat
 from typing import Final, Protocol
 
 import attrs
@@ -18,6 +18,7 @@ import attrs
 from shardraft.kv.buffer import ENTRY_BYTES
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.kv.time_slice import TimeSlice
+from shardraft.octets.functions import measure
 from shardraft.shards.keyspace import KeyRange
 from shardraft.types import NEVER_US, Revision, ShardId
 
@@ -80,6 +81,17 @@ class Expiries:
                 heapq.heappush(self._unflushed, row)
                 self.earliest_ms = min(self.earliest_ms, row[0])
             self._set(row, is_new)
+
+    def add_all(self, expires_ms: int, keys: Sequence[bytes]) -> None:
+        """Add a row with the same time for each of ``keys``. This is ``change`` without a step per key in Python."""
+        rows = dict.fromkeys(zip(repeat(expires_ms), keys), True)
+        if len(rows) < len(keys) or not self._active.keys().isdisjoint(rows):
+            self.change(rows)
+            return
+        self._active.update(rows)
+        deque(map(heapq.heappush, repeat(self._unflushed), rows), 0)
+        self.size_bytes += ENTRY_BYTES * len(keys) + measure(keys)[2]
+        self.earliest_ms = min(self.earliest_ms, expires_ms)
 
     def _set(self, row: Expiry, is_new: bool) -> None:
         if row not in self._active:

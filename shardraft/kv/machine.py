@@ -30,11 +30,12 @@ from shardraft.kv.commands import (
     Stored,
     check_batch,
     group_ranges,
+    shared_ttl,
 )
-from shardraft.kv.evaluation import Effects, Evaluation, evaluate
+from shardraft.kv.evaluation import Effects, Evaluation, evaluate, ttl_start_ms
 from shardraft.kv.expiries import EXPIRY_BUDGET, ExpiredKeys, Expiries, ExpiryReader
 from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN, Prefetch, RangeCounts, keys_read_by
-from shardraft.kv.records import Record, row_bytes, stored_in
+from shardraft.kv.records import Record, expiring_columns, row_bytes, stored_in
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, Renewal, RenewalBuffer
 from shardraft.kv.scan import ROW_BYTES, SORT_BYTES, IndexedKeys, Page, RowIterator, read_page
 from shardraft.kv.sessions import OperationResult, Session, SessionRecord, SessionTable, join_results, split_result
@@ -532,10 +533,25 @@ class ShardStateMachine:
             result = BatchResult(first_revision, all_written(len(batch.keys)))
         elif batch.groups:
             result = self._apply_groups(batch, first_revision)
+        elif not batch.conditions and (ttl_ms := shared_ttl(batch)) and self.key_range.holds_all(batch.keys):
+            result = self._apply_expiring_puts(batch, first_revision, ttl_start_ms(self.time_us) + ttl_ms)
         else:
             result = self._apply_operations(batch, first_revision)
         session.add_result(batch.sequence, batch.positions, result)
         return result
+
+    def _apply_expiring_puts(self, batch: Batch, first_revision: Revision, expires_ms: int) -> BatchResult:
+        """Apply unconditional puts with one TTL. They cannot fail, so their records are encoded together."""
+        replaced: dict[Expiry, bool] = {}
+        for key in batch.keys:
+            found = self._get_for_write(key)
+            if isinstance(found, Expiring):
+                replaced[found.expires_ms, key] = False
+        self.expiries.change(replaced)
+        self.expiries.add_all(expires_ms, batch.keys)
+        values, first_number = expiring_columns(batch.values, first_revision, expires_ms)
+        self._buffer.put(batch.keys, values, first_number)
+        return BatchResult(first_revision, all_written(len(values)))
 
     def _apply_operations(self, batch: Batch, first_revision: Revision) -> BatchResult:
         failed = self.failed_range(batch) if CHECK_RANGE in batch.kinds else -1

@@ -15,10 +15,11 @@ that is found under the wrong key. ``octets.put_records`` encodes the same forma
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from typing import Final, TypeAlias
 
 from shardraft.errors import StorageError
-from shardraft.kv.commands import Expiring, Stored
+from shardraft.kv.commands import TTL_BYTES, Expiring, Stored
 from shardraft.octets.functions import crc32, open_record
 from shardraft.octets.plain import RECORD_HEADER_BYTES
 from shardraft.types import Revision
@@ -41,6 +42,15 @@ def encode_record(key: bytes, stored: Stored) -> Record:
         revision, value = revision | _EXPIRES, _EXPIRY.pack(stored.expires_ms) + value
     checksum = crc32(value, crc32(_REVISION.pack(revision), crc32(key)))
     return _HEADER.pack(checksum, revision) + value
+
+
+def expiring_columns(values: Sequence[bytes], first_revision: Revision, expires_ms: int) -> tuple[list[bytes], int]:
+    """Return the values and the first number from which ``octets.put_records`` encodes records that expire.
+
+    Each of ``values`` begins with a TTL, which ``expires_ms`` replaces.
+    """
+    expiry: bytes = _EXPIRY.pack(expires_ms)
+    return [expiry + value[TTL_BYTES:] for value in values], first_revision | _EXPIRES
 
 
 def row_bytes(key: bytes, stored: Stored) -> int:

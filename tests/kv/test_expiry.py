@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
+import attrs
 import pytest
 
 from shardraft.config import EXPIRING_KEY_BYTES_MAX, Limits
@@ -66,6 +67,22 @@ def test_a_put_with_ttl_zero_preserves_the_expiry_time() -> None:
     replica.write(expiring(b"a", 10), expiring(b"a", 0, b"w"), expiring(b"b", 0))
     assert replica.everything() == {b"a": Expiring(2, b"w", 10), b"b": Stored(3, b"v")}
     assert replica.expire_keys(10).keys == (b"a",)
+
+
+def test_puts_with_a_shared_ttl_have_the_same_effect_as_separately_evaluated_puts() -> None:
+    random, together, separate = Random(1), Replica(), Replica()
+    for sequence in range(60):
+        ttl_ms, count = random.randint(1, 4), random.randint(1, 4)
+        puts = [expiring(b"%d" % random.randrange(8), ttl_ms, random.randbytes(size)) for size in range(count)]
+        fields = {"sequence": sequence, "answered_below": sequence}
+        grouped = attrs.evolve(batch_of(*puts, **fields), groups=[count])
+        assert together.write(*puts, **fields) == separate.apply(grouped)
+        assert together.expire_keys(sequence // 2, 2) == separate.expire_keys(sequence // 2, 2)
+        assert together.machine.buffer_bytes == separate.machine.buffer_bytes
+        if not sequence % 7:
+            assert together.begin_flush() == separate.begin_flush()
+            together.end_flush()
+            separate.end_flush()
 
 
 def test_a_keep_guards_an_atomic_batch() -> None:
