@@ -14,8 +14,8 @@ import pytest
 from shardraft.errors import StorageError
 from shardraft.kv.commands import Stored
 from shardraft.storage.shrink import shrink_state
+from shardraft.storage.state.lookups import CHECKED_BYTES_MAX
 from shardraft.storage.state.pages import check_pages
-from shardraft.storage.state.scrubbing import CHECKED_BYTES_MAX
 from shardraft.storage.store import DiskStore
 from tests.contracts.store_world import SHARD_MAP, flush, state_at
 from tests.storage.conftest import DiskWorld, flip_everywhere
@@ -223,10 +223,11 @@ def test_the_page_check_accepts_every_page_that_lmdb_writes(tmp_path: Path, seed
             check_pages(tmp_path, [b"one"])
 
 
+@pytest.mark.replaces_code
 def test_a_corrupt_key_of_a_large_value_is_not_reported_as_absent(
     disk_world: DiskWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shardraft.storage.state.scrubbing.REMEMBERED_MAX", 1)
+    monkeypatch.setattr("shardraft.storage.state.lookups.REMEMBERED_MAX", 1)
     store, _, _ = rewritten(disk_world)
     large = Stored(3, bytes(CHECKED_BYTES_MAX))
     flush(store, state_at(1, 0, 0), {b"j/huge": large, b"j/large": large}, number=3)

@@ -17,7 +17,7 @@ key* is a namespace prefix followed by a routing key. A shard's *machine state* 
 its state except its keys and expiry rows. ``storage.layout`` has the formats.
 
 - ``reading``: ``StateReader``, for gets, scans, and the reads of snapshots and recovery.
-- ``lookups``: finds keys in the runs and the main tree.
+- ``lookups``: finds keys in the runs and the main tree, and verifies failed lookups.
 - ``writing``: ``StateEnvironment``, for flushes, merges, snapshot installs and splits.
 - ``sweeping``: deletes the rows that no shard owns.
 - ``runs``: flushed rows that are not yet merged into the main tree.
@@ -29,7 +29,7 @@ its state except its keys and expiry rows. ``storage.layout`` has the formats.
 - ``renewals``: new expiry times for large values, stored without rewriting the value.
 - ``digests``: row counts and checksum sums that detect lost or stale rows.
 - ``pages``: the structural check of all LMDB pages at startup.
-- ``scrubbing``: verification of failed lookups, and the daily check of all rows.
+- ``scrubbing``: the daily check of all rows.
 
 Start with the docstring of ``runs``, then ``StateEnvironment.commit`` and ``StateReader.get_many``.
 """

@@ -29,9 +29,9 @@ from shardraft.storage.layout import (
 from shardraft.storage.state.block_sizes import ONE_BLOCK, PAGE_BLOCK_BYTES, is_underfull, join_pages, pages_of
 from shardraft.storage.state.digests import STEP_BYTES_MAX, DigestedTree, read_rows
 from shardraft.storage.state.key_index import Bounds, block_at, bounds_of, covers, ranges_in
+from shardraft.storage.state.lookups import seek
 from shardraft.storage.state.reading import StateReader
 from shardraft.storage.state.runs import DELETED, Row
-from shardraft.storage.state.scrubbing import seek
 
 REPACKED_BLOCKS: Final = 8
 """A block that overflows or becomes underfull is repacked with its successors, this many blocks in all.

@@ -26,7 +26,7 @@ from shardraft.octets.functions import find_row, first_index_key, list_index, op
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.storage.environment import CORRUPTION_ADVICE
 from shardraft.storage.layout import INDEX_BLOCK_PREFIX, INDEX_END, SHARD_KEY
-from shardraft.storage.state.scrubbing import seek
+from shardraft.storage.state.lookups import seek
 
 Bounds: TypeAlias = tuple[bytes, ...]
 """A set of database keys, as the ascending starts and ends of ranges that do not touch."""

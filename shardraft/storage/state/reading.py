@@ -38,7 +38,7 @@ from shardraft.storage.layout import (
 from shardraft.storage.state.digests import check_namespace
 from shardraft.storage.state.expiries import ExpiryIndexes
 from shardraft.storage.state.key_index import Bounds, IndexRead, bounds_of, covers, damaged_index, ranges_in
-from shardraft.storage.state.lookups import look_up_keys
+from shardraft.storage.state.lookups import look_up_keys, seek
 from shardraft.storage.state.namespaces import (
     KeyNamespace,
     KeyNamespaces,
@@ -55,7 +55,6 @@ from shardraft.storage.state.runs import (
     rows_of_run,
     rows_of_run_back,
 )
-from shardraft.storage.state.scrubbing import seek
 from shardraft.types import ShardId
 from shardraft.wire.stored import (
     decode_machine_state,

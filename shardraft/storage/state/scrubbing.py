@@ -9,84 +9,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
-from shardraft.errors import StorageError
-from shardraft.kv.records import HEADER_BYTES, check_record
+from shardraft.kv.records import check_record
 from shardraft.storage.environment import Environment
 from shardraft.storage.layout import SHARD_KEY
 from shardraft.storage.state.digests import DigestedTree, read_rows
+from shardraft.storage.state.lookups import misdirected_lookup
 
 SECONDS_BETWEEN: Final = 86_400.0
-
-CHECKED_BYTES_MAX: Final = 64 << 10
-"""The largest record that ``check_absent`` verifies every time it is next to a missing key.
-
-Verifying a larger record costs as much as a dozen reads, so it is done once and recorded in ``_remembered``.
-"""
-REMEMBERED_MAX: Final = 1024
-"""The capacity of ``_remembered``, which is cleared when it is full."""
-
-_remembered: set[tuple[bytes, bytes]] = set()
-"""The (database key, record header) pairs of large records whose checksums have been verified."""
-
-
-def check_absent(cursor: Any, db_key: bytes) -> None:
-    """Confirm that the main tree has no row at ``db_key`` after a lookup missed it. Raises ``StorageError`` otherwise.
-
-    A record has a checksum, but the LMDB pages and separator keys that lead to it have none. A flipped bit there
-    misdirects lookups, so that a stored key appears absent. This function therefore checks the two neighboring rows:
-    both must match their checksums, which cover their keys, and ``db_key`` must sort between them. A corrupt key or
-    separator anywhere in the tree violates one of these conditions: a misdirected lookup either ends next to the
-    corrupt key, or at a position that contradicts the order of the rows.
-
-    This does not detect a page that lost its last rows or was replaced by another page. The digests detect those.
-    """
-    if _is_at(cursor, db_key):
-        raise misdirected_lookup(db_key)
-
-
-def seek(cursor: Any, db_key: bytes) -> bool:
-    """Move the cursor to the first row at or after ``db_key``. Returns whether there is such a row.
-
-    Raises ``StorageError`` if the neighboring rows show that the lookup was misdirected.
-    """
-    _is_at(cursor, db_key)
-    found: bool = cursor.set_range(db_key)
-    return found
-
-
-def _is_at(cursor: Any, db_key: bytes) -> bool:
-    """Returns whether a row exists at ``db_key``, after verifying the rows on both sides of the lookup's position."""
-    found = cursor.set_range(db_key)
-    next_key = _checked_key(cursor) if found else b""
-    if found and next_key < db_key:
-        raise misdirected_lookup(db_key)
-    if (cursor.prev() if found else cursor.last()) and _checked_key(cursor) >= db_key:
-        raise misdirected_lookup(db_key)
-    return next_key == db_key
-
-
-def _checked_key(cursor: Any) -> bytes:
-    """Return the database key at the cursor, after verifying it against the checksum in its record."""
-    key, record = cursor.item()
-    key = bytes(key)
-    if len(record) <= CHECKED_BYTES_MAX:
-        check_record(key[SHARD_KEY.size :], bytes(record))
-    elif (known := (key, bytes(record[:HEADER_BYTES]))) not in _remembered:
-        check_record(key[SHARD_KEY.size :], bytes(record))
-        if len(_remembered) >= REMEMBERED_MAX:
-            _remembered.clear()
-        _remembered.add(known)
-    return key
-
-
-def misdirected_lookup(db_key: bytes) -> StorageError:
-    """Return the exception to raise when corruption has misdirected a lookup of ``db_key``."""
-    return StorageError(
-        f"the keys around {db_key[SHARD_KEY.size :][:64]!r} are damaged, so lookups fail: the disk "
-        "changed them; replace this host under a new id and check the disk"
-    )
 
 
 class Scrubbing:
