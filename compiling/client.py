@@ -16,7 +16,7 @@ from hatchling.builders.wheel import WheelBuilder
 from compiling.metadata import BUILD_INFO, build_info, source_version
 from compiling.modules import PACKAGES, SCHEMA
 
-NEEDED: Final = ("anyio", "attrs", "pycapnp", "websockets")
+NEEDED: Final = ("anyio", "attrs", "cryptography", "pycapnp", "websockets")
 """The project's dependencies that the client needs. The router imports trio only in an application that runs trio."""
 FOR_TRIO: Final = ("anyio", "outcome", "trio")
 """The dependencies of the extra ``shardraft-client[trio]``."""

@@ -121,7 +121,7 @@ def test_the_router_reaches_only_the_packages_that_a_client_needs() -> None:
     base = {"", "types", "levels", "errors", "config", "octets", "reporting", "platform", "tunnel"}
     assert packages <= base | {"shards", "kv", "requests", "placement", "admin", "wire", "tls", "router", "router.core"}
     assert "lmdb" not in reached
-    assert "cryptography" not in reached
+    assert "shardraft.tls.authority" not in reached
 
 
 def test_files_and_functions_are_small() -> None:

@@ -82,7 +82,8 @@ def test_the_clients_wheel_holds_what_a_router_needs_and_no_server(tmp_path: Pat
     with zipfile.ZipFile(make_wheel(ROOT, tmp_path)) as archive:
         archive.extractall(tmp_path)
     metadata = (tmp_path / f"shardraft_client-{VERSION}.dist-info" / "METADATA").read_text()
-    assert re.findall(r"Requires-Dist: (\w+)[<>][^;\n]+\n", metadata) == ["anyio", "attrs", "pycapnp", "websockets"]
+    required = re.findall(r"Requires-Dist: (\w+)[<>][^;\n]+\n", metadata)
+    assert required == ["anyio", "attrs", "cryptography", "pycapnp", "websockets"]
     assert re.search(r"Requires-Dist: trio.*>=.*extra == .trio.", metadata)
     assert not any(
         (tmp_path / "shardraft" / package).exists() for package in ("cli", "host", "raft", "storage", "testing")

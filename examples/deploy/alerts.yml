@@ -96,8 +96,35 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of process {{ $labels.host }} expires soon or failed to reload."
-          description: "Renew it. The log of that process has the details."
+          summary: "The certificate of process {{ $labels.host }} expires soon, or its TLS files have a problem."
+          description: "`shardraft health` and the log of that process have the details."
+
+      - alert: ShardraftGatewayCertificate
+        expr: shardraft_gateway_certificate_warning == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of gateway {{ $labels.instance }} expires soon, or its TLS files have a problem."
+          description: "The gateway's /v1/health and its log have the details."
+
+      - alert: ShardraftRevocationListOutdated
+        expr: >-
+          min by (job) ({__name__=~"shardraft(_gateway)?_revocation_list_timestamp_seconds"})
+          < max by (job) ({__name__=~"shardraft(_gateway)?_revocation_list_timestamp_seconds"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A process has an older revocation list than the others, and may accept revoked certificates."
+          description: "Copy the newest ca.crl to it. `shardraft health` names it, or /v1/health of a separate gateway."
+
+      - alert: ShardraftLogLinesDropped
+        expr: >-
+          increase(shardraft_log_lines_dropped_total[10m]) > 0
+          or increase(shardraft_gateway_log_lines_dropped_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} drops log lines, so its audit trail has gaps."
+          description: "Check the program or the disk that receives its standard error."
 
       - alert: ShardraftTransactionsStuck
         expr: max by (job, shard) (shardraft_transactions_waiting_seconds) > 0

@@ -133,7 +133,8 @@ class Admin:
         deadline_us = self._driver.begin(timeout_seconds)
         view = await collect_view(self._driver, deadline_us, prove_ages=True, learners=True)
         state = await collect_state(self._driver, view, deadline_us) if needs_planner_state(view) else None
-        return health_of(view, can_stop, state)
+        own = self._driver.certificates
+        return health_of(view, can_stop, state, None if own is None else own.status())
 
     async def transfer(self, shard: ShardId, host: HostId, *, timeout_seconds: Duration | None = None) -> TransferReply:
         """Transfer the leadership of ``shard`` to ``host``. The planner may rebalance it after two minutes.

@@ -39,6 +39,8 @@ def find_credentials(given: Certificates = None, *, for_http: bool = False) -> C
         return None
     from shardraft.tls.credentials import Credentials  # Imported late: every command imports this module, even --help.
 
+    if isinstance(given, Credentials):
+        return given
     return Credentials(Path(os.path.expanduser(given)), for_http=for_http)
 
 

@@ -12,6 +12,7 @@ from typing import Final, Protocol
 import attrs
 
 from shardraft.errors import InvalidArgument
+from shardraft.tls.credentials import Credentials
 from shardraft.tunnel.headers import GivenHeaders, find_headers
 from shardraft_router import endpoints as lookup
 from shardraft_router.arguments import path_of
@@ -48,7 +49,7 @@ def initial_settings(
     if endpoints is not None:
         given = [endpoints] if isinstance(endpoints, str) else iterator_of(endpoints, "endpoints")
         endpoints = [plain(each) for each in given]
-    if certificates is not None and certificates is not False:
+    if certificates is not None and certificates is not False and not isinstance(certificates, Credentials):
         certificates = path_of(certificates, "certificates")
     if tunnel_headers is not None and not isinstance(tunnel_headers, Mapping):
         tunnel_headers = path_of(tunnel_headers, "tunnel_headers, unless it is a mapping,")

@@ -19,5 +19,6 @@ Start with ``procedure``, then read ``operations``.
 - ``view``: the cluster view, built from status replies.
 - ``contact``: whether unreachable hosts are lost, or only unreachable from here.
 - ``redundancy``: the number of voters that shards should have.
+- ``certificate_health``: processes with outdated revocation lists.
 - ``health``: the health verdict.
 """

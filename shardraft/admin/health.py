@@ -7,6 +7,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 import attrs
 
+from shardraft.admin.certificate_health import CallerCertificate, outdated_lists
 from shardraft.admin.contact import CONNECTING_MS_MAX, Contact, contact_of
 from shardraft.admin.recover_health import FencedHosts, may_be_recovered, unreachable_ranges
 from shardraft.admin.redundancy import shortages
@@ -53,7 +54,8 @@ _REMEDIES: Final = {
     "shard-dominant": "allow splits with `shardraft reshape --on`; first read its --help if you have routers of 0.1.0",
     "outdated-backup": "upgrade the program that makes backups, and take a new one",
     "disk-space": "free disk space on that machine, delete keys, or add a host",
-    "certificate": "renew or correct the certificate, and check it with `shardraft certificates show`",
+    "certificate": "renew or correct the files, and check them with `shardraft certificates show`",
+    "revocation-list-outdated": "copy the newest ca.crl beside its ca.crt; versions up to 0.3.0 also need an upgrade",
     "domain-majority": "run hosts in at least three failure domains; `shardraft plan` shows pending moves",
     "readiness-unknown": "upgrade it; until then use `shardraft health --can-stop` instead of its /readyz",
     "would-lose-quorum": "wait until the other voters are running and have caught up",
@@ -104,14 +106,19 @@ class Health:
         return attrs.asdict(self)
 
 
-def health_of(view: ClusterView, can_stop: Selection | None = None, state: ClusterState | None = None) -> Health:
+def health_of(
+    view: ClusterView,
+    can_stop: Selection | None = None,
+    state: ClusterState | None = None,
+    caller: CallerCertificate | None = None,
+) -> Health:
     """Return the cluster's health and, if ``can_stop`` is given, whether those hosts can be stopped now.
 
     Stuck splits and shards that should be split are reported only if ``state`` is given; see ``needs_planner_state``.
     """
     stop = None if can_stop is None else check_stop(view, can_stop)
     if not view.hosts or not view.shards:
-        return Health("unavailable", (_cluster_unreachable(view),), stop)
+        return Health("unavailable", (_cluster_unreachable(view), *_certificates(view, caller)), stop)
     contact = contact_of(view)
     if view.address_problem:
         # The cluster may well be healthy, so do not report a lost quorum and advise a forced recovery.
@@ -120,7 +127,7 @@ def health_of(view: ClusterView, can_stop: Selection | None = None, state: Clust
         findings = [*_leaderless(view.shards, contact), *_unreachable(view, contact), *_replicas(view, contact)]
         findings += [*_stale_learners(view), *_failed_links(view), *_few_voters(view)]
     findings += [finding for reply in view.processes for finding in _of_process(reply)]
-    findings += [*conflict_findings(view), *domain_warnings(view)]
+    findings += [*conflict_findings(view), *domain_warnings(view), *_certificates(view, caller)]
     findings += _stuck_transactions(view, contact)
     if state is not None and not view.address_problem:
         findings += [*_stuck_split(view, state, contact), *_cancelled_splits(state), *_dominant_shard(state)]
@@ -406,6 +413,13 @@ def _of_process(reply: StatusReply) -> Iterator[Finding]:
     elif dict(reply.counters).get("certificate_warning"):
         reason = f"the certificate of {name} expires soon or failed to reload; its log says why"
         yield _finding("warning", "certificate", reason, hosts)
+
+
+def _certificates(view: ClusterView, caller: CallerCertificate | None) -> Iterator[Finding]:
+    if caller is not None and caller.warning:
+        yield _finding("warning", "certificate", f"{caller.name}: {caller.warning}")
+    for reason, hosts in outdated_lists(view.processes, caller):
+        yield _finding("warning", "revocation-list-outdated", reason, hosts)
 
 
 def _obstacles(view: ClusterView, stopping: set[HostId]) -> Iterator[Finding]:

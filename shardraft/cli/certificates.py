@@ -11,9 +11,10 @@ import click
 
 from shardraft.cli.common import json_flag, print_done, print_json
 from shardraft.cli.paths import UserPath
+from shardraft.errors import InvalidArgument
 from shardraft.reporting import EXIT_REFUSED
-from shardraft.tls.authority import CA_KEY, Authority
-from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of, joined_warnings
+from shardraft.tls.authority import CA_KEY, Authority, serial_text
+from shardraft.tls.credentials import CERTIFICATE, Credentials, date_of
 
 _DAYS = click.IntRange(1, 36_500)
 _FOLDER = UserPath(file_okay=False, path_type=Path)
@@ -33,7 +34,7 @@ _days_option = click.option(
 
 @click.group("certificates")
 def certificates_command() -> None:
-    """Create a CA and certificates for mutual TLS.
+    """Create and revoke certificates for mutual TLS.
 
     Each host and client gets a directory to pass to --certificates. Run the same command again to renew a certificate.
 
@@ -41,6 +42,7 @@ def certificates_command() -> None:
     shardraft certificates init
     shardraft certificates host 1 2 3
     shardraft certificates client shop --role write --prefix shop/
+    shardraft certificates revoke shop
     """
 
 
@@ -101,22 +103,86 @@ def client_command(name: str, role: str, prefix: str | None, serves: tuple[str, 
     )
 
 
+def _serial_of(text: str) -> int:
+    digits = re.sub(r"^(serial=)?(0x)?|[:\s]", "", text.lower())
+    if not re.fullmatch(r"[0-9a-f]+", digits) or not 0 < int(digits, 16) < 2**159:
+        raise click.UsageError(f"--serial: {text!r} is not a serial number of up to 40 hexadecimal digits")
+    return int(digits, 16)
+
+
+@certificates_command.command("revoke")
+@click.argument("targets", nargs=-1, metavar="[NAME|FILE]...")
+@click.option("--serial", "serials", multiple=True, metavar="HEX", help="A serial number to revoke; may be repeated.")
+@click.option("--keep-current", is_flag=True, help="For a NAME, revoke only the certificates before its last renewal.")
+@_folder_option
+@json_flag("Print the revoked certificates and the path of the list as JSON.")
+def revoke_command(
+    targets: tuple[str, ...], serials: tuple[str, ...], keep_current: bool, folder: Path, as_json: bool
+) -> None:
+    """Revoke certificates permanently, by adding them to the CA's list ca.crl.
+
+    A NAME, such as shop or host-2, means all certificates on record under that name. A FILE is one certificate, or its
+    directory. The list takes effect in each process within seconds after you copy it beside that process's ca.crt.
+
+    \b
+    shardraft certificates revoke shop
+    shardraft certificates revoke host-2 --keep-current
+    shardraft certificates revoke leaked/tls.crt
+    shardraft certificates revoke --serial 5A0C9E41D2
+    """
+    if not targets and not serials:
+        raise click.UsageError("give the NAME, the FILE or the --serial of a certificate")
+    chosen = [_serial_of(text) for text in serials]
+    authority = Authority(folder)
+    names = authority.issued()
+    unknown = [serial for serial in chosen if serial not in names]
+    for target in targets:
+        chosen += _serials_of(target, authority, names, keep_current)
+    path = authority.revoke(chosen)
+    for serial in unknown:
+        print(f"warning: the CA has no record of {serial_text(serial)}; check it for typing errors", file=sys.stderr)
+    revoked = [{"serial": serial_text(serial), "name": names.get(serial)} for serial in dict.fromkeys(chosen)]
+    if as_json:
+        print_json({"list": str(path), "revoked": revoked})
+        return
+    for each in revoked:
+        print_done(f"revoked {each['name'] or 'the certificate'} with serial number {each['serial']}")
+    print_done(f"copy {path} beside the ca.crt of every host, learner, gateway and client; then run shardraft health")
+
+
+def _serials_of(target: str, authority: Authority, names: dict[int, str], keep_current: bool) -> list[int]:
+    if target in names.values():
+        kept = authority.current_serial(target) if keep_current else None
+        if keep_current and kept is None:
+            raise InvalidArgument(f"{authority.folder / target} has no current certificate to keep: use --serial")
+        if serials := [serial for serial, name in names.items() if name == target and serial != kept]:
+            return serials
+        raise InvalidArgument(f"{target} has no earlier certificate on record: renew it first, or give a file")
+    path = Path(os.path.expanduser(target))
+    if not target or not path.exists():
+        raise InvalidArgument(f"{target!r} is neither a file nor the name of a certificate in {authority.folder}")
+    if keep_current:
+        raise click.UsageError(f"--keep-current needs a NAME, and {target} is a path")
+    return [authority.serial_of(path / CERTIFICATE if path.is_dir() else path)]
+
+
 @certificates_command.command("show")
 @click.argument("folder", type=_FOLDER, default="certificates", metavar="[DIR]")
 @json_flag("Print one JSON line per certificate.")
 def show_command(folder: Path, as_json: bool) -> int:
     """Show each certificate's role and expiry date.
 
-    The exit code is 1 if one expires soon or cannot be used. A host needs one that works in both directions.
+    The exit code is 1 if one expires soon, is revoked or cannot be used, or if a revocation list has a problem. A host
+    needs a certificate that works in both directions.
     """
     exit_code = 0
     for each in sorted(path.parent for path in folder.glob(f"[!.]*/{CERTIFICATE}")) or [folder]:
         credentials = Credentials(each)
         certificate = credentials.certificate
-        warning = joined_warnings(credentials.defect(), certificate.warning())
+        warning = credentials.warning(credentials.defect())
         if as_json:
-            name = str(certificate.principal)
-            print_json({"folder": str(each), "name": name, "ends": certificate.ends, "warning": warning or None})
+            fields = {"folder": str(each), "name": str(certificate.principal), "serial": certificate.serial}
+            print_json({**fields, "ends": certificate.ends, "warning": warning or None})
         else:
             print(_line_of(each))
         if warning:

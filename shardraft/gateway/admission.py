@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from shardraft.errors import InvalidArgument, PermissionDenied
-from shardraft.gateway.exchange import HttpRequest, Problem
+from shardraft.gateway.exchange import HttpRequest, Problem, Scope
 from shardraft.gateway.https import RefusalLog
 from shardraft.gateway.parameters import shown
 from shardraft.gateway.routes import Access, HttpRoute, Touches
@@ -79,13 +79,12 @@ class AdmissionPolicy:
             if b"text/html" in headers.get(b"accept", b"").lower() or (origin is None and b"referer" in headers):
                 raise Problem(415, "form", "forms are refused: send this request without the header Content-Type")
 
+    def record_refusal(self, scope: Scope, reason: str) -> None:
+        self.refusals.record(scope.get("client"), reason, scope.get(TLS_SESSION))
+
     def _authorize(self, request: HttpRequest, route: HttpRoute, body_keys: Sequence[bytes]) -> None:
         if self.credentials is not None and route.path not in _WITHOUT_CERTIFICATE:
-            try:
-                self._check_role(request, route, body_keys)
-            except PermissionDenied as error:
-                self.refusals.record(request.scope.get("client"), str(error))
-                raise
+            self._check_role(request, route, body_keys)
 
     def _check_role(self, request: HttpRequest, route: HttpRoute, body_keys: Sequence[bytes]) -> None:
         session: TlsSession | None = request.scope.get(TLS_SESSION)

@@ -9,7 +9,7 @@ from urllib.parse import quote, unquote
 import anyio
 from anyio.lowlevel import RunVar
 
-from shardraft.errors import ShardraftError, Unavailable
+from shardraft.errors import PermissionDenied, ShardraftError, Unavailable
 from shardraft.gateway.admission import AdmissionPolicy
 from shardraft.gateway.exchange import (
     Backend,
@@ -80,8 +80,8 @@ class Gateway:
     def router(self) -> SharedRouter:
         """The gateway's own router, which the program may use too."""
         if self._router is None:
-            folder: Certificates = False if self.policy.credentials is None else self.policy.credentials.folder
-            router = open_router(self._endpoints, timeout_seconds=self._timeout_seconds, certificates=folder)
+            own: Certificates = self.policy.credentials or False
+            router = open_router(self._endpoints, timeout_seconds=self._timeout_seconds, certificates=own)
             router.prefer(self._near)
             self._router = router
         return self._router
@@ -103,7 +103,9 @@ class Gateway:
         if backend is None:
             listings = anyio.Semaphore(self.limits.listings_max)
             survey = SharedSurvey(self.router, self.policy.credentials)
-            backend = Backend(self.router, self._near, self.limits, self.usage, listings, survey)
+            backend = Backend(
+                self.router, self._near, self.limits, self.usage, listings, survey, self.policy.credentials
+            )
             self._backends.set(backend)
             self._is_stopping = False
         return backend
@@ -135,7 +137,7 @@ class Gateway:
         except Problem as problem:
             # Do not log a 502: it means that a host is down, which the gateway's router already reports.
             if problem.status != 502:
-                self.policy.refusals.record(scope.get("client"), str(problem))
+                self.policy.record_refusal(scope, str(problem))
             await refuse_websocket(scope, send, problem)
 
     async def _serve(self, request: HttpRequest) -> None:
@@ -153,6 +155,8 @@ class Gateway:
         except CallerDisconnected:
             return
         except ShardraftError as error:
+            if isinstance(error, PermissionDenied):
+                self.policy.record_refusal(request.scope, str(error))
             refusal = Problem.of(error).response
         except Problem as problem:
             refusal = problem.response

@@ -17,6 +17,7 @@ import attrs
 from shardraft.errors import Conflict, ErrorCode, Overloaded, ShardraftError, TooLarge, TooStale
 from shardraft.gateway.limits import PIECE_BYTES, GatewayLimits, Usage
 from shardraft.gateway.ui.survey import SharedSurvey
+from shardraft.tls.credentials import Credentials
 from shardraft.tls.roles import Principal
 from shardraft_router import Router
 
@@ -122,6 +123,7 @@ class Backend:
     usage: Usage
     listings: anyio.Semaphore
     survey: SharedSurvey
+    credentials: Credentials | None = None
 
 
 class HttpRequest:

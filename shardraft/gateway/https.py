@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from shardraft.reporting import shown
 from shardraft.tls.credentials import Credentials
-from shardraft.tls.session import TlsSession, begins_tls
+from shardraft.tls.session import NO_HOLDER, TlsSession, begins_tls
 
 LOGGED_PER_MINUTE_MAX: Final = 30
 """The maximum number of refused callers logged per minute. Further callers still get their error response."""
@@ -22,19 +22,27 @@ class RefusalLog:
     """A rate-limited log of refused callers and the reasons."""
 
     def __init__(self) -> None:
-        self._minute = self._count = 0
+        self._minute = self._count = self._suppressed = 0
 
-    def record(self, caller: tuple[str, int] | None, reason: str) -> None:
+    def record(self, caller: tuple[str, int] | None, reason: str, session: TlsSession | None = None) -> None:
         minute = int(time.monotonic() / 60)
         self._minute, self._count = minute, self._count + 1 if minute == self._minute else 1
-        if self._count <= LOGGED_PER_MINUTE_MAX:
-            fields = {"remote": caller[0] if caller else "", "reason": reason}
-            # Standard logging prints the message. Our own formatters print the event and its fields instead.
-            extra = {"event": "caller-refused", "fields": fields}
-            remote = fields["remote"] or "an unknown address"
-            logging.getLogger("shardraft").warning(
-                "refused a caller at %s: %s", remote, shown(reason.encode(errors="replace")), extra=extra
-            )
+        if self._count > LOGGED_PER_MINUTE_MAX:
+            self._suppressed += 1
+            return
+        name, serial = NO_HOLDER if session is None else session.holder
+        remote = caller[0] if caller else ""
+        fields: dict[str, object] = {"remote": remote, "reason": reason, "name": name, "serial": serial}
+        if self._suppressed:
+            fields["suppressed"], self._suppressed = self._suppressed, 0
+        # Standard logging prints the message. Our own formatters print the event and its fields instead.
+        logging.getLogger("shardraft").warning(
+            "refused %s at %s: %s",
+            repr(name) if name else "a caller",
+            remote or "an unknown address",
+            shown(reason.encode(errors="replace")),
+            extra={"event": "caller-refused", "fields": fields},
+        )
 
 
 class TlsTransport:

@@ -51,8 +51,9 @@ COUNTERS: Final = {
 }
 """The help text of each named counter in a status reply (``host.counters``)."""
 TLS_GAUGES: Final = {
-    "certificate_end_timestamp_seconds": "When the certificate of this process expires.",
-    "certificate_warning": "1 if the certificate expires soon, cannot be used or failed to reload.",
+    "certificate_end_timestamp_seconds": "When the certificate of this process, or a CA in its chain, expires.",
+    "certificate_warning": "1 if the chain expires soon, or the certificate or a revocation list has a problem.",
+    "revocation_list_timestamp_seconds": "When the newest revocation list of this process was issued; 0 without one.",
     "plain_connections": "Connections to this process without TLS.",
     "tls_required": "1 if this process refuses connections without TLS.",
 }
@@ -227,6 +228,10 @@ def _of_gateway(backend: Backend) -> Iterator[Metric]:
         ("router_writes_retried_total", "Writes that this gateway had to send again.", backend.router.writes_retried),
     ):
         yield _family(name, text, {(): value})
+    if backend.credentials is not None:
+        for name, gauge in backend.credentials.gauges().items():
+            if name in TLS_GAUGES:
+                yield _family(f"gateway_{name}", TLS_GAUGES[name], {(): gauge})
     bounds = [*map(str, DURATION_BOUNDS_SECONDS), "+Inf"]
     yield HistogramMetricFamily(
         "shardraft_http_request_duration_seconds",

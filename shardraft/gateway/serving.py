@@ -35,7 +35,7 @@ STOP_SECONDS_MAX: Final = 3
 """How long a stopping gateway waits for requests in flight."""
 _EXIT_STARTUP_FAILED: Final = 3
 _LINGER_SECONDS: Final = 1.0
-_TICKS_PER_POLL: Final = 50
+_TICKS_PER_POLL: Final = 10
 """The interval at which certificates are reloaded and checked, in uvicorn ticks (ten per second)."""
 _TICKS_PER_PING: Final = 150
 _ROOT: Final = re.compile(rb"(?:/[\w~-][\w.~-]*)+")
@@ -319,7 +319,7 @@ class TlsProtocol(BoundedProtocol):
         try:
             plain = self._tls.open(data)
         except ProtocolError as error:
-            self._policy.refusals.record(self.client, str(error))
+            self._policy.refusals.record(self.client, str(error), self._tls.session)
             self._refuse(Problem(403, "permission_denied", str(error)))
         else:
             super().data_received(plain)
@@ -330,7 +330,7 @@ class TlsProtocol(BoundedProtocol):
 
     def end_if_outdated(self) -> None:
         if self._tls.session is not None and (reason := self._tls.session.why_outdated()):
-            self._policy.refusals.record(self.client, reason)
+            self._policy.refusals.record(self.client, reason, self._tls.session)
             self.transport.abort()
 
 

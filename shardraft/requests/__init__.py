@@ -12,6 +12,7 @@ remaining milliseconds, never as a time of day. Keys are routing keys unless sta
 - ``placement``: host reports, and the steps of the placement coordinator.
 - ``splits``: measuring and splitting shards.
 - ``recovery``: backups and forced recovery.
+- ``revocation_gauges``: the versions of revocation lists in a status reply.
 - ``kinds``: ``RequestKind``, which declares a request with its reply and the permission that it needs.
 - ``table``: the table of all declared requests.
 - ``error_texts``: error messages that are part of the wire format.

@@ -41,6 +41,7 @@ The network:
 - ``moved_peers``: finds and verifies the new addresses of peers.
 - ``restored_addresses``: chooses between a backup's addresses and those of ``--peer``.
 - ``placement``: sends the placement coordinator's requests.
+- ``audit``: logs who requests administrative changes and backups.
 - ``certificates``: checks and reloads the process's certificates.
 
 Logging:

@@ -297,7 +297,7 @@ def run(options: ServerOptions) -> int:
     sys.setswitchinterval(_SWITCH_SECONDS)
     telemetry = Telemetry(options.host)
     try:
-        check_certificates(options)
+        options = attrs.evolve(options, http_credentials=check_certificates(options))
         check_listen_address(options.listen.host, insecure=options.may_listen_anywhere)
         if options.http is not None:
             check_listen_address(options.http.host, insecure=options.may_listen_anywhere)

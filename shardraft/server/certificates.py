@@ -3,36 +3,52 @@
 from __future__ import annotations
 
 import time
-from typing import Final
+from collections.abc import Callable
 
 from shardraft.errors import InvalidArgument
+from shardraft.requests.revocation_gauges import OF_GATEWAY
 from shardraft.server.options import ServerOptions
 from shardraft.server.telemetry import Telemetry
-from shardraft.tls.credentials import Credentials, date_of, joined_warnings
-
-WARNING_REPEATS_SECONDS: Final = 3600
+from shardraft.tls.credentials import WARNING_REPEATS_SECONDS, Credentials, date_of, joined_warnings
 
 
-def check_certificates(options: ServerOptions) -> None:
-    """Raise ``InvalidArgument`` if the certificate is not this process's, or the gateway lacks a client certificate."""
+def check_certificates(options: ServerOptions) -> Credentials | None:
+    """Raise ``InvalidArgument`` if the certificate is not this process's, or the gateway lacks a client certificate.
+
+    Returns the gateway's credentials, if it uses any.
+    """
     if options.credentials is None:
-        return
+        return None
     principal, role = options.credentials.certificate.principal, "learner" if options.parents else "host"
     if (principal.role, principal.host) != (role, options.host):
         raise InvalidArgument(f"--certificates: the certificate {principal} is not that of {role} {options.host}")
-    if options.http is not None and options.dialing is not None:
-        folder = options.http_certificates
-        if folder is None or Credentials(folder).certificate.principal.host:
-            raise InvalidArgument(
-                "with TLS, --http needs a client's certificate in --http-certificates: "
-                "shardraft certificates client gateway --role write --serves ADDRESS"
-            )
+    if options.http is None or options.dialing is None:
+        return None
+    gateway = None if options.http_certificates is None else Credentials(options.http_certificates)
+    if gateway is None or gateway.certificate.principal.host:
+        raise InvalidArgument(
+            "with TLS, --http needs a client's certificate in --http-certificates: "
+            "shardraft certificates client gateway --role write --serves ADDRESS"
+        )
+    return gateway
 
 
 class CertificateWatch:
-    """Reloads changed certificate files, and logs warnings about them."""
+    """Reloads changed certificate files, and logs warnings about them.
 
-    def __init__(self, credentials: Credentials, telemetry: Telemetry) -> None:
+    The files of ``gateway`` are watched too, because the process's HTTP gateway sends no status of its own.
+    """
+
+    def __init__(
+        self,
+        credentials: Credentials,
+        telemetry: Telemetry,
+        gateway: Credentials | None,
+        on_new_lists: Callable[[], None],
+    ) -> None:
+        self._on_new_lists = on_new_lists
+        self._gateway = gateway
+        self._lists: object = None
         self._credentials = credentials
         self._telemetry = telemetry
         self._context: object = None
@@ -46,7 +62,7 @@ class CertificateWatch:
         self._credentials.refresh()
         self.warning = ""
         if not self._credentials.fault:
-            self._context = None
+            self._context = self._lists = None
         self.poll(plain_connections)
 
     def poll(self, plain_connections: int) -> dict[str, int]:
@@ -60,13 +76,26 @@ class CertificateWatch:
             self._context = credentials.accepting
             name, ends = str(certificate.principal), date_of(certificate.ends)
             self._telemetry.log("certificates-loaded", name=name, ends=ends, trusted_cas=len(credentials.trusted))
-        warning = joined_warnings(credentials.fault, self._defect, certificate.warning())
+        self._apply_new_lists()
+        own = credentials.warning(self._defect)
+        gauges = credentials.gauges() | {"certificate_warning": int(bool(own)), "plain_connections": plain_connections}
+        of_gateway = ""
+        if self._gateway is not None:
+            self._gateway.refresh()
+            of_gateway = self._gateway.warning()
+            gauges |= {OF_GATEWAY + name: value for name, value in self._gateway.gauges().items()}
+        warning = joined_warnings(own, of_gateway and f"its gateway: {of_gateway}")
         if warning and (warning != self.warning or time.monotonic() > self._warned + WARNING_REPEATS_SECONDS):
             self._warned = time.monotonic()
             self._telemetry.warn("certificate-warning", reason=warning)
         self.warning = warning
-        return {
-            "certificate_end_timestamp_seconds": certificate.ends,
-            "certificate_warning": int(bool(warning)),
-            "plain_connections": plain_connections,
-        }
+        return gauges
+
+    def _apply_new_lists(self) -> None:
+        revocations = self._credentials.revocations
+        if revocations.lists != self._lists:
+            self._on_new_lists()
+            for each in revocations.current():
+                ca, issued, revoked = each.authority.common_name, date_of(each.issued), len(each.serials)
+                self._telemetry.log("revocation-list-loaded", ca=ca, number=each.number, issued=issued, revoked=revoked)
+        self._lists = revocations.lists

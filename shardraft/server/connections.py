@@ -26,6 +26,7 @@ from shardraft.host.turn import FenceHosts
 from shardraft.levels import KEEPALIVE_LEVEL
 from shardraft.requests import AddressRequest, ClientRequest, ErrorReply, StatusRequest
 from shardraft.requests.kinds import Right
+from shardraft.server.audit import UNAUDITED, ConnectionAudit
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import ClientIntake, Gate, LinkIntake, PeerIntake
 from shardraft.server.joining import AddressChecks, Refuse
@@ -245,28 +246,31 @@ class Connections:
         def check(request: AddressRequest) -> None:
             self._address_checks.begin(request, number, refuse)
 
-        def permits(principal: Principal, request: ClientRequest) -> bool:
+        def is_authorized(principal: Principal, request: ClientRequest) -> bool:
             shard_map = self._host.addresses.shard_map if principal.prefix else None
             try:
                 principal.check_request(request, None if shard_map is None else shard_map.partitioning.slot_bytes)
             except ShardraftError as error:
-                self._record(RequestDenied(connection.remote, str(error)))
+                self._record(RequestDenied(connection.remote, str(error), *connection.holder))
                 refuse(request.request_id, error)
                 return False
             return True
 
-        def permits_early(request: ClientRequest) -> bool:
-            if connection.tls is not None and not permits(connection.tls.principal, request):
+        def guard(request: ClientRequest) -> bool:
+            if principal is not None and not is_authorized(principal, request):
                 return False
-            return self._permits_early_client(connection, hello, request, refuse)
+            if is_early and not self._permits_early_client(connection, hello, request, refuse):
+                return False
+            if type(request) not in UNAUDITED:
+                audit.log(request)
+            return True
 
-        guard: Callable[[ClientRequest], bool] | None = permits_early
+        audit = ConnectionAudit(connection, hello, lambda: self._host.addresses.shard_map, self._record)
+        principal = None if connection.tls is None else connection.tls.principal
+        is_early = self._guard.is_pending
         permitted: frozenset[type] = frozenset()
-        if not self._guard.is_pending:
-            guard = None
-            if connection.tls is not None:
-                principal = connection.tls.principal
-                guard, permitted = partial(permits, principal), principal.always_permitted()
+        if not is_early:
+            permitted = UNAUDITED if principal is None else principal.always_permitted()
         intake = ClientIntake(self._inbox.put, number, self.gate, refuse, check, guard, permitted)
         await connection.serve_frames(intake.take, self._inbox.clients)
 

@@ -30,6 +30,7 @@ from shardraft.raft.ready import (
     Truncated,
 )
 from shardraft.transport.log_events import (
+    AdminRequested,
     ClientCertificateEnds,
     ConnectFailed,
     ConnectionRefused,
@@ -62,6 +63,7 @@ EVENT_NAMES: Final[dict[type, str]] = {
     ConnectionRefused: "connection-refused",
     HandlerFailed: "handler-failed",
     ConnectFailed: "connect-failed",
+    AdminRequested: "admin-request",
     RequestDenied: "request-denied",
     ClientCertificateEnds: "client-certificate-ends",
 }

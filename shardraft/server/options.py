@@ -65,6 +65,8 @@ class ServerOptions:
     "allow" and "prefer" accept both TLS and plain connections. "allow" dials without TLS, and the other two with it.
     """
     http_certificates: Path | None = None
+    http_credentials: Credentials | None = attrs.field(default=None, kw_only=True)
+    """Loaded from ``http_certificates`` at the start, so that the status can report on the gateway's files."""
     log_level: str = "info"
     log_format: str = "text"
     level_hold: int = LEVEL_NOT_HELD

@@ -132,7 +132,9 @@ class PlacementDriver:
             return b""
 
         async def ask(connection: Connection) -> bytes:
-            hello = Hello(role=Role.CLIENT, cluster_id=shard_map.cluster_id, founding_id=self._founding_id())
+            hello = Hello(
+                role=Role.CLIENT, host=self._host.host, cluster_id=shard_map.cluster_id, founding_id=self._founding_id()
+            )
             if (await shake_hands_as_client(connection, hello)).host != host:
                 return b""  # Another host has taken over the address.
             connection.send(encode_request(request))

@@ -120,8 +120,12 @@ class Running:
         )
         self._driver.on_fence = self._connections.fence
         self._listener = self._make_listener()
-        self._certificates = None if options.credentials is None else CertificateWatch(options.credentials, telemetry)
+        self._certificates = self._watch_certificates()
         self._links = trio.CancelScope()
+
+    def _watch_certificates(self) -> CertificateWatch | None:
+        own, gateway = self._options.credentials, self._options.http_credentials
+        return None if own is None else CertificateWatch(own, self._telemetry, gateway, self._listener.end_outdated)
 
     def _make_connections(self, recovered: Recovered) -> None:
         options, config = self._options, self._options.config

@@ -29,7 +29,13 @@ from shardraft.platform.standard_error import DroppingStream
 from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
 from shardraft.reporting import escape_controls
 from shardraft.server.event_names import EVENT_NAMES
-from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed, TransportLogEvent
+from shardraft.transport.log_events import (
+    AdminRequested,
+    ConnectFailed,
+    ConnectionRefused,
+    HandlerFailed,
+    TransportLogEvent,
+)
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Membership, ReplicaId, ShardId
 
 RATE_LIMIT_LINES_MAX: Final = 20
@@ -179,6 +185,8 @@ class Telemetry:
             if self._may_log(event):
                 fields = {"fields": {"host": self._host, "remote": log_event.remote}}
                 self._logger.error(event, exc_info=log_event.error, extra=fields)
+        elif isinstance(log_event, AdminRequested):  # The audit trail must be complete, so it has no rate limit.
+            self.log(event, logging.INFO, **_fields_of(log_event))
         elif self._is_repeated(log_event):
             self.log(event, logging.DEBUG, **_fields_of(log_event))
         else:

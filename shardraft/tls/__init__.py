@@ -8,7 +8,10 @@ Start reading at ``roles`` for authorization, or at ``session`` for encryption.
 - ``roles``: the identity in a certificate, and the rights of each role.
 - ``session``: one side of a TLS connection.
 - ``credentials``: loads and reloads a directory of certificates.
+- ``chain``: a certificate's issuers, and their dates.
+- ``revocation``: keeps the newest revocation list of each CA.
+- ``crl_format``: decodes and verifies revocation lists.
 - ``standard_context``: an ``SSLContext`` that other libraries cannot make trust the system's CAs.
 - ``self_check``: tests a process's own certificate in both directions.
-- ``authority``: creates a CA and issues certificates.
+- ``authority``: creates a CA, and issues and revokes certificates.
 """

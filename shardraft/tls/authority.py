@@ -1,12 +1,13 @@
-"""A cluster's own CA. Only this module needs ``cryptography``, and no host, router or gateway imports it."""
+"""A cluster's own CA. No host, router or gateway imports this module, because ``cryptography`` is slow to import."""
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
 import secrets
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
@@ -14,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -21,10 +23,14 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from shardraft.errors import Conflict, InvalidArgument
 from shardraft.platform.files import sync
 from shardraft.tls.credentials import CERTIFICATE, KEY, TRUSTED
+from shardraft.tls.crl_format import decode_lists
+from shardraft.tls.revocation import REVOKED
 from shardraft.tls.roles import CLUSTER_NAME, Principal
 from shardraft.types import NO_HOST, HostId
 
 CA_KEY: Final = "ca.key"
+ISSUED: Final = "issued.txt"
+"""The serial number and name of each issued certificate, because a renewal overwrites the previous certificate."""
 _SKEW: Final = timedelta(hours=1)
 """Certificates are backdated by this much, to tolerate clocks that are behind."""
 _PEM: Final = serialization.Encoding.PEM
@@ -47,7 +53,7 @@ class Authority:
         clusters = own[0].subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME) if own else []
         if not clusters or not isinstance(key, ec.EllipticCurvePrivateKey):
             raise InvalidArgument(f"{CA_KEY} and {TRUSTED} in {folder} were not made by shardraft certificates init")
-        self._key, self._name = key, own[0].subject
+        self._key, self._name, self._certificate = key, own[0].subject, own[0]
         self.cluster = str(clusters[0].value)
 
     @classmethod
@@ -103,10 +109,119 @@ class Authority:
             .sign(self._key, hashes.SHA256())
         )
         folder = self.folder / name
+        self._record(name, certificate.serial_number)
         _write(folder / TRUSTED, self._trusted, 0o644)
+        if (self.folder / REVOKED).exists():
+            _write(folder / REVOKED, (self.folder / REVOKED).read_bytes(), 0o644)
         _write(folder / KEY, _pem_of(key), 0o600)
         _write(folder / CERTIFICATE, certificate.public_bytes(_PEM), 0o644)
         return folder
+
+    def issued(self) -> dict[int, str]:
+        """Return the name for each known serial number: those on record, and those in the subdirectories."""
+        current = {self.current_serial(folder.name): folder.name for folder in self._holders()}
+        return self._recorded() | {serial: name for serial, name in current.items() if serial is not None}
+
+    def current_serial(self, name: str) -> int | None:
+        """Return the serial number of the certificate in the subdirectory ``name``, if this CA has issued it."""
+        with suppress(FileNotFoundError, InvalidArgument):
+            return self.serial_of(self.folder / name / CERTIFICATE)
+        return None
+
+    def serial_of(self, path: Path) -> int:
+        """Return the serial number in a certificate file. Raises ``InvalidArgument`` unless this CA has issued it."""
+        data = path.read_bytes()
+        try:
+            load = x509.load_pem_x509_certificate if b"-----BEGIN" in data else x509.load_der_x509_certificate
+            certificate = load(data)
+        except ValueError:
+            raise InvalidArgument(f"{path} is not a certificate in PEM or DER") from None
+        if certificate.subject == self._name:
+            raise InvalidArgument(f"{path} is the CA's own certificate: to replace it, rotate the CA")
+        try:
+            certificate.verify_directly_issued_by(self._certificate)
+        except (ValueError, TypeError, InvalidSignature):
+            raise InvalidArgument(f"{path} was not issued by the CA in {self.folder}") from None
+        return certificate.serial_number
+
+    def revoke(self, serials: Iterable[int]) -> Path:
+        """Add ``serials`` to the CA's revocation list, copy the list into the subdirectories, and return its path."""
+        with (self.folder / CA_KEY).open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # Concurrent commands would lose each other's entries.
+            holders = [each for each in self._holders() if self.current_serial(each.name) is not None]
+            stored = {folder: _lists_in(folder) for folder in (self.folder, *holders)}
+            # The copies count too, so that the loss of the CA's own file readmits nobody.
+            own = [crl for lists in stored.values() for crl in lists if crl.issuer == self._name]
+            for folder, lists in stored.items():
+                if any(
+                    crl.issuer == self._name and not crl.is_signature_valid(self._key.public_key()) for crl in lists
+                ):
+                    raise InvalidArgument(f"{folder / REVOKED} has an invalid signature: restore it from a copy")
+            latest = self._next_list(own, serials)
+            for folder, lists in stored.items():
+                kept = [latest, *(crl for crl in lists if crl.issuer != self._name)]
+                _write(folder / REVOKED, b"".join(crl.public_bytes(_PEM) for crl in kept), 0o644)
+        return self.folder / REVOKED
+
+    def _next_list(
+        self, earlier: Sequence[x509.CertificateRevocationList], serials: Iterable[int]
+    ) -> x509.CertificateRevocationList:
+        now = datetime.now(UTC)
+        dates = {entry.serial_number: entry.revocation_date_utc for crl in earlier for entry in crl}
+        numbers = {
+            each.value.crl_number: crl
+            for crl in earlier
+            for each in crl.extensions
+            if isinstance(each.value, x509.CRLNumber)
+        }
+        dates = dict.fromkeys(serials, now) | dates
+        number = max(numbers, default=0)
+        if numbers and len(numbers[number]) == len(dates):
+            return numbers[number]  # A new number would make all distributed copies look outdated.
+        entries = [x509.RevokedCertificateBuilder(serial, date).build() for serial, date in sorted(dates.items())]
+        # The list is valid as long as the CA, whose key is kept offline and cannot sign on a schedule.
+        ends = max(now, self._certificate.not_valid_after_utc)
+        return (
+            x509.CertificateRevocationListBuilder(revoked_certificates=entries)
+            .issuer_name(self._name)
+            .last_update(now)
+            .next_update(ends)
+            .add_extension(x509.CRLNumber(number + 1), critical=False)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
+            .sign(self._key, hashes.SHA256())
+        )
+
+    def _holders(self) -> list[Path]:
+        return sorted(path.parent for path in self.folder.glob(f"[!.]*/{CERTIFICATE}"))
+
+    def _recorded(self) -> dict[int, str]:
+        path = self.folder / ISSUED
+        text = path.read_text("utf-8-sig", "replace") if path.exists() else ""
+        return {int(serial, 16): name for serial, name in re.findall(r"^([0-9A-F]+) (\S+)", text, re.MULTILINE)}
+
+    def _record(self, name: str, serial: int) -> None:
+        """Record ``serial``, and that of the certificate that it replaces, which may predate the record."""
+        recorded = self._recorded()
+        with (self.folder / ISSUED).open("a", encoding="utf-8") as file:
+            for each in (self.current_serial(name), serial):
+                if each is not None and each not in recorded:
+                    file.write(f"{serial_text(each)} {name}\n")
+            file.flush()
+            sync(file.fileno())
+
+
+def serial_text(serial: int) -> str:
+    """Format a serial number as OpenSSL and the log do."""
+    return serial.to_bytes((serial.bit_length() + 7) // 8).hex().upper()
+
+
+def _lists_in(folder: Path) -> list[x509.CertificateRevocationList]:
+    try:
+        return decode_lists((folder / REVOKED).read_bytes())
+    except FileNotFoundError:
+        return []
+    except InvalidArgument:
+        raise InvalidArgument(f"{folder / REVOKED} is damaged: restore it from a copy") from None
 
 
 def _name(cluster: str, name: str) -> x509.Name:

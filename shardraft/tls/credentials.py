@@ -1,4 +1,4 @@
-"""Loads a directory with a certificate, its key and the trusted CAs, and reloads it when the files change."""
+"""Loads a directory with a certificate, its key, the trusted CAs and their revocation lists, and reloads changes."""
 
 from __future__ import annotations
 
@@ -13,6 +13,10 @@ from typing import Any, Final, NoReturn
 import attrs
 
 from shardraft.errors import InvalidArgument
+from shardraft.requests.revocation_gauges import version_gauges
+from shardraft.tls.chain import ChainMember, appended_authorities, authorities_of, own_chain
+from shardraft.tls.chain import date_of as date_of
+from shardraft.tls.revocation import REVOKED, Revocations
 from shardraft.tls.roles import Principal
 from shardraft.tls.self_check import handshake_defect
 from shardraft.tls.standard_context import StandardContext
@@ -23,8 +27,8 @@ KEY: Final = "tls.key"
 """These file names match those of a Kubernetes TLS secret, so that a secret can be mounted directly."""
 HOST_PROTOCOL: Final = "shardraft-host"
 """The ALPN protocol that hosts and learners offer to get priority for their handshakes. It grants no rights."""
-WARNING_SECONDS: Final = 30 * 86_400
-"""How long before a certificate expires to warn about it, but at most a fifth of its lifetime."""
+WARNING_REPEATS_SECONDS: Final = 3600
+"""How often an unchanged warning is logged again."""
 RECHECK_SECONDS: Final = 1.0
 """How often unchanged files with a rejected certificate are tested again, since the test costs a handshake."""
 RENEWAL_SECONDS_MAX: Final = 2.0
@@ -32,10 +36,6 @@ RENEWAL_SECONDS_MAX: Final = 2.0
 _RENEWAL_POLL_SECONDS: Final = 0.05
 _IGNORE_DATES: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME."""
-
-
-def date_of(seconds: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))
 
 
 def joined_warnings(*warnings: str) -> str:
@@ -51,33 +51,37 @@ class Certificate:
     begins: int
     ends: int
     names: tuple[str, ...]
-    common_name: str = ""
-    """Identifies the holder to operators, and grants no rights. An outside CA may put any text here, or none."""
-    serial: str = ""
-    """The serial number in hexadecimal, as OpenSSL prints it."""
+    chain: tuple[ChainMember, ...]
+    """The certificate itself, followed by its issuers. ``ends`` is the earliest expiry among them."""
 
     @classmethod
-    def of(cls, decoded: Mapping[str, Any]) -> Certificate:
+    def of(cls, decoded: Mapping[str, Any], chain: tuple[ChainMember, ...]) -> Certificate:
         """Convert the result of ``getpeercert``. Raises ``InvalidArgument`` if the certificate names no role."""
         names = decoded.get("subjectAltName", ())
         return cls(
             Principal.named(name for kind, name in names if kind == "URI"),
-            ssl.cert_time_to_seconds(decoded["notBefore"]),
-            ssl.cert_time_to_seconds(decoded["notAfter"]),
+            chain[0].begins,
+            min(member.ends for member in chain),
             tuple(name for kind, name in names if kind == "DNS"),
-            {kind: text for part in decoded.get("subject", ()) for kind, text in part}.get("commonName", ""),
-            decoded.get("serialNumber", ""),
+            chain,
         )
 
+    @property
+    def common_name(self) -> str:
+        """Identifies the holder to operators, and grants no rights. An outside CA may put any text here, or none."""
+        return self.chain[0].common_name
+
+    @property
+    def serial(self) -> str:
+        """The serial number in hexadecimal, as OpenSSL prints it."""
+        return self.chain[0].serial
+
     def warning(self) -> str:
-        """Return a warning if the certificate is not yet valid, has expired or expires soon, or else ""."""
-        now, subject = time.time(), f"the certificate {self.principal}"
-        if now < self.begins:
-            return f"{subject} is not yet valid: it begins on {date_of(self.begins)}"
-        if now > self.ends:
-            return f"{subject} has expired, on {date_of(self.ends)}"
-        if self.ends - now < min(WARNING_SECONDS, (self.ends - self.begins) / 5):
-            return f"{subject} expires on {date_of(self.ends)}: renew it"
+        """Return a warning if the certificate or an issuer is not yet valid, has expired or expires soon; else ""."""
+        for member in sorted(self.chain, key=lambda each: each.ends):
+            if problem := member.date_warning():
+                issuer = "" if member is self.chain[0] else f"the CA {member.label} of "
+                return f"{issuer}the certificate {self.principal} {problem}"
         return ""
 
 
@@ -91,17 +95,25 @@ class Credentials:
         self.folder = folder.absolute()
         self.fault = ""
         """Why the last reload failed, as it may during a renewal, or "". The previously loaded files stay in use."""
-        self._for_http = for_http
+        self.for_http = for_http
+        self.revocations = Revocations(self.folder)
         self._recheck_at = 0.0
         for retries_left in reversed(range(round(RENEWAL_SECONDS_MAX / _RENEWAL_POLL_SECONDS) + 1)):
             self._stamp = self._stamp_now()
             try:
                 self._load(None)
+                self.revocations.refresh(self._authorities)
+                if self.revocations.fault:
+                    raise InvalidArgument(self.revocations.fault)
                 return
             except InvalidArgument:
                 if not retries_left or not self._has_just_changed():
                     raise
             time.sleep(_RENEWAL_POLL_SECONDS)
+
+    def __fspath__(self) -> str:
+        """Lets a gateway pass its credentials to ``open_router``, so that both use the same revocation lists."""
+        return str(self.folder)
 
     def refresh(self) -> None:
         stamp = self._stamp_now()
@@ -112,6 +124,31 @@ class Credentials:
                 self.fault = ""
             except InvalidArgument as error:
                 self.fault = str(error)
+        self.revocations.refresh(self._authorities)
+
+    def warning(self, defect: str = "") -> str:
+        """Return all problems of the files as of the last ``refresh``, or "". The costly ``defect`` is passed in."""
+        revoked = self.revocations.why_revoked(self.certificate.chain)
+        return joined_warnings(
+            self.fault,
+            defect,
+            revoked and f"the certificate {self.certificate.principal} {revoked}",
+            self.certificate.warning(),
+            *self.revocations.warnings(),
+            f"a revocation list in {TRUSTED} has no effect: move it to {REVOKED}" if self._has_misplaced_list else "",
+        )
+
+    def gauges(self) -> dict[str, int]:
+        """Return the gauges from which the metrics and the health verdict are derived."""
+        lists = self.revocations.current()
+        gauges = {
+            "certificate_end_timestamp_seconds": self.certificate.ends,
+            "certificate_warning": int(bool(self.warning())),
+            "revocation_list_timestamp_seconds": max([0, *(each.issued for each in lists)]),
+        }
+        for each in lists:
+            gauges |= version_gauges(each.authority_id, each.number or 0, each.issued)
+        return gauges
 
     def defect(self) -> str:
         """Return why the loaded certificate cannot be used, or "". A host's must both open and accept connections."""
@@ -127,7 +164,7 @@ class Credentials:
         return defect and f"the certificate {self.certificate.principal} {defect}"
 
     def _has_just_changed(self) -> bool:
-        for name in (TRUSTED, CERTIFICATE, KEY):
+        for name in (TRUSTED, CERTIFICATE, KEY, REVOKED):
             with suppress(OSError):
                 if abs(time.time() - (self.folder / name).stat().st_ctime) < RENEWAL_SECONDS_MAX:
                     return True
@@ -146,7 +183,9 @@ class Credentials:
                 (self.folder / name).open("rb").close()  # OpenSSL's error would not name the unreadable file.
             dialing, accepting = self._context(ssl.PROTOCOL_TLS_CLIENT), self._context(ssl.PROTOCOL_TLS_SERVER)
             decoded = self._decode_certificate()
-            certificate = Certificate.of(decoded)
+            leaf = ChainMember.of(decoded, (self.folder / CERTIFICATE).read_text("ascii", "ignore"))
+            trusted, appended = authorities_of(dialing), appended_authorities(self.folder / CERTIFICATE, leaf)
+            certificate = Certificate.of(decoded, own_chain(leaf, trusted, appended))
         except (OSError, InvalidArgument) as error:
             raise InvalidArgument(f"the certificates in {self.folder} cannot be used: {_why(error)}") from None
         principal = certificate.principal
@@ -154,12 +193,9 @@ class Credentials:
             raise InvalidArgument(f"the certificate in {self.folder} is now {principal}, and this is {former}")
         if principal.host:
             dialing.set_alpn_protocols([HOST_PROTOCOL])
-        if self._for_http:
+        if self.for_http:
             accepting.verify_mode = ssl.CERT_OPTIONAL
         accepting.num_tickets = 0  # A resumed session would not be verified again.
-        issuers = [each for each in dialing.get_ca_certs() if each["subject"] == decoded["issuer"]]
-        ends = max((ssl.cert_time_to_seconds(str(each["notAfter"])) for each in issuers), default=certificate.ends)
-        certificate = attrs.evolve(certificate, ends=min(ends, certificate.ends))
         if former is not None and principal.host:
             defect = _defect(certificate, dialing, accepting)
             if defect and not self.defect():
@@ -168,6 +204,8 @@ class Credentials:
         self.certificate: Certificate = certificate
         self.trusted = frozenset(dialing.get_ca_certs(binary_form=True))
         self.dialing, self.accepting = dialing, accepting
+        self._authorities: list[ChainMember] = [*trusted, *appended]
+        self._has_misplaced_list: bool = dialing.cert_store_stats()["crl"] > 0
 
     def _decode_certificate(self) -> Any:
         """Decode our own certificate into the format of ``getpeercert``, without a third-party library."""

@@ -10,11 +10,13 @@ from typing import Any, Final
 
 from shardraft.errors import ErrorCode, InvalidArgument, ProtocolError
 from shardraft.requests.error_texts import ANOTHER_CLUSTER
+from shardraft.tls.chain import verified_chain
 from shardraft.tls.credentials import TRUSTED, Certificate, Credentials
 from shardraft.tls.roles import Principal
 from shardraft.tls.self_check import HANDSHAKE_BYTES_MAX, UNTRUSTED_CODES
 from shardraft.wire.hello import decode_hello_reply
 
+NO_HOLDER: Final[tuple[str | None, str | None]] = (None, None)
 _RECORD_BYTES: Final = 16 << 10
 _HEADER_BYTES: Final = 5
 """The size of a record's header. Its last two bytes give the length of the rest (RFC 8446, section 5.2)."""
@@ -62,6 +64,10 @@ class TlsSession:
         self.is_established = False
         self.is_over = False
         self.peer: Certificate | None = None
+        self.holder: tuple[str | None, str | None] = NO_HOLDER
+        """The common name and serial number in the other side's verified certificate, even if it was then refused."""
+        self._passed_lists: object = None
+        """The revocation lists against which ``peer`` was last found valid."""
         self._credentials = credentials
         self._trusted = credentials.trusted
         self._accepts = accepts
@@ -90,10 +96,20 @@ class TlsSession:
         return self.peer.principal
 
     def why_outdated(self) -> str:
-        """Return why the connection must be authenticated again (an expired certificate or a removed CA), or ""."""
+        """Return why the connection must close (an expired or revoked certificate, or a removed CA), or ""."""
         if self.peer is not None and time.time() > self.peer.ends:
             return self.peer.warning()
+        if self.peer is not None and (revoked := self._why_revoked(self.peer)):
+            return revoked
         return "" if self._trusted <= self._credentials.trusted else f"a CA was taken out of {TRUSTED}"
+
+    def _why_revoked(self, peer: Certificate) -> str:
+        revocations = self._credentials.revocations
+        lists = revocations.lists
+        if lists is not self._passed_lists and (problem := revocations.why_revoked(peer.chain)):
+            return f"the certificate {peer.principal} {problem}"
+        self._passed_lists = lists
+        return ""
 
     def output(self) -> bytes:
         return self.seal(b"")
@@ -164,10 +180,14 @@ class TlsSession:
         # client sends nothing until they pass.
         self.is_established = self._accepts
         if decoded := self._ssl.getpeercert():
+            chain = verified_chain(self._ssl)
+            self.holder = chain[0].common_name, chain[0].serial
             try:
-                peer = Certificate.of(decoded)
+                peer = Certificate.of(decoded, chain)
             except InvalidArgument as error:
                 raise _denied(str(error)) from None
+            if revoked := self._why_revoked(peer):
+                raise _denied(revoked)
             cluster = self._credentials.certificate.principal.cluster
             if peer.principal.cluster != cluster:
                 raise _denied(f"the certificate {peer.principal} belongs to {ANOTHER_CLUSTER} than {cluster}")

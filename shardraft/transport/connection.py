@@ -16,7 +16,7 @@ from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.platform.at_once import read_at_once
 from shardraft.platform.tcp import unsent_bytes
 from shardraft.tls.credentials import Credentials
-from shardraft.tls.session import TlsSession, begins_tls
+from shardraft.tls.session import NO_HOLDER, TlsSession, begins_tls
 from shardraft.transport.flow import NO_SOCKET, RECEIVE_BYTES, Flow, Reading, nothing
 from shardraft.transport.sockets import is_cut_off, shorten_keepalive
 
@@ -116,6 +116,11 @@ class Connection:
         """The TLS session, or None on a plain connection."""
         return self._flow.tls
 
+    @property
+    def holder(self) -> tuple[str | None, str | None]:
+        """The common name and serial number of the other side's certificate, for the log."""
+        return NO_HOLDER if self.tls is None else self.tls.holder
+
     async def accept_websocket(self) -> None:
         """Switch to WebSocket if the other side begins with a request for the tunnel. Raises ``ProtocolError``."""
         first = await self._receive_more()
@@ -179,8 +184,9 @@ class Connection:
 
         If it is valid, the peer reconnects.
         """
-        if self.tls is not None and (reason := self.tls.why_outdated()):
-            self.fail(ProtocolError(ErrorCode.UNAVAILABLE, reason))
+        for layer in (self.tls, self._flow.websocket):
+            if layer is not None and (reason := layer.why_outdated()):
+                self.fail(ProtocolError(ErrorCode.UNAVAILABLE, reason))
 
     def set_frame_bytes_max(self, frame_bytes_max: int) -> None:
         """Set the size limit for received frames. The limit is small until the hello is accepted."""

@@ -88,6 +88,11 @@ class Listener:
         for connection in self._connections.values():
             connection.close()
 
+    def end_outdated(self) -> None:
+        """Close the connections whose certificates have become invalid, without waiting for the periodic check."""
+        for connection in self._connections.values():
+            connection.end_if_outdated()
+
     async def serve_stream(self, stream: trio.abc.Stream, *, is_owner: bool = False) -> None:
         """Serve one accepted stream until it closes. Errors are recorded, and only cancellation propagates."""
         connection = self._connection(stream)
@@ -105,7 +110,7 @@ class Listener:
         try:
             await connection.run(self._run_connection)
         except ProtocolError as error:
-            self._record(ConnectionRefused(connection.remote, error.code, str(error)))
+            self._record(ConnectionRefused(connection.remote, error.code, str(error), *connection.holder))
         except Exception as error:
             # Data from an untrusted peer must never crash the process (docs/protocol.md, "Promises").
             self._record(HandlerFailed(connection.remote, error))
@@ -128,7 +133,7 @@ class Listener:
         hello = await self._hello(connection)
         peer = None if connection.tls is None else connection.tls.peer
         if peer is not None and not peer.principal.host and (warning := peer.warning()):
-            self._record(ClientCertificateEnds(connection.remote, warning))
+            self._record(ClientCertificateEnds(connection.remote, warning, *connection.holder))
         connection.set_frame_bytes_max(self._limits.frame_bytes_max)
         if hello.role is Role.CLIENT:
             self._clients.add(connection)

@@ -1,4 +1,7 @@
-"""The transport's log events. The caller logs and counts them."""
+"""The transport's log events. The caller logs and counts them.
+
+``name`` and ``serial`` identify the certificate of ``remote``, and are None if it has shown no verified certificate.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,8 @@ class ConnectionRefused:
     remote: str
     code: ErrorCode
     text: str
+    name: str | None = None
+    serial: str | None = None
 
 
 @attrs.frozen(slots=True)
@@ -42,6 +47,8 @@ class RequestDenied:
 
     remote: str
     text: str
+    name: str | None = None
+    serial: str | None = None
 
 
 @attrs.frozen(slots=True)
@@ -50,7 +57,22 @@ class ClientCertificateEnds:
 
     remote: str
     text: str
+    name: str | None = None
+    serial: str | None = None
 
 
-TransportLogEvent: TypeAlias = ConnectionRefused | HandlerFailed | ConnectFailed | RequestDenied | ClientCertificateEnds
+@attrs.frozen(slots=True)
+class AdminRequested:
+    """``remote`` has requested an administrative change or a backup, and has the right to."""
+
+    action: str
+    details: str
+    remote: str
+    name: str | None
+    serial: str | None
+
+
+TransportLogEvent: TypeAlias = (
+    ConnectionRefused | HandlerFailed | ConnectFailed | RequestDenied | ClientCertificateEnds | AdminRequested
+)
 Record: TypeAlias = Callable[[TransportLogEvent], None]

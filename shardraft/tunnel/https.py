@@ -9,6 +9,7 @@ from functools import lru_cache
 from typing import Final
 
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.tls.chain import ChainMember, verified_chain
 from shardraft.tls.credentials import Credentials
 from shardraft.types import Endpoint
 
@@ -40,12 +41,19 @@ class HttpsSession:
         trusted = frozenset() if credentials is None else credentials.trusted
         context = _context(trusted, os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
         self._server = server
+        self._credentials = credentials
+        self._chain: tuple[ChainMember, ...] = ()
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_hostname=server.host.removesuffix("."))
         self._is_established = self._is_over = False
         self._held = b""
         with suppress(ssl.SSLWantReadError):
             self._ssl.do_handshake()
+
+    def why_outdated(self) -> str:
+        """Return why the connection must close, if the server's certificate is revoked; or ""."""
+        problem = "" if self._credentials is None else self._credentials.revocations.why_revoked(self._chain)
+        return problem and f"the HTTPS certificate of {self._server} {problem}"
 
     def seal(self, data: bytes) -> bytes:
         """Encrypt ``data`` and return the bytes to send, including any pending handshake message."""
@@ -64,6 +72,11 @@ class HttpsSession:
         try:
             if not self._is_established:
                 self._ssl.do_handshake()
+                if self._credentials is not None:
+                    self._chain = verified_chain(self._ssl)
+                if revoked := self.why_outdated():  # The held request may have secret headers.
+                    self._is_over = True
+                    raise ProtocolError(ErrorCode.UNAVAILABLE, revoked)
                 self._is_established = True
                 self._ssl.write(self._held)
             while self._incoming.pending and not self._is_over:

@@ -83,6 +83,10 @@ class WebSocket:
         self._progress_due = 0.0
         self._masks: list[bytes] = []
 
+    def why_outdated(self) -> str:
+        """Return why the HTTPS connection must close, or ""."""
+        return "" if self._https is None else self._https.why_outdated()
+
     def seal(self, data: bytes) -> bytes:
         size = len(data)
         if size > MESSAGE_BYTES_MAX:

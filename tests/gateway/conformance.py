@@ -42,6 +42,9 @@ ALERTS = {
     "LearnerStale": ("shardraft_replica_age_seconds{}", "1x40", "60x40"),
     "TransactionsStuck": ("shardraft_transactions_waiting_seconds{}", "6 stale", "6+60x40"),
     "OutdatedBackup": ("shardraft_outdated_backup{}", "0x40", "1x40"),
+    "GatewayCertificate": ("shardraft_gateway_certificate_warning{}", "0x40", "1x40"),
+    "RevocationListOutdated": ("shardraft_revocation_list_timestamp_seconds{}", "5x40", "0x40"),
+    "LogLinesDropped": ("shardraft_log_lines_dropped_total{}", "3x40", "0+1x40"),
     "CertificateExpiring": ("shardraft_certificate_warning{}", "0x40", "1x40"),
 }
 
@@ -52,6 +55,7 @@ def test_promtool_fires_each_alert_for_its_own_fault_only(tmp_path: Path) -> Non
     assert rules.read_text().count("- alert:") == len(ALERTS)
     healthy = {series: values for series, values, _ in ALERTS.values()}
     healthy |= {f'shardraft_log_sync_duration_seconds_bucket{{le="{le}"}}': "0+9x40" for le in ("1", "+Inf")}
+    healthy["shardraft_gateway_revocation_list_timestamp_seconds{}"] = "5x40"
     tests = []
     for name, (metric, _, failing) in ALERTS.items():
         series = [

@@ -108,7 +108,7 @@ def test_the_dashboard_and_the_manual_name_only_metrics_that_exist(call: Caller)
     text = "".join((ROOT / name).read_text() for name in files)
     named = {re.sub("_(bucket|count)$", "", name) for name in re.findall(r"shardraft_\w+", text)}
     assert len(named) > 20
-    assert named - {f"shardraft_{name}" for name in TLS_GAUGES} <= set(
+    assert named - {f"shardraft_{prefix}{name}" for name in TLS_GAUGES for prefix in ("", "gateway_")} <= set(
         re.findall(r"# TYPE (\w+)", call("GET", "/metrics").body.decode())
     )
 

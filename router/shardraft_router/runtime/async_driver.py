@@ -25,6 +25,7 @@ from shardraft.wire.framing import FrameDecoder
 from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
 from shardraft_router.core import Call
+from shardraft_router.runtime.certificates import POLL_US
 from shardraft_router.runtime.connecting import connect_to_any, find_addresses
 from shardraft_router.runtime.dialing import Destination, Session, TunnelSession
 from shardraft_router.runtime.dispatcher import now_us
@@ -48,6 +49,8 @@ class AsyncDriver(Driver):
         super().__init__(settings, self._loop, self._flush_wanted.set)
         self._tasks: TaskGroup | None = None
         self._unstarted: list[Child] = [self._keep_flushing, self._run_timers, self._close_on_request]
+        if self.certificates is not None:
+            self._unstarted.append(self._watch_certificates)
         self._scheduled: list[Coroutine[Any, Any, None]] = []
         """The coroutines of spawned tasks that may not have started. Those that never start are closed at shutdown."""
         self._scope = anyio.CancelScope()
@@ -206,6 +209,11 @@ class AsyncDriver(Driver):
             # Wake the callers that ``wake_done`` held back until this flush. The flushed requests are sent before those
             # callers run: they are in the sockets, or with writer tasks that are scheduled first.
             dispatcher.wake_held()
+
+    async def _watch_certificates(self) -> None:
+        while not self.dispatcher.closed:
+            self._poll_certificates(now_us())
+            await anyio.sleep(POLL_US / 1e6)
 
     async def _run_timers(self) -> None:
         core = self.core

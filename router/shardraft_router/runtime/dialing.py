@@ -42,6 +42,9 @@ class TunnelSession:
     def output(self) -> bytes:
         return self.seal(b"")
 
+    def why_outdated(self) -> str:
+        return self.websocket.why_outdated() or ("" if self.tls is None else self.tls.why_outdated())
+
 
 Session: TypeAlias = TlsSession | TunnelSession
 

@@ -13,6 +13,7 @@ import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import Any, Final, Protocol
 
@@ -28,6 +29,7 @@ from shardraft.wire.hello import Hello, Role, decode_hello_reply, encode_hello
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
 from shardraft_router.core.arguments import Duration, plain, seconds_of
 from shardraft_router.core.locks.renewals import KeyRenewal
+from shardraft_router.runtime.certificates import CertificateMonitor
 from shardraft_router.runtime.dialing import Destinations, LocalHost, Session, TunnelSession
 from shardraft_router.runtime.dispatcher import Dispatcher, now_us
 from shardraft_router.runtime.waiting import Awaited, Child, Signal, Waiting
@@ -166,6 +168,9 @@ class Driver(ABC):
         self._connections: dict[str, Connection] = {}
         self._unreachable_since_us: dict[str, int] = {}
         self.renewals: set[KeyRenewal] = set()
+        self.certificates: CertificateMonitor | None = None
+        if settings.credentials is not None:
+            self.certificates = CertificateMonitor(settings.credentials, partial(self.log, logging.WARNING, "%s"))
         self.is_closing = False
         self.logs_outages = True
         """Whether unreachable endpoints are logged. False for probes that wait for a host to start."""
@@ -425,9 +430,22 @@ class Driver(ABC):
             if connection.has_backlog:
                 self._queues_due_us = now + self._queue_poll_us
 
+    def _poll_certificates(self, now: int) -> None:
+        """Close the connections to hosts whose certificates are revoked or no longer valid."""
+        if self.certificates is None:
+            return
+        for endpoint, reason in self.certificates.poll(now):
+            if endpoint in self._connections:
+                self._connections[endpoint].drop()
+                self._log_outage(endpoint, reason)
+                self.core.host_disconnected(endpoint, now, reason)
+                self.dispatcher.flush_soon()
+
     def _connect_to(self, wanted: Sequence[str]) -> None:
         for endpoint in [endpoint for endpoint in self._connections if endpoint not in wanted]:
             self._connections.pop(endpoint).close()
+            if self.certificates is not None:
+                self.certificates.sessions.pop(endpoint, None)
             self._is_up.pop(endpoint, None)
             self.core.host_disconnected(endpoint, now_us(), "it is not needed")
             self.dispatcher.flush_soon()
@@ -464,6 +482,8 @@ class Driver(ABC):
             tls.principal.check_answer(reply)
         self.core.check_founding(endpoint, reply.founding_id)
         self.destinations.check_host(endpoint, reply.host)
+        if self.certificates is not None and session is not None:
+            self.certificates.sessions[endpoint] = session
         return reply.host, reply.tier
 
     def retry_seconds(self, failures: int, endpoint: str = "") -> float:

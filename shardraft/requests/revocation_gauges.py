@@ -1,0 +1,25 @@
+"""How a process reports the versions of its revocation lists among the named counters of a ``StatusReply``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+OF_GATEWAY: Final = "gateway_"
+"""The prefix of the gauges that a host or learner reports for its own HTTP gateway."""
+_ISSUED: Final = "revocation_list_issued_"
+_NUMBER: Final = "revocation_list_number_"
+_NUMBER_MAX: Final = (1 << 63) - 1
+"""A list's number can have 20 bytes. Numbers above this limit compare as equal, so that the dates decide."""
+
+
+def version_gauges(authority_id: str, number: int, issued: int) -> dict[str, int]:
+    """Return the gauges for one CA's list. ``number`` is 0 if the list has none, and ``issued`` is a Unix time."""
+    return {_NUMBER + authority_id: max(0, min(number, _NUMBER_MAX)), _ISSUED + authority_id: max(0, issued)}
+
+
+def versions_in(gauges: Mapping[str, int], prefix: str = "") -> dict[str, tuple[int, int]]:
+    """Return the number and the issue time of each CA's list."""
+    head = prefix + _ISSUED
+    ids = [name.removeprefix(head) for name in gauges if name.startswith(head)]
+    return {each: (gauges.get(prefix + _NUMBER + each, 0), gauges[head + each]) for each in ids}

@@ -1,0 +1,99 @@
+"""Logs who requests administrative changes and backups (docs/logs.md, "The audit trail")."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from shardraft.requests import ClientRequest, admin, placement, recovery, splits
+from shardraft.requests.table import REQUEST_KINDS
+from shardraft.shards.marks import Mark, MarkKind
+from shardraft.shards.shard_map import ShardMap
+from shardraft.shards.splits import SHARDS_MAX
+from shardraft.transport.connection import Connection
+from shardraft.transport.log_events import AdminRequested, Record
+from shardraft.types import ShardId
+from shardraft.wire.hello import Hello
+
+ACTIONS: Final[dict[type, tuple[str, tuple[str, ...]]]] = {
+    admin.TransferRequest: ("transfer", ("shard", "host")),
+    admin.CompactRequest: ("compact", ("shard",)),
+    admin.ChangeMembersRequest: ("change-members", ("shard", "add", "remove")),
+    admin.AddressRequest: ("set-address", ("host", "endpoint")),
+    admin.HoldLevelRequest: ("hold-level", ("level",)),
+    placement.PushMapRequest: ("update-map", ()),
+    placement.MoveRequest: ("move", ("shard", "add", "remove", "lead")),
+    splits.RecordSplitRequest: ("record-split", ()),
+    splits.SplitRequest: ("split", ("shard",)),
+    recovery.FetchRequest: ("backup", ()),
+    recovery.ReplayRequest: ("replay-log", ("shard", "child")),
+    recovery.FenceRequest: ("fence", ("hosts",)),
+    recovery.ForceRecoverRequest: ("recover", ("shard",)),
+}
+"""The action and the logged fields of each audited request. Other fields may contain users' keys or values."""
+UNAUDITED: Final = frozenset(REQUEST_KINDS.keys() - ACTIONS.keys() - {recovery.InventoryRequest})
+
+_SETTINGS: Final = {
+    MarkKind.DRAIN: ("host {} not drained", "host {} drained"),
+    MarkKind.AWAY: ("host {} not away", "host {} away"),
+    MarkKind.PLANNER_OFF: ("planner on", "planner off"),
+    MarkKind.RESHAPE: ("reshaping off", "reshaping on"),
+}
+"""The descriptions of a cleared and of a set mark."""
+
+
+class ConnectionAudit:
+    """Logs the authorized requests of one client before they are carried out."""
+
+    def __init__(
+        self, connection: Connection, hello: Hello, shard_map: Callable[[], ShardMap | None], record: Record
+    ) -> None:
+        self._connection = connection
+        self._shard_map = shard_map
+        self._record = record
+        tls = connection.tls
+        self._is_from_host = bool(hello.host) and (tls is None or tls.principal.host == hello.host)
+        """Whether the client is a host's planner, which logs its own steps."""
+        self._fetched: set[ShardId] = set()
+        """The shards that the logged backup has begun to fetch."""
+        self._replayed: tuple[ShardId, ShardId] | None = None
+
+    def log(self, request: ClientRequest) -> None:
+        """Log ``request``, whose class must not be in ``UNAUDITED``."""
+        if self._is_from_host or not self._begins_action(request):
+            return
+        action, fields = ACTIONS[type(request)]
+        details = [f"{name} {_text_of(getattr(request, name))}" for name in fields]
+        if isinstance(request, placement.PushMapRequest) and (marks := self._new_marks(request.shard_map)):
+            action = "change-settings"
+            details = [_SETTINGS[mark.kind][bool(mark.value)].format(mark.host) for mark in marks]
+        self._record(AdminRequested(action, ", ".join(details), self._connection.remote, *self._connection.holder))
+
+    def _begins_action(self, request: ClientRequest) -> bool:
+        """Returns False for a trial, and for a request that continues an action that was logged already."""
+        if isinstance(request, recovery.InventoryRequest):  # Each backup begins with one.
+            self._fetched.clear()
+            return False
+        if isinstance(request, recovery.FetchRequest):
+            return request.number == 0 and self._begins_backup(request.shard)
+        if isinstance(request, recovery.ReplayRequest):
+            previous, self._replayed = self._replayed, (request.shard, request.child)
+            return previous != self._replayed
+        return not (isinstance(request, recovery.FenceRequest) and request.is_trial)
+
+    def _begins_backup(self, shard: ShardId) -> bool:
+        """A backup fetches each shard once, so a repeated shard belongs to the next backup."""
+        if shard in self._fetched or len(self._fetched) >= SHARDS_MAX:
+            self._fetched.clear()
+        self._fetched.add(shard)
+        return len(self._fetched) == 1
+
+    def _new_marks(self, pushed: ShardMap) -> list[Mark]:
+        own = self._shard_map()
+        versions = {} if own is None else {(mark.kind, mark.host): mark.version for mark in own.marks}
+        return [mark for mark in pushed.marks if mark.version > versions.get((mark.kind, mark.host), -1)]
+
+
+def _text_of(value: object) -> str:
+    text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
+    return text or "none"

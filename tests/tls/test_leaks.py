@@ -1,0 +1,121 @@
+"""A real host with its gateway after a leak: connections close, and the log and the health verdict say who and why."""
+
+import json
+import shutil
+import socket
+import ssl
+from contextlib import ExitStack, suppress
+
+import anyio
+import pytest
+
+from shardraft.cli.main import run
+from shardraft.errors import ShardraftError
+from shardraft.local.layout import LOOPBACK
+from shardraft.tls.authority import Authority
+from shardraft.tls.credentials import Credentials
+from shardraft_router import blocking, open_router
+from tests.eventually import eventually
+from tests.tls.test_clusters import TappedHost
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def host(tmp_path_factory):
+    with ExitStack() as stack:
+        yield TappedHost(tmp_path_factory.mktemp("leaks"), stack)
+
+
+def lines_with(host, *words):
+    return [line for line in host.log.read_text().splitlines() if all(word in line for word in words)]
+
+
+def is_refused_as_revoked(router):
+    try:
+        router.get(b"ready", timeout_seconds=0.3)
+    except ShardraftError as error:
+        return "is revoked" in str(error)
+    return False
+
+
+def test_hosts_and_gateways_disconnect_and_name_a_revoked_client(host):
+    folder = host.ca.issue("leaked", "read")
+    credentials = Credentials(folder)
+    with (
+        blocking.open_router(host.endpoint, certificates=folder, timeout_seconds=60) as router,
+        credentials.dialing.wrap_socket(socket.create_connection((LOOPBACK, host.http), 60)) as watch,
+    ):
+        assert router.get(b"ready") == b""
+        watch.sendall(b"GET /v1/watch/ready HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        assert b" 200 " in watch.recv(4096)
+        host.ca.revoke([host.ca.current_serial("leaked")])
+        holder = f"name=leaked serial={credentials.certificate.serial}"
+        eventually(lambda: lines_with(host, "connection-refused", holder, LOOPBACK, "is revoked"))
+        eventually(lambda: lines_with(host, "caller-refused", holder, LOOPBACK, "is revoked"))
+        with suppress(ConnectionError, ssl.SSLError):
+            while watch.recv(4096):
+                pass
+        eventually(lambda: is_refused_as_revoked(router))
+    assert host.https(folder, "GET", "/v1/kv/ready")[0] == 403
+    assert host.https(host.admin, "GET", "/v1/kv/ready")[0] == 200
+
+
+@pytest.mark.parametrize(
+    ("face", "scheme"), [("trio", ""), ("asyncio", "http://"), ("blocking", ""), ("blocking", "http://")]
+)
+def test_a_router_leaves_a_revoked_host_that_keeps_serving(host, tmp_path, caplog, face, scheme):
+    copy = Authority(shutil.copytree(host.ca.folder, tmp_path / "ca"))
+    options = {"certificates": copy.folder / "ops", "timeout_seconds": 60}
+
+    async def stay_idle():
+        async with open_router(scheme + host.endpoint, **options) as router:
+            await router.get(b"ready")
+            copy.revoke([copy.current_serial("host-1")])
+            await anyio.to_thread.run_sync(eventually, lambda: "host/1 is revoked" in caplog.text)
+            with pytest.raises(ShardraftError, match="is revoked"):
+                await router.get(b"ready", timeout_seconds=0.3)
+
+    if face == "blocking":
+        with blocking.open_router(scheme + host.endpoint, **options) as router:
+            router.get(b"ready")
+            copy.revoke([copy.current_serial("host-1")])
+            eventually(lambda: is_refused_as_revoked(router))
+    else:
+        anyio.run(stay_idle, backend=face)
+
+
+def test_a_gateway_reports_a_vanished_list_itself_and_through_its_host(host):
+    def reasons():
+        return [each["reason"] for each in json.loads(host.https(host.admin, "GET", "/v1/health")[1])["findings"]]
+
+    host.ca.revoke([1])
+    eventually(lambda: not reasons())
+    (host.ca.folder / "gateway" / "ca.crl").unlink()
+    eventually(
+        lambda: [each.partition(": the rev")[0] for each in reasons()] == ["host 1: its gateway", "this gateway"]
+    )
+    assert b"\nshardraft_gateway_certificate_warning 1" in host.https(host.admin, "GET", "/metrics")[1]
+    host.ca.revoke([2])
+    eventually(lambda: not reasons())
+
+
+def test_changes_backups_and_refusals_are_logged_with_the_name_and_no_value(host, tmp_path):
+    alice, bob = host.ca.issue("alice", "admin"), host.ca.issue("bob", "read")
+    for command in (["backup", str(tmp_path / "b")], ["hosts"], ["plan", "--off"], ["plan", "--on"], ["compact"]):
+        assert run([*command, f"--endpoint={host.endpoint}", f"--certificates={alice}"]) == 0
+    assert run(["put", "key", "confidential", f"--endpoint={host.endpoint}", f"--certificates={bob}"]) != 0
+    assert host.https(bob, "PUT", "/v1/kv/key", b"confidential")[0] == 403
+    eventually(
+        lambda: lines_with(host, "request-denied", "name=bob") and lines_with(host, "caller-refused", "name=bob")
+    )
+    audited = lines_with(host, "admin-request")
+    assert audited == lines_with(host, "name=alice", f"remote={LOOPBACK}:")
+    assert sorted(line.partition("action=")[2].partition(" remote=")[0] for line in audited) == [
+        'backup details=""',
+        'change-settings details="planner off"',
+        'change-settings details="planner on"',
+        'compact details="shard 1"',
+        'compact details="shard 2"',
+    ]
+    assert not lines_with(host, "confidential")

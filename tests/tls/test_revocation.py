@@ -1,0 +1,342 @@
+"""Revocation lists and chains in memory: who is refused, which list is kept, and what operators are told."""
+
+import json
+import ssl
+import subprocess
+import sys
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+
+import attrs
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from shardraft.admin.certificate_health import CallerCertificate
+from shardraft.admin.health import health_of
+from shardraft.admin.view import view_of
+from shardraft.cli.main import run
+from shardraft.errors import InvalidArgument, ProtocolError
+from shardraft.requests.revocation_gauges import version_gauges
+from shardraft.tls.authority import Authority
+from shardraft.tls.credentials import Credentials
+from shardraft.tls.revocation import LIST_FILE_BYTES_MAX
+from shardraft.tls.session import TlsSession
+from shardraft.tunnel.https import HttpsSession
+from shardraft.types import Endpoint
+from tests.admin.test_health import cluster
+from tests.tls.test_handshakes import both_say, connect, pair
+
+NOW = datetime.now(UTC)
+
+
+class Outside:
+    """A certificate from an outside CA. Without a ``role``, it is a CA itself."""
+
+    def __init__(self, name, issuer=None, serial=1, role=None, days=365, key=None):
+        self.key, self.issuer = key or ec.generate_private_key(ec.SECP256R1()), issuer
+        self.name, signer = x509.Name.from_rfc4514_string(f"CN={name}"), issuer or self
+        dates = NOW - timedelta(300), NOW + timedelta(days)
+        builder = x509.CertificateBuilder(signer.name, self.name, self.key.public_key(), serial, *dates)
+        for extension in (
+            x509.BasicConstraints(role is None, None),
+            x509.SubjectAlternativeName([x509.UniformResourceIdentifier(f"shardraft://prod/{role}")]),
+            x509.SubjectKeyIdentifier.from_public_key(self.key.public_key()),
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.key.public_key()),
+        ):
+            builder = builder.add_extension(extension, critical=False)
+        self.pem = builder.sign(signer.key, hashes.SHA256()).public_bytes(Encoding.PEM)
+
+    def chain(self):
+        return [self.pem, *(self.issuer.chain() if self.issuer else [])]
+
+    def install(self, folder, also_trusted=b""):
+        folder.mkdir()
+        *chain, root = self.chain()
+        (folder / "ca.crt").write_bytes(root + also_trusted)
+        (folder / "tls.crt").write_bytes(b"".join(chain))
+        (folder / "tls.key").write_bytes(self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        return folder
+
+    def crl(self, *serials, number=None, age=0, encoding=Encoding.PEM, extension=None):
+        """Return a list that was issued ``age`` days ago, for a week."""
+        builder = x509.CertificateRevocationListBuilder(self.name, NOW - timedelta(age), NOW + timedelta(7 - age))
+        for serial in serials:
+            builder = builder.add_revoked_certificate(x509.RevokedCertificateBuilder(serial, NOW).build())
+        if number is not None:
+            builder = builder.add_extension(x509.CRLNumber(number), critical=False)
+        if extension is not None:
+            builder = builder.add_extension(extension, critical=True)
+        return builder.sign(self.key, hashes.SHA256()).public_bytes(encoding)
+
+
+ROOT = Outside("root")
+MIDDLE = Outside("middle", ROOT, 2)
+LEAKED = 7
+LIST = MIDDLE.crl(LEAKED, number=5)
+
+
+@pytest.fixture(autouse=True)
+def no_wait_for_a_renewal(monkeypatch):
+    monkeypatch.setattr("shardraft.tls.credentials.RENEWAL_SECONDS_MAX", 0)
+
+
+@pytest.fixture
+def host(tmp_path):
+    return Credentials(Outside("host", MIDDLE, 3, "host/1").install(tmp_path / "host"))
+
+
+@pytest.fixture
+def leaked(tmp_path):
+    return Outside("leaked", MIDDLE, LEAKED, "admin").install(tmp_path / "leaked")
+
+
+@pytest.fixture
+def innocent(tmp_path):
+    """A certificate with the same serial number from another CA."""
+    return Outside("innocent", ROOT, LEAKED, "admin").install(tmp_path / "innocent")
+
+
+@pytest.fixture
+def ca(tmp_path):
+    return Authority.create(tmp_path / "ca", "prod")
+
+
+def load(credentials, data):
+    (credentials.folder / "new").write_bytes(data)
+    (credentials.folder / "new").replace(credentials.folder / "ca.crl")
+    credentials.refresh()
+
+
+REVOKING = {
+    "PEM": LIST,
+    "DER": MIDDLE.crl(LEAKED, encoding=Encoding.DER),
+    "edited on Windows": b"\xef\xbb\xbfa comment\r\n" + LIST.replace(b"\n", b"\r\n"),
+    "UTF-16": LIST.decode().encode("utf-16"),
+    "several lists": ROOT.crl(99) + LIST + MIDDLE.crl(number=4),
+}
+
+
+@pytest.mark.parametrize("data", REVOKING.values(), ids=REVOKING)
+def test_a_list_refuses_new_connections_and_outdates_open_ones(host, leaked, innocent, data):
+    standing, unaffected = pair(host, leaked)[0], pair(host, innocent)[0]
+    assert not standing.why_outdated()
+    assert not host.warning()
+    load(host, data)
+    assert "is revoked (serial number 07)" in standing.why_outdated()
+    both_say("is revoked", connect(host, leaked))
+    assert (connect(host, innocent), unaffected.why_outdated(), host.warning()) == (("", ""), "", "")
+
+
+def test_revoking_an_intermediate_ca_revokes_its_certificates(host, leaked, innocent):
+    load(host, ROOT.crl(2))
+    both_say("issued by a CA that is revoked", connect(host, leaked))
+    assert "issued by a CA that is revoked" in host.warning()
+    load(Credentials(innocent), ROOT.crl(2))
+    assert "host/1 was issued by a CA that is revoked" in connect(host, innocent)[1]
+
+
+def test_cas_with_the_same_name_have_separate_lists_and_dates(tmp_path, innocent):
+    twin = Outside("root", days=3, key=rsa.generate_private_key(65537, 2048))
+    host = Credentials(Outside("host", ROOT, 3, "host/1").install(tmp_path / "host", twin.pem))
+    guest = Outside("guest", twin, LEAKED, "read").install(tmp_path / "guest", ROOT.pem)
+    load(host, ROOT.crl(number=9) + twin.crl(LEAKED, number=1))
+    both_say("is revoked", connect(host, guest))
+    assert (connect(host, innocent), host.warning()) == (("", ""), "")
+    assert "the CA 'root'" in Credentials(guest).warning()
+
+
+ONLY_CAS = x509.IssuingDistributionPoint(None, None, False, True, None, False, False)
+UNKNOWN = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"")
+UNUSABLE = {
+    "empty": (b"", "empty or damaged"),
+    "truncated": (ROOT.crl() + LIST[:-40], "empty or damaged"),
+    "a certificate": (ROOT.pem, "only complete X.509 CRLs"),
+    "another key": (Outside("middle").crl(number=6), "invalid signature"),
+    "another CA": (Outside("other").crl(), "unknown CA"),
+    "delta": (MIDDLE.crl(number=6, extension=x509.DeltaCRLIndicator(5)), "delta"),
+    "partitioned": (LIST + MIDDLE.crl(number=6, extension=ONLY_CAS), "different distribution points"),
+    "critical extension": (MIDDLE.crl(number=6, extension=UNKNOWN), "1.2.3.4"),
+    "too large": (LIST + bytes(LIST_FILE_BYTES_MAX), "exceeds the limit"),
+}
+REGRESSED = {
+    "lower number": (MIDDLE.crl(number=4, age=-1), "older one"),
+    "earlier date": (MIDDLE.crl(age=1), "older one"),
+    "same date": (MIDDLE.crl(), "older one"),
+    "expired": (MIDDLE.crl(LEAKED, number=6, age=8), "has expired"),
+    "left out": (ROOT.crl(), "is missing"),
+    "deleted": (None, "is missing"),
+}
+
+
+@pytest.mark.parametrize("case", UNUSABLE | REGRESSED)
+def test_a_bad_file_is_reported_and_neither_readmits_nor_locks_out(host, leaked, innocent, case):
+    data, words = (UNUSABLE | REGRESSED)[case]
+    load(host, LIST)
+    if data is None:
+        (host.folder / "ca.crl").unlink()
+    else:
+        load(host, data)
+    both_say("is revoked", connect(host, leaked))
+    assert connect(host, innocent) == ("", "")
+    assert words in host.warning()
+    if case in UNUSABLE:
+        with pytest.raises(InvalidArgument, match=words):
+            Credentials(host.folder)
+    else:
+        Credentials(host.folder)
+    load(host, MIDDLE.crl(number=7) + ROOT.crl())
+    assert (connect(host, leaked), host.warning()) == (("", ""), "")
+
+
+def test_no_damaged_byte_replaces_the_list(host):
+    good = MIDDLE.crl(LEAKED, number=5, encoding=Encoding.DER)
+    load(host, good)
+    held = host.revocations.lists
+    for at in range(len(good)):
+        for bits in (0x01, 0x0F, 0x80):
+            load(host, good[:at] + bytes([good[at] ^ bits]) + good[at + 1 :])
+            assert host.revocations.lists == held
+
+
+def test_a_list_is_loaded_during_a_failed_renewal(host, leaked):
+    (host.folder / "tls.key").unlink()
+    load(host, LIST)
+    both_say("is revoked", connect(host, leaked))
+
+
+def test_a_list_among_the_trusted_cas_is_reported(host):
+    (host.folder / "ca.crt").write_bytes(ROOT.pem + LIST)
+    assert "move it to ca.crl" in Credentials(host.folder).warning()
+
+
+def test_a_session_cannot_be_resumed(host, leaked):
+    server, client = pair(host, leaked)
+    assert client.open(server.seal(b"data")) == b"data"
+    assert not client._ssl.session.has_ticket
+
+
+def test_a_tunnel_sends_nothing_to_a_revoked_https_server(ca):
+    gateway = Credentials(ca.issue("gateway", "read", serves=["localhost"]), for_http=True)
+    own = Credentials(ca.issue("app", "read"))
+
+    def request():
+        client, server = HttpsSession(Endpoint("localhost", 443), own), TlsSession(gateway, accepts=True)
+        server.open(client.seal(b"secret"))
+        with suppress(ProtocolError):
+            client.open(server.output())
+        return client, server.open(client.seal(b""))
+
+    standing, received = request()
+    assert (received, standing.why_outdated()) == (b"secret", "")
+    ca.revoke([ca.current_serial("gateway")])
+    assert request()[1] == b""
+    assert "localhost:443 is revoked" in standing.why_outdated()
+
+
+@pytest.mark.parametrize("expiring", ["root", "middle"])
+def test_the_earliest_expiry_in_the_chain_counts(tmp_path, expiring):
+    days = {"root": 999, "middle": 999, expiring: 3}
+    middle = Outside("middle", Outside("root", days=days["root"]), 2, days=days["middle"])
+    host = Credentials(Outside("host", middle, 3, "host/1").install(tmp_path / "host"))
+    assert host.certificate.ends == int((NOW + timedelta(3)).timestamp())
+    assert f"the CA '{expiring}' of the certificate shardraft://prod/host/1 expires on" in host.warning()
+    assert f"the CA '{expiring}'" in connect(host, Outside("app", middle, 4, "read").install(tmp_path / "app"))[0]
+
+
+def revoke(ca, *arguments):
+    return run(["certificates", "revoke", "--dir", str(ca.folder), *map(str, arguments)])
+
+
+def revoked(folder):
+    return {entry.serial_number for entry in x509.load_pem_x509_crl((folder / "ca.crl").read_bytes())}
+
+
+def test_a_name_covers_the_certificates_that_renewals_have_overwritten(ca, capsys):
+    first = ca.serial_of(ca.issue("app", "read") / "tls.crt")
+    (ca.folder / "issued.txt").unlink()  # Earlier versions kept no record.
+    second, third = (ca.serial_of(ca.issue("app", "read") / "tls.crt") for _ in range(2))
+    assert revoke(ca, "app", "--keep-current", "--json") == 0
+    assert [int(each["serial"], 16) for each in json.loads(capsys.readouterr().out)["revoked"]] == [first, second]
+    assert run(["certificates", "show", str(ca.folder)]) == 0
+    assert revoke(ca, "app") == 0
+    assert revoked(ca.folder) == revoked(ca.issue("later", "read")) == {first, second, third}
+    assert run(["certificates", "show", str(ca.folder)]) == 1
+
+
+def test_files_and_serial_numbers_accumulate_even_if_the_list_is_lost(ca, tmp_path, capsys):
+    moved = ca.issue("app", "read").rename(tmp_path / "moved")
+    ca.issue("other", "read")
+    assert revoke(ca, moved / "tls.crt") == 0
+    written = (ca.folder / "ca.crl").read_bytes()
+    assert revoke(ca, moved) == 0
+    assert (ca.folder / "ca.crl").read_bytes() == written
+    (ca.folder / "ca.crl").unlink()
+    assert revoke(ca, "--serial", "0a:1B", "--serial", "serial=FF") == 0
+    assert "no record of 0A1B" in capsys.readouterr().err
+    assert revoked(ca.folder) == {ca.serial_of(moved / "tls.crt"), 0x0A1B, 0xFF}
+
+
+def test_a_wrong_argument_revokes_nothing(ca, leaked, capsys):
+    ca.issue("app", "read")
+    for arguments, words in (
+        ([], "give the NAME"),
+        (["app", "nobody"], "neither a file nor"),
+        (["app", "--keep-current"], "renew it first"),
+        ([leaked], "was not issued by"),
+        ([leaked / "tls.key"], "is not a certificate"),
+        ([ca.folder / "ca.crt"], "rotate the CA"),
+        (["--serial", "xyz"], "hexadecimal"),
+        (["--serial", "f" * 41], "hexadecimal"),
+    ):
+        assert revoke(ca, *arguments) != 0
+        assert words in capsys.readouterr().err
+    assert not (ca.folder / "ca.crl").exists()
+    (ca.folder / "ca.crl").write_bytes(b"damaged")
+    assert revoke(ca, "app") != 0
+    assert (ca.folder / "ca.crl").read_bytes() == b"damaged"
+
+
+def test_openssl_accepts_the_list(ca):
+    host = Credentials(ca.issue("host-1", "host", host=1))
+    bad, good = ca.issue("bad", "read"), ca.issue("good", "read")
+    host.accepting.load_verify_locations(ca.revoke([ca.current_serial("bad")]))
+    host.accepting.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF | ssl.VERIFY_X509_STRICT
+    assert "is refused: certificate revoked" in connect(host, bad)[0]
+    assert connect(host, good) == ("", "")
+
+
+def test_health_names_the_processes_with_older_lists():
+    def reasons(*gauges, caller=None):
+        replies = [
+            attrs.evolve(reply, counters=tuple(each.items())) for reply, each in zip(cluster(), gauges, strict=True)
+        ]
+        findings = health_of(view_of(replies), caller=caller).findings
+        return [each.reason for each in findings if each.code in ("revocation-list-outdated", "certificate")]
+
+    old, new = version_gauges("a", 1, 100), version_gauges("a", 2, 100)
+    assert reasons({}, {}, {}) == reasons(new, new, new, caller=CallerCertificate("", {}, False)) == []
+    assert reasons(old, new | {"gateway_certificate_warning": 0}, {}, caller=CallerCertificate("odd", {}, True)) == [
+        "this gateway: odd",
+        "host 1 has an older revocation list than host 2",
+        "the gateway of host 2 lacks a revocation list that host 2 has",
+        "host 3 lacks a revocation list that host 2 has",
+        "this gateway lacks a revocation list that host 2 has",
+    ]
+    assert len(reasons(old, old, old, caller=CallerCertificate("", new, False))) == 3
+    huge = [version_gauges("a", 2**100 + issued, issued) for issued in (2, 2, 1)]
+    assert reasons(*huge) == ["host 3 has an older revocation list than host 1"]
+
+
+@pytest.mark.slow
+def test_a_router_without_a_list_does_not_import_cryptography(leaked):
+    script = """
+import sys
+from shardraft_router import blocking
+from shardraft_router.endpoints import find_credentials
+find_credentials(sys.argv[1]).warning()
+sys.exit("cryptography" in sys.modules)
+"""
+    assert subprocess.run([sys.executable, "-c", script, leaked], check=False).returncode == 0
