@@ -30,8 +30,8 @@ _STYLES: Final = {
     type=host_or_domain,
     multiple=True,
     metavar="ID|DOMAIN",
-    help="Check whether this host, or all hosts of this failure domain, can be stopped now. Repeat it to check several "
-    "together.",
+    help="Check whether this host, or all hosts of this failure domain, can be stopped now. To check several together, "
+    "repeat it or separate them with commas.",
 )
 @json_option
 @target_options

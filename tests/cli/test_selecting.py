@@ -45,6 +45,9 @@ def test_several_hosts_and_domains_are_handled_together(capsys):
         for line, expected_code, text in [
             ("health --can-stop 1 --can-stop 2", 1, "not safe to stop hosts 1, 2"),
             ("health --can-stop 127.0.0.1", 1, "not safe to stop hosts 1"),
+            ("health --can-stop 1,3", 1, "not safe to stop hosts 1, 3"),
+            ("health --can-stop 1,rack", 1, "no failure domain 'rack'"),
+            ("away 1,2 --for 1h", 1, "would have no majority"),
             ("health --can-stop rack", 1, "its domains are '127.0.0.1'"),
             ("health --can-stop 0", 2, "not in the range"),
             ("away 1 2 --for 1h", 1, "would have no majority"),
