@@ -68,6 +68,26 @@ def test_discovery_finds_a_new_learner_and_its_successor_at_the_same_address():
         world.kill(at(3))  # Host 3's last report still names the first learner.
 
 
+@pytest.mark.parametrize("changes", ["id", "address", "both"])
+@pytest.mark.parametrize("stale", [False, True])
+def test_departed_learners_are_forgotten(changes, stale):
+    world, sizes = World(Cluster()).ready(), []
+    world.cluster.host_of = lambda endpoint: (host, 1) if endpoint in used else Cluster.host_of(world.cluster, endpoint)
+    links, reports, used = world.core._links, world.core._replicas.ranking.reports, set()
+    for number in range(101, 121):
+        host, endpoint = 101 if changes == "address" else number, learner_at(101 if changes == "id" else number)
+        used.add(endpoint)
+        world.cluster.learners = (LearnerAddress(host, endpoint, 1, 1),)
+        discover(world)
+        assert finished(world, world.core.call_host(endpoint, MapRequest, world.deadline())).error is None
+        assert finished(world, world.read(b"key", stale=stale)).error is None
+        assert world.core.learners == world.cluster.learners
+        (world.cut if changes == "id" else world.kill)(endpoint)
+        world.pass_time(6)
+        sizes.append(sum(map(len, (links.by_endpoint, links.by_host, links._listed, reports._reports))))
+    assert max(sizes[10:]) <= max(sizes[:10])
+
+
 @pytest.mark.parametrize("moved", [(2,), (1, 2, 3)])
 def test_hosts_are_found_at_their_new_addresses(moved):
     world = World(Cluster(), endpoints=[SERVICE]).ready()

@@ -540,8 +540,16 @@ class Driver(ABC):
     def _log_outage(self, endpoint: str, reason: str) -> None:
         """Log a warning once per outage, not for each attempt to reconnect."""
         if self.logs_outages and endpoint not in self._unreachable_since_us and not self.is_closing:
+            self._forget_former_members()
             self._unreachable_since_us[endpoint] = now_us()
             self.log(logging.WARNING, "%s is unreachable, retrying: %s", endpoint, reason)
+
+    def _forget_former_members(self) -> None:
+        """Drop the outages of endpoints that have left the cluster, because no reconnection will end them."""
+        core = self.core
+        current = {*self._connections, *core.seeds, *core.voters, *[each.endpoint for each in core.learners]}
+        for endpoint in self._unreachable_since_us.keys() - current:
+            del self._unreachable_since_us[endpoint]
 
 
 def why_failed(error: Exception) -> str:

@@ -16,7 +16,7 @@ class LearnerReports:
         """The reporter's link and its learners, oldest report first."""
 
     def add(self, reporter: Link, learners: tuple[LearnerAddress, ...]) -> bool:
-        """Replace the report of ``reporter``. Returns whether it no longer lists a learner that it listed before."""
+        """Replace the report of ``reporter``. Returns whether a learner of its last report has left or moved."""
         former = self._reports.pop(reporter.host, None)
         self._reports[reporter.host] = reporter, learners
         if former is not None and former[1] is learners:
@@ -27,8 +27,21 @@ class LearnerReports:
                 link.host = address.host
             if link.host == address.host:
                 link.tier = address.tier
-        hosts = {address.host for address in learners}
-        return former is not None and any(address.host not in hosts for address in former[1])
+        endpoints = {address.host: address.endpoint for address in learners}
+        return former is not None and any(endpoints.get(address.host) != address.endpoint for address in former[1])
+
+    def forget_departed(self, in_use: list[Link]) -> None:
+        """Delete the links and reports of learners that nobody reports any more.
+
+        The links ``in_use`` stay until a later call, because a deleted link gets no more updates.
+        """
+        links = self._links
+        # Keep the links of all current reports: an unchanged report does not set their hosts and tiers again.
+        current = [learners for host, (link, learners) in self._reports.items() if host in links.voters or link.up]
+        links.forget_learners({*in_use, *[links.at(each.endpoint) for learners in current for each in learners]})
+        for host, (reporter, _) in list(self._reports.items()):
+            if host not in links.voters and (reporter.host != host or not reporter.up):
+                del self._reports[host]
 
     def known(self) -> tuple[LearnerAddress, ...]:
         """Return all learners, sorted by tier and host id. Newer reports decide who is at which endpoint."""

@@ -149,6 +149,20 @@ class Links:
             link = self.by_endpoint[endpoint] = Link(endpoint)
         return link
 
+    def forget_learners(self, kept: set[Link]) -> None:
+        """Delete the links to learners, except ``kept`` and those that the router uses or was configured with."""
+        voters = [self.by_host[host] for host in self.voters]
+        kept = {*kept, *voters, *self.seeds, *self._used, *self._advertised.values()}
+        for link in list(self.by_endpoint.values()):
+            is_unused = link.state in (LinkState.IDLE, LinkState.DOWN) and link.endpoint not in self._wanted
+            if link.tier and is_unused and link not in kept:
+                del self.by_endpoint[link.endpoint]
+                self._listed.pop(link.endpoint, None)
+        # A learner's entry also outlives it if a successor with another id takes over its link.
+        for host, link in list(self.by_host.items()):
+            if host not in self.voters and (link.host != host or link.endpoint not in self.by_endpoint):
+                del self.by_host[host]
+
     def of(self, host: HostId) -> Link | None:
         """Return the best link to a voter host or connected learner; None if unknown, or if another host has its
         address.

@@ -88,8 +88,10 @@ class Ranking:
         return [*self._nearest_learners, *self.probes.running, *self._surveyed]
 
     def report(self, reporter: Link, learners: tuple[LearnerAddress, ...]) -> None:
-        if self.reports.add(reporter, learners) and self.is_surveyed:
-            self._wants_all_reports = True  # The learner that has left may be below another voter now.
+        if self.reports.add(reporter, learners):
+            self.reports.forget_departed([*self._order, *self.wanted()])
+            if self.is_surveyed:
+                self._wants_all_reports = True  # The learner that has left may be below another voter now.
 
     def count_reads(self, reads: int) -> None:
         self.reads += reads
