@@ -16,7 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-partitions test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-local bench-puts bench-shards bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest test-dependencies clean
 .PHONY: check-platforms constraints coverage test-archive test-fuzzing test-heavy test-nightly test-python test-sanitizers test-unpinned
-.PHONY: bench-learners bench-scaling test-routers
+.PHONY: bench-learners bench-scaling test-routers test-soak
 
 help:
 	@echo "Everyday"
@@ -58,6 +58,7 @@ help:
 	@echo "  make upgrade         rolling upgrades from each earlier version, and back; ROUNDS=N"
 	@echo "  make test-bank       1,000 accounts keep their total in audits and backups while processes are killed; ROUNDS=N"
 	@echo "  make test-routers    up to 2,000 routers keep watches and registrations while each host restarts; ROUTERS=N"
+	@echo "  make test-soak       memory, descriptors and disk of real hosts level off under churn; 30 minutes or MINUTES=N"
 	@echo "  make test-splits     one shard on three hosts grows to 16 or more on five, under load and with kill -9"
 	@echo "  make test-partitions hosts in network namespaces with cut links; reports the longest outages; needs root"
 	@echo "  make test-mounts     hosts on small and failing disks; needs root, and skips what cannot be mounted"
@@ -216,6 +217,9 @@ test-bank: $(VENV)/developing $(COMPILE)
 
 test-routers: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/many_routers.py
+
+test-soak: $(VENV)/developing $(COMPILE)
+	MINUTES=$(MINUTES) $(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/soak.py
 
 test-splits: $(VENV)/developing
 	$(BIN)/python -m pytest -s tests/process/splitting.py
