@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from shardraft.host.counters import Counters
 from shardraft.host.messages import LinkMessage, PeerMessage
+from shardraft.host.reply_pacing import ReplyPacing
 from shardraft.host.turn import HostLogEvent, SnapshotCommand
 from shardraft.requests import ClientReply
 from shardraft.types import HostId
@@ -16,7 +17,7 @@ class Outbox:
     messages go to ``Commits.hold`` instead.
     """
 
-    __slots__ = ("closes", "counters", "link_messages", "log_events", "peer_messages", "replies", "snapshots")
+    __slots__ = ("closes", "counters", "link_messages", "log_events", "pacing", "peer_messages", "replies", "snapshots")
 
     def __init__(self) -> None:
         self.peer_messages: dict[HostId, list[PeerMessage]] = {}
@@ -26,6 +27,7 @@ class Outbox:
         self.closes: list[int] = []
         self.log_events: list[HostLogEvent] = []
         self.counters = Counters()
+        self.pacing = ReplyPacing()
 
     def to_host(self, host: HostId, message: PeerMessage) -> None:
         waiting = self.peer_messages.get(host)
@@ -67,6 +69,7 @@ class Outbox:
     def take_replies(self) -> tuple[tuple[int, tuple[ClientReply, ...]], ...]:
         if not self.replies:
             return ()
+        self.pacing.end_turn()
         taken, self.replies = self.replies, {}
         return tuple((connection, tuple(replies)) for connection, replies in taken.items())
 

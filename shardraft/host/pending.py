@@ -139,11 +139,12 @@ class PendingRequests:
     ``deadline_ms_max``. An answered request is released at once, with its payload.
     """
 
-    __slots__ = ("_deadlines", "_limits", "_outbox", "_serial", "_waiting", "turn_us")
+    __slots__ = ("_deadlines", "_limits", "_outbox", "_serial", "_waiting", "pacing", "turn_us")
 
     def __init__(self, limits: Limits, outbox: Outbox) -> None:
         self._limits = limits
         self._outbox = outbox
+        self.pacing = outbox.pacing
         self._deadlines: list[tuple[int, int]] = []
         """A heap of (deadline, serial number). Items of answered requests stay until they reach the top."""
         self._waiting: dict[int, Pending] = {}
@@ -184,7 +185,7 @@ class PendingRequests:
         if pending.answered:
             return
         self.drop(pending)
-        self._outbox.reply(pending.connection, reply)
+        self._outbox.reply(pending.connection, self.pacing.fit(pending.connection, pending.request, reply))
         self._record_latency(pending)
 
     def _record_latency(self, pending: Pending) -> None:

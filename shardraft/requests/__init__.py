@@ -9,10 +9,12 @@ remaining milliseconds, never as a time of day. Keys are routing keys unless sta
 - ``reservations``: queueing conflicting transactions at a leader.
 - ``snapshot_reads``: the encoding of a snapshot read with ranges.
 - ``admin``: the shard map, status, leadership transfers, compaction, membership and feature levels.
+- ``clients``: the busiest client connections.
 - ``placement``: host reports, and the steps of the placement coordinator.
 - ``splits``: measuring and splitting shards.
 - ``recovery``: backups and forced recovery.
 - ``revocation_gauges``: the versions of revocation lists in a status reply.
+- ``pacing``: the windows that limit the large requests and replies on a connection.
 - ``kinds``: ``RequestKind``, which declares a request with its reply and the permission that it needs.
 - ``table``: the table of all declared requests.
 - ``error_texts``: error messages that are part of the wire format.

@@ -272,7 +272,12 @@ class Connections:
         if not is_early:
             permitted = UNAUDITED if principal is None else principal.always_permitted()
         intake = ClientIntake(self._inbox.put, number, self.gate, refuse, check, guard, permitted)
-        await connection.serve_frames(intake.take, self._inbox.clients)
+        windows = self._host.outbox.pacing.windows
+        windows[number] = connection.reply_window(self._inbox.wake)
+        try:
+            await connection.serve_frames(intake.take, self._inbox.clients)
+        finally:
+            del windows[number]
 
     def fence(self, command: FenceHosts) -> None:
         """Fence the hosts in ``command``: persist the decision, close their connections, and notify the local ``Host``.

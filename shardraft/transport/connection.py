@@ -15,6 +15,7 @@ from shardraft.config import TransportConfig
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.platform.at_once import read_at_once
 from shardraft.platform.tcp import unsent_bytes
+from shardraft.requests.pacing import ReplyWindow
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import NO_HOLDER, TlsSession, begins_tls
 from shardraft.transport.flow import NO_SOCKET, RECEIVE_BYTES, Flow, Reading, nothing
@@ -81,6 +82,7 @@ class Connection:
         self._linger_seconds = self.timing.linger_ms / 1000
         self._unread: list[bytes] = []
         self._body_scope = trio.CancelScope()
+        self._linger_scope: trio.CancelScope | None = None
         self._writer_ended = trio.Event()
         self._fault: ProtocolError | None = None
         self._acknowledged_bytes = 0
@@ -107,6 +109,10 @@ class Connection:
         return self._flow.outbox_bytes
 
     @property
+    def is_closing(self) -> bool:
+        return self._flow.is_closing
+
+    @property
     def is_plain(self) -> bool:
         """Whether the other side has begun to send without TLS."""
         return self._flow.tls is None and self._flow.bytes_received > 0 and not self._may_begin_tls
@@ -120,6 +126,11 @@ class Connection:
     def holder(self) -> tuple[str | None, str | None]:
         """The common name and serial number of the other side's certificate, for the log."""
         return NO_HOLDER if self.tls is None else self.tls.holder
+
+    def reply_window(self, on_open: Callable[[], object]) -> ReplyWindow:
+        """Return the window for large replies, and call ``on_open`` whenever it has room again."""
+        self._flow.on_window_open = on_open
+        return self._flow.window
 
     async def accept_websocket(self) -> None:
         """Switch to WebSocket if the other side begins with a request for the tunnel. Raises ``ProtocolError``."""
@@ -301,6 +312,8 @@ class Connection:
         """Like ``fail``, but do not wait for queued data to be sent, because the peer is unresponsive."""
         self._linger_seconds = 0.0
         self.fail(fault)
+        if self._linger_scope is not None:
+            self._linger_scope.cancel()
 
     def probe_while_idle(self) -> None:
         """Apply ``unacknowledged_ms_max`` also while nothing is sent.
@@ -347,6 +360,7 @@ class Connection:
                     except Exception as error:  # Raised outside the nursery, to avoid an ExceptionGroup.
                         failure = error
                 self.close()
+                self._linger_scope = nursery.cancel_scope
                 nursery.cancel_scope.deadline = trio.current_time() + self._linger_seconds
                 await self._writer_ended.wait()
                 await self._drain()

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from shardraft.platform.at_once import read_at_once, write_at_once
+from shardraft.requests.pacing import WINDOW_BYTES_MIN, ReplyWindow
 from shardraft.tls.session import TlsSession
 from shardraft.wire.framing import FrameDecoder
 
@@ -58,6 +59,12 @@ class Flow:
         self.outbox_bytes = 0
         """Number of bytes accepted by ``send`` but not yet passed to the kernel, including the write in progress."""
         self.outbox_bytes_max = outbox_bytes_max
+        self.window = ReplyWindow(outbox_bytes_max)
+        self.on_window_open: Callable[[], object] = nothing
+        """Called when a full ``window`` has room again."""
+        self._write_began = 0.0
+        self._head_bytes = 0
+        """The size of the part of the oldest queued data that the kernel accepted at once."""
 
     def complete(self, data: bytes) -> list[bytes] | None:
         """Process received ``data``, and return the frames that it completes (possibly none).
@@ -129,10 +136,13 @@ class Flow:
         if not self.outbox_bytes and self._fd != NO_SOCKET:
             sent = self._send_at_once(data)
             if sent == len(data):
+                if 2 * sent > WINDOW_BYTES_MIN:
+                    self.window.transmitted(sent, 0)
                 return True
-            data = data[sent:]
+            data, self._head_bytes = data[sent:], sent
         self.outbox.append(data)
         self.outbox_bytes += len(data)
+        self.window.unsent_bytes = self.outbox_bytes
         self._on_queued()
         return True
 
@@ -150,12 +160,20 @@ class Flow:
         """Remove and return all queued data. It counts towards ``outbox_bytes`` until ``sent`` is called."""
         waiting = self.outbox
         self.outbox = []
+        self._write_began = self._clock()
         return waiting[0] if len(waiting) == 1 else b"".join(waiting)
 
     def sent(self, count: int) -> None:
         """Record that the writer has sent ``count`` bytes from ``take_outbox``."""
         self.outbox_bytes -= count
         self.bytes_sent += count
+        window = self.window
+        was_full = window.free_bytes <= 0
+        window.unsent_bytes = self.outbox_bytes
+        window.transmitted(self._head_bytes + count, int((self._clock() - self._write_began) * 1e6))
+        self._head_bytes = 0
+        if was_full and window.free_bytes > 0:
+            self.on_window_open()
 
     def close_socket(self) -> None:
         """Stop using the descriptor, because the socket is being closed and its number may be reused."""

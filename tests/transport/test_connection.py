@@ -279,3 +279,16 @@ async def test_a_cancelled_run_closes_the_stream() -> None:
         scope.cancel()
         await connection_over(ours).run(for_ever)
     assert await read_to_end(theirs) == b""
+
+
+async def test_the_reply_window_opens_once_the_queued_bytes_are_sent() -> None:
+    ours, _theirs = memory_stream_pair()
+    connection, opened = connection_over(ours, outbox_bytes_max=64 << 20), trio.Event()
+    window = connection.reply_window(opened.set)
+    connection.send(bytes(window.size_bytes))
+    assert window.free_bytes == 0
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(connection.run_writer)
+        await opened.wait()
+        nursery.cancel_scope.cancel()
+    assert window.free_bytes == window.size_bytes

@@ -84,6 +84,12 @@ class WriteCall(Call):
         """The index of the key in the ``WriteGroup``, if the call is part of one."""
 
 
+class UrgentWrite(WriteCall):
+    """A write of a lock or a registration, which overtakes queued writes, also when it is retried or rerouted."""
+
+    __slots__ = ()
+
+
 class PutsCall(Call):
     """The puts of a ``WriteGroup`` that belong to one shard, stored as parallel lists.
 

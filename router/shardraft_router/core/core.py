@@ -427,6 +427,8 @@ class RouterCore:
         """
         link = self._links.at(endpoint)
         link.last_received_us = now_us
+        if link.window.used_bytes:
+            self._exchange.release_window(link, reply.request_id, now_us)
         attempt = link.pending.pop(reply.request_id, None)
         if attempt is None:
             return
@@ -636,6 +638,7 @@ class RouterCore:
                 self._exchange.wake_at(min(silent_us, now_us + _RECHECK_US))
                 return
             del link.pending[request_id]
+            self._exchange.release_window(link, request_id, now_us)
             attempt.lost(link, now_us, Unavailable(f"{link.endpoint}: a request went unanswered"))
 
     def _drop(self, link: Link, now_us: int, reason: str) -> None:

@@ -24,7 +24,7 @@ from shardraft.errors import (
 )
 from shardraft.kv.commands import ADD, BatchCodec, BatchResult, Outcome
 from shardraft.octets.functions import is_all
-from shardraft.requests import ClientRequest
+from shardraft.requests import ClientRequest, MapRequest
 from shardraft.types import NEVER_US
 from shardraft_router.core.batches import BatchCalls, FrozenBatch
 from shardraft_router.core.calls import AtomicCall, Call, Certainty, PutsCall, WriteCall
@@ -32,6 +32,7 @@ from shardraft_router.core.freshness import Frontier
 from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.pacing import Pace, Pacing
 from shardraft_router.core.routing.links import Attempt, Link
+from shardraft_router.core.routing.round_trips import UNMEASURED_US
 
 UnroutedCall: TypeAlias = Call | FrozenBatch
 """A call or batch that cannot be assigned to a shard until a newer shard map arrives."""
@@ -44,6 +45,7 @@ class Lane(Protocol):
 
     queued: bool
     pace: Pace
+    last_request_id: int
 
     @property
     def pending(self) -> Sequence[Call]:
@@ -91,6 +93,7 @@ class Exchange:
 
     __slots__ = (
         "_next_request_id",
+        "_window_waiters",
         "cancelled",
         "check_us",
         "codec",
@@ -145,6 +148,7 @@ class Exchange:
         self.map_is_stale = False
         """Whether the shard map must be refreshed, for example because a reply named a host that is not in it."""
         self._next_request_id = 1
+        self._window_waiters: dict[Lane, None] = {}
 
     def take_request_id(self) -> int:
         request_id = self._next_request_id
@@ -159,6 +163,26 @@ class Exchange:
             self.wake_at(now_us + self.limits.silence_ms_max * 1000)
         link.pending[request.request_id] = attempt
         self.requests.append((link.endpoint, request))
+
+    def wait_for_window(self, lane: Lane, link: Link) -> None:
+        """Flush ``lane`` again once the full window of ``link`` has room."""
+        self._window_waiters[lane] = None
+        if link.window.needs_receipt:
+            # A write is answered only after its commit, so one stalled shard could keep the window full. A host answers
+            # a map request at once. It is not registered as pending, because only the id of its reply matters.
+            link.window.needs_receipt = False
+            digest = 0 if link.map_reply is None else link.map_reply.digest
+            self.requests.append((link.endpoint, MapRequest(self.take_request_id(), digest)))
+
+    def release_window(self, link: Link, request_id: int, now_us: int) -> None:
+        """Record that the requests up to ``request_id`` have left ``link``, and schedule the lanes that waited."""
+        distance_us = link.distance.us if link.distance.us < UNMEASURED_US else 0
+        link.window.confirm(request_id, now_us - distance_us)
+        if self._window_waiters and not link.window.is_full:
+            for lane in self._window_waiters:
+                self.queue(lane)
+            self._window_waiters.clear()
+            self.lanes_to_flush.sort(key=_last_request_id)  # The lanes take turns.
 
     def unsend(self, endpoint: str) -> None:
         """Discard the requests to a disconnected ``endpoint`` that the driver has not taken yet."""
@@ -228,6 +252,10 @@ class Exchange:
     def remaining_ms(self, deadline_us: int, now_us: int) -> int:
         """Return the timeout to put in a request: the time until ``deadline_us``, from 1 ms to ``timeout_ms_max``."""
         return max(1, min((deadline_us - now_us) // 1000, self.limits.timeout_ms_max))
+
+
+def _last_request_id(lane: Lane) -> int:
+    return lane.last_request_id
 
 
 def deadline_exceeded(applied: Certainty, shard: int | None, cause: Exception | None) -> DeadlineExceeded:

@@ -17,6 +17,7 @@ from shardraft_router.core.calls import (
     PutsCall,
     ReadCall,
     ReadGroup,
+    UrgentWrite,
     WriteCall,
     WriteGroup,
 )
@@ -108,6 +109,8 @@ class Lanes:
             self._route_batch(item)
         elif item.done:
             return
+        elif isinstance(item, UrgentWrite):
+            self.writes[self.shard_map.shard_of(item.key).shard].submit_urgent(item)
         elif isinstance(item, WriteCall):
             self.writes[self.shard_map.shard_of(item.key).shard].submit(item)
         elif isinstance(item, PutsCall):

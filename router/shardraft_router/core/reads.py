@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 from shardraft.errors import (
     ErrorCode,
@@ -40,6 +40,9 @@ from shardraft_router.core.routing.replicas import Replicas
 from shardraft_router.core.routing.route import ShardRoute
 from shardraft_router.core.routing.targets import DemandTarget
 from shardraft_router.core.transactions.blocked_calls import PROBES_MAX, BlockedCalls, is_key_held
+
+UNPACED_KEYS_MAX: Final = 32
+"""A request for this many keys is small enough to ignore the window of its connection."""
 
 
 class ReadTarget(Protocol):
@@ -140,6 +143,7 @@ class ReadLane:
         "closed",
         "consistency",
         "in_flight",
+        "last_request_id",
         "pace",
         "pages",
         "pending",
@@ -157,6 +161,7 @@ class ReadLane:
         self.pages: list[PageCall] = []
         self.in_flight: dict[ReadWave | PageAttempt, None] = {}
         self._pages_in_flight = 0
+        self.last_request_id = 0
         self.queued = False
         self.closed = False
         self._target = target
@@ -198,6 +203,9 @@ class ReadLane:
             link = self._target.link(now_us) if is_wave else self._link_for(self.pages[0], now_us)
             if link is None:
                 return
+            if is_wave and link.window.is_full and self._has_many_keys():
+                self._exchange.wait_for_window(self, link)
+                return
             if is_wave:
                 self._send_wave(self._take_pending(self._calls_max(link, now_us)), link, now_us)
             else:
@@ -205,6 +213,9 @@ class ReadLane:
 
     def _link_for(self, call: PageCall, now_us: int) -> Link | None:
         return self._target.link(now_us)
+
+    def _has_many_keys(self) -> bool:
+        return len(self.pending) > UNPACED_KEYS_MAX or sum([len(call.keys) for call in self.pending]) > UNPACED_KEYS_MAX
 
     def _retry_blocked(self, now_us: int) -> None:
         due = [call for call in self._blocked.take_due(now_us) if isinstance(call, ReadCall | PageCall)]
@@ -256,6 +267,9 @@ class ReadLane:
         )
         exchange.send(link, wave, request, now_us)
         wave.timeout_from_us += self.extra_us(wave)
+        self.last_request_id = request.request_id
+        if len(keys) > UNPACED_KEYS_MAX:
+            link.window.sent(request.request_id, sum([len(key) for key in keys]), now_us)
 
     def extra_us(self, wave: ReadWave) -> int:
         """Return the time to add to the usual reply timeout of ``wave``."""

@@ -33,7 +33,7 @@ from shardraft_router.core.batches import (
     singles,
     take_atomic_calls,
 )
-from shardraft_router.core.calls import AtomicCall, PutsCall, RequestFactory, WriteCall
+from shardraft_router.core.calls import AtomicCall, PutsCall, RequestFactory, UrgentWrite, WriteCall
 from shardraft_router.core.counters import SumWrite
 from shardraft_router.core.exchange import (
     FINAL_ERRORS,
@@ -74,6 +74,7 @@ class WriteLane:
         "closed",
         "in_flight",
         "inherited",
+        "last_request_id",
         "pace",
         "pending",
         "queued",
@@ -112,6 +113,7 @@ class WriteLane:
         self.unsettled: dict[int, FrozenBatch] = {}
         """All batches that may still be sent or answered, including ``waiting``, keyed by ``id()``, oldest first."""
         self.in_flight = 0
+        self.last_request_id = 0
         self.queued = False
         self.closed = False
         """Whether the shard has left the shard map. Calls that need a retry are then rerouted."""
@@ -193,8 +195,10 @@ class WriteLane:
             return
         self._may_group = (link.feature_level or 0) >= GROUPS_LEVEL
         while self._may_send():
-            batch = self._next_batch()
+            batch = self._next_batch(link.window.is_full)
             if batch is None:
+                if link.window.is_full and self.has_unsent:
+                    self._exchange.wait_for_window(self, link)
                 return
             self._send(batch, link, now_us)
 
@@ -205,23 +209,25 @@ class WriteLane:
                 self.waiting.append(item)
                 continue
             assert isinstance(item, WriteCall | PutsCall | AtomicCall)
-            if len(due) > PROBES_MAX or self._is_window_full():
+            if len(due) > PROBES_MAX or self._is_session_full():
                 self.pending.append(item)
             elif (probe := self._freeze([item])) is not None:
                 probe.cause = self._blocked.cause_of(item)
                 self.waiting.append(probe)
 
-    def _is_window_full(self) -> bool:
+    def _is_session_full(self) -> bool:
         return self.session.next_sequence - self.session.answered_below >= self._exchange.limits.session_window_max
 
     def _may_send(self) -> bool:
         # While the leader is unknown, only one batch probes for it, so that not every batch is sent from host to host.
         return not (self._target.searching and self.in_flight)
 
-    def _next_batch(self) -> FrozenBatch | None:
+    def _next_batch(self, only_urgent: bool) -> FrozenBatch | None:
         if self.urgent and (urgent := self._freeze(self.urgent)) is not None:
             return urgent
-        while self.waiting:
+        if only_urgent:
+            self.waiting.sort(key=_is_ordinary)
+        while self.waiting and not (only_urgent and _is_ordinary(self.waiting[0])):
             batch = self.waiting.pop(0)
             if batch.is_live:
                 if isinstance(batch.cause, Overloaded):
@@ -233,7 +239,7 @@ class WriteLane:
         in_flight = len(self.unsettled)
         if self._blocked.waiting:
             in_flight -= sum([batch in self._blocked.waiting for batch in self.unsettled.values()])
-        if in_flight >= self._in_flight_max or self._is_window_full():
+        if only_urgent or in_flight >= self._in_flight_max or self._is_session_full():
             return None
         return self._freeze(self.pending)
 
@@ -293,6 +299,8 @@ class WriteLane:
             batch.payload,
         )
         exchange.send(link, batch, request, now_us)
+        self.last_request_id = request.request_id
+        link.window.sent(request.request_id, len(batch.payload), now_us)
         if batch.lost_attempts and len(batch.payload) > _LARGE_BYTES:
             # A proxy or tunnel may accept data faster than it can forward it, so a large batch can time out merely
             # because the link is slow. The host has just sent a hello, so it is alive, and the retry can be given more
@@ -407,6 +415,8 @@ class WriteLane:
             call.sent = False
         if self.closed:
             self._exchange.unrouted += unsent
+        elif not _is_ordinary(batch):
+            self.urgent[:0] = unsent
         else:
             self.pending[:0] = unsent
         self._exchange.queue(self)
@@ -556,6 +566,10 @@ def _revision_after(call: AtomicCall, result: BatchResult, start: int, offset: i
     if call.kinds[offset] != KEEP:
         return result.revision_of(start + offset)
     return 0 if call.conditions[offset] == ANY_REVISION else call.conditions[offset]
+
+
+def _is_ordinary(batch: FrozenBatch) -> bool:
+    return not isinstance(batch.calls[0], UrgentWrite)
 
 
 def _sequence(batch: FrozenBatch) -> int:

@@ -6,6 +6,7 @@ on comparing the clocks of two hosts.
 - ``proofs``: an upper bound on the age of each replica's state, and the reads that wait for a bound or a token.
 - ``catch_up``: when a new replica begins to serve reads.
 - ``answerable``: the queue of reads that no longer wait, which limits the work of each turn.
+- ``paced``: the reads that wait for a slow connection.
 - ``scans``: selects the rows of one page of a scan of one shard.
 - ``ordered``: answers a scan of several shards in the order of user keys.
 

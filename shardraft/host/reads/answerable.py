@@ -6,6 +6,7 @@ from collections import deque
 
 from shardraft.errors import ShardraftError, Unavailable
 from shardraft.host.pending import Pending, PendingRequests, SharedRead
+from shardraft.host.reads.paced import PacedReads
 from shardraft.host.replica import Replica
 from shardraft.host.transactions.held_keys import (
     HOLD_WAIT_US_MAX,
@@ -35,8 +36,13 @@ class AnswerableReads:
         """Closed connections that may still have reads in ``_ready`` or ``_shared``."""
         self._blocked: dict[Hold, tuple[Replica, list[Pending]]] = {}
         """The reads that wait for each transaction's hold."""
-        self.deadline_us = NEVER_US
+        self._blocked_until_us = NEVER_US
         """The earliest time at which a read that waits for a hold times out."""
+        self._paced = PacedReads(pending)
+
+    @property
+    def deadline_us(self) -> int:
+        return min(self._blocked_until_us, self._paced.deadline_us) if self._paced.queues else self._blocked_until_us
 
     @property
     def waiting(self) -> bool:
@@ -62,17 +68,18 @@ class AnswerableReads:
 
     def connection_closed(self, connection: int) -> None:
         """Mark the queued reads of ``connection`` to be dropped without being executed."""
+        self._paced.connection_closed(connection)
         if self.waiting:
             self._closed.add(connection)
 
     def _review_blocked(self, now_us: int) -> None:
         """Resume the reads whose hold has ended, and refuse those whose hold is stuck."""
-        self.deadline_us = NEVER_US
+        self._blocked_until_us = NEVER_US
         for hold, (replica, waiting) in list(self._blocked.items()):
             has_ended = replica.machine.transactions.holds.get(hold.transaction) is not hold
             left_us = 0 if has_ended else HOLD_WAIT_US_MAX - hold.age_us(now_us, replica.machine.time_us)
             if left_us > 0:
-                self.deadline_us = min(self.deadline_us, now_us + left_us)
+                self._blocked_until_us = min(self._blocked_until_us, now_us + left_us)
                 continue
             del self._blocked[hold]
             for pending in waiting:
@@ -81,16 +88,25 @@ class AnswerableReads:
                     replica, pending, pending.age_us, None if has_ended else key_held_error(replica.shard, hold)
                 )
 
+    def _resume_paced(self, now_us: int) -> None:
+        for pending, reader in self._paced.resume(now_us):
+            if isinstance(reader, SharedRead):
+                self._shared.append(reader)
+            else:
+                self._ready.append((reader, pending))
+
     def block(self, replica: Replica, pending: Pending, hold: Hold, now_us: int) -> None:
         """Make a read wait until ``hold`` has ended. It is then added again, or refused if the hold is stuck."""
         self._blocked.setdefault(hold, (replica, []))[1].append(pending)
         left_us = HOLD_WAIT_US_MAX - hold.age_us(now_us, replica.machine.time_us)
-        self.deadline_us = min(self.deadline_us, now_us + max(left_us, 0))
+        self._blocked_until_us = min(self._blocked_until_us, now_us + max(left_us, 0))
 
     def turn(self, now_us: int) -> None:
         """Answer queued reads until this turn's budget is spent."""
         if self._blocked:
             self._review_blocked(now_us)
+        if self._paced.queues:
+            self._resume_paced(now_us)
         if not self.waiting:
             return
         ready, bytes_left = self._ready, self._bytes_max
@@ -101,6 +117,8 @@ class AnswerableReads:
                 continue  # Its deadline passed.
             if pending.connection in self._closed:
                 self._pending.drop(pending)
+            elif self._paced.defer(pending, replica):
+                continue
             elif replica.serving:
                 bytes_left -= replica.answer_read(pending)
                 if pending.blocker is not None:
@@ -124,5 +142,5 @@ class AnswerableReads:
             read = self._shared.popleft()
             if read.whole.connection in self._closed:
                 self._pending.drop(read.whole)
-            elif not read.whole.answered:
+            elif not read.whole.answered and not self._paced.defer(read.whole, read):
                 bytes_left -= read.answer(now_us)

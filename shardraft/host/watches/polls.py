@@ -215,6 +215,7 @@ class Polls:
         self._idle.pop(subscription, None)
         self._serial += 1
         poll = HeldPoll(self._serial, subscription, request, self._limits)
+        poll.bytes_left = min(poll.bytes_left, self._outbox.pacing.window_bytes(connection))
         subscription.poll = self._held[poll.serial] = self._woken[poll.serial] = poll
         hold_us = 1000 * min(request.hold_ms, self._limits.deadline_ms_max)
         poll.over_us = now_us + hold_us - (now_us + hold_us) % max(1, hold_us // HOLD_STEPS)
@@ -495,4 +496,5 @@ class Polls:
             if replica is not None and replica.serving and replica.has_caught_up:
                 age_us = self._proofs.age_before(replica, poll.arrived_us)
             shards.append(each.result(is_proved, age_us))
-        self._outbox.reply(poll.subscription.connection, ChangesReply(poll.request.request_id, tuple(shards)))
+        connection, reply = poll.subscription.connection, ChangesReply(poll.request.request_id, tuple(shards))
+        self._outbox.reply(connection, self._outbox.pacing.fit(connection, poll.request, reply))

@@ -18,7 +18,7 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId, Revision
 from shardraft_router.core.arguments import Given
 from shardraft_router.core.batches import Session, SessionSource
-from shardraft_router.core.calls import AtomicCall, Call, PageCall, ReadCall, WriteCall
+from shardraft_router.core.calls import AtomicCall, Call, PageCall, ReadCall, UrgentWrite, WriteCall
 from shardraft_router.core.exchange import FINAL_ERRORS, Exchange, deadline_exceeded
 from shardraft_router.core.freshness import Freshness
 from shardraft_router.core.limits import check_value, not_bytes
@@ -208,7 +208,7 @@ class Locks:
         """Write a claim's key ahead of all queued writes, because a renewal behind a bulk load would arrive too
         late.
         """
-        call = WriteCall(kind, self._shard_map.routing_key(key), value, condition, deadline_us)
+        call = UrgentWrite(kind, self._shard_map.routing_key(key), value, condition, deadline_us)
         self.exchange.expiry_us = min(self.exchange.expiry_us, deadline_us)
         self.core.write_lane(call.key).submit_urgent(call)
         return call

@@ -14,6 +14,7 @@ from shardraft.requests import ClientReply, MapReply
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NEVER_US, HostId, ShardId, is_endpoint, is_url
 from shardraft_router.core.routing.round_trips import QUEUEING_US_MAX, RecentMinimum
+from shardraft_router.core.routing.send_window import SendWindow
 
 NEXT_SEED_US: Final = 50_000
 """Each time that this passes without a shard map, the router doubles the number of seeds that it dials."""
@@ -67,6 +68,7 @@ class Link:
         self.state = LinkState.IDLE
         self.pending: dict[int, Attempt] = {}
         """The unanswered requests by request id, oldest first."""
+        self.window = SendWindow()
         self.last_received_us = 0
         """When anything was last received from the host."""
         self.answered_us = 0
@@ -265,7 +267,7 @@ class Links:
         return link
 
     def disconnected(self, link: Link, reason: str) -> None:
-        self.changed = True
+        self.changed, link.window = True, SendWindow()
         if link.endpoint not in self._wanted:  # The router has closed the connection itself.
             link.state = LinkState.DOWN if link.reason else LinkState.IDLE
             return
