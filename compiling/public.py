@@ -34,6 +34,7 @@ EXPORTED_CLASSES: Final = (
 PICKLED_CLASSES: Final = (
     "shardraft/config.py:PlannerConfig",
     "shardraft/requests/admin.py",
+    "shardraft/requests/clients.py",
     "shardraft/requests/placement.py",
     "shardraft/requests/recovery.py",
     "shardraft/shards/keyspace.py",

@@ -321,6 +321,8 @@ struct Request {
     # Request a shard's size and best split boundary from its leader; `invalidArgument` if it cannot be split.
     orderedScan @25 :OrderedScanRequest;
     # Read a range of user keys in several shards.
+    clients @26 :UInt16;
+    # Request this many of the busiest client connections. At most 200 are returned.
   }
 }
 
@@ -938,6 +940,42 @@ struct ErrorReply {
   # With compacted: the first index that remains.
 }
 
+struct ClientConnection {
+  # One client's connection, as the host sees it.
+
+  address @0 :Text;
+  # The client's address.
+  name @1 :Text;
+  # The common name in the client's certificate; empty without TLS.
+  serial @2 :Text;
+  # The certificate's serial number, in hexadecimal.
+  role @3 :Text;
+  # The certificate's role.
+  connectedMs @4 :UInt64;
+  # The age of the connection.
+  requests @5 :UInt64;
+  # The requests received on the connection.
+  receivedBytes @6 :UInt64;
+  # The bytes received from the client.
+  sentBytes @7 :UInt64;
+  # The bytes sent to the client.
+  requestsPerSecond @8 :Float64;
+  # The rate of requests in the last 5 to 10 seconds.
+  bytesPerSecond @9 :Float64;
+  # The rate of bytes in both directions, over the same time.
+}
+
+struct ClientsReply {
+  # The busiest client connections of a host or learner.
+
+  host @0 :UInt32;
+  # The id of the process.
+  total @1 :UInt32;
+  # The number of client connections, including those that are not listed.
+  connections @2 :List(ClientConnection);
+  # Busiest first.
+}
+
 struct Reply {
   # The envelope of every reply to a client.
 
@@ -986,5 +1024,7 @@ struct Reply {
     # The reply to `orderedScan`.
     sameMap @21 :Void;
     # The reply to a `map` that names the current digest.
+    clients @22 :ClientsReply;
+    # The reply to `clients`.
   }
 }

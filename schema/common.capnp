@@ -48,7 +48,7 @@ struct Hello {
   # The 16-byte id of the cluster that the sender belongs to or expects; empty if it does not know it yet. A hello with
   # another cluster's id is refused.
   host @5 :UInt32;
-  # The sender's host id; 0 for clients.
+  # The sender's host id; 0 for clients, unless the client is a host.
   endpoint @6 :Text;
   # The sender's listening address, "HOST:PORT"; empty for clients.
   incarnation @7 :UInt64;
@@ -64,6 +64,9 @@ struct Hello {
   # Hosts and learners only; absent before version 0.2.0.
   isProbe @12 :Bool;
   # Whether the sender only requests the receiver's `identity`. If so, the connection is closed after the reply.
+  purpose @13 :UInt8;
+  # Clients only: 1 for a program that administers the cluster, 2 for an administrative command, otherwise 0. These may
+  # use the connections that are reserved for administrators.
 }
 
 struct PeerIdentity {

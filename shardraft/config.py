@@ -218,7 +218,9 @@ class Limits:
     requests_in_flight_max: int = 65_536
     """The maximum number of unanswered client requests per host; further requests are refused as Overloaded."""
     connections_max: int = 4096
-    """The maximum number of open inbound connections; a further connection gets Overloaded and is closed."""
+    """The maximum number of open inbound connections; a further client gets Overloaded and is disconnected."""
+    reserved_connections_max: int = 64
+    """The connections beyond ``connections_max`` that are reserved for each of hosts, learners and administrators."""
     outbox_bytes_max: int = 64 << 20
     """The size of the send buffer of one connection. When it is full, frames to a peer are dropped (Raft resends them),
     and a client's connection is closed.
@@ -422,8 +424,8 @@ class TransportConfig:
     settled_ms_min: int = 3_000
     """A connection that lasted this long resets the backoff."""
     refusals_max: int = 64
-    """The maximum number of excess connections (above ``connections_max``) that stay open at once to receive their
-    error. Further connections are closed without an error.
+    """The maximum number of excess connections (above ``connections_max``) that stay open at once to send their
+    hello or receive their error. A further connection displaces one of them.
     """
 
     def __attrs_post_init__(self) -> None:

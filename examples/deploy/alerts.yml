@@ -83,6 +83,14 @@ groups:
           summary: "Log syncs on process {{ $labels.host }} take {{ $value | humanizeDuration }} (99th percentile)."
           description: "Slow syncs delay writes and cause elections. Check the disk and what else uses it."
 
+      - alert: ShardraftConnectionsNearLimit
+        expr: shardraft_connections / shardraft_connections_max >= 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Process {{ $labels.host }} is at or near its limit of connections."
+          description: "Look for a program that leaks routers with `shardraft clients`, or raise `connections_max`."
+
       - alert: ShardraftLearnerStale
         expr: max by (job, host) (shardraft_replica_age_seconds) > 30 or on (job, host) shardraft_tree_has_parent == 0
         for: 5m

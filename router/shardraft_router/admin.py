@@ -26,15 +26,17 @@ from shardraft.requests import (
     CompactReply,
     TransferReply,
 )
+from shardraft.requests.clients import LISTED_CLIENTS_MAX, ClientsReply
 from shardraft.requests.placement import HostReport
 from shardraft.shards.marks import MAINTENANCE_MS_MAX, MarkKind
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import LEVEL_NOT_HELD, NO_HOST, HostId, ShardId
+from shardraft.wire.hello import Purpose
 from shardraft_router.core.arguments import Duration, check_callable, iterator_of, plain, seconds_of, text_of
 from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import check_key
 from shardraft_router.endpoints import parse_endpoint
-from shardraft_router.runtime.cluster_view import collect_state, collect_view, discover
+from shardraft_router.runtime.cluster_view import collect_clients, collect_state, collect_view, discover
 from shardraft_router.runtime.driver import Driver
 from shardraft_router.runtime.procedures import ProcedureRunner
 from shardraft_router.values import HostUnreachable
@@ -109,6 +111,7 @@ class Admin:
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
+        driver.purpose = max(driver.purpose, Purpose.ADMINISTRATION)
 
     def __repr__(self) -> str:
         return f"<Admin for {self._driver}>"
@@ -135,6 +138,16 @@ class Admin:
         state = await collect_state(self._driver, view, deadline_us) if needs_planner_state(view) else None
         own = self._driver.certificates
         return health_of(view, can_stop, state, None if own is None else own.status())
+
+    async def clients(
+        self, *, limit: int = 20, timeout_seconds: Duration | None = None
+    ) -> tuple[ClientsReply | HostUnreachable, ...]:
+        """Return the ``limit`` busiest client connections, at most 200, of each voter host and each learner.
+
+        A process that does not list them is returned as ``HostUnreachable``. If none does, its error is raised.
+        """
+        limit = _number_of(limit, "limit", 1, LISTED_CLIENTS_MAX)
+        return await collect_clients(self._driver, limit, self._driver.begin(timeout_seconds))
 
     async def transfer(self, shard: ShardId, host: HostId, *, timeout_seconds: Duration | None = None) -> TransferReply:
         """Transfer the leadership of ``shard`` to ``host``. The planner may rebalance it after two minutes.

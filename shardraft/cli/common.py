@@ -172,18 +172,23 @@ def with_router(
     body: Callable[[Router], Awaitable[Result]],
     *,
     awaits: Literal["quorum", "host", "nothing"] = "quorum",
+    is_administrative: bool = True,
 ) -> Result:
     """Open a router to ``target``, run ``body`` with it, and return the result of ``body``.
 
     ``awaits`` is what ``body`` keeps retrying for. While that is missing, the cause is printed on standard error.
+    An administrative command may use the connections that hosts reserve.
     """
     import trio
 
     from shardraft.cli.explaining import explain_waiting
+    from shardraft.wire.hello import Purpose
     from shardraft_router import open_router
 
     async def run() -> Result:
         async with open_router(list(target.endpoints), timeout_seconds=target.timeout_seconds) as router:
+            if is_administrative:
+                router._driver.purpose = Purpose.COMMAND
             async with trio.open_nursery() as nursery:
                 if awaits != "nothing":
                     nursery.start_soon(explain_waiting, router, target.timeout_seconds, awaits == "quorum")

@@ -365,7 +365,7 @@ def scan_command(
             async for key, value in pages:
                 output.write(_line(key, None if keys_only else value, as_json=as_json, is_base64=is_base64))
 
-    with_router(target_of(endpoints, timeout_seconds), count if only_count else scan)
+    with_router(target_of(endpoints, timeout_seconds), count if only_count else scan, is_administrative=False)
     return 0
 
 

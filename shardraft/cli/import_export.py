@@ -155,7 +155,7 @@ def import_command(
         else:
             with progress("importing", bytes_total) as task.advance:
                 try:
-                    with_router(target, task.run)
+                    with_router(target, task.run, is_administrative=False)
                 except* KeyboardInterrupt:
                     interrupted = True
     if failed_path is not None:
@@ -334,7 +334,7 @@ def _read_cluster(target: Target, prefix: bytes, stale: bool, take: Take) -> Non
             async for item in pages.items():
                 take(item.key, item.value, item.ttl_seconds)
 
-    with_router(target, scan)
+    with_router(target, scan, is_administrative=False)
 
 
 def _backup_to_export(source: Path, file: str, prefix: bytes, stale: bool, warnings: ImportWarnings) -> Backup:

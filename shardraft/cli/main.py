@@ -65,6 +65,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
     "Inspect": {
         "hosts": ("hosts", "Show each host's replicas, size and load."),
         "shards": ("shards", "Show each shard's placement, size and load."),
+        "clients": ("clients", "List the busiest client connections."),
         "sim": ("sim", "Simulate a cluster with faults and check its guarantees."),
         "help": ("main", "Show the help of a command."),
     },

@@ -75,7 +75,7 @@ def watch_command(
         async with changes:
             await _print_until_stopped(changes, limit, as_json=as_json, is_base64=is_base64)
 
-    with_router(target_of(endpoints, timeout_seconds), watch)
+    with_router(target_of(endpoints, timeout_seconds), watch, is_administrative=False)
     return 0
 
 

@@ -88,6 +88,22 @@ _OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]
         "Lines that the host or learner dropped because standard error was stalled or failed.",
         lambda reply: dict(reply.counters).get("log_lines_dropped_total"),
     ),
+    "connections": (
+        "Inbound connections that count against the limit.",
+        lambda reply: dict(reply.counters).get("connections"),
+    ),
+    "connections_max": (
+        "The limit on inbound connections.",
+        lambda reply: dict(reply.counters).get("connections_max"),
+    ),
+    "reserved_connections": (
+        "Connections of hosts, learners and administrators that were admitted beyond the limit.",
+        lambda reply: dict(reply.counters).get("reserved_connections"),
+    ),
+    "connections_refused_total": (
+        "Connections refused at the limit.",
+        lambda reply: dict(reply.counters).get("connections_refused_total"),
+    ),
     "ready": ("1 while the process is ready.", lambda reply: reply.readiness.ready),
     "feature_level": ("The feature level in use.", lambda reply: reply.level.in_use),
     "disk_free_bytes": ("Free disk space for data.", lambda reply: reply.room.free_bytes),

@@ -40,6 +40,7 @@ from shardraft.requests import (
     TransferRequest,
     WriteRequest,
 )
+from shardraft.requests.clients import ClientConnection, ClientsReply, ClientsRequest
 from shardraft.requests.error_texts import LEVEL_NOT_IN_USE, Reason, with_reason
 from shardraft.requests.placement import HostReportRequest, MoveRequest, PushMapRequest
 from shardraft.shards.splits import FIRST_EPOCH
@@ -117,6 +118,8 @@ class Clients:
         self._started_us = now_us
         self._peer_connected_us = now_us
         """When a peer last connected, or when this host started if none has."""
+        self.busiest: Callable[[int, int], tuple[int, tuple[ClientConnection, ...]]] = lambda limit, now_us: (0, ())
+        """Returns the number of client connections and the busiest of them. Set by the driver, which measures them."""
         self._dispatch: dict[type, Callable[..., None]] = {
             WriteRequest: self._write,
             ReadRequest: self._read,
@@ -126,6 +129,7 @@ class Clients:
             ReserveRequest: context.reservations.requested,
             MapRequest: self._map,
             StatusRequest: self._status,
+            ClientsRequest: self._list_clients,
             TransferRequest: context.administration.transfer,
             CompactRequest: context.administration.compact,
             ChangeMembersRequest: context.administration.change_members,
@@ -292,6 +296,10 @@ class Clients:
             self._pending.refuse(connection, request, Unavailable(_NO_MAP))
             return
         self._outbox.reply(connection, self._maps.reply_to(request, shard_map))
+
+    def _list_clients(self, connection: int, request: ClientsRequest, now_us: int) -> None:
+        total, listed = self.busiest(request.limit, now_us)
+        self._outbox.reply(connection, ClientsReply(request.request_id, self._host, total, listed))
 
     def _status(self, connection: int, request: StatusRequest, now_us: int) -> None:
         if self._tree.learner is None or not self._probes.begin(connection, request, now_us):

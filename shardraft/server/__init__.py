@@ -32,6 +32,7 @@ The main loop:
 The network:
 
 - ``connections``: admits and serves inbound connections.
+- ``client_list``: the traffic of each client connection.
 - ``links``: outbound connections to peers and parents.
 - ``intake``: decodes received frames into events.
 - ``joining``: one-off requests to join a cluster or check an address.

@@ -42,6 +42,7 @@ from shardraft.storage.directory import DataDirectory
 from shardraft.storage.inspection import DATA_NAME, REPLACE_HOST
 from shardraft.storage.limits_file import write_limits
 from shardraft.storage.store import DiskStore
+from shardraft.transport.pools import RESERVES
 from shardraft.transport.sockets import check_listen_address, open_listeners, why_not_connected
 from shardraft.types import Endpoint
 
@@ -104,15 +105,17 @@ def fit_open_files(config: HostConfig, telemetry: Telemetry) -> HostConfig:
     """Raise the process's open file limit to fit ``connections_max``, and return the configuration to use.
 
     A host that ran out of descriptors could not open its own files, and would have to exit. So if the hard limit is too
-    low, this logs a warning and returns ``config`` with a lower ``connections_max``.
+    low, this logs a warning and returns ``config`` with a lower ``connections_max`` and smaller reserves.
     """
     others = OTHER_FILES_MAX + config.transport.refusals_max
-    wanted = config.limits.connections_max + others
+    wanted = config.limits.connections_max + len(RESERVES) * config.limits.reserved_connections_max + others
     allowed = raise_open_files_limit(wanted)
     if allowed < wanted:
-        connections_max = max(1, allowed - others)
+        reserved = max(2, config.limits.reserved_connections_max * allowed // wanted)
+        connections_max = max(1, min(config.limits.connections_max, allowed - others - len(RESERVES) * reserved))
         telemetry.warn("few-open-files", open_files_max=allowed, connections_max=connections_max)
-        return attrs.evolve(config, limits=config.limits.replace(connections_max=connections_max))
+        limits = config.limits.replace(connections_max=connections_max, reserved_connections_max=reserved)
+        return attrs.evolve(config, limits=limits)
     return config
 
 

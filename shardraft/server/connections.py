@@ -27,6 +27,7 @@ from shardraft.levels import KEEPALIVE_LEVEL
 from shardraft.requests import AddressRequest, ClientRequest, ErrorReply, StatusRequest
 from shardraft.requests.kinds import Right
 from shardraft.server.audit import UNAUDITED, ConnectionAudit
+from shardraft.server.client_list import ClientList
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import ClientIntake, Gate, LinkIntake, PeerIntake
 from shardraft.server.joining import AddressChecks, Refuse
@@ -83,6 +84,7 @@ class Connections:
         """
         self.on_peer: Callable[[HostId], None] = lambda host: None
         """Called with the id of each voter host that connects."""
+        self.clients = ClientList()
         self._numbers = 0
         self._peer_links: dict[HostId, Connection] = {}
         """The newest inbound connection of each voter host."""
@@ -274,10 +276,12 @@ class Connections:
         intake = ClientIntake(self._inbox.put, number, self.gate, refuse, check, guard, permitted)
         windows = self._host.outbox.pacing.windows
         windows[number] = connection.reply_window(self._inbox.wake)
+        self.clients.add(connection, intake, now_us())
         try:
             await connection.serve_frames(intake.take, self._inbox.clients)
         finally:
             del windows[number]
+            self.clients.remove(connection)
 
     def fence(self, command: FenceHosts) -> None:
         """Fence the hosts in ``command``: persist the decision, close their connections, and notify the local ``Host``.

@@ -152,8 +152,10 @@ class ClientIntake:
         self._check = check
         self._permits = permits
         self._permitted = permitted
+        self.requests = 0
 
     def take(self, frames: list[bytes]) -> None:
+        self.requests += len(frames)
         time_us = now_us()
         for frame in frames:
             try:

@@ -66,7 +66,7 @@ async def fetch_shard_map(options: ServerOptions, telemetry: Telemetry) -> Shard
     """Request the shard map from the ``--join`` hosts, retrying until one of them returns it."""
 
     async def ask(connection: Connection) -> ShardMap:
-        await shake_hands_as_client(connection, Hello(role=Role.CLIENT))
+        await shake_hands_as_client(connection, Hello(role=Role.CLIENT, host=options.host))
         return await request_map(connection)
 
     return await _ask_in_turn(options.join, options.config.limits.frame_bytes_max, ask, options, telemetry)
@@ -215,7 +215,7 @@ class AddressChecks:
         endpoint, here = Endpoint.of(request.endpoint), self._identity
 
         async def ask(connection: Connection) -> HelloReply:
-            hello = Hello(role=Role.CLIENT, cluster_id=here.cluster_id, founding_id=self._founding_id())
+            hello = Hello(role=Role.CLIENT, host=here.host, cluster_id=here.cluster_id, founding_id=self._founding_id())
             return await shake_hands_as_client(connection, hello)
 
         try:

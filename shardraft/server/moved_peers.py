@@ -78,7 +78,8 @@ class MovedPeers:
 
     async def _fetch_map(self, endpoint: Endpoint) -> tuple[HostId, ShardMap]:
         context, founding_id = self._context, self._guard.expected_founding_id()
-        hello = Hello(role=Role.CLIENT, cluster_id=context.make_hello().cluster_id, founding_id=founding_id)
+        own = context.make_hello()
+        hello = Hello(role=Role.CLIENT, host=own.host, cluster_id=own.cluster_id, founding_id=founding_id)
 
         async def ask(connection: Connection) -> tuple[HostId, ShardMap]:
             reply = await shake_hands_as_client(connection, hello)

@@ -119,6 +119,7 @@ class Running:
             self._parent_links.dial,
         )
         self._driver.on_fence = self._connections.fence
+        self._host.clients.busiest = self._connections.clients.busiest
         self._listener = self._make_listener()
         self._certificates = self._watch_certificates()
         self._links = trio.CancelScope()
@@ -339,6 +340,7 @@ class Running:
                 self._host.reporter.certificate_warning = self._certificates.warning
             self._measure_process(meter)
             self._record_clocks()
+            self._connections.clients.poll(now_us())
             self._peer_links.poll()
             self._parent_links.poll()
             self._placement.poll()
@@ -356,6 +358,7 @@ class Running:
         # A status request can come up to a second later, so a CPU rate needs the time of the measurement too.
         usage = {"process_cpu_us": time.process_time_ns() // 1000, "process_measured_us": loop.at_us}
         usage["process_busy_us"] = loop.busy_us
+        usage |= self._listener.pools.gauges()
         if (dropped := dropped_log_lines()) is not None:
             usage["log_lines_dropped_total"] = dropped
         if (memory_bytes := resident_bytes()) is not None:

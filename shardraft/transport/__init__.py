@@ -9,6 +9,7 @@ Start reading at ``connection``.
 - ``flow``: the non-blocking part of a connection: framing, encryption and the outbox.
 - ``handshake``: the hello exchange, and the pacing of TLS handshakes.
 - ``listener``: accepts and serves inbound connections.
+- ``pools``: the limit on inbound connections, and the reserves beyond it.
 - ``local_listeners``: the Unix socket of a local store, and its port while that is taken.
 - ``dialer``: maintains an outbound connection, with backoff.
 - ``via``: opens a stream directly or through a proxy.

@@ -18,9 +18,10 @@ from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import Admission, TlsAcceptor, refuse, shake_hands_as_server
 from shardraft.transport.local_listeners import OwnerListener
 from shardraft.transport.log_events import ClientCertificateEnds, ConnectionRefused, HandlerFailed, Record
+from shardraft.transport.pools import ConnectionPools
 from shardraft.transport.sockets import EagerListener, remote_name, tune
 from shardraft.wire.client import encode_reply, refusal_of
-from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, Role
+from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, HelloReply, Role
 
 Handler: TypeAlias = Callable[[Connection, Hello], Awaitable[None]]
 """Serves one connection whose hello was accepted. The handler is cancelled if the connection closes first."""
@@ -56,7 +57,7 @@ class Listener:
         self._owners: set[Connection] = set()
         """The connections from an ``OwnerListener``, which need no TLS."""
         self._accepted = 0
-        self._refusing = 0
+        self.pools = ConnectionPools(limits.connections_max, limits.reserved_connections_max, timing.refusals_max)
 
     @property
     def plain_connections(self) -> int:
@@ -99,9 +100,7 @@ class Listener:
         if self._accepting.cancel_called:
             await connection.aclose()
             return
-        if len(self._connections) >= self._limits.connections_max:
-            await self._reject_over_limit(connection)
-            return
+        self.pools.add(connection)
         number = self._accepted
         self._accepted += 1
         self._connections[number] = connection
@@ -116,6 +115,7 @@ class Listener:
             self._record(HandlerFailed(connection.remote, error))
         finally:
             del self._connections[number]
+            self.pools.remove(connection)
             self._owners.discard(connection)
 
     def _connection(self, stream: trio.abc.Stream) -> Connection:
@@ -151,28 +151,15 @@ class Listener:
         tls = None if connection in self._owners else self._tls
         try:
             with trio.fail_after(seconds):
-                return await shake_hands_as_server(connection, self._admit, tls)
+                return await shake_hands_as_server(connection, partial(self._admit_within_limits, connection), tls)
         except trio.TooSlowError:
             error = ProtocolError(ErrorCode.DEADLINE_EXCEEDED, f"said no hello within {seconds:g} s")
             refuse(connection, error)
             raise error from None
 
-    async def _reject_over_limit(self, connection: Connection) -> None:
-        limit = self._limits.connections_max
-        error = ProtocolError(ErrorCode.OVERLOADED, f"this host has its limit of {limit} connections")
-        self._record(ConnectionRefused(connection.remote, error.code, str(error)))
-        if self._refusing >= self._timing.refusals_max:
-            await connection.aclose()
-            return
-
-        async def send_refusal(connection: Connection) -> None:
-            refuse(connection, error)
-
-        self._refusing += 1
-        try:
-            await connection.run(send_refusal)
-        finally:
-            self._refusing -= 1
+    def _admit_within_limits(self, connection: Connection, hello: Hello) -> HelloReply:
+        self.pools.admit(connection, hello)
+        return self._admit(hello)
 
     async def _poll_forever(self) -> NoReturn:
         """Check all connections periodically in one task, because a timeout per receive would cost more than the

@@ -25,6 +25,7 @@ frames. It checks the format of a message, never its meaning: the receiver check
 - ``words``: a fast reader and writer for structs whose fields are all byte strings.
 - ``stored``: the records on a host's own disk.
 - ``schema``: loads the schemas, and has the helpers that all codecs share.
+- ``client_list``: the list of the busiest client connections.
 - ``send_queue``: tracks how long sent bytes wait in a connection's send buffer.
 - ``thread_switch``: lets other threads run while a long message is converted.
 

@@ -35,6 +35,16 @@ class Role(IntEnum):
     """A child of the read tree."""
 
 
+class Purpose(IntEnum):
+    """Why a client connects. It decides only whether the client may use a reserved connection, and grants no right."""
+
+    DATA = 0
+    ADMINISTRATION = 1
+    """A program that has used ``Router.admin``."""
+    COMMAND = 2
+    """An administrative command."""
+
+
 @attrs.frozen(slots=True, kw_only=True)
 class Hello:
     """The identity and role of the connecting side. ``cluster_id`` is empty if it does not know its cluster yet."""
@@ -51,6 +61,7 @@ class Hello:
     founding_id: bytes = b""
     identity: PeerIdentity | None = None
     is_probe: bool = False
+    purpose: Purpose = Purpose.DATA
 
 
 @attrs.frozen(slots=True)
@@ -108,6 +119,7 @@ def encode_hello(hello: Hello) -> bytes:
     message.bootNonce = hello.boot_nonce
     message.featureLevel = hello.feature_level
     message.isProbe = hello.is_probe
+    message.purpose = int(hello.purpose)
     _write_identity(message, hello.founding_id, hello.identity)
     encoded: bytes = message.to_bytes()
     return encoded
@@ -138,6 +150,7 @@ def decode_hello(frame: bytes) -> Hello:
             founding_id=_valid_founding_id(message.foundingId),
             identity=_read_identity(message.identity),
             is_probe=message.isProbe,
+            purpose=Purpose(message.purpose) if message.purpose <= Purpose.COMMAND else Purpose.DATA,
         )
     except MALFORMED:
         raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "this is not a hello of this protocol") from None

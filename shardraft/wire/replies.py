@@ -32,11 +32,13 @@ from shardraft.requests import (
     WriteReply,
 )
 from shardraft.requests.admin import RecentEvent, StuckTransactions
+from shardraft.requests.clients import ClientsReply
 from shardraft.requests.placement import HostReport
 from shardraft.requests.recovery import RecoveryReply
 from shardraft.requests.table import REPLY_NAMES
 from shardraft.types import INTEGER_MAX
 from shardraft.wire.changes import decode_changes_reply, encode_changes_reply
+from shardraft.wire.client_list import decode_clients, encode_clients
 from shardraft.wire.errors import read_error, write_error
 from shardraft.wire.flat import FlatCodecs
 from shardraft.wire.maps import read_membership, read_shard_map, shard_map_bytes, write_membership, write_shard_map
@@ -379,6 +381,7 @@ _ENCODERS: Final[dict[type, Callable[[Any], bytes]]] = {
     StatusReply: _encode_status,
     RecoveryReply: encode_recovery_reply,
     ChangeMembersReply: _encode_change_members,
+    ClientsReply: encode_clients,
     HostReport: encode_report,
     ErrorReply: _encode_error,
 }
@@ -392,6 +395,7 @@ _DECODERS: Final[dict[str, Callable[[int, Any], ClientReply]]] = {
     "status": _decode_status,
     "rescue": decode_recovery_reply,
     "changeMembers": _decode_change_members,
+    "clients": decode_clients,
     "survey": decode_report,
     "error": _decode_error,
 }

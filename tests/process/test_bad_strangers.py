@@ -131,6 +131,7 @@ def test_connections_above_the_limit_are_rejected(attacked: ProcessCluster) -> N
     with others_unharmed(attacked, HOST):
         clients = [WireClient(attacked.endpoints[HOST]) for _ in range(120)]
         try:
+            clients[-1].send(encode_hello(Hello(role=Role.CLIENT)))
             code, text = hello_refusal(clients[-1])
             assert (code, text) == (ErrorCode.OVERLOADED, "this host has its limit of 100 connections")
         finally:

@@ -25,9 +25,9 @@ print(config.limits.connections_max, resource.getrlimit(resource.RLIMIT_NOFILE)[
 @pytest.mark.parametrize(
     ("soft", "hard", "connections_max", "open_files_max"),
     [
-        (256, 8192, 4096, 4096 + 64 + 128),
+        (256, 8192, 4096, 4096 + 3 * 64 + 64 + 128),
         (8192, 8192, 4096, 8192),
-        (256, 512, 512 - 64 - 128, 512),
+        (256, 512, 512 - 3 * 7 - 64 - 128, 512),
         (64, 64, 1, 64),
     ],
 )

@@ -198,7 +198,9 @@ async def test_a_connection_over_the_limit_is_rejected_and_the_others_stay_open(
     async with trio.open_nursery() as nursery:
         server = server_in(nursery, limits=Limits(connections_max=2))
         first, second = await server.greeted(), await server.greeted()
-        reply = await refused_hello(server.dial())
+        stream = server.dial()
+        await stream.send_all(encode_hello(Hello(role=Role.CLIENT)))
+        reply = await refused_hello(stream)
         assert reply.error is not None
         assert reply.error.code is ErrorCode.OVERLOADED
         await second.aclose()
@@ -215,9 +217,10 @@ async def test_connections_beyond_refusals_max_are_closed_without_a_reply(autoju
         server = server_in(nursery, limits=Limits(connections_max=1), timing=TransportConfig(refusals_max=2))
         await server.greeted()
         streams = [server.dial() for _ in range(50)]
+        await wait_all_tasks_blocked()
+        assert len(server.listener._connections) == 3
         answers = [await read_to_end(stream) for stream in streams]
         assert sum(1 for answer in answers if answer) == 2
-        assert len(server.listener._connections) == 1
         nursery.cancel_scope.cancel()
 
 

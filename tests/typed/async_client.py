@@ -10,6 +10,7 @@ from shardraft.admin.members import ShardChange
 from shardraft.admin.recover import RecoveryPlan
 from shardraft.admin.splits import Reshaping, ShardSplit
 from shardraft.admin.view import ClusterView
+from shardraft.requests.clients import ClientsReply
 from shardraft.requests.placement import HostReport
 from shardraft.storage.backup_file import Backup, BackupFile
 from shardraft_router import (
@@ -280,6 +281,7 @@ async def bucket_streams(scan: BucketScan[str], watch: BucketWatch[str]) -> None
 async def administering(admin: Admin, file: BackupFile) -> None:
     assert_type(await admin.view(), ClusterView)
     assert_type(await admin.health(can_stop=1), Health)
+    assert_type(await admin.clients(limit=5), tuple[ClientsReply | HostUnreachable, ...])
     assert_type(await admin.survey(), tuple[HostReport, ...])
     assert_type(await admin.shard_of("key"), int)
     assert_type(await admin.transfer(1, 2), TransferReply)

@@ -10,6 +10,7 @@ from shardraft.admin.members import ShardChange
 from shardraft.admin.recover import RecoveryPlan
 from shardraft.admin.splits import Reshaping, ShardSplit
 from shardraft.admin.view import ClusterView
+from shardraft.requests.clients import ClientsReply
 from shardraft.requests.placement import HostReport
 from shardraft.storage.backup_file import Backup, BackupFile
 from shardraft_router.blocking import (
@@ -279,6 +280,7 @@ def bucket_streams(scan: BucketScan[str], watch: BucketWatch[str]) -> None:
 def administering(admin: Admin, file: BackupFile) -> None:
     assert_type(admin.view(), ClusterView)
     assert_type(admin.health(can_stop=1), Health)
+    assert_type(admin.clients(limit=5), tuple[ClientsReply | HostUnreachable, ...])
     assert_type(admin.survey(), tuple[HostReport, ...])
     assert_type(admin.shard_of("key"), int)
     assert_type(admin.transfer(1, 2), TransferReply)

@@ -120,6 +120,7 @@ from shardraft.requests import (
     WriteReply,
     WriteRequest,
 )
+from shardraft.requests.clients import ClientConnection, ClientsReply, ClientsRequest
 from shardraft.requests.locks import LockReply, LockRequest
 from shardraft.requests.placement import (
     FailedMove,
@@ -146,6 +147,7 @@ from shardraft.wire.hello import (
     Hello,
     HelloRefused,
     HelloReply,
+    Purpose,
     Role,
     decode_hello,
     decode_hello_reply,
@@ -292,6 +294,7 @@ REQUESTS: Final[dict[str, ClientRequest]] = {
     "snapshot": CompactRequest(6, 7, 9_000),
     "change_members": ChangeMembersRequest(8, 7, 9_000, add=4, remove=3),
     "place": AddressRequest(9, 4, "d.example:4004"),
+    "clients": ClientsRequest(10, 20),
     "hold_level": HoldLevelRequest(10, 3),
     "survey": HostReportRequest(11, 2),
     "tell_map": PushMapRequest(12, attrs.evolve(SHARD_MAP, marks=(Mark(MarkKind.AWAY, 3, 7, 60_000),))),
@@ -356,6 +359,9 @@ REPLIES: Final[dict[str, ClientReply]] = {
         9, index=12, membership=Membership((Member(1, 1), Member(4, 2)), (1,), staging=(4,), leaving=(1,))
     ),
     "place": AddressReply(10),
+    "clients": ClientsReply(
+        11, 2, 9, (ClientConnection("10.0.0.7:5123", "café", "1f", "write", 1, 2, 3, 4, 0.5, 6.0),)
+    ),
     "hold_level": HoldLevelReply(11),
     "survey": HostReport(
         12,
@@ -443,6 +449,9 @@ class Format:
 
 FORMATS: Final[dict[str, Format]] = {
     "batch": Format(CODEC.encode_batch, CODEC.decode_batch, BATCH),
+    "hello_of_command": Format(
+        encode_hello, decode_hello, Hello(role=Role.CLIENT, feature_level=5, purpose=Purpose.COMMAND)
+    ),
     **{f"request_{name}": Format(encode_request, decode_request, request) for name, request in REQUESTS.items()},
     **{
         f"reply_{name}": Format(encode_reply, decode_reply, reply) for name, reply in REPLIES.items() if name != "error"

@@ -11,6 +11,7 @@ class BlockingAdmin(Twin[original.Admin]):
 
     view = blocking(original.Admin.view)
     health = blocking(original.Admin.health)
+    clients = blocking(original.Admin.clients)
     transfer = blocking(original.Admin.transfer)
     compact = blocking(original.Admin.compact)
     change_members = blocking(original.Admin.change_members)

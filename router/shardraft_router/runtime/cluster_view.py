@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Final
 
 import attrs
 
-from shardraft.errors import Unavailable
+from shardraft.errors import PermissionDenied, Unavailable
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
+from shardraft.requests.clients import ClientsReply, ClientsRequest
 from shardraft.requests.placement import HostReport, HostReportRequest
 from shardraft.shards.shard_map import ShardMap
 from shardraft.types import NO_HOST
@@ -21,6 +22,7 @@ from shardraft_router.core import RequestFactory
 from shardraft_router.core.calls import HostCall
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import Driver
+from shardraft_router.values import HostUnreachable
 
 if TYPE_CHECKING:
     from shardraft.admin.view import ClusterView
@@ -69,6 +71,19 @@ async def request_statuses(
         # look dead.
         return await request_statuses(driver, deadline_us, prove_ages=prove_ages, learners=learners)
     return maps, calls
+
+
+async def collect_clients(driver: Driver, limit: int, deadline_us: int) -> tuple[ClientsReply | HostUnreachable, ...]:
+    """Implement ``Admin.clients``."""
+    await driver.await_map(deadline_us)
+    await discover(driver, (now_us() + deadline_us) // 2)
+    endpoints = dict.fromkeys([*driver.core.voters, *(each.endpoint for each in driver.core.learners)])
+    calls = await call_hosts(driver, endpoints, partial(ClientsRequest, limit=limit), deadline_us)
+    replies = [call.reply for call in calls if isinstance(call.reply, ClientsReply)]
+    failures = [HostUnreachable(call.endpoint, call.error) for call in calls if call.error is not None]
+    if not replies:
+        raise next((each.error for each in failures if isinstance(each.error, PermissionDenied)), failures[0].error)
+    return (*replies, *failures)
 
 
 async def collect_view(driver: Driver, deadline_us: int, *, prove_ages: bool, learners: bool) -> ClusterView:

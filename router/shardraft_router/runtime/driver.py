@@ -25,7 +25,7 @@ from shardraft.requests import ClientReply
 from shardraft.tls.credentials import Credentials
 from shardraft.tunnel.headers import TunnelHeaders
 from shardraft.wire.client import CapnpBatchCodec, encode_requests
-from shardraft.wire.hello import Hello, Role, decode_hello_reply, encode_hello
+from shardraft.wire.hello import Hello, Purpose, Role, decode_hello_reply, encode_hello
 from shardraft_router.core import NEVER_US, Call, HostCall, Output, RouterCore, RouterLimits
 from shardraft_router.core.arguments import Duration, plain, seconds_of
 from shardraft_router.core.locks.renewals import KeyRenewal
@@ -171,6 +171,7 @@ class Driver(ABC):
         self.certificates: CertificateMonitor | None = None
         if settings.credentials is not None:
             self.certificates = CertificateMonitor(settings.credentials, partial(self.log, logging.WARNING, "%s"))
+        self.purpose = Purpose.DATA
         self.is_closing = False
         self.logs_outages = True
         """Whether unreachable endpoints are logged. False for probes that wait for a host to start."""
@@ -467,7 +468,9 @@ class Driver(ABC):
 
     def hello(self) -> bytes:
         """Return the encoded hello, which is the first frame on each connection."""
-        return encode_hello(Hello(role=Role.CLIENT, cluster_id=self.cluster_id, founding_id=self.core.founding_id))
+        return encode_hello(
+            Hello(role=Role.CLIENT, cluster_id=self.cluster_id, founding_id=self.core.founding_id, purpose=self.purpose)
+        )
 
     def check_hello_reply(self, endpoint: str, frame: bytes, session: Session | None) -> tuple[int, int]:
         """Check the reply to a hello, and return the peer's host id and tier.

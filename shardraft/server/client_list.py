@@ -1,0 +1,71 @@
+"""Measures the traffic of each client connection, for ``shardraft clients``."""
+
+from __future__ import annotations
+
+from heapq import nlargest
+from typing import Final
+
+from shardraft.requests.clients import LISTED_CLIENTS_MAX, NAME_CHARACTERS_MAX, ClientConnection, load_of
+from shardraft.server.intake import ClientIntake
+from shardraft.transport.connection import Connection
+
+SAMPLE_US: Final = 5_000_000
+"""The interval between samples. A rate is measured from the last sample but one."""
+
+
+class _Meter:
+    def __init__(self, connection: Connection, intake: ClientIntake, now_us: int) -> None:
+        self._connection = connection
+        self._intake = intake
+        self._connected_us = now_us
+        self._older = self._newer = (now_us, 0, 0)
+
+    def _totals(self, now_us: int) -> tuple[int, int, int]:
+        return now_us, self._intake.requests, self._connection.bytes_received + self._connection.bytes_sent
+
+    def sample(self, now_us: int) -> None:
+        self._older, self._newer = self._newer, self._totals(now_us)
+
+    def rates(self, now_us: int) -> tuple[float, float]:
+        """Return the requests and the bytes per second."""
+        _, requests, transferred = self._totals(now_us)
+        since_us, requests_before, transferred_before = self._older
+        # Over a shorter time, the first requests of a new connection would look like a high rate.
+        seconds = max(now_us - since_us, SAMPLE_US) / 1e6
+        return (requests - requests_before) / seconds, (transferred - transferred_before) / seconds
+
+    def describe(self, now_us: int) -> ClientConnection:
+        connection = self._connection
+        peer = None if connection.tls is None else connection.tls.peer
+        name, serial, role = ("", "", "") if peer is None else (peer.common_name, peer.serial, peer.principal.role)
+        return ClientConnection(
+            connection.remote, name[:NAME_CHARACTERS_MAX], serial[:NAME_CHARACTERS_MAX], role,
+            max(0, now_us - self._connected_us) // 1000, self._intake.requests, connection.bytes_received,
+            connection.bytes_sent, *self.rates(now_us),
+        )  # fmt: skip
+
+
+class ClientList:
+    """The open client connections of one process."""
+
+    def __init__(self) -> None:
+        self._meters: dict[Connection, _Meter] = {}
+        self._sample_us = 0
+
+    def add(self, connection: Connection, intake: ClientIntake, now_us: int) -> None:
+        self._meters[connection] = _Meter(connection, intake, now_us)
+
+    def remove(self, connection: Connection) -> None:
+        del self._meters[connection]
+
+    def poll(self, now_us: int) -> None:
+        if now_us >= self._sample_us:
+            self._sample_us = now_us + SAMPLE_US
+            for meter in self._meters.values():
+                meter.sample(now_us)
+
+    def busiest(self, limit: int, now_us: int) -> tuple[int, tuple[ClientConnection, ...]]:
+        """Return the number of connections, and the busiest of them."""
+        meters = self._meters.values()
+        listed = nlargest(min(limit, LISTED_CLIENTS_MAX), meters, key=lambda meter: load_of(*meter.rates(now_us)))
+        return len(meters), tuple(meter.describe(now_us) for meter in listed)

@@ -1,0 +1,97 @@
+"""Limits the inbound connections, and reserves some for hosts, learners and administrators (docs/connections.md)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.transport.connection import Connection
+from shardraft.wire.hello import Hello, Purpose, Role
+
+RESERVES: Final = ("host", "learner", "admin")
+"""The roles that have a reserve each, so that none of them can keep out another."""
+
+
+class ConnectionPools:
+    """Assigns each connection to the general pool or, if that is full, to the reserve of its role.
+
+    A role is known only after the hello. Until then, a connection beyond the general pool is a *candidate*.
+    """
+
+    def __init__(self, general_max: int, reserved_max: int, candidates_max: int) -> None:
+        self._general_max = general_max
+        self._reserved_max = reserved_max
+        self._candidates_max = candidates_max
+        self._general: set[Connection] = set()
+        self._reserves: dict[str, set[Connection]] = {role: set() for role in RESERVES}
+        self._candidates: dict[Connection, None] = {}
+        """Oldest first. A refused connection stays here until it is closed."""
+        self._refused = 0
+
+    def gauges(self) -> dict[str, int]:
+        """Return the named counters for status replies."""
+        return {
+            "connections": len(self._general),
+            "connections_max": self._general_max,
+            "reserved_connections": sum(map(len, self._reserves.values())),
+            "connections_refused_total": self._refused,
+        }
+
+    def add(self, connection: Connection) -> None:
+        """Count a new connection. It may displace a candidate, or silent connections could keep out a host."""
+        if len(self._general) < self._general_max:
+            self._general.add(connection)
+            return
+        if len(self._candidates) >= self._candidates_max:
+            displaced = self._least_promising()
+            del self._candidates[displaced]
+            displaced.give_up(self._limit_error() if displaced.is_closing else self._count_refusal())
+        self._candidates[connection] = None
+
+    def _least_promising(self) -> Connection:
+        if (refused := next((each for each in self._candidates if each.is_closing), None)) is not None:
+            return refused
+        # TLS handshakes that have begun take another round trip, so up to half of the candidates are kept for them.
+        begun = [each for each in self._candidates if each.bytes_sent]
+        if 2 * len(begun) > len(self._candidates):
+            return begun[0]
+        return next(each for each in self._candidates if not each.bytes_sent)
+
+    def admit(self, connection: Connection, hello: Hello) -> None:
+        """Find a pool for a connection whose hello has arrived. Raises ``ProtocolError`` if none has room."""
+        if connection not in self._candidates:
+            return
+        if len(self._general) < self._general_max:
+            self._general.add(connection)
+        else:
+            role = _role_of(connection, hello)
+            # Any number of programs may act as administrators, so half of their reserve is kept for commands.
+            is_program = role == "admin" and hello.purpose is not Purpose.COMMAND
+            limit = self._reserved_max // 2 if is_program else self._reserved_max
+            if role not in self._reserves or len(self._reserves[role]) >= limit:
+                raise self._count_refusal()
+            self._reserves[role].add(connection)
+        del self._candidates[connection]
+
+    def remove(self, connection: Connection) -> None:
+        self._candidates.pop(connection, None)
+        for pool in (self._general, *self._reserves.values()):
+            pool.discard(connection)
+
+    def _count_refusal(self) -> ProtocolError:
+        self._refused += 1
+        return self._limit_error()
+
+    def _limit_error(self) -> ProtocolError:
+        return ProtocolError(ErrorCode.OVERLOADED, f"this host has its limit of {self._general_max} connections")
+
+
+def _role_of(connection: Connection, hello: Hello) -> str:
+    """Return the role in the certificate. Without TLS, the hello is trusted like all other input."""
+    if connection.tls is not None:
+        return connection.tls.principal.role
+    if hello.role is Role.LEARNER:
+        return "learner"
+    if hello.role is Role.PEER or hello.host:
+        return "host"
+    return "write" if hello.purpose is Purpose.DATA else "admin"

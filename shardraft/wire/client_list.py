@@ -1,0 +1,37 @@
+"""The Cap'n Proto encoding of ``ClientsReply``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from shardraft.requests.clients import LISTED_CLIENTS_MAX, ClientConnection, ClientsReply
+from shardraft.wire.schema import load
+
+
+def encode_clients(reply: ClientsReply) -> bytes:
+    words = sum([20 + len(each.address + each.name + each.serial + each.role) // 2 for each in reply.connections])
+    message = load("client").Reply.new_message(16 + words)
+    message.requestId = reply.request_id
+    body = message.init("clients")
+    body.host, body.total = reply.host, reply.total
+    for item, each in zip(body.init("connections", len(reply.connections)), reply.connections, strict=True):
+        item.address, item.name, item.serial, item.role = each.address, each.name, each.serial, each.role
+        item.connectedMs, item.requests = each.connected_ms, each.requests
+        item.receivedBytes, item.sentBytes = each.received_bytes, each.sent_bytes
+        item.requestsPerSecond, item.bytesPerSecond = each.requests_per_second, each.bytes_per_second
+    framed: bytes = message.to_bytes()
+    return framed
+
+
+def decode_clients(request_id: int, reader: Any) -> ClientsReply:
+    """Decode a ``ClientsReply`` struct. Raises one of ``schema.MALFORMED``."""
+    if len(reader.connections) > LISTED_CLIENTS_MAX:
+        raise ValueError("too many connections")
+    connections = [
+        ClientConnection(
+            item.address, item.name, item.serial, item.role, item.connectedMs, item.requests, item.receivedBytes,
+            item.sentBytes, item.requestsPerSecond, item.bytesPerSecond,
+        )
+        for item in reader.connections
+    ]  # fmt: skip
+    return ClientsReply(request_id, reader.host, reader.total, tuple(connections))

@@ -1,0 +1,40 @@
+"""Connections are ranked by their recent traffic, in a list of bounded size."""
+
+from types import SimpleNamespace
+
+from shardraft.requests.clients import LISTED_CLIENTS_MAX, NAME_CHARACTERS_MAX, ClientsReply
+from shardraft.server.client_list import SAMPLE_US, ClientList
+from shardraft.tls.roles import Principal
+from shardraft.wire.client import decode_reply, encode_reply
+
+
+class Client:
+    """Stands for both a connection and its intake."""
+
+    remote, requests, bytes_received, bytes_sent = "10.0.0.1:1", 0, 0, 0
+
+    def __init__(self, clients, name):
+        self.tls = SimpleNamespace(peer=SimpleNamespace(common_name=name, serial="1", principal=Principal("c", "read")))
+        clients.add(self, self, 0)
+
+
+def test_recent_traffic_ranks_above_earlier_traffic():
+    clients = ClientList()
+    earlier, reader, writer, closed = (Client(clients, name) for name in ("earlier", "reader", "writer", "closed"))
+    earlier.requests = 10**9
+    clients.remove(closed)
+    clients.poll(SAMPLE_US)
+    reader.bytes_sent, writer.requests = 10**8, 50
+    clients.poll(2 * SAMPLE_US)
+    total, listed = clients.busiest(2, 2 * SAMPLE_US)
+    rates = [(each.name, each.requests_per_second, each.bytes_per_second) for each in listed]
+    assert (total, rates) == (3, [("reader", 0, 2e7), ("writer", 10, 0)])
+
+
+def test_the_largest_reply_is_bounded():
+    clients = ClientList()
+    for _ in range(LISTED_CLIENTS_MAX + 1):
+        Client(clients, "\N{ROCKET}" * 1000)
+    reply = ClientsReply(1, 1, *clients.busiest(65_535, 1))
+    assert [len(each.name) for each in reply.connections] == [NAME_CHARACTERS_MAX] * LISTED_CLIENTS_MAX
+    assert decode_reply(encode_reply(reply)) == reply
