@@ -39,6 +39,8 @@ struct RescueRequest {
   knowsTransactions @9 :Bool;
   # With `fetch`: whether the client either checks that its backup has no partial cross-shard transaction, or warns its
   # user. Older clients do neither, so the host logs a warning.
+  completedBackupUs @12 :UInt64;
+  # With `pause`: if not 0, the client has stored and verified a backup that began at this Unix time, in microseconds.
 }
 
 struct Pin {

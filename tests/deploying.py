@@ -16,6 +16,7 @@ import sys
 import tempfile
 from collections import defaultdict
 from contextlib import ExitStack, closing
+from functools import partial
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 
@@ -125,10 +126,11 @@ def stop(*processes):
         assert process.wait(30) == 0
 
 
-def test_systemd_accepts_the_unit(installation, tmp_path):
-    unit = tmp_path / "shardraft-host@1.service"
-    unit.write_text(UNIT.replace("/opt/shardraft", installation))
-    verified = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
+def test_systemd_accepts_the_units(installation, tmp_path):
+    for unit in EXAMPLES.glob("shardraft-*"):
+        (tmp_path / unit.name.replace("@", "@1")).write_text(unit.read_text().replace("/opt/shardraft", installation))
+    units = list(tmp_path.iterdir())
+    verified = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, check=False)
     assert verified.returncode == 0, verified.stderr
     assert "shardraft" not in verified.stderr  # Unknown settings are only warnings.
 
@@ -163,6 +165,34 @@ def test_the_unit_starts_reloads_and_stops(site):
         with site.router() as router:
             router.put_many(DATA)
         stop(*hosts)
+
+
+def test_the_backup_service_writes_the_file_of_the_weekday(site):
+    for host in (1, 2, 3):
+        site.start(host, settings(UNIT)["ExecStart"].split(), environment_file(host))
+    site.await_ready(1, 2, 3)
+    service = settings((EXAMPLES / "shardraft-backup.service").read_text())
+    folder = site.localize(f"/var/lib/{service['StateDirectory']}", 1)
+    subprocess.run(["mkdir", folder], check=True, **UNPRIVILEGED)
+    command = shlex.split(service["ExecStart"].replace("$$", "$").replace("%%", "%"))
+    assert site.start(1, command, settings((EXAMPLES / "backup.env").read_text())).wait(120) == 0
+    assert len(list(Path(folder).glob("???.backup"))) == 1
+
+
+def test_no_deployment_kills_a_host_whose_start_takes_long(site):
+    assert settings(UNIT)["TimeoutStartSec"] == "infinity"
+    assert "HEALTHCHECK" not in DOCKERFILE
+    (container,) = MANIFESTS[-1]["spec"]["template"]["spec"]["containers"]
+    assert "startupProbe" not in container
+    start = partial(site.start, 1, settings(UNIT)["ExecStart"].split(), environment_file(1))
+    host, book = start(), site.folder / "volume-1" / "1" / "peers.json"
+    eventually(book.exists, within_seconds=120)
+    stop(host)
+    book.unlink()
+    os.mkfifo(book, 0o644)  # Reading from the FIFO blocks the start, as the check of a large state does.
+    site.cleanup.callback(start().kill)
+    site.await_ready(1, path=container["livenessProbe"]["httpGet"]["path"])
+    assert not site.probe(1)
 
 
 STAND_INS = """

@@ -30,6 +30,11 @@ def disk_bytes(pid: int) -> int:
     return _number(Path(f"/proc/{pid}/io"), "write_bytes:")
 
 
+def read_bytes(pid: int) -> int:
+    """Bytes that a process caused to be read from storage, readahead included."""
+    return _number(Path(f"/proc/{pid}/io"), "read_bytes:")
+
+
 def rss_bytes(pid: int) -> int:
     """``Rss`` of smaps_rollup: resident pages, those of mapped files included."""
     return 1024 * _number(Path(f"/proc/{pid}/smaps_rollup"), "Rss:")

@@ -75,6 +75,42 @@ groups:
           summary: "Process {{ $labels.host }} refuses writes for lack of disk space."
           description: "Free disk space, delete keys, or add a host."
 
+      - alert: ShardraftStateNearQuota
+        expr: shardraft_state_used_bytes / shardraft_state_quota_bytes > 0.8
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Process {{ $labels.host }} uses {{ $value | humanizePercentage }} of its storage quota."
+          description: "At the quota it refuses puts. Delete keys, add a host, or raise state_bytes_max."
+
+      - alert: ShardraftStateMostlyFree
+        expr: shardraft_state_free_bytes > 2^30 and shardraft_state_free_bytes > 3 * shardraft_state_used_bytes
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: "The state file of process {{ $labels.host }} has {{ $value | humanize1024 }}B of free pages."
+          description: "New data reuses them. To return them to the file system, use `shardraft shrink`."
+
+      # The next two rules also fire if the time is unknown. 172800 seconds are two days.
+      - alert: ShardraftScrubOverdue
+        expr: shardraft_uptime_seconds > 172800 unless time() - shardraft_last_scrub_timestamp_seconds < 172800
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Process {{ $labels.host }} has not completed a corruption check for two days."
+          description: "Its disk or CPU is too slow for the size of its state."
+
+      # A host forgets the last backup when it restarts, so this rule looks back.
+      - alert: ShardraftBackupOverdue
+        expr: >-
+          max by (job) (shardraft_shards)
+          unless time() - max by (job) (max_over_time(shardraft_last_backup_timestamp_seconds[2d])) < 172800
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has no complete backup from the last two days."
+          description: "Check the job that runs `shardraft backup`. Backups with --stale do not count."
+
       - alert: ShardraftSlowDisk
         expr: histogram_quantile(0.99, rate(shardraft_log_sync_duration_seconds_bucket[5m])) > 0.25
         for: 10m

@@ -95,6 +95,8 @@ spec:
             httpGet: {path: /readyz, port: 7480, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 5
+          # /healthz answers while a starting host checks its data, however long that takes. A liveness or startup
+          # probe of /readyz would kill a large host at every start.
           livenessProbe:
             httpGet: {path: /healthz, port: 7480, scheme: HTTPS}
             timeoutSeconds: 5

@@ -85,7 +85,10 @@ def back_up(
         sink.begin(shard_map, wall_us, founding)
 
     yield from _Backup(found, sink, begin, stale, on_progress).run()
-    return (yield from invoke(sink.finish))
+    result = yield from invoke(sink.finish)
+    if not stale:  # A stale backup may lack acknowledged writes, so it must not silence the alert about old backups.
+        yield from notify(found, found.hosts, PauseRequest(0, completed_backup_us=wall_us))
+    return result
 
 
 class _Restart(Exception):

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 import click
 
@@ -26,7 +26,7 @@ from shardraft.cli.common import (
 )
 from shardraft.cli.failures import discard_output
 from shardraft.cli.paths import UserPath
-from shardraft.cli.terminal import progress
+from shardraft.cli.terminal import logged_progress
 from shardraft.errors import ShardraftError, StorageError
 from shardraft.reporting import counted, size_in_words
 from shardraft.storage.backup_file import Backup, BackupFile, read_backup
@@ -52,7 +52,7 @@ def _temporary_path() -> Path:
 def checked_backup(path: Path) -> Backup:
     """Read and verify a backup from a file or from standard input, showing progress."""
     if path != _STANDARD_STREAM:
-        with progress("verifying", path.stat().st_size) as advance:
+        with logged_progress("verifying", path.stat().st_size) as advance:
             return read_backup(path, advance)
     if sys.stdin is None or sys.stdin.isatty():
         raise click.UsageError("FILE is -, but nothing is piped to standard input")
@@ -136,9 +136,9 @@ def backup_command(
     return 0
 
 
-def _back_up(path: Path, target: Target, *, stale: bool) -> Backup:
+def _back_up(path: Path, target: Target, *, stale: bool, sink: type[BackupFile] = BackupFile) -> Backup:
     with open_router(target.endpoints, timeout_seconds=target.timeout_seconds) as router, ExitStack() as bar:
-        advance = bar.enter_context(progress("copying", None))
+        advance = bar.enter_context(logged_progress("copying", None))
 
         def show(event: Progress) -> None:
             advance(event.size_bytes)
@@ -148,11 +148,11 @@ def _back_up(path: Path, target: Target, *, stale: bool) -> Backup:
         @cache
         def verification_bar() -> Callable[[int], None]:
             bar.close()
-            return bar.enter_context(progress("verifying", None))
+            return bar.enter_context(logged_progress("verifying", None))
 
         try:
             return router.admin.backup(
-                BackupFile(path, lambda count: verification_bar()(count)), stale=stale, on_progress=show
+                sink(path, lambda count: verification_bar()(count)), stale=stale, on_progress=show
             )
         except ShardraftError:
             raise
@@ -164,7 +164,17 @@ def _back_up_to_stdout(target: Target, *, stale: bool) -> Backup:
     output = standard_output()
     if output.isatty():
         raise click.UsageError("a backup is binary data: redirect standard output to a file or a pipe")
-    backup = _back_up(_temporary_path(), target, stale=stale)
+
+    class StreamedFile(BackupFile):
+        """Streams the file in ``finish``, because the hosts count the backup as complete once that returns."""
+
+        def finish(self) -> Backup:
+            return _stream(super().finish(), output)
+
+    return _back_up(_temporary_path(), target, stale=stale, sink=StreamedFile)
+
+
+def _stream(backup: Backup, output: BinaryIO) -> Backup:
     try:
         with backup.path.open("rb") as file:
             shutil.copyfileobj(file, output)

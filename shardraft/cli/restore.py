@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -25,16 +25,20 @@ from shardraft.cli.common import (
 )
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
-from shardraft.cli.terminal import progress
+from shardraft.cli.terminal import logged_progress
 from shardraft.config import Limits
 from shardraft.errors import StorageError
 from shardraft.local.layout import LayoutOptions, ensure_layout
 from shardraft.reporting import size_in_words
 from shardraft.server.config_file import read_config
 from shardraft.shards.shard_map import HostAddress
+from shardraft.storage.directory import data_directory_in
 from shardraft.storage.ownership import ROOT, inherit_owner, nearest_existing
 from shardraft.storage.restore import Restore, check_vacant, discard, finish
 from shardraft.types import Endpoint, HostId
+
+_LOCAL_HOST: Final = 1
+"""The id of the only host of a local store."""
 
 
 @click.command("restore")
@@ -46,6 +50,7 @@ from shardraft.types import Endpoint, HostId
     metavar="DIR",
     help="An empty directory. Without --id, each host gets a subdirectory in it.",
 )
+@click.option("--local", is_flag=True, help="Restore a local store: DIR is the path to give to open_local.")
 @single_option("--id", "host", type=positive_id, metavar="N", help="Restore this host only.")
 @click.option("--ticket", metavar="TICKET", help="With --id: the restore ticket printed for the first host.")
 @click.option(
@@ -65,7 +70,9 @@ from shardraft.types import Endpoint, HostId
     help="The configuration of the hosts, if it changes the limits of disk or state.",
 )
 @json_option
-def restore_command(path: Path, data_dir: Path, config_path: Path | None, as_json: bool, **wanted: Any) -> int:
+def restore_command(
+    path: Path, data_dir: Path, config_path: Path | None, as_json: bool, local: bool, **wanted: Any
+) -> int:
     """Make the data directories of a new cluster from a backup. On one machine:
 
     \b
@@ -78,6 +85,11 @@ def restore_command(path: Path, data_dir: Path, config_path: Path | None, as_jso
     shardraft restore monday.backup --id 1 --data-dir /var/lib/shardraft
     shardraft restore monday.backup --id 2 --data-dir /var/lib/shardraft --ticket TICKET
 
+    For open_local("shop"):
+
+    \b
+    shardraft restore monday.backup --local --data-dir shop
+
     The cluster has a new id, so hosts, learners and clients of the old one cannot mix with it. Keys keep their
     revisions, and new revisions are far above all that were ever given out.
 
@@ -85,15 +97,24 @@ def restore_command(path: Path, data_dir: Path, config_path: Path | None, as_jso
 
     If FILE is -, the backup is read from standard input into a temporary file in TMPDIR.
     """
-    _check_options(**wanted)
+    _check_options(local, **wanted)
+    given = data_dir
+    if local and data_directory_in(given) == given:
+        check_vacant(given)
+    if (data_dir := data_directory_in(given, is_embedded=local)) != given and not any(wanted.values()):
+        local, wanted["host"] = True, _LOCAL_HOST
     limits = Limits() if config_path is None else read_config(config_path).limits
     host, ticket, peers = wanted["host"], wanted["ticket"], wanted["peers"]
-    is_local = host is None and not peers
+    is_for_dev = host is None and not peers
     if host is not None or not any(data_dir.glob("host-*/restoring")):
         check_vacant(data_dir)
     backup = checked_backup(path)
+    if local and [each.host for each in backup.shard_map.hosts] != [_LOCAL_HOST]:
+        raise click.UsageError("this is the backup of a cluster, not of a local store: use --id without --local")
     existing = nearest_existing(data_dir)
-    if is_local:
+    if data_dir != given:
+        given.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if is_for_dev:
         partitioning = backup.shard_map.partitioning.name.lower()
         layout = ensure_layout(data_dir, LayoutOptions(wanted["hosts"], len(backup.shards), partitioning=partitioning))
         peers = [(node.host, node.endpoint) for node in layout.hosts]
@@ -113,15 +134,17 @@ def restore_command(path: Path, data_dir: Path, config_path: Path | None, as_jso
     )
     directories = {host: data_dir} if host is not None else {each: data_dir / f"host-{each}" for each in ids}
     _fill(restore, directories, limits, partial(inherit_owner, existing, data_dir.resolve()))
-    if not is_local:
-        _report_owner(data_dir)
+    if not is_for_dev:
+        _report_owner(given)
     if as_json:
         value = {"cluster": restore.cluster_id.hex(), "ticket": restore.ticket, "start": restore.start}
         print_done(json_of({**value, "hosts": [{"id": n, "data_dir": str(at)} for n, at in directories.items()]}))
         return 0
     print_done(f"restored the backup of {taken_at(backup)} in {data_dir}, as cluster {restore.cluster_id.hex()}")
-    if is_local:
+    if is_for_dev:
         print_done(f"start it with: shardraft dev --data-dir {shlex.quote(str(data_dir))}")
+    elif local:
+        print_done(f"open it with: shardraft.open_local({str(given)!r})")
     elif ticket is None and len(directories) < len(ids):
         others = ", ".join(str(each) for each in ids if each != host)
         print_done(f"restore the other hosts ({others}) in the same way, with: --ticket {restore.ticket}")
@@ -129,8 +152,10 @@ def restore_command(path: Path, data_dir: Path, config_path: Path | None, as_jso
 
 
 def _check_options(
-    host: HostId | None, ticket: str | None, peers: tuple[tuple[HostId, Endpoint], ...], hosts: int | None
+    local: bool, host: HostId | None, ticket: str | None, peers: tuple[tuple[HostId, Endpoint], ...], hosts: int | None
 ) -> None:
+    if local and any((host, ticket, peers, hosts)):
+        raise click.UsageError("--local cannot be combined with --id, --ticket, --peer or --hosts")
     if ticket is not None and host is None:
         raise click.UsageError("a --ticket is for one host of several: name it with --id")
     if hosts is not None and (peers or host is not None):
@@ -144,7 +169,7 @@ def _fill(restore: Restore, directories: dict[HostId, Path], limits: Limits, set
     try:
         for host, directory in directories.items():
             size_bytes = restore.bytes_on(host)
-            with progress(f"host {host}", size_bytes) as advance:
+            with logged_progress(f"host {host}", size_bytes) as advance:
                 restore.fill(directory, host, limits, advance)
             print(f"host {host}: {size_in_words(size_bytes)} in {directory}", file=sys.stderr)
         set_owner()

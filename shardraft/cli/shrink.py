@@ -18,7 +18,7 @@ from shardraft.reporting import size_in_words
     type=UserPath(exists=True, file_okay=False, path_type=Path),
     required=True,
     metavar="DIR",
-    help="The data directory of a host or learner that is stopped.",
+    help="The data directory of a host or learner that is stopped, or the path of a closed local store.",
 )
 @json_option
 def shrink_command(data_dir: Path, as_json: bool) -> int:
@@ -27,9 +27,10 @@ def shrink_command(data_dir: Path, as_json: bool) -> int:
     A running host reuses that space for new keys, but its state file never shrinks. This command rewrites the file,
     and needs as much free space as the live keys take. It is safe to interrupt, and the files keep their owner.
     """
+    from shardraft.storage.directory import data_directory_in
     from shardraft.storage.shrink import shrink_state
 
-    result = shrink_state(data_dir)
+    result = shrink_state(data_directory_in(data_dir))
     before, after, unapplied = result.bytes_before, result.bytes_after, result.unapplied_entries
     line = f"{data_dir}: state {size_in_words(before)} -> {size_in_words(after)}"
     print_done(json_of({"bytes_before": before, "bytes": after, "unapplied_entries": unapplied}) if as_json else line)

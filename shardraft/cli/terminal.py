@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 
 WIDTH_MAX: Final = 100_000
 """A width that exceeds any table. It is used for output to pipes, and to measure a table's natural width."""
+PROGRESS_LINE_SECONDS: Final = 10.0
+"""The time between two lines of ``logged_progress``."""
 
 
 class SafeConsole(Console):
@@ -118,6 +121,25 @@ def progress(what: str, bytes_total: int | None) -> Iterator[Callable[[int], Non
     with _bar(*columns) as bar:
         task = bar.add_task(what, total=bytes_total)
         yield lambda count: bar.advance(task, count)
+
+
+@contextmanager
+def logged_progress(
+    what: str, bytes_total: int | None, clock: Callable[[], float] = time.monotonic
+) -> Iterator[Callable[[int], None]]:
+    """Like ``progress``, but print a line at intervals if standard error is not a terminal, as under systemd."""
+    done_bytes, printed_at = 0, clock()
+    total = "" if bytes_total is None else f" of {size_in_words(bytes_total)}"
+
+    def advance(count: int) -> None:
+        nonlocal done_bytes, printed_at
+        done_bytes += count
+        if clock() - printed_at >= PROGRESS_LINE_SECONDS:
+            printed_at = clock()
+            print(f"{what}: {size_in_words(done_bytes)}{total}", file=sys.stderr, flush=True)
+
+    with progress(what, bytes_total) as advance_bar:
+        yield advance_bar if sys.stderr.isatty() else advance
 
 
 @contextmanager

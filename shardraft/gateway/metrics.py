@@ -50,6 +50,13 @@ COUNTERS: Final = {
     "outdated_backup": "1 for a day after an older version took a backup, which may contain partial transactions.",
 }
 """The help text of each named counter in a status reply (``host.counters``)."""
+STORAGE_GAUGES: Final = {
+    "state_used_bytes": "Pages of the state file that hold data. They count towards the quota.",
+    "state_free_bytes": "Free pages inside the state file, which new data reuses.",
+    "state_quota_bytes": "The value of state_bytes_max that is in effect.",
+    "last_scrub_timestamp_seconds": "When this process last completed its daily corruption check.",
+    "last_backup_timestamp_seconds": "When the last complete backup that was reported to this process began.",
+}
 TLS_GAUGES: Final = {
     "certificate_end_timestamp_seconds": "When the certificate of this process, or a CA in its chain, expires.",
     "certificate_warning": "1 if the chain expires soon, or the certificate or a revocation list has a problem.",
@@ -216,7 +223,7 @@ def _of_processes(replies: Sequence[StatusReply], unreachable: int) -> Iterator[
     )
     counters = {reply.host: dict(reply.counters) for reply in replies}
     has_tls = any(TLS_GAUGES.keys() & named.keys() for named in counters.values())
-    for name, text in (COUNTERS | TLS_GAUGES if has_tls else COUNTERS).items():
+    for name, text in (COUNTERS | STORAGE_GAUGES | (TLS_GAUGES if has_tls else {})).items():
         yield _family(name, text, {(host,): named.get(name) for host, named in counters.items()})
 
 

@@ -109,6 +109,8 @@ class Counters:
         self.outdated_backup_us: int | None = None
         self.tls_gauges: dict[str, int] = {}
         """Gauges about TLS, which the server sets if it has certificates."""
+        self.storage_gauges: dict[str, int] = {}
+        """The size of the state file, and the times of the last scrub and backup. Each is absent while unknown."""
         self.process_usage: dict[str, int] = {}
         """The CPU time and memory of the process, which the server measures about once a second."""
         self.write_latency = Histogram()
@@ -148,6 +150,7 @@ class Counters:
         named.update(self.read_latency.named("read_latency"))
         named.update(self._rare)
         named.update(gauges)
+        named.update(self.storage_gauges)
         named.update(self.tls_gauges)
         named.update(self.process_usage)
         return tuple(named.items())

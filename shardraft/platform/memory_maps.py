@@ -8,12 +8,22 @@ import os
 import resource
 from collections.abc import Callable
 from pathlib import Path
+from typing import Final
+
+_M_ARENA_MAX: Final = -8
+_ARENAS_MAX: Final = 2
 
 
 def address_space_limit() -> int | None:
     """Return the limit that ``ulimit -v`` sets, in bytes, or None if there is none."""
     soft, _ = resource.getrlimit(resource.RLIMIT_AS)
     return None if soft == resource.RLIM_INFINITY else soft
+
+
+def limit_malloc_arenas() -> None:
+    """If address space is limited, keep glibc from reserving 64 MiB of it for the heap of each new thread."""
+    if address_space_limit() is not None and hasattr(libc := ctypes.CDLL(None), "mallopt"):
+        libc.mallopt(_M_ARENA_MAX, _ARENAS_MAX)
 
 
 def readahead_switch(path: Path) -> Callable[[bool], object]:

@@ -119,6 +119,8 @@ class PauseRequest(RecoveryRequest):
     """
 
     duration_ms: int = 0
+    completed_backup_us: int = 0
+    """If not 0, the client has stored and verified a backup that began at this Unix time. Used only for a metric."""
 
 
 @attrs.frozen(slots=True)

@@ -13,6 +13,7 @@ Startup and shutdown:
 - ``boot``: creates or opens the data directory.
 - ``running``: assembles a host, serves, and shuts down gracefully.
 - ``collector``: when garbage is collected.
+- ``startup_check``: the progress of checking a large state at startup.
 - ``systemd``: notifications for the service manager.
 - ``supervision``: stops the process when its supervisor exits.
 - ``local_store``: the additions for the host of ``open_local``.

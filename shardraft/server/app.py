@@ -6,8 +6,8 @@ import ctypes
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +20,7 @@ from shardraft.errors import InvalidArgument, StorageError
 from shardraft.host.identity.rejoin import RejoinPlan
 from shardraft.host.ports import Recovered
 from shardraft.platform.files import raise_open_files_limit
+from shardraft.platform.memory_maps import limit_malloc_arenas
 from shardraft.platform.pinned_directory import PinnedDirectory
 from shardraft.platform.standard_error import drain_log
 from shardraft.reporting import CANNOT_LISTEN
@@ -36,11 +37,14 @@ from shardraft.server.gateway_process import GatewayProcess, gateway_arguments, 
 from shardraft.server.joining import fetch_cluster_id, fetch_shard_map
 from shardraft.server.options import ServerOptions
 from shardraft.server.running import Running
+from shardraft.server.startup_check import long_check
 from shardraft.server.systemd import notify
 from shardraft.server.telemetry import Telemetry, log_to_stderr
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.inspection import DATA_NAME, REPLACE_HOST
 from shardraft.storage.limits_file import write_limits
+from shardraft.storage.map_size import fitting_quota
+from shardraft.storage.state.pages import OnChecked
 from shardraft.storage.store import DiskStore
 from shardraft.transport.pools import RESERVES
 from shardraft.transport.sockets import check_listen_address, open_listeners, why_not_connected
@@ -56,9 +60,6 @@ STOP_SECONDS_MAX: Final = 10.0
 EXIT_FAILED: Final = 1
 EXIT_SIGNAL: Final = 128
 """Added to the number of a signal that cut a graceful stop short, as shells do."""
-
-LONG_CHECK_BYTES_MIN: Final = 256 << 20
-"""At startup, checking a state file of at least this size is logged, because it takes a noticeable time."""
 
 OTHER_FILES_MAX: Final = 128
 """File descriptors reserved for uses other than inbound connections: LMDB environments, log segments, snapshots in
@@ -119,6 +120,16 @@ def fit_open_files(config: HostConfig, telemetry: Telemetry) -> HostConfig:
     return config
 
 
+def fit_address_space(config: HostConfig, telemetry: Telemetry) -> HostConfig:
+    """Return ``config``, with a lower ``state_bytes_max`` if ``ulimit -v`` requires that. A full map ends the host."""
+    limit_malloc_arenas()
+    quota = fitting_quota(config.limits.state_bytes_max)
+    if quota == config.limits.state_bytes_max:
+        return config
+    telemetry.warn("quota-lowered", state_bytes_max=quota, reason="ulimit -v limits the address space")
+    return attrs.evolve(config, limits=config.limits.replace(state_bytes_max=quota))
+
+
 class PortRefused(Exception):
     """The process cannot listen on its configured address. The message gives the reason."""
 
@@ -168,8 +179,8 @@ class ServerProcess:
         return None if self._is_stopping else plan
 
     async def _serve(self, listeners: list[trio.SocketListener]) -> RejoinPlan | None:
-        with self._long_check():
-            store, recovered = await self._open_store()
+        with long_check(self._options.data_dir, self._telemetry) as on_checked:
+            store, recovered = await self._open_store(on_checked)
         # A host that rejoins closes its store and opens it again. It must find the same directory then.
         pinned = self._cleanup.enter_context(PinnedDirectory(store.pinned_path))
         self._options = attrs.evolve(self._options, data_dir=pinned.path)
@@ -204,42 +215,17 @@ class ServerProcess:
         arguments = gateway_arguments(self._options)
         return GatewayProcess(listener, arguments, lambda text: self._telemetry.warn("gateway-ended", reason=text))
 
-    @contextmanager
-    def _long_check(self) -> Iterator[None]:
-        """Log that a large state is being checked, and exit immediately on SIGTERM or SIGINT meanwhile.
-
-        Opening the store reads the whole state and blocks the event loop, so trio cannot handle signals.
-        """
-        path = DataDirectory(self._options.data_dir).state / DATA_NAME
-        size_bytes = os.path.getsize(path) if os.path.isfile(path) else 0
-        if size_bytes < LONG_CHECK_BYTES_MIN:
-            yield
-            return
-
-        def stop(number: int, _frame: object) -> None:
-            self._telemetry.log("stopped", signal=signal.Signals(number).name)
-            drain_log()
-            os._exit(0)  # It is safe to exit at any point of startup.
-
-        handlers = {number: signal.signal(number, stop) for number in (signal.SIGTERM, signal.SIGINT)}
-        self._telemetry.log("checking-state", mib=size_bytes >> 20)
-        try:
-            yield
-        finally:
-            for number, handler in handlers.items():
-                signal.signal(number, handler)
-
-    async def _open_store(self) -> tuple[DiskStore, Recovered]:
+    async def _open_store(self, on_checked: OnChecked) -> tuple[DiskStore, Recovered]:
         options = self._options
         install_sigbus_handler(DataDirectory(options.data_dir).state, self._telemetry.last_line, EXIT_FAILED)
         if options.join:
-            return await open_joining_store(options, lambda: fetch_shard_map(options, self._telemetry))
+            return await open_joining_store(options, lambda: fetch_shard_map(options, self._telemetry), on_checked)
         if not options.parents:
-            return open_voter_store(options)
+            return open_voter_store(options, on_checked)
         cluster_id = None
         if is_first_start(options.data_dir):
             cluster_id = await fetch_cluster_id(options, self._telemetry)
-        return open_learner_store(options, cluster_id)
+        return open_learner_store(options, cluster_id, on_checked)
 
     def _disk_failed(self, error: BaseException) -> None:
         """Log a disk failure and stop the process, because the disk cannot be trusted after a failed write.
@@ -309,7 +295,7 @@ def run(options: ServerOptions) -> int:
         return EXIT_USAGE
     exit_code = EXIT_REFUSED
     try:
-        options = attrs.evolve(options, config=fit_open_files(options.config, telemetry))
+        options = attrs.evolve(options, config=fit_address_space(fit_open_files(options.config, telemetry), telemetry))
         exit_code = trio.run(ServerProcess(options, telemetry).run)
     except* (StorageError, PortRefused) as errors:
         telemetry.fail(_first_error(errors))

@@ -23,6 +23,7 @@ from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.directory import DataDirectory
 from shardraft.storage.identity import check_directory, create_data_directory, discard_unused, has_identity
 from shardraft.storage.identity_record import read_record, write_record
+from shardraft.storage.state.pages import OnChecked
 from shardraft.storage.store import DiskStore, open_store
 from shardraft.types import HostId
 
@@ -54,7 +55,7 @@ def shard_map_of(options: ServerOptions, cluster_id: bytes) -> ShardMap:
     return ShardMap.bootstrap(cluster_id, hosts, options.shards, options.partitioning, voters_max=voters_max)
 
 
-def open_voter_store(options: ServerOptions) -> tuple[DiskStore, Recovered]:
+def open_voter_store(options: ServerOptions, on_checked: OnChecked = None) -> tuple[DiskStore, Recovered]:
     """Open the data directory of a voter host, and create it on the first start.
 
     Raises ``StorageError``, with advice for the operator, if the directory has lost its contents, belongs to another
@@ -64,7 +65,14 @@ def open_voter_store(options: ServerOptions) -> tuple[DiskStore, Recovered]:
         create_data_directory(options.data_dir, cluster_id_of(options), options.host)
     cluster_id = _stored_cluster_id(options)
     nonce, limits = None if options.local is None else announce_start(options.data_dir), options.config.limits
-    store = open_store(options.data_dir, cluster_id=cluster_id, host=options.host, boot_nonce=nonce, limits=limits)
+    store = open_store(
+        options.data_dir,
+        cluster_id=cluster_id,
+        host=options.host,
+        boot_nonce=nonce,
+        limits=limits,
+        on_checked=on_checked,
+    )
     recovered = store.recover()
     book = PeerBook(store.pinned_path, store.check_directory)
     shard_map = recovered.shard_map
@@ -111,7 +119,7 @@ def _with_addresses(shard_map: ShardMap, endpoints: dict[HostId, str]) -> ShardM
 
 
 async def open_joining_store(
-    options: ServerOptions, fetch_map: Callable[[], Awaitable[ShardMap]]
+    options: ServerOptions, fetch_map: Callable[[], Awaitable[ShardMap]], on_checked: OnChecked = None
 ) -> tuple[DiskStore, Recovered]:
     """Open the data directory of a voter host that joins a running cluster.
 
@@ -123,7 +131,9 @@ async def open_joining_store(
         fetched = await fetch_map()
         _lost_its_disk(options, fetched)
         create_data_directory(options.data_dir, fetched.cluster_id, options.host)
-    store = open_store(options.data_dir, cluster_id=None, host=options.host, limits=options.config.limits)
+    store = open_store(
+        options.data_dir, cluster_id=None, host=options.host, limits=options.config.limits, on_checked=on_checked
+    )
     recovered = store.recover()
     shard_map = recovered.shard_map
     if shard_map is None:
@@ -182,14 +192,18 @@ def _stored_cluster_id(options: ServerOptions) -> bytes:
     )
 
 
-def open_learner_store(options: ServerOptions, cluster_id: bytes | None) -> tuple[DiskStore, Recovered]:
+def open_learner_store(
+    options: ServerOptions, cluster_id: bytes | None, on_checked: OnChecked = None
+) -> tuple[DiskStore, Recovered]:
     """Open the data directory of a learner.
 
     On the first start, pass the parent's ``cluster_id`` to create the directory. Pass None if it already exists.
     """
     if cluster_id is not None:
         create_data_directory(options.data_dir, cluster_id, options.host)
-    store = open_store(options.data_dir, cluster_id=cluster_id, host=options.host, limits=options.config.limits)
+    store = open_store(
+        options.data_dir, cluster_id=cluster_id, host=options.host, limits=options.config.limits, on_checked=on_checked
+    )
     return store, store.recover()
 
 

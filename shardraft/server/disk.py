@@ -10,6 +10,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Final
 
@@ -20,13 +21,6 @@ from shardraft.storage.log.commits import Job
 
 STOP_SECONDS_MAX: Final = 5.0
 """How long ``stop`` waits for a thread. A thread that is still running then is assumed to hang in a disk write."""
-IDLE_SECONDS: Final = 60.0
-"""A disk thread counts as idle after this many seconds without a job.
-
-This is longer than applied state stays unflushed by default (``flush_age_ms_max``).
-"""
-PAUSES_WHEN_IDLE: Final = 15
-"""Ratio of the pause after a step of idle work to the step's duration. The pause leaves the CPU to other work."""
 CallSoon = Callable[[Callable[[], None]], object]
 """Schedules a callback on the main loop. Safe to call from any thread."""
 
@@ -37,9 +31,8 @@ class DiskThread:
     Any exception in a job is fatal, because after a failed sync a later one may falsely report success. ``on_failure``
     is then called on the main loop, and no further job runs.
 
-    After ``idle_seconds`` without a job, ``when_idle`` is called repeatedly until it returns False or a job arrives.
-    Each call should do about ten milliseconds of background work at most. It is followed by a pause, which a new job
-    interrupts.
+    ``maintain`` does a short step of background work, and returns the seconds until it must be called again. It is
+    called between jobs, even if more are waiting, so that a busy thread does not starve it.
 
     ``clock`` returns seconds. ``niceness`` lowers the thread's priority as in ``nice(2)``, on systems where that
     applies per thread (Linux).
@@ -51,14 +44,13 @@ class DiskThread:
         on_failure: Callable[[BaseException], None],
         call_soon: CallSoon,
         *,
-        when_idle: Callable[[], bool] | None = None,
-        idle_seconds: float = IDLE_SECONDS,
+        maintain: Callable[[], float] | None = None,
         clock: Callable[[], float] = time.monotonic,
         niceness: int = 0,
     ) -> None:
         self._queue: SimpleQueue[Job | None] = SimpleQueue()
-        self._when_idle = when_idle
-        self._idle_seconds = idle_seconds
+        self._maintain = maintain
+        self._maintain_at = clock()
         self._clock = clock
         self._niceness = niceness
         self._on_failure = on_failure
@@ -91,16 +83,14 @@ class DiskThread:
                 pass  # The process is already exiting.
 
     def _next_job(self) -> Job | None:
-        when_idle = self._when_idle
-        wait_seconds = self._idle_seconds
-        while when_idle is not None:
-            try:
-                return self._queue.get(timeout=wait_seconds)
-            except Empty:
-                begun = self._clock()
-                if not when_idle():
-                    break
-                wait_seconds = PAUSES_WHEN_IDLE * (self._clock() - begun)
+        while self._maintain is not None:
+            wait_seconds = self._maintain_at - self._clock()
+            if wait_seconds <= 0:
+                wait_seconds = self._maintain()
+                self._maintain_at = self._clock() + wait_seconds
+            if wait_seconds > 0:
+                with suppress(Empty):
+                    return self._queue.get(timeout=wait_seconds)
         return self._queue.get()
 
 

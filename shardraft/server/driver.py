@@ -71,8 +71,8 @@ class LoopStore(Store, LogStore, Protocol):
         """Delete some data that no replica owns, or index some keys, on the state thread. Returns whether to go on."""
         ...
 
-    def merge_when_idle(self) -> bool:
-        """Do one step of background merging to speed up reads, on the state thread. Returns whether more remains."""
+    def maintain(self) -> float:
+        """Do a step of merging or scrubbing, on the state thread. Returns the seconds until the next call."""
         ...
 
 
@@ -117,7 +117,7 @@ class Driver:
         )
         inbox.add(self._writer.fileno(), self._log.poll_writer)
         self._state = DiskThread(
-            "shardraft-state", on_failure, inbox.call_soon, when_idle=store.merge_when_idle, niceness=STATE_NICENESS
+            "shardraft-state", on_failure, inbox.call_soon, maintain=store.maintain, niceness=STATE_NICENESS
         )
         self._pace = LoopPace()
         self._is_sweeping = False

@@ -373,6 +373,7 @@ class Running:
         except (OSError, StorageError) as error:
             self._on_failure(error)
             return False
+        self._host.outbox.counters.storage_gauges.update(self._store.gauges(usage))
         if usage != self._disk_usage:
             self._inbox.put(DiskSpace(now_us(), usage))
             self._disk_usage = usage

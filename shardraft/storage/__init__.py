@@ -14,9 +14,11 @@ the error is a ``SnapshotFailed``, which affects only one snapshot.
 - ``directory``: the paths in a data directory, its lock, keeping to it after a rename, and atomic file replacement.
 - ``environment``: a wrapper of LMDB that rejects all writes after a failed one.
 - ``readahead``: turns the kernel's readahead on for bulk reads of the state, and off for lookups.
+- ``map_size``: how much address space the state reserves.
 - ``layout``: the byte formats of LMDB keys and metadata records.
 - ``inspection``: checks of the files before they are opened, and their eviction from the page cache.
 - ``verify``: a child process that reads an LMDB file that may be truncated.
+- ``maintenance``: schedules idle merges and the daily scrub.
 - ``pacing``: pauses that keep background work from starving the log and the main loop.
 - ``backup_file``: writing, verifying and reading backup files.
 - ``restore``: creating data directories from a backup.
@@ -39,8 +41,8 @@ Each method of ``DiskStore`` must be called on the right thread:
 - The main loop: ``begin_commit``, ``end_commit`` and ``pin_snapshots``.
 - The log thread, while no commit from ``begin_commit`` is in flight: ``commit_log``, ``reset_log`` and ``remove_log``.
 - The state thread: ``commit_state``, ``save_shard_map``, ``stage_chunk``, ``install_snapshot``, ``split_shard``,
-  ``create_replica``, ``mark_replicas``, ``remove_replica``, ``raise_level``, ``hold_level``, ``sweep`` and
-  ``merge_when_idle``.
+  ``create_replica``, ``mark_replicas``, ``remove_replica``, ``raise_level``, ``hold_level``, ``sweep``,
+  ``merge_when_idle`` and ``maintain``.
 - The snapshot thread: ``spool_snapshot`` and ``drop_snapshot``.
 - Any thread: ``get``, ``scan``, ``read_entries`` and ``read_chunk``.
 """

@@ -196,3 +196,14 @@ def sync_directory(path: Path) -> None:
         sync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def data_directory_in(path: Path, *, is_embedded: bool = False) -> Path:
+    """Return the data directory inside ``path`` if that is a directory of ``open_local`` or ``open_host``.
+
+    Any other path is returned unchanged. ``is_embedded`` is for a directory that does not exist yet. The names are
+    those of ``embedding.directory``.
+    """
+    inner = DataDirectory(path / "host")
+    is_embedded = is_embedded or any(map(os.path.exists, (path / "users.lock", inner.identity, inner.restoring)))
+    return inner.path if is_embedded and not os.path.exists(DataDirectory(path).identity) else path

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeAlias
 
 import lmdb
 
-from shardraft.errors import StorageError
+from shardraft.errors import SnapshotFailed, StorageError
 from shardraft.platform.files import flush_drive_cache_at
 from shardraft.platform.memory_maps import readahead_switch
 from shardraft.storage.directory import explain_removal
@@ -83,6 +83,11 @@ class Environment:
                 max_spare_txns=_SPARE_TRANSACTIONS,
                 lib_version=0,
             )
+        except lmdb.MemoryError as error:
+            raise StorageError(
+                f"{path} cannot be opened ({error}): it reserves {map_bytes >> 20:,} MiB of addresses; "
+                "raise the limit of address space (ulimit -v), or lower state_bytes_max"
+            ) from error
         except lmdb.Error as error:
             raise StorageError(
                 f"{path} cannot be opened ({error}): check its owner, the disk and the limit of address space"
@@ -139,6 +144,8 @@ class Environment:
         """Prefix the message of any ``StorageError`` from the block with this environment's path and ``what``."""
         try:
             yield
+        except SnapshotFailed:
+            raise  # As a plain ``StorageError``, it would end the host.
         except StorageError as error:
             raise StorageError(f"{self.path}, {what}: {error}") from error
 
@@ -187,7 +194,8 @@ class Environment:
         if isinstance(error, lmdb.MapFullError):
             return (
                 f"the map of {self.path} ({self.map_bytes} bytes) is full, {NO_DATA_LOST}: "
-                "start the host again with a larger map size (it only reserves addresses)"
+                "start the host again with a larger map size (it only reserves addresses), "
+                "by raising state_bytes_max and any ulimit -v"
             )
         return explain_failure(self.path, error)
 

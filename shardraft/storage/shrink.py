@@ -21,7 +21,7 @@ from shardraft.errors import StorageError
 from shardraft.levels import STORED_LIMITS_LEVEL
 from shardraft.platform.files import sync
 from shardraft.storage.directory import DataDirectory, rename_file
-from shardraft.storage.environment import Environment
+from shardraft.storage.environment import NEW_MAP_BYTES, Environment
 from shardraft.storage.inspection import DATA_NAME
 from shardraft.storage.limits_file import read_limits
 from shardraft.storage.replay import known_commit_index, replay
@@ -64,7 +64,8 @@ def shrink_state(directory: Path) -> ShrinkResult:
                 os.fchmod(file.fileno(), before.st_mode)
                 os.fchown(file.fileno(), before.st_uid, before.st_gid)
                 sync(file.fileno())
-            StateEnvironment(paths.snapshots, store.state.map_bytes).close()  # Opening verifies pages and digests.
+            # Opening verifies pages and digests.
+            StateEnvironment(paths.snapshots, _copy_map_bytes(store.state)).close()
             rename_file(new, old)
             return ShrinkResult(before.st_size, old.stat().st_size, unapplied)
         except (OSError, lmdb.Error) as error:
@@ -121,6 +122,11 @@ def _check_space(state: Environment, free_bytes: int) -> None:
         )
 
 
+def _copy_map_bytes(state: Environment) -> int:
+    """Return a map size that suffices for the copy. Two maps of the full size would not fit under ``ulimit -v``."""
+    return (state.used_bytes() - state.unused_bytes()) * 5 // 4 + NEW_MAP_BYTES
+
+
 def _copy_rows(state: Environment, target: Path) -> None:
     """Copy all rows into a new environment in the directory ``target``, without syncing it.
 
@@ -129,7 +135,7 @@ def _copy_rows(state: Environment, target: Path) -> None:
     names = state.database_names
     with (
         lmdb.open(
-            str(target), state.map_bytes, mode=0o600, max_dbs=len(names), sync=False, lock=False, lib_version=0
+            str(target), _copy_map_bytes(state), mode=0o600, max_dbs=len(names), sync=False, lock=False, lib_version=0
         ) as copy,
         state.lmdb.begin() as reader,
     ):

@@ -37,23 +37,15 @@ from shardraft.storage.identity import (
 from shardraft.storage.inspection import DATA_NAME, REPLACE_HOST, drop_cached, dry_run, inspect_data_file
 from shardraft.storage.log.log import SegmentedLog, StoredLog
 from shardraft.storage.log.migration import migrate_log
+from shardraft.storage.maintenance import Maintenance
+from shardraft.storage.map_size import map_bytes_for
 from shardraft.storage.ownership import inherit_owner
 from shardraft.storage.snapshots.incoming import IncomingSnapshots
 from shardraft.storage.snapshots.outgoing import OutgoingSnapshots
-from shardraft.storage.state.writing import StateEnvironment
+from shardraft.storage.state.pages import OnChecked
+from shardraft.storage.state.writing import SMALL_FLUSH_RECORDS_MAX, StateEnvironment
 from shardraft.types import NO_REPLICA, HostId, Identity, Index, ReplicaId, ShardId, Term
 
-MAP_SIZE_FACTOR: Final = 2
-"""The LMDB map size (reserved address space) as a multiple of ``state_bytes_max``.
-
-The file grows only as it is filled. It needs headroom because its free pages may be too fragmented to use, and because
-writes that were accepted before the state became full must still be flushed.
-"""
-MAP_BYTES_MIN: Final = 1 << 30
-"""The smallest LMDB map size.
-
-A small ``state_bytes_max`` does not shrink the write buffer, so the map still needs the headroom to flush that buffer.
-"""
 SMALL_DISK_BYTES: Final = 1 << 30
 """The disk size below which the free space that snapshots and merges must leave is capped at a quarter of the disk.
 
@@ -75,6 +67,7 @@ def open_store(
     boot_nonce: int | None = None,
     limits: Limits | None = None,
     is_offline: bool = False,
+    on_checked: OnChecked = None,
 ) -> DiskStore:
     """Open an existing data directory and begin the host's next incarnation.
 
@@ -86,8 +79,6 @@ def open_store(
     that it creates belong to the directory's owner.
     """
     limits = limits or Limits()
-    if map_bytes is None:
-        map_bytes = max(MAP_SIZE_FACTOR * limits.state_bytes_max, MAP_BYTES_MIN)
     # Check before locking too, so that no lock file is left in a directory that is not this host's data directory.
     check_directory(DataDirectory(directory), cluster_id, host)
     opened = OpenDirectory(directory)
@@ -98,6 +89,8 @@ def open_store(
         _clear_snapshots(paths)
         migrate_log(paths, current)
         has_full_length = inspect_data_file(paths.state)
+        if map_bytes is None:
+            map_bytes = map_bytes_for(paths.state / DATA_NAME, limits.state_bytes_max)
         if is_offline:
             # Create LMDB's lock file now, so that it has the right owner even if the command is killed.
             (paths.state / "lock.mdb").touch(0o600)
@@ -105,7 +98,7 @@ def open_store(
         if not has_full_length:
             dry_run(paths.state)
         nonce = boot_nonce if boot_nonce is not None else 1 + secrets.randbits(63)
-        return _open(directory, opened, current, map_bytes, None if is_offline else nonce, limits)
+        return _open(directory, opened, current, map_bytes, None if is_offline else nonce, limits, on_checked)
     except (OSError, lmdb.Error) as error:
         opened.close()
         raise StorageError(f"{directory} cannot be used ({error}): check the disk and its owner") from error
@@ -139,11 +132,12 @@ def _open(
     map_bytes: int,
     boot_nonce: int | None,
     limits: Limits,
+    on_checked: OnChecked,
 ) -> DiskStore:
     """Open the log and the state, and begin an incarnation unless ``boot_nonce`` is None."""
     paths = opened.paths
     log = SegmentedLog(opened.pin(paths.log))
-    state = StateEnvironment(opened.pin(paths.state), map_bytes)
+    state = StateEnvironment(opened.pin(paths.state), map_bytes, on_checked=on_checked)
     try:
         log.check_format()
         state.check_format()
@@ -159,6 +153,10 @@ def _open(
         log.close()
         state.close()
         raise
+
+
+def _is_large(batch: StateBatch) -> bool:
+    return sum(len(image.changes) for image in batch.images) > SMALL_FLUSH_RECORDS_MAX
 
 
 def _mostly_deletes(batch: StateBatch) -> bool:
@@ -204,6 +202,7 @@ class DiskStore:
         self._incoming = IncomingSnapshots(
             snapshots, state, self.space_for_snapshots, self.space_for_state, chunk_bytes, frame_bytes_max
         )
+        self._maintenance = Maintenance(self.merge_when_idle, state.scrub, state.scrubbing.is_late)
         # Bind the hot paths directly, which saves a method call each.
         self.get = state.get
         self.get_many = state.get_many
@@ -297,6 +296,8 @@ class DiskStore:
 
     def commit_state(self, batch: StateBatch) -> None:
         self._state.commit(batch)
+        if _is_large(batch):
+            self._maintenance.postpone_merge()
         self._build_index()  # A build that ran out of disk space resumes here, if the host never becomes idle.
         if self._is_low_on_space() and _mostly_deletes(batch):
             # A deletion frees no space until its run is merged, and a host that keeps receiving deletes never becomes
@@ -324,19 +325,19 @@ class DiskStore:
     def _has_space_to_merge(self) -> bool:
         return self.free_bytes() >= self._disk_free_bytes_min + 2 * self._state.runs_bytes()
 
+    def maintain(self) -> float:
+        """Do a step of the background work that is due. Returns the seconds until the next call."""
+        return self._maintenance.step()
+
     def merge_when_idle(self) -> bool:
-        """Do one step of idle work: ``sweep``, merge runs, or check rows for corruption.
+        """Do one step of idle work: ``sweep``, or merge runs.
 
         Returns whether more work remains. Call on the state thread.
 
-        Merging and checking are skipped unless the free space exceeds the reserve (``_disk_free_bytes_min``) by twice
+        Merging is skipped unless the free space exceeds the reserve (``_disk_free_bytes_min``) by twice
         the size of the runs: until a merge ends its rows are stored twice, at worst in half-full pages.
         """
-        if self.sweep():
-            return True
-        if not self._has_space_to_merge():
-            return False
-        return self._state.merge_when_idle() or self._state.scrub()
+        return self.sweep() or (self._has_space_to_merge() and self._state.merge_when_idle())
 
     def scan(
         self,
@@ -368,6 +369,7 @@ class DiskStore:
 
     def stage_chunk(self, shard: ShardId, number: int, data: bytes) -> None:
         self.snapshot_chunks += 1
+        self._maintenance.postpone_merge()
         self._incoming.stage(shard, number, data)
 
     def install_snapshot(
@@ -437,6 +439,17 @@ class DiskStore:
         unused_bytes = self._state.unused_bytes()
         state_bytes = self._state.used_bytes() - unused_bytes
         return DiskUsage(self._paths.free_bytes(), unused_bytes, state_bytes, self._log.held_bytes)
+
+    def gauges(self, usage: DiskUsage) -> dict[str, int]:
+        """Return the metrics of the state, given a recent ``disk_usage``. Those that are unknown are left out."""
+        gauges = {
+            "state_used_bytes": usage.state_bytes,
+            "state_free_bytes": usage.unused_bytes,
+            "state_quota_bytes": self._limits.state_bytes_max,
+        }
+        if (scrubbed_at := self._state.scrubbing.completed_at) is not None:
+            gauges["last_scrub_timestamp_seconds"] = int(scrubbed_at)
+        return gauges
 
     def close(self) -> None:
         """Close all files and release the directory lock. All other threads must have stopped using the store."""

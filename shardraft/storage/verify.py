@@ -1,12 +1,13 @@
 """Reads every record of an LMDB environment, so that a corrupt file crashes this process instead of the host.
 
 At startup, ``inspection.dry_run`` runs ``python -m shardraft.storage.verify ENVIRONMENT`` as a child process. An
-operator may also run it on the ``state`` directory of a stopped host. Exit code 0 means that every record could be
-read; checksums are not verified. The module has few imports, because startup waits for it.
+operator may also run it on the data directory of a stopped host, or the path of a closed local store. Exit code 0 means
+that every record could be read; checksums are not verified. The module has few imports, because startup waits for it.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 
 import lmdb
@@ -38,8 +39,9 @@ def main(arguments: list[str]) -> int:
     if len(arguments) != 1:
         print("usage: python -m shardraft.storage.verify ENVIRONMENT", file=sys.stderr)
         return 2
+    inner = (os.path.join(arguments[0], name) for name in ("state", "host/state"))
     try:
-        read_environment(arguments[0])
+        read_environment(next(filter(os.path.isdir, inner), arguments[0]))
     except lmdb.Error as error:
         print(error, file=sys.stderr)
         return 1

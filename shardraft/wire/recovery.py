@@ -41,7 +41,7 @@ def encode_recovery_request(request: RecoveryRequest) -> bytes:
         for pin, wanted in zip(body.init("pin", len(request.shards)), request.shards, strict=True):
             pin.shard, pin.indexMin = wanted
     elif isinstance(request, PauseRequest):
-        body.pause = request.duration_ms
+        body.pause, body.completedBackupUs = request.duration_ms, request.completed_backup_us
     elif isinstance(request, HoldSplitsRequest):
         body.holdSplits = request.is_held
     elif isinstance(request, ReplayRequest):
@@ -77,7 +77,7 @@ def decode_recovery_request(request_id: int, message: Any) -> ClientRequest:
     if which == "pin":
         return PinRequest(request_id, tuple([(pin.shard, pin.indexMin) for pin in body.pin]))
     if which == "pause":
-        return PauseRequest(request_id, body.pause)
+        return PauseRequest(request_id, body.pause, body.completedBackupUs)
     if which == "holdSplits":
         return HoldSplitsRequest(request_id, body.holdSplits)
     if which == "replayFor":

@@ -164,6 +164,25 @@ def test_a_backup_fails_if_transactions_continue_despite_the_pause(monkeypatch):
     assert not scenario.sources()
 
 
+def test_only_a_complete_and_consistent_backup_sets_the_metric():
+    scenario = Scenario()
+
+    def reported():
+        families = {each.name: each for each in _of_processes(scenario.view().processes, 0)}
+        return [sample.value for sample in families["shardraft_last_backup_timestamp_seconds"].samples]
+
+    class FullDisk(Sink):
+        def finish(self):
+            raise OSError("full")
+
+    with pytest.raises(OSError, match="full"):
+        scenario.admin.run(back_up(scenario.endpoints, FullDisk(), 5_000_000, stale=False))
+    scenario.admin.run(back_up(scenario.endpoints, Sink(), 6_000_000, stale=True))
+    assert reported() == []
+    scenario.admin.run(back_up(scenario.endpoints, Sink(), 7_000_000, stale=False))
+    assert reported() == [7, 7, 7]
+
+
 def test_a_pause_delays_only_cross_shard_writes_and_expires():
     scenario = Scenario()
     with pytest.raises(InvalidArgument, match="at most"):

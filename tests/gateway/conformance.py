@@ -38,6 +38,10 @@ ALERTS = {
     "FollowerBehind": ("shardraft_raft_follower_lag_entries{}", "5x40", "5000x40"),
     "MajorityInOneDomain": ("shardraft_shards_with_majority_in_one_domain{}", "0x40", "1x40"),
     "DiskFull": ("shardraft_disk_refusing{}", "0x40", "1x40"),
+    "StateNearQuota": ("shardraft_state_used_bytes{}", "50x40", "90x40"),
+    "StateMostlyFree": ("shardraft_state_free_bytes{}", "1000x40", "2000000000x40"),
+    "ScrubOverdue": ("shardraft_last_scrub_timestamp_seconds{}", "1x40", "-200000x5 stale"),
+    "BackupOverdue": ("shardraft_last_backup_timestamp_seconds{}", "1 stale", "-200000x40"),
     "SlowDisk": ('shardraft_log_sync_duration_seconds_bucket{le="0.1"}', "0+9x40", "0x40"),
     "LearnerStale": ("shardraft_replica_age_seconds{}", "1x40", "60x40"),
     "TransactionsStuck": ("shardraft_transactions_waiting_seconds{}", "6 stale", "6+60x40"),
@@ -56,6 +60,8 @@ def test_promtool_fires_each_alert_for_its_own_fault_only(tmp_path: Path) -> Non
     healthy = {series: values for series, values, _ in ALERTS.values()}
     healthy |= {f'shardraft_log_sync_duration_seconds_bucket{{le="{le}"}}': "0+9x40" for le in ("1", "+Inf")}
     healthy["shardraft_gateway_revocation_list_timestamp_seconds{}"] = "5x40"
+    healthy |= {"shardraft_state_quota_bytes{}": "100x40", "shardraft_uptime_seconds{}": "200000x40"}
+    healthy |= {"shardraft_shards{}": "8x40"}
     tests = []
     for name, (metric, _, failing) in ALERTS.items():
         series = [

@@ -7,7 +7,7 @@ import pytest
 from shardraft.config import Limits
 from shardraft.host.events import SnapshotSpooled
 from shardraft.host.messages import DelegatedChunk, SnapshotChunk, SnapshotChunkReply
-from shardraft.host.snapshots.outbound import OutboundSnapshots, SnapshotsReady
+from shardraft.host.snapshots.outbound import PROGRESS_US, OutboundSnapshots, SnapshotsReady
 from shardraft.host.snapshots.transfer import SnapshotTarget
 from shardraft.host.turn import DropSnapshot, SpoolSnapshot
 from shardraft.types import Index, ShardId
@@ -89,6 +89,16 @@ def test_a_snapshot_is_spooled_then_sent_then_reported_as_finished() -> None:
     assert ready.finished == ((FOLLOWER, 100),)
     assert source.outbound.index_in_flight_to(7, 3) == 0
     assert source.turn().finished == (), "it is said once"
+
+
+def test_a_long_transfer_logs_its_progress_at_intervals() -> None:
+    source = Source()
+    source.want(FOLLOWER)
+    source.turn()
+    source.now_us += PROGRESS_US
+    (event,) = source.reply(FOLLOWER, FIRST_ID, 1).log_events
+    assert event.what == "copy at index 100 is 50 % sent, to host 3"
+    assert not source.reply(FOLLOWER, FIRST_ID, 1).log_events
 
 
 def test_entries_above_a_snapshot_are_needed_from_before_it_is_made_until_it_is_dropped() -> None:

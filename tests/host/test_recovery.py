@@ -9,7 +9,13 @@ import pytest
 
 from shardraft.admin.recover import can_elect
 from shardraft.errors import Conflict, InvalidArgument, Overloaded, Unavailable
-from shardraft.host.control.backups import APPLY_US_MAX, FETCH_IDLE_US_MAX, FETCHES_MAX, SPOOLED_AHEAD_MAX
+from shardraft.host.control.backups import (
+    APPLY_US_MAX,
+    FETCH_IDLE_US_MAX,
+    FETCHES_MAX,
+    PINNED_BYTES_MIN,
+    SPOOLING_BYTES_MAX,
+)
 from shardraft.host.events import ConnectionClosed, DiskSpace, HostsFenced, RequestReceived
 from shardraft.host.turn import DiskUsage
 from shardraft.requests import ClientRequest, ErrorReply
@@ -68,14 +74,24 @@ def test_backup_snapshots_are_limited_and_dropped_on_disconnect_or_idle_timeout(
     assert send_request(cluster, FetchRequest(1, 1, 1), 9) is Conflict
 
 
-def test_pinned_snapshots_are_spooled_ahead_up_to_a_limit() -> None:
-    hosts = Cluster(shards=SPOOLED_AHEAD_MAX + 1)
+def test_all_pinned_snapshots_are_spooled_ahead_of_the_client() -> None:
+    hosts = Cluster(shards=70)
     store = hosts.processes[1].store
     del hosts.processes[2], hosts.processes[3]
     send_request(hosts, PinRequest(1, tuple((shard, 0) for shard in store.states)), seconds=1)
-    assert (len(store._spooled), len(store._pinned)) == (SPOOLED_AHEAD_MAX, 1)
+    assert (len(store._spooled), len(store._pinned)) == (70, 0)
     send_request(hosts, PinRequest(1))
     assert store._spooled == store._pinned == {}
+
+
+@pytest.mark.parametrize("at_once", [1, 2, 4])
+def test_small_snapshots_are_spooled_several_at_once(at_once) -> None:
+    hosts = Cluster(shards=5)
+    host = hosts.processes[1].host
+    host.step(DiskSpace(hosts.now_us, DiskUsage(1 << 40, state_bytes=5 * SPOOLING_BYTES_MAX // at_once)))
+    host.backups.pin(1, PinRequest(1, tuple((shard, 0) for shard in host.replicas)), hosts.now_us)
+    host.backups.turn(hosts.now_us)
+    assert len(host.outbox.snapshots) == at_once
 
 
 def test_a_pin_stays_while_it_is_kept_alive_and_disk_space_lasts(cluster: Cluster) -> None:
@@ -92,6 +108,23 @@ def test_a_pin_stays_while_it_is_kept_alive_and_disk_space_lasts(cluster: Cluste
     host.step(DiskSpace(cluster.now_us, DiskUsage(reserve)))
     cluster.run(0.1)
     assert store._spooled == store._pinned == {}
+
+
+@pytest.mark.parametrize(("state_bytes", "allowed"), [(1000, PINNED_BYTES_MIN), (1 << 30, 1 << 29)])
+def test_a_pin_that_waits_for_its_client_is_dropped_if_it_inflates_the_state_file(cluster, state_bytes, allowed):
+    host, store = cluster.processes[1].host, cluster.processes[1].store
+
+    def is_pinned_at(unused_bytes):
+        usage = DiskUsage(host.config.limits.disk_free_bytes_min + state_bytes, unused_bytes, state_bytes)
+        host.step(DiskSpace(cluster.now_us, usage))
+        cluster.run(0.1)
+        return bool(store._pinned)
+
+    assert not is_pinned_at(0)
+    for unused_bytes in (allowed, allowed + 1):  # The second attempt may reuse the free pages, but not add more.
+        send_request(cluster, PinRequest(1, ((1, 2),)))
+        assert is_pinned_at(unused_bytes)
+        assert not is_pinned_at(unused_bytes + 1)
 
 
 def test_a_snapshot_that_cannot_be_made_is_refused(cluster: Cluster) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from shardraft.host.ports import RecoveredShard
-from shardraft.server.app import LONG_CHECK_BYTES_MIN
+from shardraft.server.startup_check import LONG_CHECK_BYTES_MIN
 from shardraft.storage.store import open_store
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, process_cluster
@@ -65,7 +65,7 @@ def test_the_startup_check_of_a_large_state_is_logged_and_can_be_interrupted(tmp
         kept = book.rename(tmp_path / "book")
         os.mkfifo(book)  # Reading from the FIFO blocks the startup indefinitely.
         process.start()
-        process.wait_for_event("checking-state", mib=LONG_CHECK_BYTES_MIN >> 20)
+        process.wait_for_event("checking-state", mib=LONG_CHECK_BYTES_MIN >> 20, percent=100)
         # Python does not notice a signal that arrives just before a system call that blocks forever.
         eventually(lambda: ") S " in Path(f"/proc/{process.pid}/stat").read_text())
         assert process.stop() == 0

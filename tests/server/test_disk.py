@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import threading
 from collections.abc import Callable
@@ -87,70 +86,48 @@ async def test_a_disk_that_hangs_does_not_keep_the_process_from_ending(monkeypat
     answers.set()
 
 
-async def test_idle_work_runs_until_it_is_done_or_a_job_arrives() -> None:
+async def test_maintenance_runs_when_it_is_due_although_jobs_are_waiting() -> None:
     steps: list[str] = []
-    rested, went_on = trio.Event(), threading.Event()
-    call_soon = soon()
+    submitted = threading.Event()
 
-    def when_idle() -> bool:
-        steps.append("rest")
-        if steps.count("rest") == 2:
-            call_soon(rested.set)
-            went_on.wait()
-        return len(steps) < 5
+    def maintain() -> float:
+        submitted.wait()
+        steps.append("maintain")
+        return 2000
 
-    thread = DiskThread("disk", unreached, call_soon, when_idle=when_idle, idle_seconds=0.001)
-    await rested.wait()
-    done = trio.Event()
-    thread.submit(lambda: steps.append("job") or done.set)  # type: ignore[func-returns-value]
-    went_on.set()
-    await done.wait()
-    assert steps[:3] == ["rest", "rest", "job"], "a job waits for no more than one piece"
+    thread = DiskThread("disk", unreached, soon(), maintain=maintain, clock=lambda: 1000 * steps.count("job"))
+    for _ in range(3):
+        thread.submit(lambda: steps.append("job") or (lambda: None))
+    submitted.set()
     assert await thread.stop()
+    assert steps == ["maintain", "job", "job", "maintain", "job"]
 
 
-async def test_idle_work_is_followed_by_a_long_pause_that_a_job_interrupts() -> None:
-    """The pause leaves the CPU to other threads and processes."""
-    times = itertools.count(step=1000)
-    pieces: list[str] = []
-    rested = trio.Event()
-    call_soon = soon()
+async def test_maintenance_continues_without_jobs() -> None:
+    waits, done, call_soon = [1000, 0, 0.001], trio.Event(), soon()
 
-    def when_idle() -> bool:
-        pieces.append("rest")
-        call_soon(rested.set)
-        return True
+    def maintain() -> float:
+        if len(waits) == 1:
+            call_soon(done.set)
+        return waits.pop()
 
-    def clock() -> float:
-        return next(times)  # Each step of idle work seems to take 1,000 s, so the pause lasts hours.
-
-    thread = DiskThread("disk", unreached, call_soon, when_idle=when_idle, idle_seconds=0.001, clock=clock)
-    await rested.wait()
-    done = trio.Event()
-
-    def job():
-        pieces.append("job")
-        return done.set
-
-    thread.submit(job)
+    thread = DiskThread("disk", unreached, call_soon, maintain=maintain)
     await done.wait()
     assert await thread.stop()
-    # After the job the thread may become idle again before it is stopped, so later pieces prove nothing.
-    assert pieces[:2] == ["rest", "job"]
 
 
-async def test_an_error_in_idle_work_is_a_disk_failure() -> None:
+async def test_an_error_in_maintenance_is_a_disk_failure() -> None:
     failures: list[BaseException] = []
     failed = trio.Event()
 
-    def when_idle() -> bool:
+    def maintain() -> float:
         raise OSError("no more")
 
     def on_failure(error: BaseException) -> None:
         failures.append(error)
         failed.set()
 
-    thread = DiskThread("disk", on_failure, soon(), when_idle=when_idle, idle_seconds=0.001)
+    thread = DiskThread("disk", on_failure, soon(), maintain=maintain)
     await failed.wait()
     assert await thread.stop()
     assert [str(error) for error in failures] == ["no more"]

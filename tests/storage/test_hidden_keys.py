@@ -27,7 +27,7 @@ KEYS = {b"j/%05d" % number: Stored(number, b"value %d" % number) for number in r
 
 
 def run_idle_work(store: DiskStore) -> None:
-    while store.merge_when_idle():
+    while store.merge_when_idle() or store.state.scrub():
         pass
 
 
@@ -113,15 +113,15 @@ def test_keys_are_scrubbed_once_a_day(directory: Path, disk_world: DiskWorld) ->
     store = disk_world.open(directory)
     store.recover()
     now = [1e6]
-    scrubbing = store._state._scrubbing
+    scrubbing = store.state.scrubbing
     scrubbing._clock = lambda: now[0]
-    steps = [store.merge_when_idle() for _ in range(8)]
+    steps = [store.state.scrub() for _ in range(8)]
     assert steps.count(True) >= 3
     assert steps[-1] is False
     now[0] += 80_000
-    assert not store.merge_when_idle()
+    assert not store.state.scrub()
     now[0] += 10_000
-    assert store.merge_when_idle()
+    assert store.state.scrub()
     flush(store, state_at(1, 0, 0), {b"j": Stored(1, b"comes while others are counted")})
     run_idle_work(store)
 

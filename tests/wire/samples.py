@@ -131,6 +131,7 @@ from shardraft.requests.placement import (
     PushMapRequest,
     ReplicaReport,
 )
+from shardraft.requests.recovery import PauseRequest
 from shardraft.requests.reservations import ReserveReply, ReserveRequest
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.marks import Mark, MarkKind
@@ -267,6 +268,7 @@ LINK_MESSAGES: Final[tuple[LinkMessage, ...]] = (
     *LEVEL_NOTICES,
 )
 REQUESTS: Final[dict[str, ClientRequest]] = {
+    "backup_completed": PauseRequest(1, completed_backup_us=1_800_000_000_000_000),
     "write": WriteRequest(1, 7, 5, 9_000, CODEC.encode_batch(BATCH)),
     "read": ReadRequest(2, 7, 5, 9_000, Consistency.STALE, [b"\x00\x01a", b""]),
     "reserve": ReserveRequest(4, 7, 3, (b"\0\1a",), (b"\0\1b", b"c" * 480), 20, 1000, 100, True, True, (b"a", b"")),

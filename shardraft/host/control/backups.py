@@ -2,7 +2,8 @@
 
 A snapshot is first *pinned*, which fixes its contents and takes constant time, and then *spooled* to a file. A backup
 pins many shards at once while transactions are paused (``admin.cut``). The store cannot reuse pages while anything is
-pinned, so snapshots are spooled ahead of the client as far as disk space allows.
+pinned, so snapshots are spooled ahead of the client as far as disk space allows. If they must wait for the client
+instead, the growth of the state file is limited (``PINNED_BYTES_MIN``).
 """
 
 from __future__ import annotations
@@ -36,8 +37,16 @@ A connection's hold on splits ends after the same time.
 """
 APPLY_US_MAX: Final = 10_000_000
 """A request fails with ``Unavailable`` if the replica has not applied the requested index within this time."""
-SPOOLED_AHEAD_MAX: Final = 64
-"""The most snapshots that are spooled in advance for one connection. Each keeps a file open."""
+SPOOLING_BYTES_MAX: Final = 16 << 20
+"""A backup queues no further snapshot while those that the store is spooling have about this size.
+
+Snapshots for lagging replicas need the same thread. But with one snapshot per turn, a pin of many small shards would
+last long on a busy host.
+"""
+PINNED_BYTES_MIN: Final = 64 << 20
+"""While pinned snapshots wait for their client, the state file may grow until its free pages take this much, or half as
+much as its data if that is more. Then the snapshots are dropped.
+"""
 
 
 @attrs.define(slots=True)
@@ -64,8 +73,10 @@ class _Fetch:
     is_pinned: bool = False
     queued: list[ShardId] = attrs.field(factory=list)
     """The shards whose snapshots are pinned, but not yet being spooled."""
-    spooling_id: int = 0
-    """The id of the snapshot that the store is spooling, or 0."""
+    spooling_ids: set[int] = attrs.field(factory=set)
+    """The ids of the snapshots that the store has been asked to spool, and has not finished."""
+    file_bytes: int = 0
+    """The size of the state file when the snapshots were pinned."""
 
 
 class Backups:
@@ -95,6 +106,9 @@ class Backups:
             error = InvalidArgument(f"transactions can be paused for at most {PAUSE_MS_MAX} ms")
             self._outbox.reply(connection, ErrorReply(request.request_id, error))
             return
+        if request.completed_backup_us:
+            gauges = self._outbox.counters.storage_gauges
+            gauges["last_backup_timestamp_seconds"] = request.completed_backup_us // 1_000_000
         self._pauses_us[connection] = now_us + 1000 * request.duration_ms
         self._apply_pauses()
         if connection in self.fetches:
@@ -148,9 +162,9 @@ class Backups:
             if not fetch.is_pinned:
                 continue
             request = fetch.waiting
-            if fetch.queued and not fetch.spooling_id:
-                self._spool_next(fetch)
-            if fetch.queued and self._disk.spare_bytes() <= 0:
+            while fetch.queued and self._spool_next(fetch):
+                pass
+            if fetch.queued and (self._disk.spare_bytes() <= 0 or self._inflates_state_file(fetch)):
                 # The state file grows while snapshots are pinned, because their pages cannot be reused. Abort the
                 # backup, to leave the disk space for writes.
                 self._drop(connection, Overloaded("not enough disk space to keep the snapshots"))
@@ -160,6 +174,17 @@ class Backups:
                     self._send(connection, request, now_us)
             elif not fetch.snapshots or now_us - fetch.active_us > FETCH_IDLE_US_MAX:
                 self._drop(connection)
+
+    def _file_bytes(self) -> int:
+        usage = self._disk.usage
+        return 0 if usage is None else usage.state_bytes + usage.unused_bytes
+
+    def _inflates_state_file(self, fetch: _Fetch) -> bool:
+        usage = self._disk.usage
+        if usage is None or fetch.spooling_ids or self._file_bytes() <= fetch.file_bytes:
+            return False
+        # Limit all free pages and not the growth, or each new attempt of the backup would add as much again.
+        return usage.unused_bytes > max(PINNED_BYTES_MIN, usage.state_bytes // 2)
 
     def _pin_once_flushed(self, connection: int, fetch: _Fetch, now_us: int) -> None:
         unflushed = None
@@ -190,27 +215,31 @@ class Backups:
             machine = self._replicas[shard].machine
             snapshot.transaction_index, snapshot.end = machine.transactions.last_step_index, machine.key_range.end
         self._store.pin_snapshots({snapshot.snapshot_id: shard for shard, snapshot in fetch.snapshots.items()})
-        fetch.is_pinned, fetch.queued = True, list(fetch.snapshots)
+        fetch.is_pinned, fetch.queued, fetch.file_bytes = True, list(fetch.snapshots), self._file_bytes()
         if isinstance(fetch.waiting, PinRequest):
             self._outbox.reply(connection, RecoveryReply(fetch.waiting.request_id))
             fetch.waiting = None
 
-    def _spool_next(self, fetch: _Fetch) -> None:
+    def _spool_next(self, fetch: _Fetch) -> bool:
         """Spool the snapshot that the client waits for, or else the next queued one if disk space allows.
 
-        Only one is spooled at a time, because snapshots for lagging replicas need the same thread.
+        Returns False if no snapshot may be spooled now.
         """
-        request, space = fetch.waiting, self._disk.usage
-        has_space = space is None or self._disk.spare_bytes() > 2 * space.state_bytes
+        request, usage = fetch.waiting, self._disk.usage
+        state_bytes = 0 if usage is None else usage.state_bytes
+        if len(fetch.spooling_ids) * state_bytes // max(1, len(self._replicas)) >= SPOOLING_BYTES_MAX:
+            return False
         if isinstance(request, FetchRequest) and request.shard in fetch.queued:
             shard = request.shard
-        elif has_space and len(fetch.snapshots) - len(fetch.queued) < SPOOLED_AHEAD_MAX:
+        elif self._disk.spare_bytes() > state_bytes:
             shard = fetch.queued[0]
         else:
-            return
+            return False
         fetch.queued.remove(shard)
-        fetch.spooling_id = fetch.snapshots[shard].snapshot_id
-        self._outbox.snapshots.append(SpoolSnapshot(shard, fetch.spooling_id, FEATURE_LEVEL))
+        snapshot_id = fetch.snapshots[shard].snapshot_id
+        fetch.spooling_ids.add(snapshot_id)
+        self._outbox.snapshots.append(SpoolSnapshot(shard, snapshot_id, FEATURE_LEVEL))
+        return True
 
     def handles_spooled(self, event: SnapshotSpooled | SnapshotNotSpooled) -> bool:
         """Handle the result of spooling.
@@ -218,11 +247,12 @@ class Backups:
         Returns False if the snapshot belongs to a snapshot transfer, not to a backup.
         """
         for connection, fetch in list(self.fetches.items()):
-            if fetch.spooling_id != event.snapshot_id or not fetch.spooling_id:
+            if event.snapshot_id not in fetch.spooling_ids:
                 continue
             if isinstance(event, SnapshotSpooled):
                 fetch.snapshots[event.shard].spooled = event
-                fetch.spooling_id, fetch.active_us = 0, event.now_us
+                fetch.spooling_ids.remove(event.snapshot_id)
+                fetch.active_us = event.now_us
             else:
                 self._drop(connection, Overloaded(event.reason))
         return event.snapshot_id > self._first_snapshot_id

@@ -26,6 +26,9 @@ from shardraft.host.snapshots.transfer import ReadChunk, SenderState, SnapshotPa
 from shardraft.host.turn import DropSnapshot, SnapshotImpossible, SnapshotLogEvent, SpoolSnapshot
 from shardraft.types import NO_HOST, HostId, Index, ShardId
 
+PROGRESS_US: Final = 10_000_000
+"""The time between two log lines about the progress of a transfer."""
+
 _Key = tuple[ShardId, HostId, int]
 """Identifies a transfer: (shard, host, 0) for a follower, or (shard, ``NO_HOST``, connection) for a learner."""
 
@@ -54,6 +57,7 @@ class _Snapshot:
 class _Transfer:
     sender: SnapshotSender
     snapshot: _Snapshot
+    logged_us: int
 
 
 @attrs.frozen(slots=True)
@@ -168,7 +172,11 @@ class OutboundSnapshots:
     def _received(self, key: _Key, reply: SnapshotChunkReply, now_us: int) -> None:
         transfer = self._transfers.get(key)
         if transfer is not None:
-            transfer.sender.received(reply, now_us)
+            sender = transfer.sender
+            sender.received(reply, now_us)
+            if sender.state is SenderState.SENDING and now_us - transfer.logged_us >= PROGRESS_US:
+                transfer.logged_us = now_us
+                self._log(sender.target, f"copy at index {sender.index} is {sender.percent} % sent")
 
     def is_receiving(self, host: HostId, connection: int, now_us: int) -> None:
         """Extend the timeouts of the transfers to a peer that has reported a partly received frame.
@@ -370,7 +378,7 @@ class OutboundSnapshots:
             running[is_learner] += 1
             snapshot.senders += 1
             sender = SnapshotSender(target, self._limits, self._read_chunk)
-            self._transfers[key] = _Transfer(sender, snapshot)
+            self._transfers[key] = _Transfer(sender, snapshot, now_us)
             if snapshot.spooled is not None:
                 sender.begin(snapshot.spooled)
             if target.shard not in self._failures:  # Do not log every retry of a failure that is already logged.

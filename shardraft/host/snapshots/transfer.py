@@ -175,6 +175,11 @@ class SnapshotSender:
         """When the current wait for the receiver began. None while no reply is outstanding."""
 
     @property
+    def percent(self) -> int:
+        """The share of the chunks that the receiver has acknowledged."""
+        return 0 if self._spooled is None else 100 * self._next_number // self._spooled.chunks
+
+    @property
     def is_partial(self) -> bool:
         """Whether the receiver has some chunks and may come back for the rest."""
         return self._next_number > 0 and self.state is not SenderState.FINISHED

@@ -29,7 +29,6 @@ import os
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -247,8 +246,8 @@ def in_mib(size_bytes: int) -> str:
 class ChunkFile:
     """A temporary file with the chunks of one snapshot. Each chunk is written once and can be read by its number.
 
-    The file is not synced, because it does not outlive the process. Reads use ``pread``, so they may run on another
-    thread than writes.
+    The file is not synced, because it does not outlive the process. It is open only during a read or a write, so any
+    number of snapshots can wait for a slow backup without using up file descriptors.
     """
 
     def __init__(self, path: Path) -> None:
@@ -258,7 +257,7 @@ class ChunkFile:
         """The file offset and size of each chunk, by chunk number."""
         self._size = 0
         try:
-            self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+            os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600))
         except OSError as error:
             raise SnapshotFailed(
                 f"{path} cannot be made ({error.strerror}): check the disk and its free space"
@@ -276,9 +275,10 @@ class ChunkFile:
         try:
             view = memoryview(chunk)
             at = self._size
-            while view:
-                written = os.pwrite(self._file, view, at)
-                view, at = view[written:], at + written
+            with self.path.open("r+b", buffering=0) as file:
+                while view:
+                    written = os.pwrite(file.fileno(), view, at)
+                    view, at = view[written:], at + written
         except OSError as error:
             raise SnapshotFailed(f"{self.path} cannot be written ({error.strerror}): check the disk") from error
         self._extents[number] = (self._size, len(chunk))
@@ -290,12 +290,12 @@ class ChunkFile:
             raise SnapshotFailed(f"{self.path} has no chunk {number}")
         offset, size = self._extents[number]
         try:
-            return os.pread(self._file, size, offset)
+            with self.path.open("rb", buffering=0) as file:
+                return os.pread(file.fileno(), size, offset)
         except OSError as error:
             raise SnapshotFailed(f"{self.path} cannot be read ({error.strerror}): check the disk") from error
 
     def remove(self) -> None:
-        """Delete and close the file. Errors are ignored, because the next start deletes any leftover file."""
-        for cleanup in (self.path.unlink, partial(os.close, self._file)):
-            with suppress(OSError):
-                cleanup()
+        """Delete the file. Errors are ignored, because the next start deletes any leftover file."""
+        with suppress(OSError):
+            self.path.unlink()

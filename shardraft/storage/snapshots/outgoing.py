@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import attrs
 
@@ -41,6 +42,20 @@ from shardraft.wire.stored import encode_machine_state
 
 _ENVELOPE_BYTES_MAX: Final = 64 << 10
 """An upper bound on the overhead of the message that carries a chunk."""
+PACED_GROWTH_MAX: Final = 1.25
+"""Once the state file has grown by this factor during a snapshot, the snapshot no longer pauses for the main loop."""
+MAP_SHARE_KEPT_FREE: Final = 8
+"""A snapshot fails if the state file grows into the last eighth of its map meanwhile. A full map would end the host."""
+
+
+class _Pin(NamedTuple):
+    """A read transaction. While it is open, writes cannot reuse the pages that they free, so the state file grows."""
+
+    transaction: Transaction
+    snapshot_ids: set[int]
+    """The snapshots that still share the transaction."""
+    file_bytes: int
+    """The size of the state file when the transaction began."""
 
 
 class OutgoingSnapshots:
@@ -67,17 +82,17 @@ class OutgoingSnapshots:
         self._chunk_bytes = chunk_bytes
         self._chunk_bytes_max = frame_bytes_max - _ENVELOPE_BYTES_MAX
         self._snapshots: dict[int, ChunkFile] = {}
-        self._pinned: dict[int, tuple[Transaction, set[int]]] = {}
-        """For each pinned snapshot id: its read transaction, and the ids of all snapshots that still share it."""
+        self._pinned: dict[int, _Pin] = {}
 
     def pin(self, snapshot_ids: list[int]) -> None:
         """Open one read transaction for these snapshots, so that ``spool`` later reads the state as it is now."""
         if snapshot_ids:
-            self._pinned.update(dict.fromkeys(snapshot_ids, (self._state.reading(KEYS), set(snapshot_ids))))
+            pin = _Pin(self._state.reading(KEYS), set(snapshot_ids), self._state.used_bytes())
+            self._pinned.update(dict.fromkeys(snapshot_ids, pin))
 
     def _unpin(self, snapshot_id: int) -> None:
         if snapshot_id in self._pinned:
-            transaction, users = self._pinned.pop(snapshot_id)
+            transaction, users, _ = self._pinned.pop(snapshot_id)
             users.remove(snapshot_id)
             if not users:
                 transaction.abort()
@@ -87,7 +102,7 @@ class OutgoingSnapshots:
         if snapshot_id not in self._pinned:
             self.pin([snapshot_id])
         try:
-            yield self._pinned[snapshot_id][0]
+            yield self._pinned[snapshot_id].transaction
         finally:
             self._unpin(snapshot_id)
 
@@ -115,15 +130,16 @@ class OutgoingSnapshots:
             if found is None:
                 raise SnapshotFailed(f"{self._state.path} holds no shard {shard}, so it cannot be copied")
             state, namespace = found
+            pause = partial(self._pause, shard, self._pinned[snapshot_id].file_bytes)
             self._check_space(transaction, shard, namespace)
-            self._state.check_namespace(transaction, namespace, self._pace.yield_to_loop)
+            self._state.check_namespace(transaction, namespace, pause)
             machine = encode_machine_state(attrs.evolve(state, history=b""))
             state_chunks = list(encode_state(machine, self._chunk_bytes)) if level >= STATE_CHUNKS_LEVEL else []
             records = _checked(self._state.records(transaction, namespace))
             record_chunks = encode_records(records, self._chunk_bytes, 1 + len(state_chunks))
             for number, (chunk, count) in enumerate(chain(zip(state_chunks, repeat(0)), record_chunks), 1):
                 self._write(file, shard, number, chunk)
-                self._pace.yield_to_loop()
+                pause()
                 keys += count
                 digest = add_to_digest(digest, chunk)
             if level >= EXPIRY_LEVEL:
@@ -142,6 +158,17 @@ class OutgoingSnapshots:
             )
         self._write(file, shard, 0, manifest)
         return state.last_applied, state.last_applied_term, chunks
+
+    def _pause(self, shard: ShardId, pinned_file_bytes: int) -> None:
+        """Yield to the main loop, unless the state file grows. Raises ``SnapshotFailed`` if it grows too large."""
+        file_bytes, map_bytes = self._state.used_bytes(), self._state.map_bytes
+        if file_bytes > max(pinned_file_bytes, map_bytes - map_bytes // MAP_SHARE_KEPT_FREE):
+            raise SnapshotFailed(
+                f"the state file grew to {in_mib(file_bytes)} during a snapshot of shard {shard}: "
+                "raise state_bytes_max, or try again when there are fewer writes"
+            )
+        if file_bytes <= PACED_GROWTH_MAX * pinned_file_bytes:
+            self._pace.yield_to_loop()
 
     def _write(self, file: ChunkFile, shard: ShardId, number: int, chunk: bytes) -> None:
         space_bytes = self._space_bytes()

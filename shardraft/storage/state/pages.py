@@ -16,10 +16,10 @@ from __future__ import annotations
 import os
 import struct
 from array import array
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from itertools import compress, count
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 from shardraft.errors import StorageError
 from shardraft.octets.functions import digest_page, digest_rows
@@ -29,6 +29,7 @@ from shardraft.storage.layout import SHARD_KEY, NamespaceDigests
 
 _META: Final = struct.Struct("<40x48s48sQQ")  # free-page tree, main database, last page number, transaction id
 _TREE: Final = struct.Struct("<4xHH24xQQ")  # flags, depth, row count, root page
+_TREE_PAGES: Final = struct.Struct("<8xQQQ16x")  # the numbers of branch, leaf and overflow pages
 _HEADER: Final = struct.Struct("<Q2xHHH")  # page number, kind, end of the offsets, start of the rows
 _ROW: Final = struct.Struct("<IHH")  # record size and flags (in a branch page: the child's page number), key size
 _NUMBER: Final = struct.Struct("<Q")
@@ -39,8 +40,13 @@ _OVERFLOWS: Final = 1
 _IS_TREE: Final = 2
 _SORTED_PAGES_MAX: Final = 1 << 16
 
+OnChecked: TypeAlias = Callable[[float], None] | None
+"""An optional callback that receives the fraction of the pages that is checked. It receives 1 once, at the end."""
 
-def check_pages(environment: Path, digested: Collection[bytes] = ()) -> dict[bytes, NamespaceDigests]:
+
+def check_pages(
+    environment: Path, digested: Collection[bytes] = (), on_checked: OnChecked = None
+) -> dict[bytes, NamespaceDigests]:
     """Check the structure of all pages, and return the digests of the trees named in ``digested``.
 
     The environment must not be written meanwhile. Raises ``StorageError`` if the file is unreadable or inconsistent.
@@ -48,7 +54,7 @@ def check_pages(environment: Path, digested: Collection[bytes] = ()) -> dict[byt
     path = environment / "data.mdb"
     try:
         with path.open("rb", buffering=0) as file:
-            return _PageWalk(file.fileno()).walk(digested)
+            return _PageWalk(file.fileno(), on_checked or (lambda fraction: None)).walk(digested)
     except OSError as error:
         raise StorageError(
             f"{path} cannot be read ({error.strerror}): replace this host under a new id and check the disk"
@@ -61,19 +67,24 @@ def check_pages(environment: Path, digested: Collection[bytes] = ()) -> dict[byt
 class _PageWalk:
     """One traversal of all pages of an LMDB file. An inconsistency raises ``ValueError`` or ``struct.error``."""
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self, descriptor: int, on_checked: Callable[[float], None]) -> None:
+        self._on_checked = on_checked
+        self._checked_pages = 0
         self._descriptor = descriptor
         self._page_bytes = int.from_bytes(os.pread(descriptor, 4, 40), "little")
         self._is_used = bytearray(os.fstat(descriptor).st_size // self._page_bytes)
         """One byte per page, set to 1 once a reference to the page has been found."""
         self._use(0, 2)
+        self._total_pages = len(self._is_used)
 
     def walk(self, digested: Collection[bytes]) -> dict[bytes, NamespaceDigests]:
         metas = [_META.unpack(os.pread(self._descriptor, _META.size, at)) for at in (0, self._page_bytes)]
         free, main, last_page, _ = max(metas, key=lambda meta: meta[3])
         del self._is_used[last_page + 1 :]
         digests: dict[bytes, NamespaceDigests] = {name: {} for name in digested}
-        for name, tree in self._records(main):
+        trees = self._records(main)
+        self._total_pages = self._checked_pages + sum(sum(_TREE_PAGES.unpack(tree)) for _, tree in trees)
+        for name, tree in trees:
             if _TREE.unpack(tree)[0]:
                 raise ValueError("a tree is sorted in another way")
             self._digest(tree, digests.get(name))
@@ -84,6 +95,7 @@ class _PageWalk:
                 # beyond the end of the file.
                 if number < len(self._is_used) and self._is_used[number]:
                     raise ValueError(f"page {number} is both free and in use")
+        self._on_checked(1)
         return digests
 
     def _records(self, tree: bytes) -> list[tuple[bytes, bytes]]:
@@ -96,6 +108,7 @@ class _PageWalk:
         """Check the leaf pages and the row count of a tree, and add its rows to ``digests`` unless that is None."""
         found = 0
         for number in self._leaves(tree):
+            self._on_checked(min(self._checked_pages / self._total_pages, 0.99))
             page = self._read(number, _LEAF)
             if digests is None:
                 found += len(self._rows(number, page, 0))
@@ -144,6 +157,7 @@ class _PageWalk:
         own_number, own_kind, lower, upper = _HEADER.unpack_from(page)
         if own_number != number or own_kind != kind or lower % 2 or not _HEADER.size <= lower <= upper:
             raise ValueError(f"page {number} has a wrong header")
+        self._checked_pages += 1
         return page
 
     def _children(self, number: int) -> Iterator[int]:
@@ -173,7 +187,9 @@ class _PageWalk:
             at = offset + _ROW.size + key_bytes
             record = page[at : at + size]
             if flags == _OVERFLOWS:
-                first = self._use(_NUMBER.unpack_from(page, at)[0], 1 + (_HEADER.size + size - 1) // len(page))
+                pages = 1 + (_HEADER.size + size - 1) // len(page)
+                first = self._use(_NUMBER.unpack_from(page, at)[0], pages)
+                self._checked_pages += pages
                 wanted = size if wanted_bytes is None else wanted_bytes
                 record = os.pread(self._descriptor, wanted, first * len(page) + _HEADER.size) if wanted else b""
                 size = _NUMBER.size

@@ -76,7 +76,7 @@ from shardraft.storage.state.namespaces import (
     read_mark,
     read_replica,
 )
-from shardraft.storage.state.pages import check_pages
+from shardraft.storage.state.pages import OnChecked, check_pages
 from shardraft.storage.state.reading import EXPIRIES, KEYS, StateReader
 from shardraft.storage.state.renewals import renewed_record
 from shardraft.storage.state.runs import (
@@ -141,12 +141,12 @@ _leaf_in: Final = itemgetter(1)
 class StateEnvironment(StateReader):
     """The write side of the state: flushes, merges and snapshot installs. Only the state thread may write."""
 
-    def __init__(self, path: Path, map_bytes: int, *, create: bool = False) -> None:
+    def __init__(self, path: Path, map_bytes: int, *, create: bool = False, on_checked: OnChecked = None) -> None:
         """Open the environment and verify its pages and digests, or create it if ``create`` is set.
 
         Raises ``StorageError``.
         """
-        found = {KEYS: {}, EXPIRIES: {}} if create else check_pages(path, (KEYS, EXPIRIES))
+        found = {KEYS: {}, EXPIRIES: {}} if create else check_pages(path, (KEYS, EXPIRIES), on_checked)
         super().__init__(path, map_bytes, create=create)
         try:
             self._digests = self._checked_digests(found)
@@ -170,7 +170,7 @@ class StateEnvironment(StateReader):
         """The runs that ``_check_next_run`` has verified since they were filled."""
         self._filled_at: dict[int, float] = {}
         """When each run was filled by this process, in monotonic seconds."""
-        self._scrubbing = Scrubbing(self, self._key_tree, self._expiry_tree)
+        self.scrubbing = Scrubbing(self, self._key_tree, self._expiry_tree, self._check_runs)
         self._pace = Pace()
         self._merging: RunNumbers = ()
         """The runs in the current merge, newest first. They are always the oldest runs, a suffix of ``_runs``."""
@@ -223,6 +223,13 @@ class StateEnvironment(StateReader):
         """
         with self.readahead.bulk_read(), self.lmdb.begin(buffers=True) as reader, self.error_context("runs"):
             return check_run(reader, self._run_databases[run], expected)
+
+    def _check_runs(self) -> Iterator[None]:
+        """Verify the current runs, and yield after each. A run that is merged or replaced meanwhile is skipped."""
+        for run in self._runs:
+            if run in self._runs:
+                self._check_run(run, self._digests.runs[run])
+                yield
 
     def _check_next_run(self, runs: Iterable[int]) -> bool:
         """Verify the first of ``runs`` that is not yet verified. Returns False if all of them already are.
@@ -478,7 +485,7 @@ class StateEnvironment(StateReader):
     def scrub(self) -> bool:
         """Verify the next rows for corruption. Returns False if the pass is complete and the next is not yet due."""
         with self.readahead.bulk_read():
-            return self._scrubbing.step()
+            return self.scrubbing.step()
 
     def runs_bytes(self) -> int:
         """Return the disk space used by all visible runs."""

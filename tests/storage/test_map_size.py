@@ -1,0 +1,65 @@
+"""The state's map fits a limit on address space, and neither writes nor snapshots fill it."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from shardraft.errors import SnapshotFailed, StorageError
+from shardraft.storage import map_size
+from shardraft.storage.snapshots.outgoing import MAP_SHARE_KEPT_FREE, PACED_GROWTH_MAX
+from tests.storage.conftest import used_store
+
+GIB = 1 << 30
+
+
+@pytest.mark.parametrize(
+    ("limit", "map_bytes", "quota"),
+    [
+        (None, 128 * GIB, 64 * GIB),
+        (999 * GIB, 128 * GIB, 64 * GIB),
+        (16 * GIB, 8 * GIB, 4 * GIB),
+        (GIB, GIB // 2, GIB // 8),
+    ],
+)
+def test_the_map_and_the_quota_fit_the_limit(disk_world, monkeypatch, limit, map_bytes, quota):
+    monkeypatch.setattr(map_size, "address_space_limit", lambda: limit)
+    assert disk_world.make_store().state.lmdb.info()["map_size"] == map_bytes
+    assert map_size.fitting_quota(64 * GIB) == quota
+
+
+def test_a_state_file_beyond_the_limit_is_refused(disk_world, used, monkeypatch):
+    monkeypatch.setattr(map_size, "address_space_limit", lambda: GIB)
+    os.truncate(used / "state" / "data.mdb", GIB)
+    with pytest.raises(StorageError, match=r"has 1,024 MiB.*raise ulimit -v"):
+        disk_world.open(used)
+
+
+def test_a_snapshot_fails_before_writes_beside_it_fill_the_map(disk_world, monkeypatch):
+    store = used_store(disk_world)
+    free = [store.state.map_bytes // MAP_SHARE_KEPT_FREE]
+    monkeypatch.setattr(store.state, "free_bytes", lambda: free[-1])
+    monkeypatch.setattr(store._outgoing._pace, "yield_to_loop", lambda: free.append(free[0] - 1))
+    with pytest.raises(SnapshotFailed, match="raise state_bytes_max"):
+        store.spool_snapshot(1, 1)
+    assert store.spool_snapshot(1, 2), "a file that no longer grows does not prevent snapshots"
+
+
+@pytest.mark.parametrize(("excess_bytes", "is_paced"), [(0, True), (1, False)])
+def test_a_snapshot_stops_pausing_once_the_state_file_has_grown(disk_world, monkeypatch, excess_bytes, is_paced):
+    store, pauses = used_store(disk_world), []
+    store.pin_snapshots({1: 1})
+    file_bytes = PACED_GROWTH_MAX * store.state.used_bytes() + excess_bytes
+    monkeypatch.setattr(store.state, "used_bytes", lambda: file_bytes)
+    monkeypatch.setattr(store._outgoing._pace, "yield_to_loop", lambda: pauses.append(1))
+    store.spool_snapshot(1, 1)
+    assert bool(pauses) == is_paced
+
+
+def test_spooled_snapshots_keep_no_file_open(disk_world):
+    store = used_store(disk_world)
+    store.spool_snapshot(1, 1)
+    assert store.read_chunk(1, 0)
+    open_files = {path.resolve() for path in Path("/proc/self/fd").iterdir()}
+    (spooled,) = (store.directory / "copies").iterdir()
+    assert spooled.resolve() not in open_files
