@@ -47,6 +47,7 @@ COUNTERS: Final = {
     "transactions_committed_total": "Cross-shard transactions that this host coordinated and committed.",
     "transactions_conflicted_total": "Cross-shard transactions coordinated here in which a condition failed.",
     "transactions_aborted_total": "Cross-shard transactions that this host aborted for the client to retry.",
+    "log_lines_dropped_total": "Lines that the process dropped because its standard error was stalled or failed.",
     "outdated_backup": "1 for a day after an older version took a backup, which may contain partial transactions.",
 }
 """The help text of each named counter in a status reply (``host.counters``)."""
@@ -90,10 +91,6 @@ _OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]
     "process_resident_memory_bytes": (
         "Resident memory of the host or learner, including the mapped pages of its state.",
         lambda reply: dict(reply.counters).get("process_resident_bytes"),
-    ),
-    "log_lines_dropped_total": (
-        "Lines that the host or learner dropped because standard error was stalled or failed.",
-        lambda reply: dict(reply.counters).get("log_lines_dropped_total"),
     ),
     "connections": (
         "Inbound connections that count against the limit.",

@@ -13,7 +13,7 @@ from typing import Any, Final, NoReturn
 import attrs
 
 from shardraft.errors import InvalidArgument
-from shardraft.requests.revocation_gauges import version_gauges
+from shardraft.requests import revocation_gauges
 from shardraft.tls.chain import ChainMember, appended_authorities, authorities_of, own_chain
 from shardraft.tls.chain import date_of as date_of
 from shardraft.tls.revocation import REVOKED, Revocations
@@ -147,7 +147,7 @@ class Credentials:
             "revocation_list_timestamp_seconds": max([0, *(each.issued for each in lists)]),
         }
         for each in lists:
-            gauges |= version_gauges(each.authority_id, each.number or 0, each.issued)
+            gauges |= revocation_gauges.version_gauges(each.authority_id, each.number or 0, each.issued)
         return gauges
 
     def defect(self) -> str:
