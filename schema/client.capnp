@@ -189,6 +189,9 @@ struct ReserveRequest {
   # While granted, refuse writes to the keys, except conditional atomic batches of this connection.
   bounds @8 :List(Data);
   # With `blocksWrites`: further ranges in which writes are refused, as user keys that alternate between start and end.
+  sessionPrefix @9 :Data;
+  # With `blocksWrites`: the bytes with which all session ids of this router start. A participant recognizes the
+  # transaction's own commit by them. If empty, any conditional batch that another shard coordinates may be that commit.
 }
 
 struct ChangesRequest {

@@ -162,7 +162,7 @@ class Clients:
             if error is not None:
                 self._pending.refuse(connection, request, error)
                 return
-        if self._reservations.blocking and (error := self._reservations.write_refusal(connection, request)) is not None:
+        if (error := self._reservations.write_refusal(connection, request, now_us)) is not None:
             self._pending.refuse(connection, request, error)
             return
         pending = self._pending.admit(connection, request, now_us)

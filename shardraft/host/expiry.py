@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from shardraft.config import Limits
@@ -9,9 +10,10 @@ from shardraft.errors import Overloaded
 from shardraft.kv.expiries import EXPIRY_BUDGET, NEVER_MS
 from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.prefetch import probe_due_keys
+from shardraft.kv.transactions.table import EXPIRY_DELAY_MS
 from shardraft.raft.core import Raft
 from shardraft.raft.entry import EntryKind
-from shardraft.types import NEVER_US, Index
+from shardraft.types import NEVER_US, Index, ShardId
 
 _SESSION_CHECKS: Final = 16
 """The number of checks for idle sessions per session timeout."""
@@ -34,6 +36,8 @@ It is low because clients' writes wait behind these entries.
 """
 ROUND_ROWS_MIN: Final = 16
 """The number of keys whose expiry a leader proposes even if other shards have used up the time slice."""
+OVERDUE_US: Final = 2_000 * EXPIRY_DELAY_MS
+"""How long a key goes before new holds and reservations after a hold has postponed its expiry."""
 
 
 class ExpiryTimer:
@@ -42,7 +46,14 @@ class ExpiryTimer:
     Call ``tick`` at ``deadline_us``, and ``plan`` after a leader has applied entries.
     """
 
-    def __init__(self, raft: Raft, machine: ShardStateMachine, limits: Limits, now_us: int) -> None:
+    def __init__(
+        self,
+        raft: Raft,
+        machine: ShardStateMachine,
+        limits: Limits,
+        is_reserved: Callable[[ShardId, int], bool],
+        now_us: int,
+    ) -> None:
         self._raft = raft
         self._machine = machine
         self._budget = EXPIRY_BUDGET.pack(limits.expiry_rows_max, limits.page_bytes_max)
@@ -50,7 +61,7 @@ class ExpiryTimer:
         self._bytes_max = limits.page_bytes_max
         self._owed_rows = 0
         """The number of key expiries that are owed for recent writes (``EXPIRY_SHARE``), but do not fill an
-        entry yet.
+        entry yet or were delayed.
         """
         self._round_time_us = 0
         """The log's time when ``_expire_keys`` last proposed to expire keys.
@@ -61,6 +72,8 @@ class ExpiryTimer:
         self._sessions_every_us = 1000 * limits.session_timeout_ms // _SESSION_CHECKS
         self._sessions_us = now_us + self._sessions_every_us
         self._refused_until_us = 0
+        self._is_reserved = is_reserved
+        self._overdue_until_us = 0
         self._term = 0
         self._proposed: Index = 0
         """The index of the last entry that ``_propose`` appended, in ``_term``.
@@ -82,6 +95,8 @@ class ExpiryTimer:
             # Align the deadline to the host's clock, so that one wake-up serves all shards.
             keys_us = _next_multiple(now_us, _TICK_US)
             if due_us < keys_us and self._may_propose(now_us):
+                if self._is_delayed(now_us):
+                    due_us = max(due_us, now_us)
                 keys_us = min(keys_us, _next_multiple(due_us, _GATHER_US))
         raft.clock.is_polled = keys_us < NEVER_US
         self.deadline_us = min(self._sessions_us, max(keys_us, now_us))
@@ -95,7 +110,7 @@ class ExpiryTimer:
             before_us = None if raft.leading is None else self._machine.expirable_before(raft.leading.time_us)
             if before_us is not None:
                 self._propose(EntryKind.EXPIRY, before_us.to_bytes(8, "little"), now_us)
-        if raft.leading is not None and self._may_propose(now_us):
+        if raft.leading is not None and self._may_propose(now_us) and not self._is_delayed(now_us):
             self._expire_keys(raft.leading.time_us, now_us)
         self.plan(now_us)
 
@@ -109,9 +124,13 @@ class ExpiryTimer:
         earliest_ms, leading = self._machine.expiries.earliest_ms, self._raft.leading
         if not 0 < earliest_ms < NEVER_MS or leading is None or 1000 * earliest_ms > leading.time_us:
             return
-        self._owed_rows += EXPIRY_SHARE * max(operations, size_bytes * self._rows_max // self._bytes_max)
-        entries = self._owed_rows // self._rows_max
-        self._owed_rows %= self._rows_max
+        rows = EXPIRY_SHARE * max(operations, size_bytes * self._rows_max // self._bytes_max)
+        self._owed_rows += rows
+        if self._is_delayed(now_us):
+            return
+        # What a delay has left owing is spread over the following writes, so that no single write waits for all of it.
+        entries = min(self._owed_rows // self._rows_max, 2 * rows // self._rows_max + 1)
+        self._owed_rows -= entries * self._rows_max
         for _ in range(entries):
             self._raft.propose(EntryKind.KEY_EXPIRY, self._budget, now_us)
 
@@ -140,6 +159,17 @@ class ExpiryTimer:
         while rows > 0:
             self._propose(EntryKind.KEY_EXPIRY, EXPIRY_BUDGET.pack(min(rows, self._rows_max), self._bytes_max), now_us)
             rows -= self._rows_max
+
+    def record_overdue(self, now_us: int) -> None:
+        """Record that a hold has postponed an expiry."""
+        self._overdue_until_us = now_us + OVERDUE_US
+
+    def _is_delayed(self, now_us: int) -> bool:
+        """Returns whether a reservation delays expiry. An entry names no keys, so the delay affects the whole shard.
+
+        An overdue key goes first. Otherwise holds and reservations could take turns to keep it forever.
+        """
+        return now_us >= self._overdue_until_us and self._is_reserved(self._raft.log.shard, now_us)
 
     def _may_propose(self, now_us: int) -> bool:
         is_in_flight = self._term == self._raft.term and self._machine.last_applied < self._proposed

@@ -160,7 +160,7 @@ class Voter(Replica):
         """The applied configuration that ``ReplicaLifecycle`` last checked for the removal of this replica."""
         self._hash_checker = HashChecker()
         self._sent_hash_index: Index = 0
-        self.expiry = ExpiryTimer(raft, machine, context.config.limits, now_us)
+        self.expiry = ExpiryTimer(raft, machine, context.config.limits, context.reservations.blocks_shard, now_us)
         self.deferred: list[tuple[Pending, Batch | None]] = []
         """Requests for ``host.transactions`` to take: transactions, writes blocked by a hold, and snapshot reads, whose
         batch is None.

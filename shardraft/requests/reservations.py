@@ -34,6 +34,8 @@ class ReserveRequest:
     blocks_writes: bool = False
     bounds: tuple[bytes, ...] = ()
     """Further ranges in which ``blocks_writes`` applies, as user keys that alternate between start and end."""
+    session_prefix: bytes = b""
+    """The start of all session ids of the router, by which a participant recognizes the transaction's own commit."""
 
 
 @attrs.frozen(slots=True)

@@ -4,9 +4,10 @@ import pytest
 
 from shardraft.errors import DeadlineExceeded
 from shardraft.host.transactions import reservations
-from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.kv.commands import ANY_REVISION, CHECK_RANGE, PUT, Batch
 from shardraft.requests import ReserveRequest
 from shardraft.requests.reservations import RESERVATION_MS_MAX
+from shardraft.shards.keyspace import KeyRange
 from shardraft.sim.workloads.transactions import SimTransaction, simulated_work
 from shardraft_router.core import RouterLimits
 from tests.sim.cluster import Cluster
@@ -144,3 +145,41 @@ def test_transactions_commit_although_the_queues_are_full(cluster, monkeypatch):
         cluster.run(seconds=0.002)
         assert len(cluster.host(1).reservations._tickets) <= 2
     assert cluster.read(KEY) == b"10"
+
+
+def reserve_range(cluster, session_prefix):
+    """Block all user keys from "a" to "b", and return the host's reservations."""
+    request = ReserveRequest(1, 1, 1, (b"\0\0a",), (), 0, 0, 9000, False, True, (b"a", b"b"), session_prefix)
+    cluster.host(1).reservations.requested(101, request, 0)
+    return cluster.host(1).reservations
+
+
+def part_of(session, kinds=(PUT,)):
+    keys = [b"\0\0a1"] * len(kinds)
+    return Batch(session.ljust(16), 1, 0, False, True, 0, bytes(kinds), keys, keys, [0] * len(kinds))
+
+
+@pytest.mark.parametrize(
+    ("session_prefix", "session", "kinds", "is_blocked"),
+    [
+        (b"holder", b"holder", (CHECK_RANGE, PUT), False),
+        (b"holder", b"holder", (PUT,), True),
+        (b"holder", b"other", (CHECK_RANGE, PUT), True),
+        (b"", b"holder", (CHECK_RANGE, PUT), False),  # A router of version 0.3.0 sends no prefix.
+        (b"", b"other", (PUT,), True),
+        (bytes(17), b"other", (PUT,), False),  # This reservation is refused.
+    ],
+)
+def test_a_participant_prepares_only_what_may_be_the_holders_commit(
+    cluster, session_prefix, session, kinds, is_blocked
+):
+    assert reserve_range(cluster, session_prefix).blocks_part(part_of(session, kinds), KeyRange(), 0) == is_blocked
+
+
+def test_a_long_refused_part_passes_once_unless_it_was_forgotten(cluster):
+    queues, later_us = reserve_range(cluster, b"holder"), reservations.BLOCKING_US_MAX + reservations.RECESS_US
+    parts = [part_of(b"%d" % number) for number in range(reservations.REFUSED_PARTS_MAX + 1)]
+    assert all(queues.blocks_part(part, KeyRange(), 0) for part in parts)
+    assert not queues.blocks_part(parts[1], KeyRange(), later_us)
+    queues.part_committed(parts[1])
+    assert all(queues.blocks_part(part, KeyRange(), later_us) for part in (parts[1], parts[0]))

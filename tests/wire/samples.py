@@ -271,7 +271,9 @@ REQUESTS: Final[dict[str, ClientRequest]] = {
     "backup_completed": PauseRequest(1, completed_backup_us=1_800_000_000_000_000),
     "write": WriteRequest(1, 7, 5, 9_000, CODEC.encode_batch(BATCH)),
     "read": ReadRequest(2, 7, 5, 9_000, Consistency.STALE, [b"\x00\x01a", b""]),
-    "reserve": ReserveRequest(4, 7, 3, (b"\0\1a",), (b"\0\1b", b"c" * 480), 20, 1000, 100, True, True, (b"a", b"")),
+    "reserve": ReserveRequest(
+        4, 7, 3, (b"\0\1a",), (b"\0\1b", b"c" * 480), 20, 1000, 100, True, True, (b"a", b""), b"12345678"
+    ),
     "lock": LockRequest(4, 7, 1000, b"\0\1.locks/{a}/", b"c" * 32, 42, True),
     "changes": ChangesRequest(4, 2, [b"a", b"b", b"x"], 2, (ShardCursor(7, b"\1\0", 40),), 100, 1000, 3000, (1,)),
     "scan_within": ScanRequest(3, 7, 1, 50, Consistency.STALE, b"", b"", 9, within=KeyRange(b"a", b"b")),

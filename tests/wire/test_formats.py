@@ -56,7 +56,13 @@ def test_a_status_from_before_memberships_were_reported_is_decoded() -> None:
 def test_a_reservation_from_before_ranges_has_none() -> None:
     form = FORMATS["request_reserve"]
     older = (GOLDEN / "older" / "request_reserve_0_2_0.bin").read_bytes()
-    assert form.decode(older) == attrs.evolve(form.sample, bounds=())
+    assert form.decode(older) == attrs.evolve(form.sample, bounds=(), session_prefix=b"")
+
+
+def test_a_reservation_of_version_0_3_0_has_no_session_prefix() -> None:
+    form = FORMATS["request_reserve"]
+    older = (GOLDEN / "older" / "request_reserve_0_3_0.bin").read_bytes()
+    assert form.decode(older) == attrs.evolve(form.sample, session_prefix=b"")
 
 
 def test_the_changes_of_version_0_3_0_have_no_ages() -> None:

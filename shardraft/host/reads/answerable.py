@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 
 from shardraft.errors import ShardraftError, Unavailable
 from shardraft.host.pending import Pending, PendingRequests, SharedRead
@@ -14,7 +15,7 @@ from shardraft.host.transactions.held_keys import (
 )
 from shardraft.kv.time_slice import TimeSlice
 from shardraft.kv.transactions.table import Hold
-from shardraft.types import NEVER_US
+from shardraft.types import NEVER_US, ShardId
 
 
 class AnswerableReads:
@@ -29,6 +30,8 @@ class AnswerableReads:
         self._time_slice = time_slice
         self._bytes_max = bytes_max
         self._pending = pending
+        self.on_refused: Callable[[ShardId, Hold, int], None] = lambda shard, hold, now_us: None
+        """Called when reads are refused because of an old hold. Set by ``host.transactions``."""
         self._ready: deque[tuple[Replica, Pending]] = deque()
         self._shared: deque[SharedRead] = deque()
         """The reads of several shards whose parts are all ready or refused."""
@@ -82,6 +85,8 @@ class AnswerableReads:
                 self._blocked_until_us = min(self._blocked_until_us, now_us + left_us)
                 continue
             del self._blocked[hold]
+            if not has_ended:
+                self.on_refused(replica.shard, hold, now_us)
             for pending in waiting:
                 pending.blocker = None
                 self.waited(

@@ -1,4 +1,4 @@
-"""Measures how long a shard's transactions stay open, so that a split can tell slow transactions from stuck ones."""
+"""Measures how long a shard's transactions stay open, to tell slow transactions from stuck ones."""
 
 from __future__ import annotations
 
@@ -36,6 +36,11 @@ class TransactionDurations:
         self._ages_us = ages_us
 
     @property
+    def stuck_us(self) -> int:
+        """The age at which a transaction counts as stuck."""
+        return min(DRAIN_US_MAX, DRAIN_US_MIN + 2 * self._longest_us)
+
+    @property
     def has_overdue(self) -> bool:
         """Whether a transaction has been open for much longer than the recently finished ones were."""
-        return max(self._ages_us.values(), default=0) > min(DRAIN_US_MAX, DRAIN_US_MIN + 2 * self._longest_us)
+        return max(self._ages_us.values(), default=0) > self.stuck_us

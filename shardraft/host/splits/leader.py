@@ -70,6 +70,7 @@ class SplitLeader:
         self._addresses = context.addresses
         self._levels = context.levels
         self._transactions = context.transactions
+        self._reservations = context.reservations
         self._session_bytes_max = SESSION_BYTES_FACTOR_MAX * context.config.limits.session_results_bytes_max
         self._touch = context.touch
         self._recording: list[tuple[Pending, Voter, Index, bytes]] = []
@@ -208,7 +209,9 @@ class SplitLeader:
             if is_late:
                 self._cancel(attempt, f"shard {machine.splits.child} from its last split has no leader", now_us)
         elif not voter.is_draining:
-            if is_late or machine.flushed_index >= attempt.flush_index:
+            # Draining would delay the commit of a reservation's holder, and the child would not have the reservation.
+            is_reserved = self._reservations.blocks_shard(voter.shard, now_us)
+            if not is_reserved and (is_late or machine.flushed_index >= attempt.flush_index):
                 voter.is_draining, attempt.until_us = True, now_us + DRAIN_US_MAX
                 self._advance(attempt, now_us)
         elif (

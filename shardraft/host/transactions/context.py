@@ -21,6 +21,7 @@ class TransactionContext:
         self.addresses = context.addresses
         self.levels = context.levels
         self.disk = context.disk_space
+        self.reservations = context.reservations
         self.messenger = Messenger(context)
         self.silent_since_us: dict[ShardId, int] = {}
         """For each unresponsive shard, when a transaction last failed because of it. Any message from the shard clears

@@ -12,7 +12,7 @@ from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.types import Index, ShardId
 
 HOLD_WAIT_US_MAX: Final = 1_000_000
-"""No request waits for a hold that is older than this.
+"""No read or plain write waits for a hold that is older than this.
 
 The limit applies to the hold's age, not to the wait. So a request keeps its position in a queue that is moving, but is
 refused immediately behind a stuck transaction.

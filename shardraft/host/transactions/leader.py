@@ -112,6 +112,10 @@ class TransactionLeader:
                 waiter.in_order = in_order
                 self._enqueue(waiter)
 
+    def read_refused(self, hold: Hold, now_us: int) -> None:
+        """Keep the next transaction off the keys that ``hold`` writes, so that the read's retry finds them free."""
+        self._queue.leave_placeholder([key for key, is_exclusive in hold.keys.items() if is_exclusive], (), now_us)
+
     def _enqueue(self, waiter: Waiter) -> None:
         if not self._queue.add(waiter):
             self._refuse(waiter, None)
@@ -187,7 +191,8 @@ class TransactionLeader:
         """Propose the waiting steps and writes that can proceed. Returns whether the voter has new entries to send."""
         if not self.reads.is_idle:
             self._read_parts()
-        ready, refused = self._queue.select(now_us, is_paused, self.voter.is_draining)
+        stuck_us = self.voter.transaction_durations.stuck_us
+        ready, refused = self._queue.select(now_us, is_paused, self.voter.is_draining, stuck_us)
         for waiter, hold in refused:
             self._queue.remove(waiter)
             self._refuse(waiter, hold)

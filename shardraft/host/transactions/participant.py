@@ -64,6 +64,9 @@ class Participant:
             self.vote(step, StepResult(Status.OK))
         elif lacks_disk_space(self._context, self._voter, step.batch):
             self.vote(step, StepResult(Status.NO_DISK_SPACE))
+        elif self._context.reservations.blocks_part(step.batch, self._machine.key_range, now_us):
+            # Waiting would keep the holds in earlier shards, which the reservation's holder may need.
+            self.vote(step, StepResult(Status.KEY_HELD))
         elif self._queue.add(Waiter(step, step.batch, None, now_us)):
             self._preparing[transaction] = None
         else:
@@ -113,6 +116,7 @@ class Participant:
             self.applied(step, StepResult(Status.DUPLICATE, 0, receipt))
         elif transaction not in self._applying:
             self._applying[transaction] = None
+            self._context.reservations.part_committed(step.batch)
             self._proposals.add(step)
 
     def applied(self, step: Apply, outcome: StepResult) -> None:

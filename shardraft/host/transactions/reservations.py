@@ -13,16 +13,25 @@ from typing import Final, TypeAlias
 
 from shardraft.errors import InvalidArgument, NotLeader, Overloaded, ShardraftError, TooLarge
 from shardraft.host.context import HostContext
-from shardraft.kv.commands import CHECK_RANGE, KEEP, RANGE_CHECKS_MAX, Batch
+from shardraft.kv.commands import CHECK_RANGE, KEEP, RANGE_CHECKS_MAX, SESSION_BYTES, Batch
 from shardraft.kv.ranges import RangeQuery, SortedKeys
 from shardraft.requests import ErrorReply, WriteRequest
 from shardraft.requests.error_texts import KEY_HELD, Reason, with_reason
 from shardraft.requests.reservations import RESERVATION_MS_MAX, ReserveReply, ReserveRequest
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
-from shardraft.types import NEVER_US, ShardId
+from shardraft.types import NEVER_US, NO_HOST, SessionId, ShardId
 
 QUEUED_KEYS_MAX: Final = 100_000
 """The most keys in all reservations of a host. Further requests are refused, and are retried after a random delay."""
+BLOCKING_US_MAX: Final = 2_000 * RESERVATION_MS_MAX
+"""The longest that the reservations of a host block other changes without a recess.
+
+It is twice the longest reservation, so that an attempt that a recess has spoiled can be repeated before the next one.
+"""
+RECESS_US: Final = 500_000
+"""How long reservations then block nothing. A router retries a refused write several times within this time."""
+REFUSED_PARTS_MAX: Final = 4096
+"""The most parts of batches whose first refusal a host remembers. Beyond it, the oldest is forgotten."""
 
 _Rank: TypeAlias = tuple[int, int]
 """The sort key of a reservation in a key's queue, lowest first.
@@ -51,6 +60,13 @@ class _Ticket:
     @property
     def is_granted(self) -> bool:
         return self.rank[0] == _GRANTED
+
+    def may_skip_shard(self, key_range: KeyRange) -> bool:
+        """Returns whether the commit may lack a range check in a shard of its ranges, which owns ``key_range``.
+
+        With range partitioning, a scan can reach its limit in another shard.
+        """
+        return any(query.within is None and not query.is_inside(key_range) for query in self.ranges)
 
 
 class _KeyQueue:
@@ -98,6 +114,12 @@ class Reservations:
         self._deadlines: list[tuple[int, int]] = []
         self._serial = 0
         self._key_count = 0
+        self._blocking_since_us = 0
+        """When reservations began to block writes. Interruptions that are shorter than a recess do not count."""
+        self._unblocked_us = -RECESS_US
+        """When a reservation last stopped blocking writes."""
+        self._refused_since_us: dict[tuple[SessionId, bytes], int] = {}
+        """When each part was first refused, by its session and its last key. A retry has a new sequence number."""
 
     @property
     def deadline_us(self) -> int:
@@ -107,32 +129,78 @@ class Reservations:
     def is_contended(self, keys: Sequence[bytes]) -> bool:
         return any(key in self.queues for key in keys)
 
-    def write_refusal(self, connection: int, request: WriteRequest) -> ShardraftError | None:
+    def blocks_shard(self, shard: ShardId, now_us: int) -> bool:
+        """Returns whether a reservation delays the expiry of keys in ``shard``, and its split."""
+        return self._is_blocking(now_us) and any(each.request.shard == shard for each in self.blocking.values())
+
+    def _is_blocking(self, now_us: int) -> bool:
+        if not self.blocking:
+            return False
+        return (now_us - self._blocking_since_us) % (BLOCKING_US_MAX + RECESS_US) < BLOCKING_US_MAX
+
+    def write_refusal(self, connection: int, request: WriteRequest, now_us: int) -> ShardraftError | None:
         """Return an error if the request writes a key whose reservation blocks writes, and otherwise None.
 
         A request that may be the commit of the reservation's holder is allowed.
         """
+        if not self._is_blocking(now_us):
+            return None
         try:
             batch = self._codec.decode_batch(request.payload)
         except ShardraftError:
             return None  # The voter reports the malformed batch.
         may_be_commit = bool(batch.conditions) and (batch.atomic or bool(batch.groups))
+        own = [each for each in self.blocking.values() if may_be_commit and each.connection == connection]
+        if self._writes_reserved_key(batch, own):
+            return _reserved_error("it", request.shard)
+        if self._writes_reserved_range(batch, own if CHECK_RANGE in batch.kinds else []):
+            return _reserved_error("its range", request.shard)
+        return None
+
+    def blocks_part(self, part: Batch, key_range: KeyRange, now_us: int) -> bool:
+        """Returns whether the participant that owns ``key_range`` must refuse to prepare ``part``.
+
+        The recesses of a batch's hosts may never coincide, so a part also passes once it has been refused for
+        ``BLOCKING_US_MAX``.
+        """
+        if not self._is_blocking(now_us) or not self._is_reserved_by_others(part, key_range):
+            return False
+        refused = self._refused_since_us
+        since_us = refused.setdefault((part.session, part.keys[-1]), now_us)
+        if len(refused) > REFUSED_PARTS_MAX:
+            del refused[next(iter(refused))]
+        return now_us - since_us < BLOCKING_US_MAX
+
+    def part_committed(self, part: Batch) -> None:
+        if self._refused_since_us and part.keys:
+            self._refused_since_us.pop((part.session, part.keys[-1]), None)
+
+    def _is_reserved_by_others(self, part: Batch, key_range: KeyRange) -> bool:
+        """The rule is that of ``write_refusal``, but only the session shows which router has sent the batch."""
+        holders = list(self.blocking.values()) if part.conditions else []
+        own = [each for each in holders if part.session.startswith(each.request.session_prefix)]
+        if self._writes_reserved_key(part, own):
+            return True
+        if CHECK_RANGE not in part.kinds:
+            own = [each for each in own if each.may_skip_shard(key_range)]
+        return self._writes_reserved_range(part, own)
+
+    def _writes_reserved_key(self, batch: Batch, own: list[_Ticket]) -> bool:
+        """``own`` has the reservations whose commit ``batch`` may be."""
         for kind, key in zip(batch.kinds, batch.keys, strict=False):
             if kind in (KEEP, CHECK_RANGE) or key not in self.queues:
                 continue
             for _, serial in self.queues[key].front(True):
                 holder = self.blocking.get(serial)
-                if holder is not None and not (may_be_commit and holder.connection == connection):
-                    return _reserved_error("it", request.shard)
-        if self._writes_reserved_range(connection, batch):
-            return _reserved_error("its range", request.shard)
-        return None
+                if holder is not None and holder not in own:
+                    return True
+        return False
 
-    def _writes_reserved_range(self, connection: int, batch: Batch) -> bool:
+    def _writes_reserved_range(self, batch: Batch, own: list[_Ticket]) -> bool:
         kinds = batch.kinds
-        may_be_commit = CHECK_RANGE in kinds
         holders = [each for each in self.blocking.values() if each.ranges]
-        if not holders or (may_be_commit and any(holder.connection == connection for holder in holders)):
+        # Ranges with different starts do not queue for each other, so their holders must not block each other either.
+        if not holders or any(each.ranges for each in own):
             return False
         written = SortedKeys([key for index, key in enumerate(batch.keys) if kinds[index] not in (KEEP, CHECK_RANGE)])
         return any(written.any_in(holder.ranges) for holder in holders)
@@ -195,7 +263,8 @@ class Reservations:
     def _refusal(self, ticket: _Ticket) -> ShardraftError | None:
         shard, limits, request = ticket.request.shard, self._limits, ticket.request
         if not self._leads(shard):
-            return NotLeader("only the shard's leader reserves keys", shard=shard)
+            leader = self._voters[shard].raft.leader_host if shard in self._voters else NO_HOST
+            return NotLeader("only the shard's leader reserves keys", leader=leader, shard=shard)
         is_too_long = any(len(key) > limits.key_bytes_max + SLOT_BYTES for key in ticket.writes)
         if is_too_long or len(request.read_keys) + len(request.written_keys) > limits.batch_operations_max:
             return TooLarge("a reservation has more keys, or longer ones, than a batch may have", shard=shard)
@@ -204,6 +273,8 @@ class Reservations:
             return InvalidArgument("the ranges of a reservation need a start and an end of valid length", shard=shard)
         if len(bounds) > 2 * RANGE_CHECKS_MAX:
             return TooLarge(f"a reservation has more than {RANGE_CHECKS_MAX} ranges", shard=shard)
+        if len(request.session_prefix) > SESSION_BYTES:
+            return InvalidArgument("the session prefix of a reservation is longer than a session id", shard=shard)
         if self._key_count + ticket.key_count > QUEUED_KEYS_MAX:
             return Overloaded(f"transactions are queued for {QUEUED_KEYS_MAX} keys on this host", shard=shard)
         return None
@@ -222,10 +293,13 @@ class Reservations:
 
     def _grant(self, ticket: _Ticket, has_waited: bool, now_us: int) -> None:
         request = ticket.request
-        self._remove(ticket)
+        self._remove(ticket, now_us)
         ticket.rank = (_GRANTED, ticket.serial)
         self._add(ticket)
         if request.blocks_writes:
+            if not self.blocking and now_us - self._unblocked_us >= RECESS_US:
+                self._blocking_since_us = now_us
+                self._refused_since_us.clear()
             self.blocking[ticket.serial] = ticket
         self._set_deadline(ticket, now_us + 1000 * min(request.duration_ms, RESERVATION_MS_MAX))
         self._outbox.reply(ticket.connection, ReserveReply(request.request_id, True, has_waited))
@@ -240,7 +314,7 @@ class Reservations:
         """
         freed: dict[bytes, bool] = {}
         for ticket in tickets:
-            self._remove(ticket)
+            self._remove(ticket, now_us)
             if not ticket.is_granted:
                 self._outbox.reply(ticket.connection, ReserveReply(ticket.request.request_id, False, True))
             for key, writes in ticket.writes.items():
@@ -260,13 +334,14 @@ class Reservations:
                 self.queues[key] = _KeyQueue()
             insort(self.queues[key].writers if writes else self.queues[key].readers, ticket.rank)
 
-    def _remove(self, ticket: _Ticket) -> None:
+    def _remove(self, ticket: _Ticket, now_us: int) -> None:
         shard = ticket.request.shard
         del self._tickets[ticket.serial]
         del self._by_shard[shard][ticket.connection, ticket.request.ticket]
         if not self._by_shard[shard]:
             del self._by_shard[shard]
-        self.blocking.pop(ticket.serial, None)
+        if self.blocking.pop(ticket.serial, None) is not None:
+            self._unblocked_us = now_us
         self._key_count -= ticket.key_count
         for key, writes in ticket.writes.items():
             queue = self.queues[key]

@@ -12,6 +12,7 @@ from shardraft.host.messages import TransactionMessage
 from shardraft.host.transactions.context import TransactionContext
 from shardraft.host.transactions.leader import TransactionLeader
 from shardraft.host.voter import Voter
+from shardraft.kv.transactions.table import Hold
 from shardraft.types import NEVER_US, HostId, ShardId
 
 TICK_US: Final = 50_000
@@ -51,6 +52,11 @@ class Transactions:
         self._changed: dict[ShardId, TransactionLeader] = {}
         self._paused_until_us: dict[ShardId, int] = {}
         self._tick_us = NEVER_US
+        context.reads.on_refused = self._read_refused
+
+    def _read_refused(self, shard: ShardId, hold: Hold, now_us: int) -> None:
+        if shard in self._leaders:
+            self._leaders[shard].read_refused(hold, now_us)
 
     def received(self, host: HostId, message: TransactionMessage, now_us: int) -> None:
         self._messenger.received(host, message, now_us)
@@ -71,6 +77,8 @@ class Transactions:
                 leader.applied(step, outcomes[position], waiters[position] if waiters else None, now_us)
         for client, batch in deferred:
             leader.requested(client, batch, now_us)
+        if voter.machine.transactions.overdue_keys:
+            voter.expiry.record_overdue(now_us)
         if applied or deferred or voter.machine.transactions.overdue_keys:
             self._mark_changed(leader)
 

@@ -5,18 +5,19 @@ The queue provides only fairness, not safety: the state machine checks the holds
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
+from shardraft.host.expiry import OVERDUE_US
 from shardraft.host.pending import Pending
 from shardraft.host.transactions.held_keys import HOLD_WAIT_US_MAX
 from shardraft.kv.commands import Batch, ranges_of
 from shardraft.kv.machine import ShardStateMachine
 from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN
-from shardraft.kv.ranges import GrowingKeys, RangeUnion
+from shardraft.kv.ranges import GrowingKeys, RangeQuery, RangeUnion
 from shardraft.kv.transactions.apply import find_conflict
 from shardraft.kv.transactions.steps import Begin, Prepare
 from shardraft.kv.transactions.table import (
-    EXPIRY_DELAY_MS,
     Hold,
     KeyModes,
     batch_bytes,
@@ -30,7 +31,8 @@ WAITING_BYTES_MAX: Final = 64 << 20
 """Limits of one shard's queue. Beyond them a request is refused as ``Overloaded``."""
 SNAPSHOT_READS_MAX: Final = 16
 """The most snapshot reads that one shard coordinates at a time. Each may collect ``page_bytes_max`` of values."""
-_OVERDUE_US: Final = 2_000 * EXPIRY_DELAY_MS
+PLACEHOLDER_US: Final = 500_000
+"""How long no new hold is granted on the keys of a request that was refused behind a slow transaction."""
 
 
 class Waiter:
@@ -74,11 +76,14 @@ class _Claims:
         self._records_bytes = table.records_bytes
         self._reads = len(table.records) - table.open_writes
 
+    def add_range(self, query: RangeQuery) -> None:
+        if self._ranges is None:
+            self._ranges = RangeUnion()
+        self._ranges.add(query)
+
     def add_keys(self, waiter: Waiter) -> None:
         for query in waiter.ranges:
-            if self._ranges is None:
-                self._ranges = RangeUnion()
-            self._ranges.add(query)
+            self.add_range(query)
         for key, is_exclusive in waiter.keys.items():
             if is_exclusive and not self._keys.get(key, False):
                 self._written.add(key)
@@ -109,6 +114,38 @@ class _Claims:
         return records_fit(self._records, self._records_bytes)
 
 
+class _Placeholders:
+    """The keys and ranges of postponed expiries and refused requests, which met a hold and will be tried again.
+
+    They are not in the queue meanwhile, so without placeholders, overlapping holds could delay them forever.
+    """
+
+    def __init__(self) -> None:
+        self._keys_until_us: dict[bytes, int] = {}
+        self._ranges_until_us: dict[RangeQuery, int] = {}
+
+    @property
+    def count(self) -> int:
+        return len(self._keys_until_us) + len(self._ranges_until_us)
+
+    def add(self, keys: Iterable[bytes], ranges: Iterable[RangeQuery], until_us: int) -> None:
+        for key in keys:
+            self._keys_until_us[key] = max(until_us, self._keys_until_us.get(key, 0))
+        for query in ranges:
+            self._ranges_until_us[query] = until_us
+
+    def expire(self, now_us: int) -> None:
+        if self.count:
+            self._keys_until_us = {key: until for key, until in self._keys_until_us.items() if until > now_us}
+            self._ranges_until_us = {query: until for query, until in self._ranges_until_us.items() if until > now_us}
+
+    def begin_pass(self, machine: ShardStateMachine) -> _Claims:
+        claims = _Claims(machine, dict.fromkeys(self._keys_until_us, True))
+        for query in self._ranges_until_us:
+            claims.add_range(query)
+        return claims
+
+
 class WaitQueue:
     """The requests of one shard that wait for transactions to release keys or transaction records, in order of arrival.
 
@@ -121,11 +158,11 @@ class WaitQueue:
         self._machine = machine
         self._keys = 0
         self._size_bytes = 0
-        self._overdue_until_us: dict[bytes, int] = {}
+        self._placeholders = _Placeholders()
 
     @property
     def is_idle(self) -> bool:
-        return not self.waiters and not self._overdue_until_us
+        return not self.waiters and not self._placeholders.count
 
     def add(self, waiter: Waiter) -> bool:
         """Append ``waiter`` to the queue. Returns False if the queue is full."""
@@ -141,33 +178,43 @@ class WaitQueue:
         self._keys -= len(waiter.keys)
         self._size_bytes -= waiter.size_bytes
 
+    def leave_placeholder(self, keys: Iterable[bytes], ranges: Iterable[RangeQuery], now_us: int) -> None:
+        if self._placeholders.count < WAITING_KEYS_MAX:
+            self._placeholders.add(keys, ranges, now_us + PLACEHOLDER_US)
+
     def select(
-        self, now_us: int, is_paused: bool, is_draining: bool = False
+        self, now_us: int, is_paused: bool, is_draining: bool = False, stuck_us: int = HOLD_WAIT_US_MAX
     ) -> tuple[list[Waiter], list[tuple[Waiter, Hold | None]]]:
         """Return the waiters to propose and the waiters to refuse.
 
-        Each refused waiter comes with the stuck hold that blocks it, or with None if the shard has too many open
-        transactions.
+        Each refused waiter comes with the hold that blocks it, or with None if the shard has too many open
+        transactions. A hold counts as stuck from the age ``stuck_us``.
         """
         machine = self._machine
         ready: list[Waiter] = []
         refused: list[tuple[Waiter, Hold | None]] = []
-        overdue = self._overdue_keys(now_us)
+        self._update_placeholders(now_us)
         candidates = self._candidates(is_paused)
         if is_draining:
             candidates = [waiter for waiter in candidates if waiter.step is None]
         if not candidates:
             return ready, refused
-        in_flight, waiting = self._claims_in_flight(), _Claims(machine, overdue)
+        in_flight, waiting = self._claims_in_flight(), self._placeholders.begin_pass(machine)
         for waiter in candidates:
             hold = self._blocker(waiter)
+            age_us = 0 if hold is None else hold.age_us(now_us, machine.time_us)
             # A plain write takes no hold, so it may overtake earlier waiters without delaying them.
             is_behind = in_flight.overlaps(waiter) or (waiter.step is not None and waiting.overlaps(waiter))
             if self._is_duplicate(waiter):
                 waiter.takes_hold = False
                 ready.append(waiter)
-            elif hold is not None and hold.age_us(now_us, machine.time_us) >= HOLD_WAIT_US_MAX:
+            elif age_us >= stuck_us:
                 refused.append((waiter, hold))
+            elif age_us >= HOLD_WAIT_US_MAX and waiter.step is None:
+                # The request may include calls on other keys, which the router can separate only after a refusal.
+                refused.append((waiter, hold))
+                waiting.add_keys(waiter)
+                self.leave_placeholder(waiter.keys, waiter.ranges, now_us)
             elif hold is not None or is_behind:
                 waiter.has_waited = True
                 waiting.add_keys(waiter)
@@ -176,7 +223,7 @@ class WaitQueue:
                 if waiter.takes_hold:
                     in_flight.add_keys(waiter)
                 ready.append(waiter)
-            elif now_us - waiter.arrived_us >= HOLD_WAIT_US_MAX:
+            elif now_us - waiter.arrived_us >= stuck_us:
                 refused.append((waiter, None))
         return ready, refused
 
@@ -204,18 +251,12 @@ class WaitQueue:
                 claims.add_record(waiter)
         return claims
 
-    def _overdue_keys(self, now_us: int) -> KeyModes:
-        """Return the keys on which no new hold is granted for a while, because holds have delayed their expiry.
-
-        Overlapping holds could otherwise delay the expiry forever.
-        """
-        reported = self._machine.transactions.overdue_keys
-        if not reported and not self._overdue_until_us:
-            return {}
-        self._overdue_until_us = {key: until for key, until in self._overdue_until_us.items() if until > now_us}
-        self._overdue_until_us.update(dict.fromkeys(reported, now_us + _OVERDUE_US))
-        reported.clear()
-        return dict.fromkeys(self._overdue_until_us, True)
+    def _update_placeholders(self, now_us: int) -> None:
+        self._placeholders.expire(now_us)
+        overdue = self._machine.transactions.overdue_keys
+        if overdue:
+            self._placeholders.add(overdue, (), now_us + OVERDUE_US)
+            overdue.clear()
 
     def _is_duplicate(self, waiter: Waiter) -> bool:
         """Returns whether the waiter's step is a duplicate of an applied one. A duplicate must not wait for its own

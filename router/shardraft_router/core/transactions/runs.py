@@ -125,6 +125,8 @@ class TransactionRun:
         self._ticket: KeyTicket | None = None
         self._began_us = 0
         self._attempt_us = 0
+        self._function_us = NEVER_US
+        """The shortest run of the function so far. The others may have waited for the holds of other writers."""
         self._lost_key = b""
         """The key on which this attempt conflicted with another writer, or the start of the range in which it did.
 
@@ -209,6 +211,7 @@ class TransactionRun:
         shared, workspace = self._shared, self.workspace
         shared.turn_ends_us.pop(self, None)
         self._measure_attempt()
+        self._function_us = min(self._function_us, self._attempt_us)
         self._lost_key = workspace.changed_key or first_disagreement(workspace.scans)
         if self._lost_key:
             return
@@ -233,6 +236,7 @@ class TransactionRun:
                 yield from self._reservation.acquire(workspace.range_accesses(), self._turn_us, True, False)
             if self._reservation.is_granted and not self._began_reserved:
                 return  # The transactions that were ahead have probably changed the keys that were read.
+        self._reservation.renew_for_commit()
         yield from self._write()
 
     def may_write_at_once(self) -> bool:
@@ -411,7 +415,7 @@ class TransactionRun:
 
     def _reserve(self, only_if_contended: bool) -> Steps:
         # If the function outlasts even the longest reservation, blocking writers would not help.
-        blocks = self._reserved_losses >= BLOCKING_AFTER_LOSSES and self._attempt_us < TURN_US_MAX
+        blocks = self._reserved_losses >= BLOCKING_AFTER_LOSSES and self._function_us < TURN_US_MAX
         accesses, ranges = (
             self.workspace.accesses(),
             list(dict.fromkeys([each.wanted for each in self.workspace.scans])),
