@@ -125,3 +125,20 @@ def test_the_messages_of_level_5_keep_their_format():
     assert (tried.step.number, list(tried.step.batch.keys), tried.read_bytes_max) == (512, [b"\0\0key"], 4096)
     assert (vote.number, vote.status) == (512, Status.BLOCKED)
     assert encode_item(tried) + encode_item(vote) == payload
+
+
+@pytest.mark.parametrize(("lost", "status"), [((OpenList,), Status.OK), ((), Status.FINISHED)])
+def test_a_shard_that_is_about_to_split_does_not_block_a_transaction_that_it_has_applied(cluster, lost, status):
+    """A coordinator asks again if a forced recovery has lost its ``Commit``. ``BLOCKED`` would make it abort."""
+    items = recorded(cluster)
+    assert cluster.transact(put(cluster.a), put(cluster.b), put(cluster.c))().result.revisions == (1, 1, 1)
+    tried = next(item for item in items if isinstance(item, TryPrepare))
+    cluster.lose(*lost)
+    cluster.run(1)
+    items, host, sender = recorded(cluster), cluster.leader_of(2).host, cluster.leader_of(1).host.voters[1].raft
+    host.voters[2].is_draining = True
+    message = TransactionMessage(2, 1, sender.leader_host, 0, encode_item(tried))
+    host.transactions.received(message.from_host, message, cluster.now_us)
+    cluster.run(0.2)
+    host.voters[2].is_draining = False
+    assert [item.status for item in items if isinstance(item, Vote)] == [status]

@@ -60,7 +60,10 @@ class Participant:
         transaction = step.coordinator, step.number
         if transaction in self._preparing:
             self._context.messenger.send(self._voter.shard, step.coordinator, Vote(step.number, Status.WAITING))
-        elif transaction in self._machine.transactions.holds:
+        elif self._machine.transactions.is_finished(transaction):
+            self.vote(step, StepResult(Status.FINISHED))
+        elif transaction in self._machine.transactions.holds or transaction in self._machine.transactions.receipts:
+            # A forced recovery may have lost the ``Commit``. Any refusal would then abort a partly applied transaction.
             self.vote(step, StepResult(Status.OK))
         elif lacks_disk_space(self._context, self._voter, step.batch):
             self.vote(step, StepResult(Status.NO_DISK_SPACE))
