@@ -16,7 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DELETE_ON_ERROR:
 .PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-partitions test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-local bench-puts bench-shards bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest test-dependencies clean
 .PHONY: check-platforms constraints coverage test-archive test-fuzzing test-heavy test-nightly test-python test-sanitizers test-unpinned
-.PHONY: bench-learners bench-scaling test-routers test-soak
+.PHONY: bench-learners bench-scaling test-cold test-routers test-soak
 
 help:
 	@echo "Everyday"
@@ -57,6 +57,7 @@ help:
 	@echo "  make test-install    the README's steps in fresh environments: checkout, git URL, sdist, wheels, no compiler"
 	@echo "  make upgrade         rolling upgrades from each earlier version, and back; ROUNDS=N"
 	@echo "  make test-bank       1,000 accounts keep their total in audits and backups while processes are killed; ROUNDS=N"
+	@echo "  make test-cold       scans, deletes and expiry on 1 GiB of uncached state cause no election; STATE_MIB=N; needs root"
 	@echo "  make test-routers    up to 2,000 routers keep watches and registrations while each host restarts; ROUTERS=N"
 	@echo "  make test-soak       memory, descriptors and disk of real hosts level off under churn; 30 minutes or MINUTES=N"
 	@echo "  make test-splits     one shard on three hosts grows to 16 or more on five, under load and with kill -9"
@@ -214,6 +215,9 @@ test-seeds: $(VENV)/developing $(COMPILE)
 
 test-bank: $(VENV)/developing $(COMPILE)
 	BANK_ROUNDS=$(ROUNDS) $(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/bank.py
+
+test-cold: $(VENV)/developing $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/cold_state.py
 
 test-routers: $(VENV)/developing $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m pytest -s $(if $(COMPILE),-o pythonpath=) tests/process/many_routers.py

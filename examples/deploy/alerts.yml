@@ -127,6 +127,14 @@ groups:
           summary: "Process {{ $labels.host }} is at or near its limit of connections."
           description: "Look for a program that leaks routers with `shardraft clients`, or raise `connections_max`."
 
+      - alert: ShardraftLongTurns
+        expr: shardraft_main_loop_longest_turn_seconds > 0.25
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The main loop of process {{ $labels.host }} stalls for up to {{ $value | humanizeDuration }}."
+          description: "Stalls cause elections. If its major faults rise, add memory or a faster disk; otherwise add CPU."
+
       - alert: ShardraftLearnerStale
         expr: max by (job, host) (shardraft_replica_age_seconds) > 30 or on (job, host) shardraft_tree_has_parent == 0
         for: 5m

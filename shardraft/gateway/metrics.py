@@ -88,6 +88,14 @@ _OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]
         "Time for which the main loop was not waiting for work. At a rate of 1 the process can serve no more.",
         lambda reply: None if (busy_us := dict(reply.counters).get("process_busy_us")) is None else busy_us / 1e6,
     ),
+    "main_loop_longest_turn_seconds": (
+        "The longest turn of the main loop in the last minute. During a turn, the process sends no heartbeats.",
+        lambda reply: None if (us := dict(reply.counters).get("process_longest_turn_us")) is None else us / 1e6,
+    ),
+    "main_loop_major_faults_total": (
+        "Times that the main loop waited for the disk because a page was not in the page cache.",
+        lambda reply: dict(reply.counters).get("process_loop_major_faults"),
+    ),
     "process_resident_memory_bytes": (
         "Resident memory of the host or learner, including the mapped pages of its state.",
         lambda reply: dict(reply.counters).get("process_resident_bytes"),

@@ -115,12 +115,21 @@ class Counters:
         """The CPU time and memory of the process, which the server measures about once a second."""
         self.write_latency = Histogram()
         self.read_latency = Histogram()
+        self._longest_turn_us = 0
         self._syncs = Histogram()
         self._rare = dict.fromkeys([*_EVENTS.values(), *_REFUSALS.values(), _OTHER_REFUSAL], 0)
 
     def synced(self, took_us: int) -> None:
         """Record that a log batch became durable ``took_us`` after it was submitted."""
         self._syncs.record(took_us)
+
+    def turn_ended(self, took_us: int) -> None:
+        self._longest_turn_us = max(self._longest_turn_us, took_us)
+
+    def take_longest_turn_us(self) -> int:
+        """Return the duration of the longest turn since the last call."""
+        longest_us, self._longest_turn_us = self._longest_turn_us, 0
+        return longest_us
 
     def happened(self, events: Sequence[HostLogEvent | SnapshotCommand]) -> None:
         for event in events:

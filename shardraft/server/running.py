@@ -30,7 +30,7 @@ from shardraft.server.inbox import Inbox
 from shardraft.server.joining import AddressChecks
 from shardraft.server.links import LinkContext, ParentLinks, PeerLinks
 from shardraft.server.local_store import LocalStoreService
-from shardraft.server.loop_meter import LoopMeter
+from shardraft.server.loop_meter import LoopMeter, major_faults
 from shardraft.server.moved_peers import MovedPeers
 from shardraft.server.options import ServerOptions
 from shardraft.server.peer_book import PeerBook
@@ -359,6 +359,9 @@ class Running:
         usage = {"process_cpu_us": time.process_time_ns() // 1000, "process_measured_us": loop.at_us}
         usage["process_busy_us"] = loop.busy_us
         usage |= self._listener.pools.gauges()
+        usage["process_longest_turn_us"] = meter.longest_turn_us(self._host.outbox.counters.take_longest_turn_us())
+        if (faults := major_faults()) is not None:
+            usage["process_loop_major_faults"] = faults
         if (dropped := dropped_log_lines()) is not None:
             usage["log_lines_dropped_total"] = dropped
         if (memory_bytes := resident_bytes()) is not None:

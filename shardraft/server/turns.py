@@ -146,7 +146,7 @@ class Turns:
 
     def take(self) -> None:
         """Feed the queued events to the host, then begin a turn and execute it."""
-        host = self._host
+        host, began_us = self._host, now_us()
         self._commits.poll_writer()
         pending_before = host.pending.count
         durable: list[tuple[HostId, tuple[PeerMessage, ...]]] = []
@@ -160,6 +160,7 @@ class Turns:
         self.begin(durable)
         if has_admitted and host.pending.count >= GATHER_PENDING_MIN:
             self._arrivals.gather()
+        host.outbox.counters.turn_ended(now_us() - began_us)
 
     def begin(self, durable: list[tuple[HostId, tuple[PeerMessage, ...]]]) -> None:
         """Begin a turn and execute its output.
