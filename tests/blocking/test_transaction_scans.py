@@ -469,3 +469,38 @@ def test_an_addition_follows_the_rules_of_a_counter(router):
     assert dict(counters.scan()) == {"old": 8, "new": 4, "text": "five"}
     assert counters.read("old").ttl_seconds is None
     assert counters.read("new").ttl_seconds <= 600
+
+
+@pytest.mark.parametrize("read", ["get", "scan"])
+def test_a_retry_does_not_fetch_large_values_that_were_only_counted(router, read):
+    prefix, large, workspaces = f"blobs/{read}/", bytes(500_000), []
+    router.put_many({f"{prefix}{number}": large for number in range(10)} | {prefix + "version": b"0"})
+
+    def function(transaction):
+        workspaces.append(transaction._find()[1]._workspace)
+        count = transaction.count(prefix=prefix)
+        router.put(f"{prefix}{count}", b"")
+        if read == "get":
+            return count, transaction.get(prefix + "version")
+        return count, transaction.scan(prefix=prefix + "v")[0][1]
+
+    assert router.transact(function) == (12, b"0")
+    assert sum(len(value) for value, _ in workspaces[-1].snapshot.values()) < len(large)
+
+
+def test_values_that_a_snapshot_left_out_are_fetched_when_they_are_read(router):
+    values, counts = {b"left out/%d" % number: bytes([number]) * 500_000 for number in range(10)}, []
+    router.put_many(values | {b"left out/extra": b""})
+
+    def function(transaction):
+        counts.append(transaction.count(prefix="left out/"))
+        key = b"left out/%d" % len(counts)
+        assert transaction.get(key) == values[key]
+        if len(counts) == 1:
+            router.delete("left out/extra")
+        else:
+            assert transaction.scan(prefix=key) == [(key, values[key])]
+            assert dict(transaction.scan(prefix="left out/")) == values
+
+    router.transact(function)
+    assert counts == [11, 10]

@@ -29,12 +29,11 @@ class KnownRange:
     def __init__(self, keys: KeyRange, rows: list[SnapshotRow]) -> None:
         self.keys = keys
         self.rows = rows
-        self.has_values = True
+        self.unfetched: set[bytes] = set()
+        """The keys of the rows that lack their values."""
 
     def fetch(self, scan: ScannedRange) -> list[SnapshotRow] | None:
-        """Return the rows that ``scan`` would fetch, or None if some of them may be outside of this range."""
-        if not (self.has_values or scan.keys_only):
-            return None
+        """Return the rows that ``scan`` would fetch, or None if this range may lack some, or a needed value."""
         wanted, limit = scan.wanted, scan.fetch_limit
         common = self.keys.overlap(wanted)
         if common.is_empty() or (common.end != wanted.end if scan.reverse else common.start != wanted.start):
@@ -44,7 +43,8 @@ class KnownRange:
             return None
         if scan.reverse:
             rows.reverse()
-        return rows[:limit]
+        rows = rows[:limit]
+        return rows if scan.keys_only or self.unfetched.isdisjoint([row[0] for row in rows]) else None
 
 
 class RangeSnapshotCall(SnapshotReadCall):

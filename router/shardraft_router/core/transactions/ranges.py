@@ -37,8 +37,6 @@ class ScannedRange:
         keys_only: bool = False,
     ) -> None:
         self.keys_only = keys_only
-        self.has_values = not keys_only
-        """Whether ``rows`` have their values. A snapshot may supply them although the scan needs none."""
         self.wanted = wanted
         self.reverse = reverse
         self._limit = limit

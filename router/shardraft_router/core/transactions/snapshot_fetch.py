@@ -72,14 +72,14 @@ class SnapshotFetch:
         if not self.ranges:
             yield from self._read_without_values()
         for known in self.ranges:
+            self.unfetched.update(known.unfetched.difference(self.values))
             for key, value, revision in known.rows:
                 self.values.setdefault(key, (value, revision))
 
     def _read_keys_only(self) -> Steps:
         yield from self._read(self._workspace.single_keys(), True, False)
         for known in self.ranges:
-            known.has_values = False
-            self.unfetched.update([row[0] for row in known.rows if row[0] not in self.values])
+            known.unfetched = {row[0] for row in known.rows}
 
     def _read_if_it_fits(self, with_prefix_rows: bool) -> Steps:
         try:
@@ -117,10 +117,11 @@ class SnapshotFetch:
         """
         workspace, named = self._workspace, self._workspace.single_keys()
         seen = {key: read for key, read in workspace.reads.items() if key not in workspace.unfetched}
+        unneeded = workspace.only_listed_keys()
         for _ in range(KEYS_ONLY_READS_MAX):
             yield from self._read(named, True, False)
             seen.update(self.values)
-            missing = self._missing(seen)
+            missing = self._missing(seen, unneeded)
             if missing:
                 group = self._core.read_many(missing, Consistency.LINEARIZABLE, self._deadline_us)
                 yield group
@@ -128,15 +129,20 @@ class SnapshotFetch:
                     raise group.error
                 found, revisions = group.found(), group.revisions()
                 seen.update({key: (found.get(key), revisions[index]) for index, key in enumerate(missing)})
-                missing = self._missing(seen)
+                missing = self._missing(seen, unneeded)
             if not missing:
                 for known in self.ranges:
-                    known.rows = [(key, seen[key][0] or b"", revision) for key, _, revision in known.rows]
+                    _fill_values(known, seen, unneeded)
                 return
             named = named + missing
         self.values, self.ranges, self.revisions = {}, [], []
 
-    def _missing(self, seen: dict[bytes, tuple[bytes | None, Revision]]) -> list[bytes]:
-        """Return the keys of ``ranges`` whose revision is not the one in ``seen``."""
-        rows = [row for known in self.ranges for row in known.rows]
+    def _missing(self, seen: dict[bytes, tuple[bytes | None, Revision]], unneeded: set[bytes]) -> list[bytes]:
+        """Return the needed keys of ``ranges`` whose revision is not the one in ``seen``."""
+        rows = [row for known in self.ranges for row in known.rows if row[0] not in unneeded]
         return list(dict.fromkeys([row[0] for row in rows if row[0] not in seen or seen[row[0]][1] != row[2]]))
+
+
+def _fill_values(known: KnownRange, seen: dict[bytes, tuple[bytes | None, Revision]], unneeded: set[bytes]) -> None:
+    known.unfetched = {row[0] for row in known.rows if row[0] in unneeded}
+    known.rows = [(key, b"" if key in unneeded else seen[key][0] or b"", revision) for key, _, revision in known.rows]

@@ -112,7 +112,7 @@ class Workspace:
         for known in self.snapshot_ranges:
             rows = known.fetch(scan)
             if rows is not None:
-                scan.rows, scan.has_values = rows, known.has_values
+                scan.rows = rows
                 return True
         self.missed_scans.append(scan.wanted.start)
         return False
@@ -139,12 +139,28 @@ class Workspace:
         for key, value, revision in unread:
             reads[key] = value, revision
             self._listed.add(key)
-            if not scan.has_values:
-                self.unfetched.add(key)
-        if scan.has_values and self.unfetched:
+            if scan.keys_only:
+                self._record_listed(key, revision)
+        if not scan.keys_only and self.unfetched:
             for key, value, revision in scan.rows:
                 self.record_read(key, value, revision)
         return pairs
+
+    def _record_listed(self, key: bytes, revision: Revision) -> None:
+        """Take the value of a key that was listed without one from ``snapshot``, or else mark it as unfetched."""
+        known = self.snapshot.get(key)
+        if known is not None and known[1] == revision:
+            self.reads[key] = known  # If the snapshot lacks the value too, the key is already in ``unfetched``.
+        else:
+            self.unfetched.add(key)
+
+    def only_listed_keys(self) -> set[bytes]:
+        """Return the keys that were listed or counted, and whose values no ``get`` or scan has asked for."""
+        listed = {row[0] for scan in self.scans if scan.keys_only for row in scan.rows}
+        listed.difference_update(self.named_rows, self.single_keys())
+        for wanted in dict.fromkeys([scan.wanted for scan in self.scans if not scan.keys_only]):
+            listed = {key for key in listed if not wanted.holds(key)}
+        return listed
 
     def abandon(self, error: Exception) -> None:
         """Keep only what must be validated before the function's ``error`` is passed on."""
