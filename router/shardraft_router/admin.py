@@ -10,6 +10,7 @@ from typing import SupportsFloat
 
 from shardraft.admin import checks, operations, splits
 from shardraft.admin.backup import BackupSink, back_up
+from shardraft.admin.certificate_health import CallerCertificate
 from shardraft.admin.health import Health, health_of, needs_planner_state
 from shardraft.admin.members import WITHIN_SECONDS, MemberChange, ShardChange, change_hosts
 from shardraft.admin.procedure import OnProgress, Procedure, Result
@@ -136,8 +137,12 @@ class Admin:
         deadline_us = self._driver.begin(timeout_seconds)
         view = await collect_view(self._driver, deadline_us, prove_ages=True, learners=True)
         state = await collect_state(self._driver, view, deadline_us) if needs_planner_state(view) else None
-        own = self._driver.certificates
-        return health_of(view, can_stop, state, None if own is None else own.status())
+        caller = None
+        if self._driver.certificates is not None:
+            own = self._driver.certificates.credentials
+            own.refresh()
+            caller = CallerCertificate(own.warning(), own.gauges(), own.for_http)
+        return health_of(view, can_stop, state, caller)
 
     async def clients(
         self, *, limit: int = 20, timeout_seconds: Duration | None = None

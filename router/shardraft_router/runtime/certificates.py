@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from shardraft.admin.certificate_health import CallerCertificate
 from shardraft.tls.credentials import WARNING_REPEATS_SECONDS, Credentials
 from shardraft_router.runtime.dialing import Session
 
@@ -18,7 +17,7 @@ class CertificateMonitor:
     def __init__(self, credentials: Credentials, warn: Callable[[str], None]) -> None:
         self.sessions: dict[str, Session] = {}
         """The session of the latest connection to each endpoint."""
-        self._credentials = credentials
+        self.credentials = credentials
         self._warn = warn
         self._due_us = 0
         self._warning = ""
@@ -29,8 +28,8 @@ class CertificateMonitor:
         if now_us < self._due_us:
             return []
         self._due_us = now_us + POLL_US
-        self._credentials.refresh()
-        warning = self._credentials.warning()
+        self.credentials.refresh()
+        warning = self.credentials.warning()
         if warning and (warning != self._warning or now_us >= self._repeat_us):
             self._repeat_us = now_us + WARNING_REPEATS_SECONDS * 1_000_000
             self._warn(warning)
@@ -39,8 +38,3 @@ class CertificateMonitor:
         for endpoint, _ in outdated:
             del self.sessions[endpoint]
         return outdated
-
-    def status(self) -> CallerCertificate:
-        credentials = self._credentials
-        credentials.refresh()
-        return CallerCertificate(credentials.warning(), credentials.gauges(), credentials.for_http)
