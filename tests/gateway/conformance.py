@@ -47,6 +47,7 @@ ALERTS = {
     "LearnerStale": ("shardraft_replica_age_seconds{}", "1x40", "60x40"),
     "TransactionsStuck": ("shardraft_transactions_waiting_seconds{}", "6 stale", "6+60x40"),
     "OutdatedBackup": ("shardraft_outdated_backup{}", "0x40", "1x40"),
+    "ConnectionsNearLimit": ("shardraft_connections{}", "10x40", "95x40"),
     "GatewayCertificate": ("shardraft_gateway_certificate_warning{}", "0x40", "1x40"),
     "RevocationListOutdated": ("shardraft_revocation_list_timestamp_seconds{}", "5x40", "0x40"),
     "LogLinesDropped": ("shardraft_log_lines_dropped_total{}", "3x40", "0+1x40"),
@@ -63,6 +64,7 @@ def test_promtool_fires_each_alert_for_its_own_fault_only(tmp_path: Path) -> Non
     healthy["shardraft_gateway_revocation_list_timestamp_seconds{}"] = "5x40"
     healthy |= {"shardraft_state_quota_bytes{}": "100x40", "shardraft_uptime_seconds{}": "200000x40"}
     healthy |= {"shardraft_shards{}": "8x40"}
+    healthy["shardraft_connections_max{}"] = "100x40"
     tests = []
     for name, (metric, _, failing) in ALERTS.items():
         series = [

@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from shardraft import testing
 from shardraft.gateway import Gateway
-from shardraft.gateway.metrics import COUNTERS, HISTOGRAMS, STORAGE_GAUGES, TLS_GAUGES
+from shardraft.gateway.metrics import _OF_PROCESSES, COUNTERS, HISTOGRAMS, STORAGE_GAUGES, TLS_GAUGES
 from shardraft.gateway.routes import ROUTES
 from shardraft.host.counters import Counters
 from tests.eventually import eventually
@@ -39,7 +39,7 @@ def test_status_and_tree_show_every_process(call: Caller) -> None:
     status = call("GET", "/v1/status").json
     assert {"shard": 2, "leader": 1} in status["shards"]
     named = {name for name in status["hosts"][0]["counters"] if not name.startswith((*HISTOGRAMS, "process_"))}
-    assert named - {*STORAGE_GAUGES, "log_lines_dropped_total"} == set(COUNTERS), (
+    assert named - {*STORAGE_GAUGES, *_OF_PROCESSES} == set(COUNTERS), (
         "each counter of a host has its text for /metrics"
     )
 
