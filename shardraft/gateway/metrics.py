@@ -29,6 +29,10 @@ COUNTERS: Final = {
     "requests_timed_out_total": "Requests whose deadline passed while they waited.",
     "requests_too_stale_total": "Reads refused because the replica was not as fresh as they asked.",
     "requests_refused_total": "Requests refused for any other reason.",
+    "connections": "Inbound connections that count against the limit.",
+    "connections_max": "The limit on inbound connections.",
+    "reserved_connections": "Connections of hosts, learners and administrators that were admitted beyond the limit.",
+    "connections_refused_total": "Connections refused at the limit.",
     "raft_campaigns_total": "Times that a replica here asked for votes or pre-votes.",
     "raft_elections_won_total": "Times that a replica here became leader.",
     "raft_reconfigurations_total": "Changes of the voters of a shard.",
@@ -99,22 +103,6 @@ _OF_PROCESSES: Final[dict[str, tuple[str, Callable[[StatusReply], float | None]]
     "process_resident_memory_bytes": (
         "Resident memory of the host or learner, including the mapped pages of its state.",
         lambda reply: dict(reply.counters).get("process_resident_bytes"),
-    ),
-    "connections": (
-        "Inbound connections that count against the limit.",
-        lambda reply: dict(reply.counters).get("connections"),
-    ),
-    "connections_max": (
-        "The limit on inbound connections.",
-        lambda reply: dict(reply.counters).get("connections_max"),
-    ),
-    "reserved_connections": (
-        "Connections of hosts, learners and administrators that were admitted beyond the limit.",
-        lambda reply: dict(reply.counters).get("reserved_connections"),
-    ),
-    "connections_refused_total": (
-        "Connections refused at the limit.",
-        lambda reply: dict(reply.counters).get("connections_refused_total"),
     ),
     "ready": ("1 while the process is ready.", lambda reply: reply.readiness.ready),
     "feature_level": ("The feature level in use.", lambda reply: reply.level.in_use),
