@@ -14,7 +14,7 @@ APT_INSTALL = { apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install
 unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-partitions test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-local bench-puts bench-shards bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest test-dependencies clean
+.PHONY: help venv demo test test-slow test-seeds test-planted test-bank test-splits test-partitions test-mounts test-openapi test-metrics test-deploy test-nginx test-ui check docs bench bench-deps bench-profile bench-machines bench-replica bench-local bench-puts bench-shards bench-size bench-splits bench-tree large-tree sim-soak planted-bugs upgrade compiled test-compiled wheel client-wheel test-frameworks test-adapters test-install test-newest test-dependencies clean
 .PHONY: check-platforms constraints coverage test-archive test-fuzzing test-heavy test-nightly test-python test-sanitizers test-unpinned
 .PHONY: bench-learners bench-scaling test-cold test-routers test-soak
 
@@ -83,6 +83,7 @@ help:
 	@echo "  make bench-local     puts and gets of open_local compared with sqlite3"
 	@echo "  make bench-machines  commands of router.machine compared with puts and PySyncObj"
 	@echo "  make bench-shards    CPU, memory and the longest turn with 8 to 1,024 shards; QUICK=1, BENCH=--help"
+	@echo "  make bench-size      each operation at 1 and 10 million keys, cached and not; needs 15 GiB of disk space"
 	@echo "  make bench-splits    how long a split pauses writes, at 100,000 keys and at a million"
 	@echo "  make large-tree      the cost of 1,200 simulated learners to a leader"
 
@@ -326,6 +327,9 @@ bench-machines: $(VENV)/benching $(COMPILE)
 
 bench-shards: $(VENV)/benching $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.shards $(if $(QUICK),--quick) $(BENCH)
+
+bench-size: $(VENV)/running $(COMPILE)
+	$(AS_COMPILED) $(BIN)/python -m bench.size $(if $(QUICK),--keys 100000) $(BENCH)
 
 bench-splits: $(VENV)/running $(COMPILE)
 	$(AS_COMPILED) $(BIN)/python -m bench.split_pause $(BENCH)

@@ -141,6 +141,15 @@ spec:
                     - {key: ca.crt, path: gateway/ca.crt}
                     - {key: tls.crt, path: gateway/tls.crt}
                     - {key: tls.key, path: gateway/tls.key}
+              # The revocation list, once there is one. See docs/revocation.md.
+              - secret:
+                  name: shardraft-revocations
+                  optional: true
+                  items:
+                    - {key: ca.crl, path: host-1/ca.crl}
+                    - {key: ca.crl, path: host-2/ca.crl}
+                    - {key: ca.crl, path: host-3/ca.crl}
+                    - {key: ca.crl, path: gateway/ca.crl}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -7,7 +7,7 @@ import pytest
 
 from shardraft.kv.commands import Stored
 from shardraft.storage.readahead import LARGE_ROW_PAGES_MIN, Readahead
-from shardraft.storage.state import digests, runs
+from shardraft.storage.state import digests, reading, runs
 from tests.contracts.store_world import flush, state_at
 from tests.storage.test_digests import started_store, write_all
 from tests.storage.test_hidden_keys import PAGE_BYTES
@@ -45,6 +45,16 @@ def test_runs_are_verified_and_merged_with_readahead(disk_world, monkeypatch, st
     found = record_readahead(monkeypatch, store, runs, step)
     store.state.purge()
     assert found == {True}
+
+
+def test_a_get_during_a_bulk_read_has_no_readahead(disk_world, monkeypatch):
+    store = started_store(disk_world)
+    write_all(store, 1)
+    found = record_readahead(monkeypatch, store, reading, "look_up_keys")
+    with store.state.readahead.bulk_read():
+        assert store.get(1, b"001")
+        assert has_readahead(store)
+    assert found == {False}
 
 
 def test_a_state_of_large_values_keeps_readahead(disk_world):
