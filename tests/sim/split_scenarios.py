@@ -18,6 +18,7 @@ from shardraft.admin.splits import reshape, split
 from shardraft.config import HostConfig, Limits, PlannerConfig
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.kv.commands import ANY_REVISION, PUT
+from shardraft.levels import PARALLEL_PREPARE_LEVEL
 from shardraft.requests import Consistency, ErrorReply, ReadRequest
 from shardraft.requests.placement import PushMapRequest
 from shardraft.requests.recovery import FetchRequest, ReplicaInfo
@@ -257,6 +258,8 @@ class DistantScene:
         self.admin.run(reshape(True))
         for one, other in permutations(self.world.processes, 2):
             self.world.network.special[one, other] = LinkQuality(delay_us=60_000, jitter_us=5_000)
+        for host in self.world.processes:  # Transactions are slow only if they prepare one shard at a time.
+            self.cluster.host(host).levels.in_use = PARALLEL_PREPARE_LEVEL - 1
         self.is_running = True
         self.durations_us = []
 
