@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from shardraft.kv.records import decode_record
-from shardraft.levels import KEY_INDEX_LEVEL
+from shardraft.levels import KEY_INDEX_LEVEL, PARALLEL_PREPARE_LEVEL
 from shardraft.shards.keyspace import KeyRange, Partitioning
 from shardraft.storage.store import open_store
 from tests.contracts.store_world import scanned
@@ -41,6 +41,12 @@ def test_the_stored_index_is_read_and_its_missing_part_is_built(tmp_path):
             pass
         expected = [(b"key-%03d" % number, b"old" if number < 290 else b"new") for number in range(10, 310)]
         assert [(key[2:], stored.value) for key, stored in indexed(store, [1, 2])] == expected
+
+
+def test_a_directory_at_level_5_has_the_rows_that_it_had_at_level_4(tmp_path):
+    with opened(tmp_path, "v10") as before, opened(tmp_path, "v11") as raised:
+        assert (before.recover().level, raised.recover().level) == (KEY_INDEX_LEVEL, PARALLEL_PREPARE_LEVEL)
+        assert indexed(raised, [1, 2]) == by_user_key(before, [1, 2]) != []
 
 
 @pytest.mark.parametrize("name", [f"v{number}" for number in range(1, 10)])
