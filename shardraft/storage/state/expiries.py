@@ -13,9 +13,12 @@ the index of their shard.
 from __future__ import annotations
 
 import heapq
+import struct
 from bisect import bisect_right
 from collections.abc import Container, Iterator, Mapping, Sequence
-from itertools import groupby
+from itertools import compress, groupby, repeat
+from operator import add, itemgetter, not_
+from typing import Final
 
 from shardraft.errors import StorageError
 from shardraft.kv.commands import FIRST_EXPIRY, Expiry
@@ -24,6 +27,8 @@ from shardraft.storage.environment import Cursor, Database, Transaction
 from shardraft.storage.layout import EXPIRY_KEY, RENEWAL_MARK, SHARD_KEY, ExpiryIndex, decode_expiry_indexes
 from shardraft.storage.state.namespaces import KeyNamespace
 from shardraft.storage.state.runs import DELETED, Row
+
+_CHECKSUM: Final = struct.Struct("<I")
 
 
 class ExpiryIndexes:
@@ -95,8 +100,15 @@ def expiry_rows(index: int, expiries: Mapping[Expiry, bool]) -> list[Row]:
     An expiry that maps to True is added, with the checksum of its database key as the record. One that maps to False is
     deleted.
     """
-    db_keys = [(EXPIRY_KEY.pack(index, expires_ms) + key, is_new) for (expires_ms, key), is_new in expiries.items()]
-    return sorted((db_key, _checksum_of(db_key) if is_new else DELETED) for db_key, is_new in db_keys)
+    # A flush can have a row for each of its keys, so this avoids a step per row in Python.
+    heads = map(EXPIRY_KEY.pack, repeat(index), map(itemgetter(0), expiries))
+    db_keys = list(map(add, heads, map(itemgetter(1), expiries)))
+    added = sorted(compress(db_keys, expiries.values()))
+    rows = list(zip(added, map(_CHECKSUM.pack, map(crc32, added)), strict=True))
+    if len(added) < len(db_keys):
+        rows += zip(compress(db_keys, map(not_, expiries.values())), repeat(DELETED))
+        rows.sort(key=itemgetter(0))
+    return rows
 
 
 def _rows_after(cursor: Cursor, index: int, after: Expiry) -> Iterator[Expiry]:
@@ -121,4 +133,4 @@ def _check_row(db_key: bytes, checksum: bytes) -> None:
 
 
 def _checksum_of(db_key: bytes) -> bytes:
-    return crc32(db_key).to_bytes(4, "little")
+    return _CHECKSUM.pack(crc32(db_key))
