@@ -54,6 +54,13 @@ def test_begin_and_commit_share_an_entry(cluster, shards, expected):
     assert entries(cluster) - before == expected
 
 
+@pytest.mark.parametrize(("keys", "expected"), [(2, 3), (8, 3), (9, 4)])
+def test_only_a_small_part_at_the_coordinator_is_prepared_early(cluster, keys, expected):
+    before, own = entries(cluster), [cluster.key(1, b"%d" % number) for number in range(keys)]
+    assert cluster.transact(*map(put, own), put(cluster.b))().result.revisions
+    assert entries(cluster) - before == expected
+
+
 def test_begin_and_abort_share_an_entry(cluster):
     before = entries(cluster)
     reply = cluster.transact(put(cluster.a), put(cluster.b, condition=7))

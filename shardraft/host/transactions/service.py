@@ -107,14 +107,22 @@ class Transactions:
             self._tick(now_us)
         changed, self._changed = self._changed, {}
         voters: list[Voter] = []
+        served: list[TransactionLeader] = []
         for shard, leader in changed.items():
             is_paused = now_us < self._paused_until_us.get(shard, 0)
             if self._leader(shard, now_us) is not leader:
                 continue
+            had_time = not leader.voter.machine.time_slice.is_over
             if leader.propose(now_us, is_paused):
                 voters.append(leader.voter)
-            if not leader.reads.is_idle:
+            if leader.reads.is_idle:
+                continue
+            if had_time:
+                served.append(leader)
+            else:
                 self._mark_changed(leader)
+        for leader in served:  # The shards whose snapshot reads had to wait go first in the next turn.
+            self._mark_changed(leader)
         self._messenger.flush(now_us)
         self.deadline_us = 0 if self._messenger.inbox or self._changed else self._tick_us
         return voters

@@ -13,7 +13,6 @@ from shardraft.host.pending import Pending
 from shardraft.host.transactions.held_keys import HOLD_WAIT_US_MAX
 from shardraft.kv.commands import Batch, ranges_of
 from shardraft.kv.machine import ShardStateMachine
-from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN
 from shardraft.kv.ranges import GrowingKeys, RangeQuery, RangeUnion
 from shardraft.kv.transactions.apply import find_conflict
 from shardraft.kv.transactions.steps import Begin, Prepare
@@ -31,6 +30,8 @@ WAITING_BYTES_MAX: Final = 64 << 20
 """Limits of one shard's queue. Beyond them a request is refused as ``Overloaded``."""
 SNAPSHOT_READS_MAX: Final = 16
 """The most snapshot reads that one shard coordinates at a time. Each may collect ``page_bytes_max`` of values."""
+PREDICTED_KEYS_MAX: Final = 8
+"""The most keys of a part whose conditions the leader checks before it proposes the part."""
 PLACEHOLDER_US: Final = 500_000
 """How long no new hold is granted on the keys of a request that was refused behind a slow transaction."""
 
@@ -272,7 +273,7 @@ class WaitQueue:
 
     def will_take_hold(self, waiter: Waiter) -> bool:
         """Returns whether a cheap check shows that a selected waiter's conditions hold in the applied state."""
-        if not waiter.takes_hold or waiter.ranges or len(waiter.part.keys) >= PREFETCH_OPERATIONS_MIN:
+        if not waiter.takes_hold or waiter.ranges or not self._may_predict(waiter):
             return False
         return find_conflict(self._machine, waiter.part) is None
 
@@ -282,5 +283,8 @@ class WaitQueue:
         On a hot key, most waiters have stale conditions. Predicting that lets them all fail in one entry, instead of
         one commit each.
         """
-        is_cheap = len(waiter.part.keys) < PREFETCH_OPERATIONS_MIN
-        return waiter.has_waited and is_cheap and find_conflict(self._machine, waiter.part) is not None
+        return waiter.has_waited and self._may_predict(waiter) and find_conflict(self._machine, waiter.part) is not None
+
+    def _may_predict(self, waiter: Waiter) -> bool:
+        """Returns whether the waiter's conditions may be read now. Skipping a prediction only costs entries."""
+        return len(waiter.part.keys) <= PREDICTED_KEYS_MAX and not self._machine.time_slice.is_over
