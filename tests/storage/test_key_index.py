@@ -71,7 +71,7 @@ class IndexedHost(WalkedHost):
 
     def settle(self):
         self.flush()
-        while self.store.merge_when_idle():
+        while self.store.merge_when_idle() or self.store.state.scrub():
             pass
 
     def fill(self, count, name=b"key-%06d"):

@@ -142,6 +142,10 @@ async def count(transaction: Transaction) -> int:
 
 
 async def ranges(transaction: Transaction, names: BucketTransaction[str], numbers: Bucket[int]) -> None:
+    assert_type(await transaction.add("key", 2), int)
+    assert_type(await transaction.count(prefix="prefix/"), int)
+    assert_type(await names.add("key", 2), int)
+    assert_type(await names.count(prefix="prefix/"), int)
     assert_type(await transaction.scan(prefix="prefix/", limit=1, reverse=True), list[tuple[bytes, bytes]])
     assert_type([pair async for pair in transaction.scan(start="a", end="b")], list[tuple[bytes, bytes]])
     assert_type(transaction.bucket(numbers), BucketTransaction[int])

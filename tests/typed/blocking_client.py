@@ -143,6 +143,10 @@ def count(transaction: Transaction) -> int:
 
 
 def ranges(transaction: Transaction, names: BucketTransaction[str], numbers: Bucket[int]) -> None:
+    assert_type(transaction.add("key", 2), int)
+    assert_type(transaction.count(prefix="prefix/"), int)
+    assert_type(names.add("key", 2), int)
+    assert_type(names.count(prefix="prefix/"), int)
     assert_type(transaction.scan(prefix="prefix/", limit=1, reverse=True), list[tuple[bytes, bytes]])
     assert_type(transaction.bucket(numbers), BucketTransaction[int])
     assert_type(names.scan(limit=1), list[tuple[str, str]])
