@@ -85,6 +85,18 @@ def test_a_router_leaves_a_revoked_host_that_keeps_serving(host, tmp_path, caplo
         anyio.run(stay_idle, backend=face)
 
 
+def test_a_blocking_router_that_only_watches_leaves_a_revoked_host(host, tmp_path, caplog, monkeypatch):
+    # The check must not depend on the polls of the send queues, which need traffic.
+    monkeypatch.setattr("shardraft_router.runtime.driver.UNPOLLED_BYTES_MAX", 1 << 30)
+    copy = Authority(shutil.copytree(host.ca.folder, tmp_path / "ca"))
+    with (
+        blocking.open_router(host.endpoint, certificates=copy.folder / "ops", timeout_seconds=60) as router,
+        router.watch(b"ready"),
+    ):
+        copy.revoke([copy.current_serial("host-1")])
+        eventually(lambda: "host/1 is revoked" in caplog.text)
+
+
 def test_a_gateway_reports_a_vanished_list_itself_and_through_its_host(host):
     def reasons():
         return [each["reason"] for each in json.loads(host.https(host.admin, "GET", "/v1/health")[1])["findings"]]

@@ -396,7 +396,7 @@ class BlockingDriver(Driver):
         now = self._driven_us = now_us()
         if now >= self._queues_due_us:
             self._poll_queues(now)
-            self._poll_certificates(now)
+        self._poll_certificates(now)
         if now >= self.core.next_deadline_us:
             # Other threads may have delayed this thread. Read the replies first, so that no host is wrongly considered
             # unresponsive.
