@@ -218,11 +218,19 @@ class PeerLink:
         hello = self._link_context.connections.introduce(self._link_context.make_hello(), self._host)
         return attrs.evolve(hello, is_probe=self._is_address_taken)
 
+    def _has_reached_another_host(self) -> bool:
+        """Returns whether another host, or this host itself, had the peer's address in the last attempt."""
+        if self._answered:
+            return self._is_address_taken
+        # A host rejects its own hello, and a rejection does not name its sender.
+        return str(self._dialer.endpoint) == self._link_context.make_hello().endpoint
+
     def _record(self, log_event: TransportLogEvent) -> None:
         self._link_context.telemetry.record_transport(log_event)
         if isinstance(log_event, ConnectFailed | ConnectionRefused):
             error = f"{log_event.remote}: {log_event.text}"
-            self._link_context.peer_statuses[self._host] = PeerStatus(self._host, _is_from_peer(log_event), error)
+            is_running = _is_from_peer(log_event) and not self._has_reached_another_host()
+            self._link_context.peer_statuses[self._host] = PeerStatus(self._host, is_running, error)
         # After the peer has accepted the hello, STALE_DISK comes from ``check_peer``. It then refers to the peer's
         # disk, and is no reason for this host to stop.
         if isinstance(log_event, ConnectionRefused) and log_event.code is ErrorCode.STALE_DISK and not self._answered:

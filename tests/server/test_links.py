@@ -158,6 +158,28 @@ async def test_an_address_that_another_host_has_taken_is_only_probed_until_the_p
     assert probes == [False, True, True, False]
 
 
+DENIAL = HelloReply(error=HelloRefused(ErrorCode.PERMISSION_DENIED, "no"))
+
+
+@pytest.mark.parametrize(
+    ("reply", "is_own_address", "is_running"),
+    [(DENIAL, False, True), (HelloReply(host=3), False, False), (DENIAL, True, False)],
+    ids=["the peer", "another host", "this host"],
+)
+async def test_only_an_answer_of_the_peer_shows_that_it_is_running(reply, is_own_address, is_running) -> None:
+    [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    inbox, endpoint = Inbox(100), Endpoint(*listener.socket.getsockname())
+    hello = Hello(role=Role.PEER, host=1, endpoint=str(endpoint) if is_own_address else "")
+    context = attrs.evolve(link_context(inbox, Network()), make_hello=lambda: hello)
+    async with listener, trio.open_nursery() as nursery:
+        nursery.start_soon(PeerLink(PEER, endpoint, context, lambda _: None)._dialer.run_once)
+        async with await listener.accept() as theirs:
+            await theirs.receive_some()
+            await theirs.send_all(encode_hello_reply(reply))
+    inbox.close()
+    assert context.peer_statuses[PEER].is_running is is_running
+
+
 async def test_a_link_stays_open_while_the_peer_sends_keepalives(linked: Linked) -> None:
     theirs = await linked.accepted()
     connection = linked.network.peers[PEER]
