@@ -17,6 +17,7 @@ import click
 from shardraft.admin.procedure import Progress
 from shardraft.cli.common import (
     Target,
+    administrative_router,
     json_of,
     json_option,
     print_done,
@@ -30,7 +31,6 @@ from shardraft.cli.terminal import logged_progress
 from shardraft.errors import ShardraftError, StorageError
 from shardraft.reporting import counted, size_in_words
 from shardraft.storage.backup_file import Backup, BackupFile, read_backup
-from shardraft_router.blocking import open_router
 
 _STANDARD_STREAM: Final = Path("-")
 _STALENESS: Final = {
@@ -137,7 +137,7 @@ def backup_command(
 
 
 def _back_up(path: Path, target: Target, *, stale: bool, sink: type[BackupFile] = BackupFile) -> Backup:
-    with open_router(target.endpoints, timeout_seconds=target.timeout_seconds) as router, ExitStack() as bar:
+    with administrative_router(target) as router, ExitStack() as bar:
         advance = bar.enter_context(logged_progress("copying", None))
 
         def show(event: Progress) -> None:

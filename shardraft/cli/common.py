@@ -215,6 +215,17 @@ def blocking_router(target: Target) -> AbstractContextManager[blocking.Router]:
     return closing_and_explaining(router, target.timeout_seconds)
 
 
+def administrative_router(target: Target) -> blocking.Router:
+    """Open a blocking router to ``target`` that may use the connections that hosts reserve for commands."""
+    from shardraft.wire.hello import Purpose
+    from shardraft_router.blocking import open_router
+
+    router = open_router(target.endpoints, timeout_seconds=target.timeout_seconds)
+    driver, _ = router._find()
+    driver.purpose = Purpose.COMMAND
+    return router
+
+
 def bytes_of(text: str, *, is_base64: bool) -> bytes:
     """Return the bytes of a key or value from the command line: exactly as typed in any locale, or base64-decoded."""
     if not is_base64:

@@ -13,14 +13,13 @@ from shardraft.admin.contact import contact_of
 from shardraft.admin.procedure import Progress, listed
 from shardraft.admin.recover import RecoveryPlan, ShardRecovery
 from shardraft.cli.backup import checked_backup, taken_at
-from shardraft.cli.common import json_option, target_of, target_options
+from shardraft.cli.common import administrative_router, json_option, target_of, target_options
 from shardraft.cli.operating import Done, Report
 from shardraft.cli.paths import UserPath
 from shardraft.cli.terminal import progress
 from shardraft.errors import ShardraftError
 from shardraft.storage.backup_file import Backup
 from shardraft.types import NO_HOST, HostId, ShardId
-from shardraft_router.blocking import open_router
 
 
 def host_ids(text: str) -> tuple[HostId, ...]:
@@ -77,7 +76,7 @@ def recover_command(
     named = [host for hosts in lost for host in hosts]
     backup = None if path is None else checked_backup(path)
     try:
-        with open_router(target.endpoints, timeout_seconds=timeout_seconds) as router, ExitStack() as bar:
+        with administrative_router(target) as router, ExitStack() as bar:
             show = _Printer(report, backup, bar).show
             plan = router.admin.recover(named, backup=backup, allow_empty=allow_empty, repair=repair, on_progress=show)
             is_proposal = not named and plan.shards and plan.unreachable_hosts

@@ -42,3 +42,12 @@ def test_an_administrator_lists_the_busiest_client_of_a_full_host(tls, capsys, m
         assert any(each["received_bytes"] > 100_000 for each in listed["clients"])
         assert run(command) == 0
         assert "requests/s" in capsys.readouterr().out
+
+
+def test_backup_and_recover_connect_although_programs_have_taken_their_share_of_the_reserve(tmp_path):
+    limits = {"connections_max": 2, "reserved_connections_max": 4}
+    with cluster(hosts=1, config={"limits": limits}) as running, ExitStack() as stack:
+        for _ in range(4):
+            stack.enter_context(open_router(running.endpoint)).admin.addresses()
+        assert run(["recover", "--endpoint", running.endpoint]) == 0
+        assert run(["backup", str(tmp_path / "backup"), "--endpoint", running.endpoint]) == 0
