@@ -7,6 +7,7 @@ import signal
 import socket
 import sys
 import threading
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
 @click.option("--socket", "inherited", type=int, hidden=True, help="Serve on this descriptor until the input ends.")
 @click.option("--founding-id", default="", hidden=True, help="The founding id of the --near process, in hex.")
 @click.option("--member", "members", multiple=True, hidden=True, help="An address in the options of --near.")
+@click.option("--saved-lists", default="", hidden=True, help="The revocation lists that --near has saved.")
 @target_options
 def gateway_command(
     http: Endpoint,
@@ -57,6 +59,7 @@ def gateway_command(
     log_format: str,
     inherited: int | None,
     founding_id: str,
+    saved_lists: str,
     endpoints: tuple[str, ...],
     timeout_seconds: float,
 ) -> int:
@@ -101,6 +104,8 @@ def gateway_command(
     )
     if gateway.tunnel is not None:
         gateway.tunnel.add_configured(members)
+    if saved_lists and gateway.policy.credentials is not None:
+        gateway.policy.credentials.revocations.restore(Path(saved_lists))
     if founding_id:
         pin_founding(gateway.router, str(near), bytes.fromhex(founding_id))
     return _run(gateway, listener)

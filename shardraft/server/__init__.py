@@ -45,6 +45,7 @@ The network:
 - ``placement``: sends the placement coordinator's requests.
 - ``audit``: logs who requests administrative changes and backups.
 - ``certificates``: checks and reloads the process's certificates.
+- ``saved_lists``: keeps revocation lists across restarts.
 
 Logging:
 

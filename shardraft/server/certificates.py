@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 from shardraft.errors import InvalidArgument
 from shardraft.requests.revocation_gauges import OF_GATEWAY
 from shardraft.server.options import ServerOptions
+from shardraft.server.saved_lists import GATEWAY_LISTS, OWN_LISTS, SavedLists
 from shardraft.server.telemetry import Telemetry
 from shardraft.tls.credentials import WARNING_REPEATS_SECONDS, Credentials, date_of, joined_warnings
 
@@ -45,7 +47,11 @@ class CertificateWatch:
         telemetry: Telemetry,
         gateway: Credentials | None,
         on_new_lists: Callable[[], None],
+        data_dir: Path,
     ) -> None:
+        self._saved = [SavedLists(credentials.revocations, data_dir / OWN_LISTS)]
+        if gateway is not None:
+            self._saved.append(SavedLists(gateway.revocations, data_dir / GATEWAY_LISTS))
         self._on_new_lists = on_new_lists
         self._gateway = gateway
         self._lists: object = None
@@ -77,7 +83,7 @@ class CertificateWatch:
             name, ends = str(certificate.principal), date_of(certificate.ends)
             self._telemetry.log("certificates-loaded", name=name, ends=ends, trusted_cas=len(credentials.trusted))
         self._apply_new_lists()
-        own = credentials.warning(self._defect)
+        own = joined_warnings(credentials.warning(self._defect), *(each.fault for each in self._saved))
         gauges = credentials.gauges() | {"certificate_warning": int(bool(own)), "plain_connections": plain_connections}
         of_gateway = ""
         if self._gateway is not None:
@@ -90,6 +96,10 @@ class CertificateWatch:
             self._telemetry.warn("certificate-warning", reason=warning)
         self.warning = warning
         return gauges
+
+    def save_lists(self) -> None:
+        for each in self._saved:
+            each.poll()
 
     def _apply_new_lists(self) -> None:
         revocations = self._credentials.revocations

@@ -18,6 +18,7 @@ import trio
 from shardraft.errors import StorageError
 from shardraft.platform.processes import child_environment
 from shardraft.server.options import ServerOptions
+from shardraft.server.saved_lists import GATEWAY_LISTS
 from shardraft.shards.founding import UPGRADED
 from shardraft.storage.identity import has_identity
 from shardraft.storage.identity_record import read_record
@@ -74,6 +75,7 @@ def gateway_arguments(options: ServerOptions) -> list[str]:
     arguments += [f"--founding-id={_stored_founding_id(options.data_dir).hex()}"]
     if options.dialing is not None:
         arguments += ["--certificates", str(options.http_certificates)]
+        arguments += [f"--saved-lists={options.data_dir.resolve() / GATEWAY_LISTS}"]
         arguments += ["--tls", "allow" if options.takes_plain else "require"]
     return arguments + [f"--http-allow-host={name}" for name in (options.address.host, *options.http_allowed_hosts)]
 

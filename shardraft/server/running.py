@@ -126,7 +126,9 @@ class Running:
 
     def _watch_certificates(self) -> CertificateWatch | None:
         own, gateway = self._options.credentials, self._options.http_credentials
-        return None if own is None else CertificateWatch(own, self._telemetry, gateway, self._listener.end_outdated)
+        if own is None:
+            return None
+        return CertificateWatch(own, self._telemetry, gateway, self._listener.end_outdated, self._store.pinned_path)
 
     def _make_connections(self, recovered: Recovered) -> None:
         options, config = self._options, self._options.config
@@ -338,6 +340,8 @@ class Running:
                 gauges = self._certificates.poll(self._listener.plain_connections)
                 self._host.outbox.counters.tls_gauges = gauges | {"tls_required": int(not self._options.takes_plain)}
                 self._host.reporter.certificate_warning = self._certificates.warning
+                if not self._guard.is_pending:  # Until then, a rejoin may replace the data directory.
+                    self._certificates.save_lists()
             self._measure_process(meter)
             self._record_clocks()
             self._connections.clients.poll(now_us())

@@ -45,6 +45,7 @@ class RevocationList:
     scope: bytes
     """The encoded distribution point, if any. Lists with different scopes may cover different certificates."""
     serials: frozenset[int]
+    pem: bytes = attrs.field(repr=False, eq=False)
 
     def revokes(self, member: ChainMember) -> bool:
         return int(member.serial, 16) in self.serials and is_issued_by(member, self.authority)
@@ -83,6 +84,7 @@ def verify_list(crl: x509.CertificateRevocationList, authorities: Sequence[Chain
             None if crl.next_update_utc is None else int(crl.next_update_utc.timestamp()),
             _scope_of(crl),
             frozenset(entry.serial_number for entry in crl),
+            crl.public_bytes(Encoding.PEM),
         )
     except InvalidArgument:
         raise

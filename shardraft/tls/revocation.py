@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -52,6 +53,24 @@ class Revocations:
             problem = "" if is_absent else str(error.strerror)
         self._authorities = authorities
         self.fault = problem and f"the revocation list {self._path} cannot be used: {problem}"
+
+    def restore(self, path: Path) -> None:
+        """Adopt the newer lists among those that an earlier run has saved, if any. Raises ``InvalidArgument``."""
+        if not os.path.exists(path):
+            return
+        from shardraft.tls.crl_format import decode_lists, verify_list
+
+        try:
+            decoded = decode_lists(path.read_bytes())
+        except (OSError, InvalidArgument):
+            remedy = f"check that {self._path} is the newest list, and delete the copy"
+            raise InvalidArgument(f"the copy {os.path.realpath(path)} is damaged or unreadable: {remedy}") from None
+        for crl in decoded:
+            with suppress(InvalidArgument):  # The list's CA is no longer trusted.
+                saved = verify_list(crl, self._authorities)
+                held = self.lists.get(saved.authority_id)
+                if held is None or held.is_older_than(saved):
+                    self.lists = {**self.lists, saved.authority_id: saved}
 
     def why_revoked(self, chain: Sequence[ChainMember]) -> str:
         """Return a predicate for the first certificate of ``chain`` if it or an issuer is revoked, or else ""."""

@@ -69,8 +69,8 @@ class TappedHost:
         command += ["--peer", f"1={self.endpoint}", "--advertise", self.endpoint, f"--data-dir={folder / 'data'}"]
         command += ["--certificates", str(self.ca.issue("host-1", "host", host=1))]
         command += ["--http-certificates", str(self.ca.issue("gateway", "write", serves=[LOOPBACK]))]
-        process = subprocess.Popen([*SHARDRAFT, *command], stderr=stack.enter_context(self.log.open("wb")))
-        stack.callback(stack.enter_context(process).terminate)
+        self.process = subprocess.Popen([*SHARDRAFT, *command], stderr=stack.enter_context(self.log.open("wb")))
+        stack.callback(stack.enter_context(self.process).terminate)
         with blocking.open_router(self.endpoint, certificates=self.admin, timeout_seconds=60) as router:
             router.put(b"ready", b"")
 

@@ -4,6 +4,7 @@ import json
 import shutil
 import socket
 import ssl
+import subprocess
 from contextlib import ExitStack, suppress
 
 import anyio
@@ -91,7 +92,7 @@ def test_a_blocking_router_that_only_watches_leaves_a_revoked_host(host, tmp_pat
     copy = Authority(shutil.copytree(host.ca.folder, tmp_path / "ca"))
     with (
         blocking.open_router(host.endpoint, certificates=copy.folder / "ops", timeout_seconds=60) as router,
-        router.watch(b"ready"),
+        router.watch(prefix=b"ready"),
     ):
         copy.revoke([copy.current_serial("host-1")])
         eventually(lambda: "host/1 is revoked" in caplog.text)
@@ -131,3 +132,22 @@ def test_changes_backups_and_refusals_are_logged_with_the_name_and_no_value(host
         'compact details="shard 2"',
     ]
     assert not lines_with(host, "confidential")
+
+
+def test_a_host_and_its_gateway_readmit_nobody_after_a_restart_without_the_list(tmp_path):
+    with ExitStack() as stack:
+        host = TappedHost(tmp_path, stack)
+        leaked = host.ca.issue("leaked", "read")
+        host.ca.revoke([host.ca.current_serial("leaked")])
+        eventually(lambda: len(list(tmp_path.glob("data/*.crl"))) == 2)
+        for path in host.ca.folder.glob("*/ca.crl"):
+            path.unlink()
+        host.process.terminate()
+        host.process.wait()
+        restarted = subprocess.Popen(host.process.args, stderr=stack.enter_context(host.log.open("wb")))
+        stack.callback(stack.enter_context(restarted).terminate)
+        eventually(lambda: lines_with(host, "certificate-warning", "is missing from"))
+        with blocking.open_router(host.endpoint, certificates=leaked) as router:
+            eventually(lambda: is_refused_as_revoked(router))
+        assert host.https(leaked, "GET", "/v1/kv/ready")[0] == 403
+        assert host.https(host.admin, "GET", "/v1/kv/ready")[0] == 200

@@ -18,8 +18,9 @@ from shardraft.admin.certificate_health import CallerCertificate
 from shardraft.admin.health import health_of
 from shardraft.admin.view import view_of
 from shardraft.cli.main import run
-from shardraft.errors import InvalidArgument, ProtocolError
+from shardraft.errors import InvalidArgument, ProtocolError, StorageError
 from shardraft.requests.revocation_gauges import version_gauges
+from shardraft.server.saved_lists import SavedLists
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.revocation import LIST_FILE_BYTES_MAX
@@ -27,6 +28,7 @@ from shardraft.tls.session import TlsSession
 from shardraft.tunnel.https import HttpsSession
 from shardraft.types import Endpoint
 from tests.admin.test_health import cluster
+from tests.eventually import eventually
 from tests.tls.test_handshakes import both_say, connect, pair
 
 NOW = datetime.now(UTC)
@@ -128,6 +130,28 @@ def test_a_list_refuses_new_connections_and_outdates_open_ones(host, leaked, inn
     assert "is revoked (serial number 07)" in standing.why_outdated()
     both_say("is revoked", connect(host, leaked))
     assert (connect(host, innocent), unaffected.why_outdated(), host.warning()) == (("", ""), "", "")
+
+
+@pytest.mark.parametrize(("found", "number"), [(4, 5), (5, 5), (6, 6)])
+def test_a_start_uses_the_newer_of_the_saved_list_and_the_file_and_ignores_former_cas(host, tmp_path, found, number):
+    (tmp_path / "saved").write_bytes(Outside("former").crl(1) + LIST)
+    load(host, MIDDLE.crl(LEAKED, number=found))
+    SavedLists(host.revocations, tmp_path / "saved")
+    assert [each.number for each in host.revocations.lists.values()] == [number]
+    assert ("an older one" in host.warning()) is (found < number)
+
+
+def test_a_failed_save_is_reported_and_repeated_and_a_damaged_copy_refuses_a_start(host, tmp_path):
+    path = tmp_path / "data" / "saved"
+    saved = SavedLists(host.revocations, path)
+    load(host, LIST)
+    eventually(lambda: saved.poll() or "cannot be written" in saved.fault)
+    path.parent.mkdir()
+    eventually(lambda: saved.poll() or not saved.fault)
+    assert path.read_bytes() == LIST
+    path.write_bytes(LIST[:-30])
+    with pytest.raises(StorageError, match="delete"):
+        SavedLists(host.revocations, path)
 
 
 def test_revoking_an_intermediate_ca_revokes_its_certificates(host, leaked, innocent):

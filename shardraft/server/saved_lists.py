@@ -1,0 +1,46 @@
+"""Copies revocation lists into the data directory, so that a restart without ca.crl readmits nobody."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+from typing import Final
+
+from shardraft.errors import InvalidArgument, StorageError
+from shardraft.storage.directory import replace_file
+from shardraft.tls.revocation import Revocations
+
+OWN_LISTS: Final = "revoked.crl"
+GATEWAY_LISTS: Final = "gateway-revoked.crl"
+
+
+class SavedLists:
+    """Adds the lists in ``path`` to ``revocations``, and saves later changes. Raises ``StorageError``."""
+
+    def __init__(self, revocations: Revocations, path: Path) -> None:
+        self.fault = ""
+        """Why the last write failed, or "". The next ``poll`` tries again."""
+        self._revocations = revocations
+        self._path = path
+        self._saved: object = None
+        self._writer: threading.Thread | None = None
+        try:
+            revocations.restore(path)
+        except InvalidArgument as error:
+            raise StorageError(str(error)) from None
+
+    def poll(self) -> None:
+        """Save the lists if they have changed. A thread writes them, because a sync would block the main loop."""
+        lists = self._revocations.lists
+        if lists and lists is not self._saved and not (self._writer and self._writer.is_alive()):
+            self._writer = threading.Thread(target=self._write, name="list-writer", daemon=True)
+            self._writer.start()
+
+    def _write(self) -> None:
+        lists = self._revocations.lists
+        try:
+            replace_file(self._path, b"".join(each.pem for each in lists.values()))
+        except OSError as error:
+            self.fault = f"{self._path.name} cannot be written in the data directory ({error.strerror})"
+        else:
+            self._saved, self.fault = lists, ""
