@@ -360,7 +360,7 @@ def _copy_error(error: ShardraftError) -> ShardraftError:
 class ReadGroup(Group):
     """A read of many user ``keys``, divided into parts by shard. If any part fails, the group fails."""
 
-    __slots__ = ("_revisions", "_values", "as_of_us", "consistency", "contended", "keys")
+    __slots__ = ("_revisions", "_values", "as_of_us", "consistency", "contended", "is_torn", "keys")
 
     def __init__(self, keys: Sequence[bytes], consistency: Freshness, deadline_us: int) -> None:
         super().__init__(deadline_us)
@@ -370,6 +370,8 @@ class ReadGroup(Group):
         """The earliest ``as_of_us`` of any reply: the result includes every write acknowledged before this time."""
         self.contended = False
         """Whether any reply reported that transactions are queued for its keys (``ReadReply.contended``)."""
+        self.is_torn = False
+        """Whether a part took several replies, and its shard applied entries between them."""
         self._values: list[bytes | None] = [None] * len(keys)
         self._revisions: list[tuple[Sequence[int], Sequence[int]]] = []
 

@@ -356,8 +356,9 @@ class ReadLane:
                 if isinstance(call.group, ReadGroup):
                     call.group.as_of_us = min(call.group.as_of_us, _as_of_us(age_us, now_us))
                     call.group.contended |= reply.contended
+                    call.group.is_torn |= count < len(call.keys) and call.applied_index != reply.applied_index
+                call.applied_index = reply.applied_index
                 if len(found) == count:
-                    call.applied_index = reply.applied_index
                     if call.wants_ttl and reply.ttls_ms:
                         call.ttl_ms = reply.ttls_ms[begin]
                     call.tier = reply.tier

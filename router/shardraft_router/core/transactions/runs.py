@@ -300,7 +300,7 @@ class TransactionRun:
                 raise level.error
         epoch, needs_snapshot = self._shard_map.epoch, self._needs_snapshot(absent)
         if not needs_snapshot:
-            yield from self._read_again(absent)
+            yield from self._read_again(absent, at_one_moment=True)
             # If a shard split meanwhile, the absent keys may have been read from two shards at different moments.
             needs_snapshot = self._shard_map.epoch != epoch and self._needs_snapshot(absent)
         if needs_snapshot and not self._lost_key:
@@ -354,12 +354,14 @@ class TransactionRun:
     def _has_snapshots(self) -> bool:
         return self._shared.core.level_in_use(TRANSACTIONS_LEVEL, self._clock())
 
-    def _read_again(self, keys: Sequence[bytes]) -> Steps:
+    def _read_again(self, keys: Sequence[bytes], at_one_moment: bool = False) -> Steps:
         if keys and not self._lost_key:
             group = self._shared.core.read_many(keys, Consistency.LINEARIZABLE, self.deadline_us)
             yield group
             if group.error is not None:
                 raise group.error
+            if at_one_moment and group.is_torn:
+                self._lost_key = keys[0]
             self._compare(keys, group.revisions())
 
     def _compare(self, keys: Sequence[bytes], revisions: Sequence[int]) -> None:
