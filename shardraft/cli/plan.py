@@ -19,6 +19,7 @@ from shardraft.placement.planner import describe, plan
 from shardraft.placement.reshaping import dominant_shard, reshape_advice, surplus_advice, surplus_hosts
 from shardraft.placement.state import ClusterState, state_of
 from shardraft.reporting import size_in_words
+from shardraft.requests.admin import named
 
 if TYPE_CHECKING:
     from shardraft_router import Router
@@ -69,13 +70,23 @@ def plan_command(on: bool | None, as_json: bool, endpoints: tuple[str, ...], tim
         lines.append(f"reshaping is on: shards are split at {size_in_words(state.config.split_bytes)}, or for load")
     elif advice := reshape_advice(state):
         lines.append(advice)
-    if advice := surplus_advice(state):
-        lines.append(advice)
+    lines += [line for line in (describe_busy_hosts(state), surplus_advice(state)) if line]
     if not can_heal:
         lines.append(
             "this cluster cannot heal: that needs three voters per shard and a spare host (shardraft host --join)"
         )
     print_coloured("\n".join(lines), _STYLES)
+
+
+def describe_busy_hosts(state: ClusterState) -> str:
+    """Return a line that names the hosts with a high busy share, or "". No step names one that cannot be relieved."""
+    busy = [host for host in state.hosts if state.has_high_busy_share(host)]
+    if not busy:
+        return ""
+    return (
+        f"the busy share of {named('host', busy)} is at least {state.config.busy_percent} %: "
+        "see `shardraft hosts` and `shardraft clients`"
+    )
 
 
 def _splits_as_json(state: ClusterState) -> dict[str, object]:

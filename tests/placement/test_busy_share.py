@@ -3,6 +3,7 @@
 import attrs
 import pytest
 
+from shardraft.cli.plan import describe_busy_hosts
 from shardraft.config import PlannerConfig
 from shardraft.host.control.busy_time import SAMPLES_PER_WINDOW_MAX, BusyTime, LoopUsage
 from shardraft.placement.reshaping import surplus_advice
@@ -93,3 +94,9 @@ def test_a_long_window_is_covered_by_a_limited_number_of_samples():
     for now_us in range(100 * SAMPLES_PER_WINDOW_MAX):
         meter.record(LoopUsage(now_us, now_us, now_us, 0))
     assert (meter.sustained_percent(), len(meter._samples)) == (100, 3 * SAMPLES_PER_WINDOW_MAX + 1)
+
+
+def test_the_plan_names_busy_hosts():
+    shares = {1: {"busy_percent": 95}, 2: {"busy_percent": 59}}
+    assert describe_busy_hosts(cluster(3, "123", shares)).startswith("the busy share of host 1 is at least 60 %")
+    assert describe_busy_hosts(cluster(3, "123")) == ""
