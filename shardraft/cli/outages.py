@@ -36,6 +36,8 @@ def why_unavailable(view: ClusterView) -> str:
         return view.address_problem
     unreachable = ", ".join(map(str, view.unreachable))
     if not view.processes:
+        if "has its limit of" in unreachable:
+            return f"no host can be reached ({unreachable}): close other clients, or raise connections_max"
         if any(
             cause in unreachable for cause in ("certificate", "answered HTTP 4", "HTTPS to")
         ):  # These errors show that a server did respond, so do not suggest starting a cluster.

@@ -96,3 +96,10 @@ def test_a_peer_that_cannot_be_dialed_counts_as_running_while_it_sends():
     reporter.outbound[leader] = PeerStatus(leader, False, "refused")
     until_us = reporter.heard_us[leader] + PEER_SILENCE_US_MAX
     assert [reporter.peer_statuses(at_us)[0].is_running for at_us in (until_us, until_us + 1)] == [True, False]
+
+
+def test_a_host_at_its_connection_limit_is_not_reported_as_stopped():
+    full = Unreachable(1, "h:1", "this host has its limit of 12 connections")
+    said = why_unavailable(view_of([], None, [full]))
+    assert "connections_max" in said
+    assert "shardraft dev" not in said
