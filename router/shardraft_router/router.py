@@ -593,7 +593,7 @@ class Router:
         lock = encode_key(lock, "lock")
         dispatcher = self._dispatcher
         deadline_us = dispatcher.begin(timeout_seconds) or await self._driver.wait_for_slot(timeout_seconds)
-        call = self._core.locks.queue(lock, deadline_us)
+        call = self._core.locks.queue(lock, deadline_us, verify_first=True)
         await dispatcher.wait(call)
         if call.error is not None:
             raise call.error

@@ -8,11 +8,12 @@ from shardraft.config import HostConfig, Limits
 from shardraft.errors import InvalidArgument, LockHeld
 from shardraft.host import lock_queues
 from shardraft.requests import LockRequest, ScanRequest
-from shardraft.requests.locks import HOLDER_NAME_BYTES_MAX
+from shardraft.requests.locks import CLAIM_ID_BYTES, HOLDER_NAME_BYTES_MAX
 from shardraft.sim.network import LinkQuality
 from shardraft.sim.workloads.locks import refuse_lock_requests
 from shardraft.types import NEVER_US
 from shardraft_router.core import RouterLimits
+from shardraft_router.core.locks.claims import Locks
 from tests.sim.cluster import Cluster
 from tests.sim.test_watches import requests_to
 
@@ -168,3 +169,38 @@ def test_clients_scan_the_queue_when_the_index_is_full(monkeypatch):
     release(cluster, holder)
     cluster.run_until(lambda: served == claims)
     assert {type(each) for each in requests} == {LockRequest, ScanRequest}
+
+
+@pytest.mark.replaces_code
+@pytest.mark.parametrize("change", ["new claims", "withdrawal", "none"])
+def test_a_queue_that_changes_between_pages_does_not_begin_with_a_waiter(change, monkeypatch):
+    cluster = started()
+    owner, observer = cluster.client(), cluster.world.add_client(RouterLimits(page_entries_max=1))
+
+    def join(digit):
+        """Queue a claim whose key sorts by ``digit``."""
+        monkeypatch.setattr(Locks, "fresh_key", lambda locks, lock: locks._prefix(lock) + digit * CLAIM_ID_BYTES)
+        made = claim(owner)
+        cluster.run_until(lambda: made.fencing)
+        return made
+
+    holder, waiter = join(b"8"), join(b"5")
+    expected = [holder, waiter, join(b"9")] if change != "new claims" else []
+    submit_page, pages = observer.core.submit_page, []
+    monkeypatch.setattr(observer.core, "submit_page", pages.append)
+    call = observer.core.locks.queue(b"lock", observer.clock.now_us() + 10**7, verify_first=True)
+    observer.pump()
+    cluster.run_until(lambda: pages)
+    submit_page(pages.pop())
+    observer.pump()
+    cluster.run_until(lambda: pages)
+    if change != "none":
+        expected = expected[2:] or [join(b"1"), join(b"9")]
+        for each in (waiter, holder):
+            release(cluster, each)
+            cluster.run_until(lambda each=each: each.is_released)
+    monkeypatch.undo()
+    submit_page(pages.pop())
+    observer.pump()
+    cluster.wait(call)
+    assert [each.fencing for each in call.contenders] == [each.fencing for each in expected]

@@ -61,11 +61,12 @@ class QueueCall(Call):
     It includes every claim that was queued before the read began and is still queued.
     """
 
-    __slots__ = ("contenders", "revision")
+    __slots__ = ("contenders", "pages", "revision")
 
     def __init__(self, deadline_us: int) -> None:
         super().__init__(deadline_us)
         self.contenders: list[Contender] = []
+        self.pages = 0
         self.revision: Revision = 0
         """The shard's revision when the first page was read."""
 
@@ -118,19 +119,24 @@ class Locks:
             raise InvalidArgument(f"the name of a lock has at most {bytes_max} bytes, with the braces of its tag")
         return tagged
 
-    def queue(self, lock: Given, deadline_us: int, expected_holder: Revision = 0) -> QueueCall:
+    def queue(
+        self, lock: Given, deadline_us: int, expected_holder: Revision = 0, verify_first: bool = False
+    ) -> QueueCall:
         """Read the queue of ``lock``, linearizably.
 
         ``expected_holder`` is a fencing number, or 0. If the leader confirms that the claim with this number holds the
         lock, the queue is not scanned, and the result is only that claim, without its name. The claim may have ended
         since, so the caller must make its writes conditional on the claim's revision.
+
+        With ``verify_first``, the first contender held the lock at some time during the call. A caller that only checks
+        the position of an existing claim does not need this.
         """
         call = QueueCall(deadline_us)
-        self.tasks.spawn(self._read_queue(self.tagged(lock), call, expected_holder))
+        self.tasks.spawn(self._read_queue(self.tagged(lock), call, expected_holder, verify_first))
         self._queries[call] = None
         return call
 
-    def _read_queue(self, lock: bytes, call: QueueCall, expected_holder: Revision) -> Steps:
+    def _read_queue(self, lock: bytes, call: QueueCall, expected_holder: Revision, verify_first: bool) -> Steps:
         if self.core.shard_map is None:
             known = self.core.await_map(call.deadline_us)
             yield known
@@ -139,9 +145,30 @@ class Locks:
             yield from self._confirm_holder(lock, call, expected_holder)
         if call.error is None and not call.contenders:
             yield from self._read_pages(self._prefix(lock), call)
-        call.contenders.sort(key=_fencing_of)
+            if verify_first:
+                yield from self._verify_first(self._prefix(lock), call)
         del self._queries[call]
         self.exchange.complete(call)
+
+    def _verify_first(self, prefix: bytes, call: QueueCall) -> Steps:
+        """Correct a queue that may have changed between its pages, until it begins with the holder or is empty.
+
+        The pages may lack a claim that is newer than the first page, but no older one. So the first of the older claims
+        that still exists holds the lock. If none remains, the queue is read again.
+        """
+        while call.pages > 1 and call.revision and call.contenders and call.error is None and not call.done:
+            first = call.contenders[0]
+            is_older = first.fencing <= call.revision
+            if is_older:
+                read = self.core.read(first.key, Consistency.LINEARIZABLE, call.deadline_us)
+                yield read
+                call.error = read.error
+                if read.error is not None or read.revisions[0] == first.fencing:
+                    return
+                del call.contenders[0]
+            if not is_older or not call.contenders:
+                call.contenders, call.pages, call.revision = [], 0, 0
+                yield from self._read_pages(prefix, call)
 
     def _confirm_holder(self, lock: bytes, call: QueueCall, fencing: Revision) -> Steps:
         timeout = self.tasks.sleep(call.deadline_us - self.tasks.now_us)
@@ -183,6 +210,7 @@ class Locks:
             page = PageCall(start, keys.end, entries_max, False, Consistency.LINEARIZABLE, call.deadline_us)
             self.core.submit_page(page)
             yield page
+            call.pages += 1
             call.error, start = page.error, page.next_start
             if keys.start < page.shard_end < keys.end:
                 call.error = InvalidArgument(f"the keys under {prefix!r} lie in two shards, so they cannot be a lock")
@@ -190,6 +218,7 @@ class Locks:
             for key, name, revision in zip(page.found_keys, page.found_values, page.found_revisions, strict=True):
                 if len(key) == len(keys.start) + CLAIM_ID_BYTES:  # A longer key belongs to a lock with a longer name.
                     call.contenders.append(Contender(name, revision, key[shard_map.partitioning.slot_bytes :]))
+        call.contenders.sort(key=_fencing_of)
 
     @property
     def _shard_map(self) -> ShardMap:
