@@ -65,8 +65,8 @@ struct Hello {
   isProbe @12 :Bool;
   # Whether the sender only requests the receiver's `identity`. If so, the connection is closed after the reply.
   purpose @13 :UInt8;
-  # Clients only: 1 for a program that administers the cluster, 2 for an administrative command, otherwise 0. These may
-  # use the connections that are reserved for administrators.
+  # Clients only: 1 for a program that administers the cluster, 2 for an administrative command, 3 for the receiver's
+  # own HTTP gateway, otherwise 0. These may use reserved connections.
 }
 
 struct PeerIdentity {

@@ -58,6 +58,11 @@ def pin_founding(router: SharedRouter, endpoint: str, founding_id: bytes) -> Non
     router._drivers.pinned = endpoint, founding_id
 
 
+def use_gateway_reserve(router: SharedRouter, endpoint: str) -> None:
+    """Make an unused router request the connection that the process at ``endpoint`` reserves for its own gateway."""
+    router._drivers.gateway_host = endpoint
+
+
 class LoopDrivers:
     """One driver for each event loop that uses a router."""
 
@@ -65,6 +70,7 @@ class LoopDrivers:
         self.settings = settings
         self.preferred: str | None = None
         self.pinned: tuple[str, bytes] | None = None
+        self.gateway_host: str | None = None
         self.by_loop: dict[object, AsyncDriver] = {}
         self.blocks: dict[object, int] = {}
         """The number of open ``async with`` blocks in each loop."""
@@ -84,6 +90,7 @@ class LoopDrivers:
                 driver.core.prefer(self.preferred)
             if self.pinned is not None:
                 driver.core.check_founding(*self.pinned)
+            driver.gateway_host = self.gateway_host
             driver.open()
         return driver
 

@@ -88,7 +88,7 @@ def gateway_command(
 
     from shardraft.gateway import Gateway
     from shardraft.server.telemetry import log_to_stderr
-    from shardraft_router.shared_router import pin_founding
+    from shardraft_router.shared_router import pin_founding, use_gateway_reserve
 
     log_to_stderr("warning", log_format)
     if inherited is None:
@@ -106,6 +106,8 @@ def gateway_command(
         gateway.tunnel.add_configured(members)
     if saved_lists and gateway.policy.credentials is not None:
         gateway.policy.credentials.revocations.restore(Path(saved_lists))
+    if inherited is not None and near is not None:
+        use_gateway_reserve(gateway.router, str(near))
     if founding_id:
         pin_founding(gateway.router, str(near), bytes.fromhex(founding_id))
     return _run(gateway, listener)

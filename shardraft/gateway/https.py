@@ -10,6 +10,7 @@ import logging
 import time
 from typing import Any, Final
 
+from shardraft.platform.log_limit import LogLimit
 from shardraft.reporting import shown
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import NO_HOLDER, TlsSession, begins_tls
@@ -22,19 +23,14 @@ class RefusalLog:
     """A rate-limited log of refused callers and the reasons."""
 
     def __init__(self) -> None:
-        self._minute = self._count = self._suppressed = 0
+        self._limit = LogLimit(LOGGED_PER_MINUTE_MAX)
 
     def record(self, caller: tuple[str, int] | None, reason: str, session: TlsSession | None = None) -> None:
-        minute = int(time.monotonic() / 60)
-        self._minute, self._count = minute, self._count + 1 if minute == self._minute else 1
-        if self._count > LOGGED_PER_MINUTE_MAX:
-            self._suppressed += 1
-            return
         name, serial = NO_HOLDER if session is None else session.holder
         remote = caller[0] if caller else ""
-        fields: dict[str, object] = {"remote": remote, "reason": reason, "name": name, "serial": serial}
-        if self._suppressed:
-            fields["suppressed"], self._suppressed = self._suppressed, 0
+        if not self._limit.allow(time.monotonic(), serial or remote):
+            return
+        fields = {"remote": remote, "reason": reason, "name": name, "serial": serial, **self._limit.take_suppressed()}
         # Standard logging prints the message. Our own formatters print the event and its fields instead.
         logging.getLogger("shardraft").warning(
             "refused %s at %s: %s",

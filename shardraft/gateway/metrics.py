@@ -31,7 +31,7 @@ COUNTERS: Final = {
     "requests_refused_total": "Requests refused for any other reason.",
     "connections": "Inbound connections that count against the limit.",
     "connections_max": "The limit on inbound connections.",
-    "reserved_connections": "Connections of hosts, learners and administrators that were admitted beyond the limit.",
+    "reserved_connections": "Connections that were admitted beyond the limit, from a reserve.",
     "connections_refused_total": "Connections refused at the limit.",
     "raft_campaigns_total": "Times that a replica here asked for votes or pre-votes.",
     "raft_elections_won_total": "Times that a replica here became leader.",

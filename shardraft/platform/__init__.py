@@ -17,6 +17,7 @@ For durability, start with ``files``.
 - ``processes``: fork hooks, resident memory, and the environment for child processes.
 - ``signals``: fast replacement of Python's signal handlers.
 - ``standard_error``: a ``sys.stderr`` that never blocks.
+- ``log_limit``: the rate limit on the lines that hosts and gateways log.
 - ``tcp``: TCP options and queries that not every system has.
 - ``unix_sockets``: the limit on a socket's path, and the account of its peer. Needs a POSIX system.
 - ``working_directory``: calls a library although the working directory is deleted or inaccessible.

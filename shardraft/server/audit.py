@@ -13,7 +13,6 @@ from shardraft.shards.splits import SHARDS_MAX
 from shardraft.transport.connection import Connection
 from shardraft.transport.log_events import AdminRequested, Record
 from shardraft.types import ShardId
-from shardraft.wire.hello import Hello
 
 ACTIONS: Final[dict[type, tuple[str, tuple[str, ...]]]] = {
     admin.TransferRequest: ("transfer", ("shard", "host")),
@@ -43,24 +42,22 @@ _SETTINGS: Final = {
 
 
 class ConnectionAudit:
-    """Logs the authorized requests of one client before they are carried out."""
+    """Logs the authorized requests of one client before they are carried out.
 
-    def __init__(
-        self, connection: Connection, hello: Hello, shard_map: Callable[[], ShardMap | None], record: Record
-    ) -> None:
+    A host's planner is not exempt, because a stolen host certificate can make the same requests.
+    """
+
+    def __init__(self, connection: Connection, shard_map: Callable[[], ShardMap | None], record: Record) -> None:
         self._connection = connection
         self._shard_map = shard_map
         self._record = record
-        tls = connection.tls
-        self._is_from_host = bool(hello.host) and (tls is None or tls.principal.host == hello.host)
-        """Whether the client is a host's planner, which logs its own steps."""
         self._fetched: set[ShardId] = set()
         """The shards that the logged backup has begun to fetch."""
         self._replayed: tuple[ShardId, ShardId] | None = None
 
     def log(self, request: ClientRequest) -> None:
         """Log ``request``, whose class must not be in ``UNAUDITED``."""
-        if self._is_from_host or not self._begins_action(request):
+        if not self._begins_action(request):
             return
         action, fields = ACTIONS[type(request)]
         details = [f"{name} {_text_of(getattr(request, name))}" for name in fields]

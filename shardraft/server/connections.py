@@ -267,7 +267,7 @@ class Connections:
                 audit.log(request)
             return True
 
-        audit = ConnectionAudit(connection, hello, lambda: self._host.addresses.shard_map, self._record)
+        audit = ConnectionAudit(connection, lambda: self._host.addresses.shard_map, self._record)
         principal = None if connection.tls is None else connection.tls.principal
         is_early = self._guard.is_pending
         permitted: frozenset[type] = frozenset()

@@ -174,6 +174,7 @@ class Running:
             timing=options.config.transport,
             record=self._record,
             tls=None if credentials is None else TlsAcceptor(credentials, takes_plain=options.takes_plain),
+            gateway=options.http_credentials,
         )
 
     def _admit(self, hello: Hello) -> HelloReply:

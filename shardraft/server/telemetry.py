@@ -25,6 +25,7 @@ from shardraft.host.turn import (
     TransactionOutcomeLost,
 )
 from shardraft.learner.ready import WHOLE_LINK, LearnerLogEvent
+from shardraft.platform.log_limit import RATE_LIMIT_WINDOW_SECONDS, LogLimit
 from shardraft.platform.standard_error import DroppingStream
 from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
 from shardraft.reporting import escape_controls
@@ -43,7 +44,6 @@ RATE_LIMIT_LINES_MAX: Final = 20
 
 This keeps outsiders from filling the disk. The event's next line reports the number of dropped lines as ``suppressed``.
 """
-RATE_LIMIT_WINDOW_SECONDS: Final = 60.0
 OVERLOAD_MESSAGES_MAX: Final = 64
 """Number of distinct overload messages that are remembered, so that their repetitions are logged at DEBUG."""
 
@@ -129,26 +129,6 @@ def _format_line(level: int, event: str, **fields: object) -> str:
     return f"{(formatter or _TextFormatter()).format(record)}\n"
 
 
-class _RateLimit:
-    """Limits the number of lines that one event name may log in the current window."""
-
-    __slots__ = ("began", "lines", "suppressed")
-
-    def __init__(self) -> None:
-        self.began = 0.0
-        self.lines = 0
-        self.suppressed = 0
-
-    def allow(self, now: float) -> bool:
-        if now - self.began >= RATE_LIMIT_WINDOW_SECONDS:
-            self.began, self.lines = now, 0
-        if self.lines >= RATE_LIMIT_LINES_MAX:
-            self.suppressed += 1
-            return False
-        self.lines += 1
-        return True
-
-
 class Telemetry:
     """The process's log. Each line has an event name, and fields that are named as in the glossary."""
 
@@ -157,7 +137,7 @@ class Telemetry:
         self._host = host
         self.host_of: Callable[[ShardId, ReplicaId], HostId] = lambda shard, replica: NO_HOST
         """Returns the host of a replica. Raft events name replicas, but operators know only hosts."""
-        self._rate_limits: dict[str, _RateLimit] = {}
+        self._rate_limits: dict[str, LogLimit] = {}
         self._overloads_seen: dict[str, float] = {}
         """The time at which each overload message last occurred, oldest first."""
         self._led: set[ShardId] = set()
@@ -261,14 +241,18 @@ class Telemetry:
         return fields
 
     def _warn_rate_limited(self, event: str, fields: dict[str, object]) -> None:
-        if self._may_log(event):
-            rate_limit = self._rate_limits[event]
-            if rate_limit.suppressed:
-                fields["suppressed"], rate_limit.suppressed = rate_limit.suppressed, 0
-            self.warn(event, **fields)
+        if self._may_log(event, _caller_of(fields)):
+            self.warn(event, **fields, **self._rate_limits[event].take_suppressed())
 
-    def _may_log(self, event: str) -> bool:
-        return self._rate_limits.setdefault(event, _RateLimit()).allow(time.monotonic())
+    def _may_log(self, event: str, caller: str | None = None) -> bool:
+        return self._rate_limits.setdefault(event, LogLimit(RATE_LIMIT_LINES_MAX)).allow(time.monotonic(), caller)
+
+
+def _caller_of(fields: dict[str, object]) -> str | None:
+    """Identify the caller that an event is about, if any. The port is left out, because each retry has a new one."""
+    if "serial" not in fields:
+        return None
+    return str(fields["serial"] or str(fields["remote"]).rpartition(":")[0])
 
 
 def _fields_of(log_event: HostLogEvent | TransportLogEvent) -> dict[str, object]:

@@ -14,6 +14,7 @@ import trio
 from shardraft.config import Limits, TransportConfig
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.requests import ErrorReply
+from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import Admission, TlsAcceptor, refuse, shake_hands_as_server
 from shardraft.transport.local_listeners import OwnerListener
@@ -44,6 +45,7 @@ class Listener:
         timing: TransportConfig,
         record: Record,
         tls: TlsAcceptor | None = None,
+        gateway: Credentials | None = None,
     ) -> None:
         self._admit = admit
         self._tls = tls
@@ -57,7 +59,9 @@ class Listener:
         self._owners: set[Connection] = set()
         """The connections from an ``OwnerListener``, which need no TLS."""
         self._accepted = 0
-        self.pools = ConnectionPools(limits.connections_max, limits.reserved_connections_max, timing.refusals_max)
+        self.pools = ConnectionPools(
+            limits.connections_max, limits.reserved_connections_max, timing.refusals_max, gateway
+        )
 
     @property
     def plain_connections(self) -> int:

@@ -5,11 +5,14 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection
 from shardraft.wire.hello import Hello, Purpose, Role
 
 RESERVES: Final = ("host", "learner", "admin")
 """The roles that have a reserve each, so that none of them can keep out another."""
+GATEWAY_CONNECTIONS_MAX: Final = 4
+"""The reserve of the process's own gateway. It needs one connection, but earlier ones may still be closing."""
 
 
 class ConnectionPools:
@@ -18,12 +21,15 @@ class ConnectionPools:
     A role is known only after the hello. Until then, a connection beyond the general pool is a *candidate*.
     """
 
-    def __init__(self, general_max: int, reserved_max: int, candidates_max: int) -> None:
+    def __init__(
+        self, general_max: int, reserved_max: int, candidates_max: int, gateway: Credentials | None = None
+    ) -> None:
+        self._gateway = gateway
         self._general_max = general_max
         self._reserved_max = reserved_max
         self._candidates_max = candidates_max
         self._general: set[Connection] = set()
-        self._reserves: dict[str, set[Connection]] = {role: set() for role in RESERVES}
+        self._reserves: dict[str, set[Connection]] = {role: set() for role in (*RESERVES, "gateway")}
         self._candidates: dict[Connection, None] = {}
         """Oldest first. A refused connection stays here until it is closed."""
         self._refused = 0
@@ -64,14 +70,26 @@ class ConnectionPools:
         if len(self._general) < self._general_max:
             self._general.add(connection)
         else:
-            role = _role_of(connection, hello)
-            # Any number of programs may act as administrators, so half of their reserve is kept for commands.
-            is_program = role == "admin" and hello.purpose is not Purpose.COMMAND
-            limit = self._reserved_max // 2 if is_program else self._reserved_max
-            if role not in self._reserves or len(self._reserves[role]) >= limit:
+            role = "gateway" if self._is_own_gateway(connection, hello) else _role_of(connection, hello)
+            if role not in self._reserves or len(self._reserves[role]) >= self._limit_of(role, hello):
                 raise self._count_refusal()
             self._reserves[role].add(connection)
         del self._candidates[connection]
+
+    def _is_own_gateway(self, connection: Connection, hello: Hello) -> bool:
+        if hello.purpose is not Purpose.OWN_GATEWAY:
+            return False
+        if connection.tls is None:
+            return True
+        own = None if self._gateway is None else self._gateway.certificate
+        return own is not None and connection.holder == (own.common_name, own.serial)
+
+    def _limit_of(self, role: str, hello: Hello) -> int:
+        if role == "gateway":
+            return GATEWAY_CONNECTIONS_MAX
+        # Any number of programs may act as administrators, so half of their reserve is kept for commands.
+        is_program = role == "admin" and hello.purpose is not Purpose.COMMAND
+        return self._reserved_max // 2 if is_program else self._reserved_max
 
     def remove(self, connection: Connection) -> None:
         self._candidates.pop(connection, None)

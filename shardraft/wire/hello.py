@@ -43,6 +43,8 @@ class Purpose(IntEnum):
     """A program that has used ``Router.admin``."""
     COMMAND = 2
     """An administrative command."""
+    OWN_GATEWAY = 3
+    """The HTTP gateway that the receiving host or learner has started."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -150,7 +152,7 @@ def decode_hello(frame: bytes) -> Hello:
             founding_id=_valid_founding_id(message.foundingId),
             identity=_read_identity(message.identity),
             is_probe=message.isProbe,
-            purpose=Purpose(message.purpose) if message.purpose <= Purpose.COMMAND else Purpose.DATA,
+            purpose=Purpose(message.purpose) if message.purpose <= Purpose.OWN_GATEWAY else Purpose.DATA,
         )
     except MALFORMED:
         raise ProtocolError(ErrorCode.INVALID_ARGUMENT, "this is not a hello of this protocol") from None

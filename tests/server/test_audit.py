@@ -4,26 +4,29 @@ import logging
 from types import SimpleNamespace
 
 import attrs
+import pytest
 
+from shardraft.errors import ErrorCode
 from shardraft.gateway.https import LOGGED_PER_MINUTE_MAX, RefusalLog
-from shardraft.requests import CompactRequest
+from shardraft.platform.log_limit import CALLER_LINES_MAX, LogLimit
 from shardraft.requests.kinds import Right
+from shardraft.requests.placement import MoveRequest
 from shardraft.requests.recovery import FenceRequest, FetchRequest, InventoryRequest, ReplayRequest
+from shardraft.requests.splits import SplitRequest
 from shardraft.requests.table import REQUEST_KINDS
 from shardraft.server.audit import ACTIONS, ConnectionAudit
 from shardraft.server.telemetry import RATE_LIMIT_LINES_MAX, Telemetry, _TextFormatter
 from shardraft.tls.roles import Principal
-from shardraft.transport.log_events import AdminRequested
-from shardraft.wire.hello import Hello, Role
+from shardraft.transport.log_events import AdminRequested, ConnectionRefused
 
 QUERIES = {"HostReportRequest", "MeasureRequest", "InventoryRequest", "ClientsRequest"}
 STEPS_OF_AUDITED_ACTIONS = {"PinRequest", "PauseRequest", "HoldSplitsRequest", "StageRequest"}
 
 
-def actions(*requests, host=0, principal=None):
+def actions(*requests, principal=None):
     tls, events = principal and SimpleNamespace(principal=principal), []
     connection = SimpleNamespace(tls=tls, remote="h:1", holder=(None, None))
-    audit = ConnectionAudit(connection, Hello(role=Role.CLIENT, host=host), lambda: None, events.append)
+    audit = ConnectionAudit(connection, lambda: None, events.append)
     for request in requests:
         audit.log(request)
     return [f"{event.action} {event.details}".strip() for event in events]
@@ -44,10 +47,10 @@ def test_an_action_of_many_requests_logs_one_line():
     assert actions(*recovery) == ["fence hosts 2,3", "replay-log shard 1, child 2"]
 
 
-def test_only_a_host_is_exempt_as_the_planner():
-    request = CompactRequest(0, 1, 0)
-    assert actions(request, host=2) == actions(request, host=2, principal=Principal("c", "host", 2)) == []
-    assert actions(request, host=2, principal=Principal("c", "admin")) == ["compact shard 1"]
+def test_the_changes_that_a_host_requests_are_logged():
+    requests = MoveRequest(0, 1, 0, 5, (2,), (3,)), SplitRequest(0, 1, 0, b"")
+    logged = actions(*requests, principal=Principal("c", "host", 2))
+    assert logged == ["move shard 1, add 2, remove 3, lead 0", "split shard 1"]
 
 
 def test_names_stay_text_and_changes_have_no_rate_limit(caplog):
@@ -61,7 +64,28 @@ def test_names_stay_text_and_changes_have_no_rate_limit(caplog):
 
 def test_a_gateway_counts_the_refusals_that_it_does_not_log(caplog, monkeypatch):
     refusals = RefusalLog()
-    for now in [0] * (LOGGED_PER_MINUTE_MAX + 5) + [60]:
+    for number, now in enumerate([0] * (LOGGED_PER_MINUTE_MAX + 5) + [60]):
         monkeypatch.setattr("time.monotonic", lambda now=now: now)
-        refusals.record(("h", 1), "no")
+        refusals.record((f"h{number}", 1), "no")
     assert [record.fields.get("suppressed") for record in caplog.records] == [None] * LOGGED_PER_MINUTE_MAX + [5]
+
+
+@pytest.mark.parametrize("process", ["host", "gateway"])
+@pytest.mark.parametrize(("retrying", "other"), [(("a", "07"), ("a", "08")), (("a", None), ("b", None))])
+def test_a_retrying_caller_does_not_hide_the_refusal_of_another(caplog, monkeypatch, process, retrying, other):
+    monkeypatch.setattr("time.monotonic", lambda: 0)
+    telemetry, refusals = Telemetry(1), RefusalLog()
+    for port, (address, serial) in enumerate([retrying] * 100 + [other]):
+        if process == "host":
+            telemetry.record_transport(ConnectionRefused(f"{address}:{port}", ErrorCode.TOO_LARGE, "no", None, serial))
+        else:
+            refusals.record((address, port), "no", SimpleNamespace(holder=(None, serial)))
+    assert [record.fields.get("suppressed") for record in caplog.records] == [None] * CALLER_LINES_MAX + [
+        100 - CALLER_LINES_MAX
+    ]
+
+
+def test_the_rate_limit_remembers_only_the_logged_callers_of_one_window():
+    limit = LogLimit(lines_max=3)
+    for now in (0, 60):
+        assert sum(limit.allow(now, f"{now}-{number}") for number in range(100)) == len(limit._lines) == 3

@@ -183,11 +183,13 @@ def test_remotely_triggered_events_are_rate_limited(capsys: Captured, monkeypatc
     now = 1000.0
     monkeypatch.setattr(module.time, "monotonic", lambda: now)
 
+    addresses = (f"h{number}:1" for number in range(1000))
+
     def provoke() -> None:
         if by == "messages":
             telemetry.record((Refused(1, "nonsense"),))
         else:
-            telemetry.record_transport(ConnectionRefused("h:1", ErrorCode.TOO_LARGE, "large"))
+            telemetry.record_transport(ConnectionRefused(next(addresses), ErrorCode.TOO_LARGE, "large"))
 
     for _ in range(RATE_LIMIT_LINES_MAX + 30):
         provoke()

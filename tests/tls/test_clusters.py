@@ -58,7 +58,7 @@ def tapped(port: int, wire: list[bytes]) -> Iterator[str]:
 class TappedHost:
     """One host with a gateway. The host advertises the address of a recording proxy."""
 
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, folder: Path, stack: ExitStack, *options: str) -> None:
         ports = free_ports(())
         port, self.http = next(ports), next(ports)
         self.wire: list[bytes] = []
@@ -69,7 +69,9 @@ class TappedHost:
         command += ["--peer", f"1={self.endpoint}", "--advertise", self.endpoint, f"--data-dir={folder / 'data'}"]
         command += ["--certificates", str(self.ca.issue("host-1", "host", host=1))]
         command += ["--http-certificates", str(self.ca.issue("gateway", "write", serves=[LOOPBACK]))]
-        self.process = subprocess.Popen([*SHARDRAFT, *command], stderr=stack.enter_context(self.log.open("wb")))
+        self.process = subprocess.Popen(
+            [*SHARDRAFT, *command, *options], stderr=stack.enter_context(self.log.open("wb"))
+        )
         stack.callback(stack.enter_context(self.process).terminate)
         with blocking.open_router(self.endpoint, certificates=self.admin, timeout_seconds=60) as router:
             router.put(b"ready", b"")

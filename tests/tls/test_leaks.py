@@ -146,8 +146,19 @@ def test_a_host_and_its_gateway_readmit_nobody_after_a_restart_without_the_list(
         host.process.wait()
         restarted = subprocess.Popen(host.process.args, stderr=stack.enter_context(host.log.open("wb")))
         stack.callback(stack.enter_context(restarted).terminate)
-        eventually(lambda: lines_with(host, "certificate-warning", "is missing from"))
+        eventually(lambda: lines_with(host, "certificate-warning host=1", "is missing from"))
         with blocking.open_router(host.endpoint, certificates=leaked) as router:
             eventually(lambda: is_refused_as_revoked(router))
         assert host.https(leaked, "GET", "/v1/kv/ready")[0] == 403
         assert host.https(host.admin, "GET", "/v1/kv/ready")[0] == 200
+        (of_gateway, *_) = eventually(lambda: [each for each in lines_with(host, "is missing") if "host=1" not in each])
+        assert "certificate-warning reason=" in of_gateway
+
+
+def test_the_gateway_of_a_host_at_its_connection_limit_becomes_ready(tmp_path):
+    (tmp_path / "config.toml").write_text("[limits]\nconnections_max = 1\n")
+    with ExitStack() as stack:
+        host = TappedHost(tmp_path, stack, f"--config={tmp_path / 'config.toml'}")
+        # Either this router or the gateway's connection to the advertised address takes the only general connection.
+        stack.enter_context(blocking.open_router(host.endpoint, certificates=host.admin)).get(b"ready")
+        eventually(lambda: host.https(None, "GET", "/readyz")[0] == 200)

@@ -9,7 +9,7 @@ from trio.testing import wait_all_tasks_blocked
 from shardraft.config import Limits, TransportConfig
 from shardraft.errors import ProtocolError
 from shardraft.tls.roles import Principal
-from shardraft.transport.pools import ConnectionPools
+from shardraft.transport.pools import GATEWAY_CONNECTIONS_MAX, ConnectionPools
 from shardraft.wire.hello import Hello, Purpose, Role, encode_hello
 from tests.transport.streams import server_in
 
@@ -20,6 +20,7 @@ COMMAND = Hello(role=Role.CLIENT, purpose=Purpose.COMMAND)
 class StubConnection:
     def __init__(self, role=None, bytes_sent=0):
         self.tls = role and SimpleNamespace(principal=Principal("c", role))
+        self.holder = role, "07"
         self.bytes_sent, self.is_closing = bytes_sent, False
 
     def give_up(self, error):
@@ -60,6 +61,15 @@ def test_with_tls_only_the_certificate_grants_a_reserve(pools):
     assert admitted(pools, CLIENT, "host") == 4
     assert admitted(pools, CLIENT, "admin") == 2
     assert admitted(pools, COMMAND, "admin") == 2
+
+
+@pytest.mark.parametrize("role", [None, "write"])
+def test_only_the_own_gateway_gets_the_gateway_reserve(role):
+    gateway = SimpleNamespace(certificate=SimpleNamespace(common_name="write", serial="07"))
+    pools, hello = ConnectionPools(0, 2, 4, gateway), Hello(role=Role.CLIENT, purpose=Purpose.OWN_GATEWAY)
+    assert admitted(pools, hello, "read") == admitted(pools, CLIENT, role) == 0
+    assert admitted(pools, hello, role) == GATEWAY_CONNECTIONS_MAX
+    assert admitted(pools, COMMAND) == 2
 
 
 def test_handshakes_in_progress_keep_half_of_the_candidates(pools):

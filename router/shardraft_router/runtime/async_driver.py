@@ -385,7 +385,8 @@ class AsyncConnection:
     async def _exchange_hellos(self, stream: ByteStream) -> tuple[int, int]:
         """Send the hello and wait for the reply. Returns the peer's host id and tier."""
         layers = self._layers
-        await stream.send(self._owner.hello() if layers is None else layers.seal(self._owner.hello()))
+        hello = self._owner.hello(self.endpoint)
+        await stream.send(hello if layers is None else layers.seal(hello))
         decoder = FrameDecoder(HELLO_BYTES_MAX)
         frames: list[bytes] = []
         while not frames:

@@ -13,7 +13,6 @@ import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from random import Random
 from typing import Any, Final, Protocol
 
@@ -170,8 +169,10 @@ class Driver(ABC):
         self.renewals: set[KeyRenewal] = set()
         self.certificates: CertificateMonitor | None = None
         if settings.credentials is not None:
-            self.certificates = CertificateMonitor(settings.credentials, partial(self.log, logging.WARNING, "%s"))
+            self.certificates = CertificateMonitor(settings.credentials, self._log_certificate_warning)
         self.purpose = Purpose.DATA
+        self.gateway_host: str | None = None
+        """In a gateway, the endpoint of the host or learner that has started it."""
         self.is_closing = False
         self.logs_outages = True
         """Whether unreachable endpoints are logged. False for probes that wait for a host to start."""
@@ -273,9 +274,13 @@ class Driver(ABC):
 
     # --- differences between the async and blocking drivers
 
-    def log(self, level: int, message: str, *arguments: object) -> None:
+    def log(self, level: int, message: str, *arguments: object, extra: dict[str, object] | None = None) -> None:
         """Log to the client's logger."""
-        LOGGER.log(level, message, *arguments)
+        LOGGER.log(level, message, *arguments, extra=extra)
+
+    def _log_certificate_warning(self, reason: str) -> None:
+        # Standard logging prints the message. A gateway's formatter prints the event and its fields instead.
+        self.log(logging.WARNING, "%s", reason, extra={"event": "certificate-warning", "fields": {"reason": reason}})
 
     def warn(self, message: str) -> None:
         """Log a warning that the program's author must see. If logging is not configured, issue it as a warning too."""
@@ -466,10 +471,11 @@ class Driver(ABC):
         """Returns whether an outage of ``endpoint`` has been logged and has not ended."""
         return endpoint in self._unreachable_since_us
 
-    def hello(self) -> bytes:
+    def hello(self, endpoint: str = "") -> bytes:
         """Return the encoded hello, which is the first frame on each connection."""
+        purpose = Purpose.OWN_GATEWAY if endpoint == self.gateway_host else self.purpose
         return encode_hello(
-            Hello(role=Role.CLIENT, cluster_id=self.cluster_id, founding_id=self.core.founding_id, purpose=self.purpose)
+            Hello(role=Role.CLIENT, cluster_id=self.cluster_id, founding_id=self.core.founding_id, purpose=purpose)
         )
 
     def check_hello_reply(self, endpoint: str, frame: bytes, session: Session | None) -> tuple[int, int]:
