@@ -143,7 +143,7 @@ class Replica:
         lookups_max = machine.lookups + _APPLY_LOOKUPS_MAX
         for entry in self.log.entries(low, high, _APPLY_BYTES_MAX):
             self.apply_entry(entry, may_defer=True)
-            self.is_prefetching = machine.last_applied < entry.index and self.split_entry is None
+            self.is_prefetching = machine.last_applied < entry.index and self.applied_behind
             if machine.last_applied < entry.index:
                 break
             self.written_bytes += len(entry.encoded)
