@@ -7,6 +7,7 @@ import pytest
 from shardraft.config import Limits
 from shardraft.errors import (
     Conflict,
+    DeadlineExceeded,
     NotLeader,
     Overloaded,
     PermissionDenied,
@@ -50,6 +51,17 @@ def test_a_leader_hint_is_followed_immediately() -> None:
     seen.settle()
     assert call.done
     assert targets(seen) == [at(1), at(3)]
+
+
+@pytest.mark.parametrize("seconds", [0.1, 2])
+def test_a_timeout_at_the_leader_does_not_name_the_redirect_as_its_cause(seconds) -> None:
+    seen = world(leader=3)
+    seen.lose = lambda endpoint, request: writes(endpoint, request) and endpoint == at(3)
+    call = seen.put(b"key", seconds=seconds)
+    seen.pass_time(seconds + 0.1)
+    assert targets(seen)[-2:] == [at(1), at(3)]
+    assert (type(call.error), call.error.applied) == (DeadlineExceeded, "unknown")
+    assert "not the leader" not in str(call.error)
 
 
 def test_the_same_leader_hint_for_many_batches_changes_the_target_once() -> None:

@@ -8,6 +8,7 @@ from shardraft.errors import (
     Conflict,
     ErrorCode,
     InvalidArgument,
+    NotLeader,
     Overloaded,
     ProtocolError,
     SessionExpired,
@@ -291,6 +292,8 @@ class WriteLane:
         self.pace.sent(batch.paced, now_us)
         if batch.cause is not None:
             exchange.writes_retried += batch.operations
+            if isinstance(batch.cause, NotLeader) and batch.cause.leader == link.host:
+                batch.cause = None  # The redirect has been followed, so it cannot explain a later timeout.
         request = WriteRequest(
             exchange.take_request_id(),
             self.route.shard.shard,
