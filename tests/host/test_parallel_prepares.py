@@ -8,6 +8,7 @@ import pytest
 from shardraft.config import Limits
 from shardraft.errors import TooLarge
 from shardraft.host.messages import TransactionMessage
+from shardraft.host.transactions.coordinator import TRY_WAIT_US_MAX, TRY_WAIT_US_MIN, try_wait_us
 from shardraft.host.transactions.messages import TryPrepare, Vote, decode_items, encode_item
 from shardraft.kv.commands import Outcome
 from shardraft.kv.transactions.steps import Apply, OpenList, Prepare, Status
@@ -71,6 +72,25 @@ def test_a_blocked_transaction_releases_the_later_shards_and_waits_in_order(clus
     assert not any(process.host.transactions.aborted for process in cluster.processes.values())
 
 
+@pytest.mark.parametrize(
+    ("shards", "commit_us", "wait_us"),
+    [(3, 500_000, 0), (4, TRY_WAIT_US_MIN - 1, 0), (64, 50_000, 800_000), (1024, 50_000, TRY_WAIT_US_MAX)],
+)
+def test_the_wait_grows_with_the_cost_of_preparing_in_order(shards, commit_us, wait_us):
+    assert try_wait_us(shards, commit_us) == wait_us
+
+
+def test_a_try_prepare_is_blocked_at_the_end_of_its_wait_although_it_is_repeated(cluster):
+    block_shard_2(cluster)
+    items, host, sender = recorded(cluster), cluster.leader_of(2).host, cluster.leader_of(1).host.voters[1].raft
+    tried = TryPrepare(Prepare(1, 1 << 40, batch_of(100, [put(cluster.b, b"")]), False), 0, 250_000)
+    message = TransactionMessage(2, 1, sender.leader_host, 0, encode_item(tried))
+    for is_blocked in (False, True):
+        host.transactions.received(message.from_host, message, cluster.now_us)
+        cluster.run(0.2)
+        assert (Status.BLOCKED in [item.status for item in items if isinstance(item, Vote)]) == is_blocked
+
+
 def test_a_transaction_waits_for_one_that_is_being_applied(cluster):
     items = recorded(cluster)
     replies = [cluster.transact(put(cluster.a), put(cluster.b), put(cluster.c), settle=False) for _ in range(5)]
@@ -123,6 +143,7 @@ def test_the_messages_of_level_5_keep_their_format():
     payload = bytes.fromhex(sample["items"])
     tried, vote = decode_items(payload)
     assert (tried.step.number, list(tried.step.batch.keys), tried.read_bytes_max) == (512, [b"\0\0key"], 4096)
+    assert tried.wait_us == 800_000
     assert (vote.number, vote.status) == (512, Status.BLOCKED)
     assert encode_item(tried) + encode_item(vote) == payload
 

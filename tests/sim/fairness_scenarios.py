@@ -81,8 +81,17 @@ class Contest:
         for key in (self.first_key, self.hot_key):
             yield from _result(client.core.write(PUT, key, b"", ANY_REVISION, _deadline_us(client)))
 
+    def scattered_put(self, client):
+        """Unlike ``put``, it rarely waits in the coordinator's shard, where it would block no ``TryPrepare``."""
+        yield from _result(client.core.write(PUT, self.new_key(), b"", ANY_REVISION, _deadline_us(client)))
+
     def batch(self, client):
         writes = [(PUT, next(self.outside_keys), b"", ABSENT), (PUT, self.hot_key, b"", ANY_REVISION)]
+        yield from _result(client.core.write_atomic(writes, _deadline_us(client)))
+
+    def transfer(self, client):
+        """It holds one key of the range while it waits for another, so it can form a cycle with a scan."""
+        writes = [(PUT, self.new_key(), b"", ANY_REVISION) for _ in range(2)]
         yield from _result(client.core.write_atomic(writes, _deadline_us(client)))
 
     def wide_batch(self, client):

@@ -8,6 +8,12 @@ from shardraft.host.transactions.reservations import BLOCKING_US_MAX
 from tests.sim.fairness_scenarios import SCENARIOS, SOURCES, Contest
 
 PAIRS = list(product(SOURCES, SOURCES))
+THREE_SOURCES = ("scanning_writer", "scanning_reader", "scattered_put")
+MIXES = [
+    (source, [rival for rival in mix if rival != source])
+    for mix in (THREE_SOURCES, (*THREE_SOURCES, "expiry"))
+    for source in mix
+]
 
 
 @pytest.mark.parametrize("rival", SOURCES)
@@ -25,6 +31,24 @@ def test_scenario(name):
 def test_overlapping_reservations_delay_a_change_only_until_the_recess(source):
     seconds = Contest(0, shards=1, round_trip_ms=2).check(source, ["reservation"])
     assert 1 < seconds < BLOCKING_US_MAX / 1e6
+
+
+@pytest.mark.parametrize("rival", ["insert", "expiry"])
+def test_a_short_wait_does_not_make_a_reader_visit_distant_shards_in_order(rival):
+    Contest(2, shards=64, round_trip_ms=50, seconds_max=2).check("scanning_reader", [rival])
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize(("source", "rivals"), MIXES)
+def test_three_and_four_sources_in_distant_shards(source, rivals):
+    seconds_max = 8 if source == "scanning_writer" else 4
+    Contest(2, shards=64, round_trip_ms=50, seconds_max=seconds_max).check(source, rivals)
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize(("source", "rival"), [("scanning_reader", "transfer"), ("transfer", "scanning_reader")])
+def test_transactions_that_can_form_a_cycle_finish(source, rival):
+    Contest(2, shards=16, round_trip_ms=50, seconds_max=10).check(source, [rival])
 
 
 @pytest.mark.seeds

@@ -43,6 +43,14 @@ RESEND_US: Final = 100_000
 """An unanswered ``Prepare`` or ``Apply`` is resent after this time."""
 SILENCE_ELECTIONS_MAX: Final = 2
 """An uncommitted transaction is aborted once a participant has been silent for this many election timeouts."""
+TRY_WAIT_US_MAX: Final = 1_000_000
+"""The longest wait of a ``TryPrepare``, which limits how long transactions wait for each other in a cycle."""
+TRY_WAIT_US_MIN: Final = 50_000
+"""A shorter wait is skipped, because the participant may notice its end only at the next tick."""
+_SHARDS_PER_WAITED_COMMIT: Final = 4
+"""A ``TryPrepare`` may wait for the duration of one commit per this many shards. Preparing in order takes a commit per
+shard, so an unsuccessful wait adds about a quarter to it.
+"""
 _US_PER_BYTE: Final = 2
 """The microseconds per byte of a ``Prepare`` or ``Apply`` that are added to the resend and abort timeouts, so that
 resends do not congest a slow link.
@@ -73,6 +81,12 @@ def refusal_error(status: Status, participant: ShardId, voter: Voter) -> Shardra
     return Overloaded(text, retry_after_ms=retry_ms, shard=voter.shard)
 
 
+def try_wait_us(shards: int, commit_us: int) -> int:
+    """Return how long a transaction over ``shards`` shards may wait in one of them before it is blocked."""
+    wait_us = commit_us * (shards // _SHARDS_PER_WAITED_COMMIT)
+    return 0 if wait_us < TRY_WAIT_US_MIN else min(wait_us, TRY_WAIT_US_MAX)
+
+
 class _Progress:
     """This leader's in-memory progress on one open transaction record."""
 
@@ -89,7 +103,7 @@ class _Progress:
         by_key = sorted([(self.batch.keys[positions[0]], shard) for shard, positions in self.positions.items()])
         self.shards = [shard for _, shard in by_key]
         """The transaction's shards, ascending by key, so the coordinator is first. To prevent deadlocks, the
-        transaction waits in a shard only if it has asked no later one.
+        transaction waits in a shard without a time limit only if it has asked no later one.
         """
         self.prepared = 1
         """The number of leading ``shards`` that are prepared. ``Begin`` prepares the coordinator's own part."""
@@ -97,6 +111,7 @@ class _Progress:
         """The number of leading ``shards`` that this leader has asked to prepare."""
         self.is_preparing = False
         self.was_blocked = False
+        self.try_wait_us = 0
         self.votes: dict[ShardId, Vote] = {}
         """Each shard's first final vote. They are counted in the order of ``shards``, whenever they arrive."""
         self.read_bytes = 0
@@ -187,7 +202,8 @@ class Coordinator:
 
     # Handlers for applied steps. Later entries may have been applied too, so the record may no longer exist.
 
-    def begun(self, number: int, now_us: int, in_order: bool) -> None:
+    def begun(self, number: int, now_us: int, in_order: bool, commit_us: int = 0) -> None:
+        """``commit_us`` is the time from proposing ``Begin`` to applying it, or 0 if an earlier leader proposed it."""
         record = self._machine.transactions.records.get(number)
         if record is None:
             return
@@ -195,6 +211,7 @@ class Coordinator:
             self.open[number].record = record  # It replaces the provisional record of ``prepare_early``.
             return
         progress = self.open[number] = _Progress(number, record, now_us - (self._machine.time_us - record.time_us))
+        progress.try_wait_us = try_wait_us(len(progress.shards), commit_us)
         if record.is_committed:
             self.committed(number, now_us)
         else:
@@ -307,7 +324,7 @@ class Coordinator:
             self._proposals.add(End(progress.number))
 
     def _send_prepares(self, progress: _Progress, now_us: int, *, is_retry: bool) -> None:
-        """Send a ``Prepare`` to each asked shard that has not voted. Only the last asked shard may make it wait."""
+        """Send a ``Prepare`` to each asked shard that has not voted. Only the last one waits without a time limit."""
         # All votes are in flight together, so they share the size of one reply.
         read_bytes_max = self._context.config.limits.page_bytes_max // (len(progress.shards) - 1)
         progress.transfer_us = _READ_TRANSFER_US if progress.is_read else 0
@@ -323,7 +340,7 @@ class Coordinator:
             part = part_to_prepare(progress.batch, progress.positions[shard])
             progress.transfer_us += _US_PER_BYTE * sum([len(key) for key in part.keys])
             step = Prepare(self._shard, progress.number, part, progress.is_read)
-            item = step if position == progress.asked - 1 else TryPrepare(step, read_bytes_max)
+            item = step if position == progress.asked - 1 else TryPrepare(step, read_bytes_max, progress.try_wait_us)
             self._context.messenger.send(self._shard, shard, item, is_retry=is_retry)
         progress.resend_us = now_us + RESEND_US + progress.transfer_us
 

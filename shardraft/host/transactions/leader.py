@@ -152,7 +152,8 @@ class TransactionLeader:
             _wait_again(waiter)
         elif isinstance(step, Begin):
             if outcome.status is Status.OK:
-                self.coordinator.begun(outcome.number, now_us, waiter is not None and waiter.in_order)
+                commit_us = 0 if waiter is None else now_us - waiter.proposed_us
+                self.coordinator.begun(outcome.number, now_us, waiter is not None and waiter.in_order, commit_us)
             if waiter is not None:
                 self._answer_begin(waiter, outcome)
         elif isinstance(step, Prepare):
@@ -199,14 +200,14 @@ class TransactionLeader:
         for waiter in ready:
             step, client = waiter.step, waiter.pending
             if step is not None:
-                waiter.is_proposed = True
+                waiter.is_proposed, waiter.proposed_us = True, now_us
                 self._add_step(step, waiter, now_us)
                 if client is not None and not step.is_read:
                     client.batch = step.batch  # From now on a timeout leaves the outcome unknown.
             elif client is not None:
                 self._queue.remove(waiter)
                 self.voter.append_deferred(client, waiter.part, now_us)
-        self._participant.refuse_blocked()
+        self._participant.refuse_blocked(now_us)
         if is_paused:
             # A backup is waiting for the open records to end, and cannot see a ``Begin`` that is only queued.
             self.proposals.is_urgent = True

@@ -16,11 +16,12 @@ from shardraft.types import Revision
 
 @attrs.frozen(slots=True)
 class TryPrepare:
-    """A ``Prepare`` that must not wait, because its transaction may already have holds in later shards."""
+    """A ``Prepare`` that may wait only for ``wait_us``, because its transaction may have holds in later shards."""
 
     step: Prepare
     read_bytes_max: int
     """The most bytes of values that the vote of a snapshot read may have."""
+    wait_us: int = 0
 
 
 @attrs.frozen(slots=True)
@@ -97,7 +98,7 @@ def encode_item(item: Item) -> bytes:
         writer.header(_RECEIPT, 0, 0, item.number)
         writer.result(item.result)
     elif isinstance(item, TryPrepare):
-        writer.header(_TRY_PREPARE, 0, 0, item.read_bytes_max)
+        writer.header(_TRY_PREPARE, 0, item.wait_us, item.read_bytes_max)
         return writer.finish() + encode_step(item.step)
     elif isinstance(item, OpenListRequest):
         writer.header(_OPEN_LIST_REQUEST, 0, 0, 0)
@@ -121,7 +122,7 @@ def decode_items(payload: bytes) -> list[Item]:
 
 def _read_item(reader: Reader) -> Item:
     header = reader.header()
-    kind, flag, _, number = header
+    kind, flag, wait_us, number = header
     if kind == _VOTE:
         conflict = reader.result() if flag == Status.CONFLICT else None
         return Vote(number, _STATUSES.get(flag) or Status(flag), conflict, reader.strings(), reader.numbers())
@@ -137,7 +138,7 @@ def _read_item(reader: Reader) -> Item:
         step = read_step(reader, reader.header())
         if not isinstance(step, Prepare):
             raise ValueError("a TryPrepare must contain a Prepare")
-        return TryPrepare(step, number)
+        return TryPrepare(step, number, wait_us)
     step = read_step(reader, header)
     if isinstance(step, (Prepare, Apply, OpenList)):
         return step

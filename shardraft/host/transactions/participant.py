@@ -47,7 +47,7 @@ class Participant:
         self._reads = reads
         self._preparing: dict[TransactionId, None] = {}
         self._trying: dict[TransactionId, TryPrepare] = {}
-        """The transactions in ``_preparing`` that must not wait."""
+        """The transactions in ``_preparing`` that may wait only for a limited time."""
         self._applying: dict[TransactionId, None] = {}
         self._seen: dict[TransactionId, None] = {}
         """The transactions that had a hold or a stored result here at the previous periodic check.
@@ -79,17 +79,16 @@ class Participant:
         self._trying[item.step.coordinator, item.step.number] = item
         self.prepare(item.step, now_us)
 
-    def refuse_blocked(self) -> None:
-        """Refuse each ``TryPrepare`` that the last pass over the queue has left waiting."""
+    def refuse_blocked(self, now_us: int) -> None:
+        """Refuse each ``TryPrepare`` that the last pass over the queue has left waiting beyond its limit."""
         if not self._trying:
             return
         for waiter in list(self._queue.waiters):
             step, hold = waiter.step, waiter.hold
-            if (
-                waiter.is_proposed
-                or not isinstance(step, Prepare)
-                or (step.coordinator, step.number) not in self._trying
-            ):
+            if waiter.is_proposed or not isinstance(step, Prepare):
+                continue
+            tried = self._trying.get((step.coordinator, step.number))
+            if tried is None or now_us - waiter.arrived_us < tried.wait_us:
                 continue
             # A transaction that is being applied waits for nothing, so waiting for it cannot close a cycle.
             if hold is None or hold.transaction not in self._applying:

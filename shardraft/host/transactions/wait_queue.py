@@ -51,6 +51,7 @@ class Waiter:
         self.arrived_us = now_us
         self.has_waited = False
         self.is_proposed = False
+        self.proposed_us = now_us
         self.reserved_number = 0
         """The number under which the participants of a proposed ``Begin`` are already being prepared, or 0."""
         self.in_order = False
