@@ -87,7 +87,7 @@ def blocks_of(page: str) -> list[Block]:
 # The tutorial kills a host, so it gets its own cluster.
 BLOCKS = [block for page in (README, *PAGES.values()) if page is not TUTORIAL for block in blocks_of(page)]
 
-FILE_ENDINGS = (".json", ".md", ".py", ".toml", ".capnp")
+FILE_ENDINGS = (".json", ".md", ".py", ".toml", ".capnp", ".crl")
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 CITATION = re.compile(r'docs/([\w/-]+\.md)(?:, "([^"]+)"(?: and "([^"]+)")?)?')

@@ -86,14 +86,16 @@ def test_no_registration_or_change_is_lost_while_each_host_restarts():
         for host in (1, 2, 3):
             began, used = time.monotonic(), sum(map(cpu_seconds, pipes))
             running.restart(host)
+            restarted = time.monotonic()
             writer.put("config", b"%d" % host)
             changes = [change for pipe in pipes.values() for change in receive(pipe)]
             assert [value for value, _ in changes] == [b"%d" % host] * ROUTERS
-            delays = [arrived - began for _, arrived in changes]
+            delays = [arrived - restarted for _, arrived in changes]
             lost = outlast_registrations(writer, audit)
             cores = (sum(map(cpu_seconds, pipes)) - used) / (time.monotonic() - began)
             print(
-                f"host {host} killed and restarted: half of {ROUTERS} watches deliver a new change after "
+                f"host {host} killed and restarted in {restarted - began:.1f} s: "
+                f"half of {ROUTERS} watches deliver a new change after another "
                 f"{median(delays):.1f} s, all after {max(delays):.1f} s; the routers used {cores:.1f} cores"
             )
             assert lost == []
