@@ -35,6 +35,8 @@ from shardraft_router.core.calls import ReadCall, WriteCall
 
 RECOVERY_ELECTION_TIMEOUTS_MAX: Final = 10
 """The cluster must recover within this many election timeouts of healing (docs/protocol.md, "Promises")."""
+_DISTANT_COPYING_US_MAX: Final = 300_000_000
+"""The longest extension of that time for snapshots between regions, so that one which keeps restarting still fails."""
 
 _STEP_US: Final = 100_000
 _SILENCE_SECONDS: Final = 3.0
@@ -181,10 +183,22 @@ class Simulation:
         """Run until all replicas have caught up and ``probes`` have succeeded. Fails after the recovery time limit."""
         world = self.world
         deadline_us = world.agenda.now_us + self._recovery_us_max
+        copying_us = self._distant_copying_us()
         while not self._has_recovered(probes):
-            if world.agenda.now_us >= deadline_us:
+            extra_us = min(self._distant_copying_us() - copying_us, _DISTANT_COPYING_US_MAX)
+            if world.agenda.now_us >= deadline_us + extra_us:
                 raise world.failure(self._describe_stall(probes))
             world.run_until(world.agenda.now_us + _STEP_US)
+
+    def _distant_copying_us(self) -> int:
+        """Return the most time that round trips between regions have added to the learners' snapshots so far.
+
+        Simulated chunks are small, so a healthy transfer can take hundreds of round trips.
+        """
+        if not self.options.regions:
+            return 0
+        chunks = sum([learner.disk.store.chunks_staged for learner in self.world.learners()])
+        return chunks * max(REGION_ROUND_TRIPS_US) // self.world.config.limits.snapshot_chunks_in_flight_max
 
     def _probe(self, shard: ShardId, timeout_us: int) -> WriteCall:
         """Start a write to ``shard``, to test that the shard is available."""

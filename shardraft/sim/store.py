@@ -175,6 +175,7 @@ class SimStore:
         """Called after each shard's part of a flush, for the invariant checks."""
         self.damages_next_chunk = False
         """Whether the next chunk that is read from a spooled snapshot has a flipped bit."""
+        self.chunks_staged = 0
         self.flipped: bytes | Stored | None = None
         """An encoded entry or a stored value, compared by identity, that is read with a flipped bit."""
         self.snapshot_space_bytes: int | None = None
@@ -557,6 +558,7 @@ class SimStore:
 
     def stage_chunk(self, shard: ShardId, number: int, data: bytes) -> None:
         """Stage a received chunk. Chunk 0 starts a new snapshot; any other chunk must follow the previous one."""
+        self.chunks_staged += 1
         staged = self._staged.pop(shard, None)
         if number == 0 or staged is None:
             staged = StagedSnapshot()
