@@ -80,12 +80,13 @@ async def test_a_call_that_is_cancelled_right_after_its_reply_frees_its_slot(ser
             for _ in range(64):
                 tasks.start_soon(get, tasks.cancel_scope)
         assert 0 < finished <= 32
+        assert router._dispatcher.call_slots.free == 64
         finished = 0
         async with anyio.create_task_group() as tasks:
             for _ in range(64):
                 tasks.start_soon(get)
         assert finished == 64
-        assert len([request for _, request in server.requests if isinstance(request, ReadRequest)]) == 3
+        assert router._dispatcher.call_slots.free == 64
 
 
 async def test_a_batch_with_a_cancelled_call_is_still_retried_after_a_lost_connection(
