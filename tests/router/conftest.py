@@ -21,6 +21,7 @@ def quiesce(monkeypatch):
         await anyio.wait_all_tasks_blocked()
         stopped_us = async_driver.now_us()
         monkeypatch.setattr(async_driver, "now_us", lambda: stopped_us)
-        await anyio.wait_all_tasks_blocked()
+        with anyio.move_on_after(0.2):  # A timer that was nearly due now keeps waking, without ever firing.
+            await anyio.wait_all_tasks_blocked()
 
     return wait_and_stop
