@@ -151,8 +151,8 @@ class WriteReply:
 class ReadReply:
     """``values[i]`` is None and ``revisions[i]`` is 0 if key i is absent. ``age_us`` is None without a freshness proof.
 
-    A reply that would exceed ``page_bytes_max`` is truncated. It then has the values of the first keys only, at least
-    one, and the client requests the rest again.
+    A reply is truncated at ``page_bytes_max``, at the connection's window, or when the host's time slice ends. It then
+    has the values of the first keys only, at least one, and the client requests the rest again.
     """
 
     request_id: int

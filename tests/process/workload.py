@@ -141,12 +141,16 @@ def _check_replica(
     keys: list[tuple[bytes, bytes]],
     consistency: Consistency,
 ) -> None:
-    for start in range(0, len(keys), KEYS_PER_READ):
-        some = keys[start : start + KEYS_PER_READ]
+    start = 0
+    while some := keys[start : start + KEYS_PER_READ]:
         request = ReadRequest(1, shard, 1, 10_000, consistency, [routing_key for _, routing_key in some])
         reply = eventually(lambda request=request: _answer(cluster, hosts, request))  # type: ignore[misc]
-        found = [Written(value or b"", revision) for value, revision in zip(reply.values, reply.revisions, strict=True)]
-        assert found == [load.acknowledged[key] for key, _ in some], f"hosts {hosts}, shard {shard}"
+        assert reply.values
+        # A host that loses the CPU during a read ends its reply early, as it does with a slow disk.
+        for (key, _), value, revision in zip(some[: len(reply.values)], reply.values, reply.revisions, strict=True):
+            found, expected = Written(value or b"", revision), load.acknowledged[key]
+            assert found == expected, f"hosts {hosts}, shard {shard}, key {key!r}: {found}, not {expected}"
+        start += len(reply.values)
 
 
 def _answer(cluster: ProcessCluster, hosts: tuple[HostId, ...], request: ReadRequest) -> ReadReply | None:
