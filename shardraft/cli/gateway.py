@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from shardraft.cli.common import endpoint, log_format_option, target_of, target_options
+from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
 from shardraft.cli.serve import allowed_hosts_option, insecure_option, tunnel_options
 from shardraft.types import Endpoint
@@ -41,6 +42,13 @@ if TYPE_CHECKING:
     type=click.Choice(["allow", "require"]),
     help="With --certificates: allow also serves plain HTTP, with the gateway's own rights.  [default: require]",
 )
+@click.option(
+    "--data-dir",
+    type=UserPath(file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="With --certificates: where to keep a copy of the revocation lists, in case ca.crl is missing at the next "
+    "start. Each process needs its own directory.",
+)
 @log_format_option
 @click.option("--socket", "inherited", type=int, hidden=True, help="Serve on this descriptor until the input ends.")
 @click.option("--founding-id", default="", hidden=True, help="The founding id of the --near process, in hex.")
@@ -56,6 +64,7 @@ def gateway_command(
     near: Endpoint | None,
     insecure: bool,
     tls: str | None,
+    data_dir: Path | None,
     log_format: str,
     inherited: int | None,
     founding_id: str,
@@ -74,8 +83,8 @@ def gateway_command(
     """
     target = target_of(endpoints if near is None else (str(near), *endpoints), timeout_seconds)
     has_tls = find_credentials() is not None
-    if tls and not has_tls:
-        raise click.UsageError("--tls needs --certificates")
+    if (tls or data_dir) and not has_tls:
+        raise click.UsageError(f"{'--tls' if tls else '--data-dir'} needs --certificates")
     if http_tunnel_allowed and not http_tunnel:
         raise click.UsageError("--http-tunnel-allow needs --http-tunnel")
     # Ignore SIGHUP: no reload is needed, because each new connection uses the current certificate files.
@@ -110,13 +119,20 @@ def gateway_command(
         use_gateway_reserve(gateway.router, str(near))
     if founding_id:
         pin_founding(gateway.router, str(near), bytes.fromhex(founding_id))
-    return _run(gateway, listener)
+    return _run(gateway, listener, data_dir)
 
 
-def _run(gateway: Gateway, listener: socket.socket) -> int:
+def _run(gateway: Gateway, listener: socket.socket, data_dir: Path | None) -> int:
     from shardraft.gateway.serving import GatewayServer
+    from shardraft.server.saved_lists import GATEWAY_LISTS, SavedLists
 
     server = GatewayServer(gateway)
+    if data_dir is not None and gateway.policy.credentials is not None:
+        try:
+            data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        except OSError as error:
+            raise click.ClickException(f"cannot create {data_dir}: {error.strerror}") from None
+        server.on_refresh = SavedLists(gateway.policy.credentials.revocations, data_dir / GATEWAY_LISTS).poll
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, server.handle_exit)  # uvicorn raises the signal again once it has stopped.
     server.run([listener])

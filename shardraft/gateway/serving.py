@@ -360,6 +360,8 @@ class GatewayServer(uvicorn.Server):
         )
         super().__init__(config)
         self._gateway = gateway
+        self.on_refresh: Callable[[], None] = lambda: None
+        """Called after each check of the certificate files."""
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
@@ -377,6 +379,7 @@ class GatewayServer(uvicorn.Server):
         credentials = self._gateway.policy.credentials
         if credentials is not None and not counter % _TICKS_PER_POLL:
             credentials.refresh()
+            self.on_refresh()
             for connection in list(self.server_state.connections):
                 cast("TlsProtocol", connection).end_if_outdated()
         if self._gateway.tunnel is not None and not counter % _TICKS_PER_PING:

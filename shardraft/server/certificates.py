@@ -83,7 +83,7 @@ class CertificateWatch:
             name, ends = str(certificate.principal), date_of(certificate.ends)
             self._telemetry.log("certificates-loaded", name=name, ends=ends, trusted_cas=len(credentials.trusted))
         self._apply_new_lists()
-        own = joined_warnings(credentials.warning(self._defect), *(each.fault for each in self._saved))
+        own = credentials.warning(self._defect)
         gauges = credentials.gauges() | {"certificate_warning": int(bool(own)), "plain_connections": plain_connections}
         of_gateway = ""
         if self._gateway is not None:

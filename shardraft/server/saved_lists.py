@@ -18,8 +18,6 @@ class SavedLists:
     """Adds the lists in ``path`` to ``revocations``, and saves later changes. Raises ``StorageError``."""
 
     def __init__(self, revocations: Revocations, path: Path) -> None:
-        self.fault = ""
-        """Why the last write failed, or "". The next ``poll`` tries again."""
         self._revocations = revocations
         self._path = path
         self._saved: object = None
@@ -30,7 +28,7 @@ class SavedLists:
             raise StorageError(str(error)) from None
 
     def poll(self) -> None:
-        """Save the lists if they have changed. A thread writes them, because a sync would block the main loop."""
+        """Save the lists unless they are saved. A thread writes them, because a sync would block the main loop."""
         lists = self._revocations.lists
         if lists and lists is not self._saved and not (self._writer and self._writer.is_alive()):
             self._writer = threading.Thread(target=self._write, name="list-writer", daemon=True)
@@ -41,6 +39,7 @@ class SavedLists:
         try:
             replace_file(self._path, b"".join(each.pem for each in lists.values()))
         except OSError as error:
-            self.fault = f"{self._path.name} cannot be written in the data directory ({error.strerror})"
+            problem = f"cannot be written in the data directory ({error.strerror})"
+            self._revocations.save_fault = f"{self._path.name} {problem}"
         else:
-            self._saved, self.fault = lists, ""
+            self._saved, self._revocations.save_fault = lists, ""

@@ -32,6 +32,8 @@ class Revocations:
         """The lists by ``authority_id``. A change replaces the mapping, so its identity tells whether it changed."""
         self.fault = ""
         """Why the file, or a list in it, cannot be used; or ""."""
+        self.save_fault = ""
+        """Why the copy for the next start could not be written, or "". Set by ``server.saved_lists``."""
         self._path = folder / REVOKED
         self._in_file: Mapping[str, RevocationList] = {}
         self._authorities: Sequence[ChainMember] = ()
@@ -89,7 +91,7 @@ class Revocations:
         return [each for each in self.lists.values() if each.authority.subject in subjects]
 
     def warnings(self) -> list[str]:
-        found = [self.fault] if self.fault else []
+        found = [each for each in (self.fault, self.save_fault) if each]
         for held in self.current():
             subject, stored = f"the revocation list of {held.authority.label}", self._in_file.get(held.authority_id)
             if not self.fault and stored is not held:

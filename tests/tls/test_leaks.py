@@ -12,7 +12,7 @@ import pytest
 
 from shardraft.cli.main import run
 from shardraft.errors import ShardraftError
-from shardraft.local.layout import LOOPBACK
+from shardraft.local.layout import LOOPBACK, SHARDRAFT, free_ports
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials
 from shardraft_router import blocking, open_router
@@ -153,6 +153,27 @@ def test_a_host_and_its_gateway_readmit_nobody_after_a_restart_without_the_list(
         assert host.https(host.admin, "GET", "/v1/kv/ready")[0] == 200
         (of_gateway, *_) = eventually(lambda: [each for each in lines_with(host, "is missing") if "host=1" not in each])
         assert "certificate-warning reason=" in of_gateway
+
+
+def test_a_separate_gateway_with_a_data_directory_readmits_nobody_after_a_restart(host, tmp_path, monkeypatch):
+    ca = Authority(shutil.copytree(host.ca.folder, tmp_path / "ca"))
+    leaked = ca.issue("leaked", "read")
+    ca.revoke([ca.current_serial("leaked")])
+    monkeypatch.setattr(host, "http", next(free_ports(())))
+    options = [f"--http={LOOPBACK}:{host.http}", f"--endpoint={host.endpoint}", f"--data-dir={tmp_path / 'data'}"]
+
+    def status(folder):
+        with suppress(ConnectionRefusedError):
+            return host.https(folder, "GET", "/v1/kv/ready")[0]
+
+    for _ in range(2):
+        with ExitStack() as stack:
+            gateway = subprocess.Popen([*SHARDRAFT, "gateway", *options, f"--certificates={ca.folder / 'gateway'}"])
+            stack.callback(stack.enter_context(gateway).kill)
+            eventually(lambda: status(host.admin) == 200)
+            assert status(leaked) == 403
+            eventually((tmp_path / "data" / "gateway-revoked.crl").exists)
+        (ca.folder / "gateway" / "ca.crl").unlink(missing_ok=True)
 
 
 def test_the_gateway_of_a_host_at_its_connection_limit_becomes_ready(tmp_path):

@@ -145,9 +145,9 @@ def test_a_failed_save_is_reported_and_repeated_and_a_damaged_copy_refuses_a_sta
     path = tmp_path / "data" / "saved"
     saved = SavedLists(host.revocations, path)
     load(host, LIST)
-    eventually(lambda: saved.poll() or "cannot be written" in saved.fault)
+    eventually(lambda: saved.poll() or "cannot be written" in host.warning())
     path.parent.mkdir()
-    eventually(lambda: saved.poll() or not saved.fault)
+    eventually(lambda: saved.poll() or not host.warning())
     assert path.read_bytes() == LIST
     path.write_bytes(LIST[:-30])
     with pytest.raises(StorageError, match="delete"):
