@@ -10,7 +10,9 @@ from shardraft.admin.view import ClusterView, Unreachable, view_of
 from shardraft.reporting import line_of
 from shardraft.requests import StatusReply
 from shardraft.requests.admin import named
+from shardraft.requests.error_texts import Reason
 from shardraft.types import NO_HOST
+from shardraft.wire.errors import reason_in, shows_running_server
 from shardraft_router.runtime.cluster_view import address_problem
 
 if TYPE_CHECKING:
@@ -36,11 +38,9 @@ def why_unavailable(view: ClusterView) -> str:
         return view.address_problem
     unreachable = ", ".join(map(str, view.unreachable))
     if not view.processes:
-        if "has its limit of" in unreachable:
+        if reason_in(unreachable) is Reason.CONNECTION_LIMIT:
             return f"no host can be reached ({unreachable}): close other clients, or raise connections_max"
-        if any(
-            cause in unreachable for cause in ("certificate", "answered HTTP 4", "HTTPS to")
-        ):  # These errors show that a server did respond, so do not suggest starting a cluster.
+        if shows_running_server(unreachable):
             return f"no host can be reached ({unreachable})"
         return f"no host can be reached ({unreachable}): is the cluster running? shardraft dev starts a local one"
     running = {host.host for host in view.hosts}

@@ -36,6 +36,8 @@ DIFFERENT_CLUSTER: Final = "different cluster"
 """Part of the error for a connection whose two sides have different founding ids."""
 THIS_IS_CLUSTER: Final = "this is cluster"
 """Part of the error for a connection whose two sides have different cluster ids."""
+CONNECTION_LIMIT: Final = "this host has its limit of"
+"""The start of the error for a connection beyond ``connections_max``."""
 
 
 class Reason(Enum):
@@ -50,6 +52,7 @@ class Reason(Enum):
     """``ANOTHER_CLUSTER`` or ``DIFFERENT_CLUSTER``."""
     OTHER_CLUSTER_ID = 6
     """``THIS_IS_CLUSTER``."""
+    CONNECTION_LIMIT = 7
 
 
 AnyError = TypeVar("AnyError", bound=ShardraftError)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.requests.error_texts import CONNECTION_LIMIT
 from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection
 from shardraft.wire.hello import Hello, Purpose, Role
@@ -101,7 +102,7 @@ class ConnectionPools:
         return self._limit_error()
 
     def _limit_error(self) -> ProtocolError:
-        return ProtocolError(ErrorCode.OVERLOADED, f"this host has its limit of {self._general_max} connections")
+        return ProtocolError(ErrorCode.OVERLOADED, f"{CONNECTION_LIMIT} {self._general_max} connections")
 
 
 def _role_of(connection: Connection, hello: Hello) -> str:

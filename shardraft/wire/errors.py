@@ -42,6 +42,7 @@ _REASONS: Final = [
     (error_texts.THIS_IS_CLUSTER, Reason.OTHER_CLUSTER_ID),
     (error_texts.ANOTHER_CLUSTER, Reason.CLUSTER_MISMATCH),
     (error_texts.DIFFERENT_CLUSTER, Reason.CLUSTER_MISMATCH),
+    (error_texts.CONNECTION_LIMIT, Reason.CONNECTION_LIMIT),
 ]
 
 
@@ -123,6 +124,11 @@ def reason_in(text: str) -> Reason:
         if part in text:
             return reason
     return Reason.OTHER
+
+
+def shows_running_server(text: str) -> bool:
+    """Returns whether a connection failed in TLS or HTTP, which shows that a server has responded."""
+    return any(part in text for part in ("certificate", "answered HTTP 4", "HTTPS to"))
 
 
 def _age_us(age_seconds: float | None) -> int:
