@@ -63,8 +63,9 @@ def test_an_app_moves_from_redis_and_its_limit_is_exact_despite_a_killed_leader(
         ):
             headers = http.get("/").headers
             assert headers["X-RateLimit-Remaining"] == "99"
-            assert float(headers["X-RateLimit-Reset"]) > time.time() + 60
             if uri == url:
+                # With Redis, limits reports a sliding window as ending now during its first millisecond.
+                assert float(headers["X-RateLimit-Reset"]) > time.time() + 60
                 ((key, _),) = router.scan(prefix=f"limits/{tmp_path.name}/")
                 codes = run_while_leader_is_killed(cluster, key, lambda: http.get("/").status_code, 149)
             else:
