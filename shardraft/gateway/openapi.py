@@ -160,7 +160,7 @@ RESPONSES: Final = {
 }
 _PROBLEMS: Final = {
     400: "The request is malformed, or has an unsupported header.",
-    403: "The request comes from a foreign web page, or names a host that is not allowed.",
+    403: "The certificate does not allow the request, or it comes from a foreign web page or names a forbidden host.",
     404: "There is no such key.",
     408: "The request did not arrive in time.",
     409: "Somebody else holds the lock, or the lease is lost.",
