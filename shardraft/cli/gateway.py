@@ -100,7 +100,7 @@ def gateway_command(
     from shardraft_router.shared_router import pin_founding, use_gateway_reserve
 
     log_to_stderr("warning", log_format)
-    if inherited is None:
+    if inherited is None and log_format != "json":
         sys.stderr.write(f"listening on {'https' if has_tls else 'http'}://{http}; Ctrl-C stops\n")
     gateway = Gateway(
         target.endpoints,

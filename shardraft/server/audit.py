@@ -12,7 +12,7 @@ from shardraft.shards.shard_map import ShardMap
 from shardraft.shards.splits import SHARDS_MAX
 from shardraft.transport.connection import Connection
 from shardraft.transport.log_events import AdminRequested, Record
-from shardraft.types import ShardId
+from shardraft.types import LEVEL_NOT_HELD, ShardId
 
 ACTIONS: Final[dict[type, tuple[str, tuple[str, ...]]]] = {
     admin.TransferRequest: ("transfer", ("shard", "host")),
@@ -61,6 +61,8 @@ class ConnectionAudit:
             return
         action, fields = ACTIONS[type(request)]
         details = [f"{name} {_text_of(getattr(request, name))}" for name in fields]
+        if isinstance(request, admin.HoldLevelRequest) and request.level == LEVEL_NOT_HELD:
+            details = ["released"]
         if isinstance(request, placement.PushMapRequest) and (marks := self._new_marks(request.shard_map)):
             action = "change-settings"
             details = [_SETTINGS[mark.kind][bool(mark.value)].format(mark.host) for mark in marks]

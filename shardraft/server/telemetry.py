@@ -29,6 +29,7 @@ from shardraft.platform.log_limit import RATE_LIMIT_WINDOW_SECONDS, LogLimit
 from shardraft.platform.standard_error import DroppingStream
 from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
 from shardraft.reporting import escape_controls
+from shardraft.requests.error_texts import Reason
 from shardraft.server.event_names import EVENT_NAMES
 from shardraft.transport.log_events import (
     AdminRequested,
@@ -38,6 +39,7 @@ from shardraft.transport.log_events import (
     TransportLogEvent,
 )
 from shardraft.types import NO_HOST, NO_REPLICA, HostId, Membership, ReplicaId, ShardId
+from shardraft.wire.errors import reason_in
 
 RATE_LIMIT_LINES_MAX: Final = 20
 """Limit on the lines per event name and window, for events that remote parties can trigger.
@@ -167,6 +169,9 @@ class Telemetry:
                 self._logger.error(event, exc_info=log_event.error, extra=fields)
         elif isinstance(log_event, AdminRequested):  # The audit trail must be complete, so it has no rate limit.
             self.log(event, logging.INFO, **_fields_of(log_event))
+        elif isinstance(log_event, ConnectionRefused) and reason_in(log_event.text) is Reason.CONNECTION_LIMIT:
+            # These have their own rate limit, so that they cannot hide the refusal of a revoked certificate.
+            self._warn_rate_limited(event, _fields_of(log_event), "connection-limit")
         elif self._is_repeated(log_event):
             self.log(event, logging.DEBUG, **_fields_of(log_event))
         else:
@@ -240,9 +245,9 @@ class Telemetry:
             )
         return fields
 
-    def _warn_rate_limited(self, event: str, fields: dict[str, object]) -> None:
-        if self._may_log(event, _caller_of(fields)):
-            self.warn(event, **fields, **self._rate_limits[event].take_suppressed())
+    def _warn_rate_limited(self, event: str, fields: dict[str, object], limit_name: str = "") -> None:
+        if self._may_log(limit_name or event, _caller_of(fields)):
+            self.warn(event, **fields, **self._rate_limits[limit_name or event].take_suppressed())
 
     def _may_log(self, event: str, caller: str | None = None) -> bool:
         return self._rate_limits.setdefault(event, LogLimit(RATE_LIMIT_LINES_MAX)).allow(time.monotonic(), caller)

@@ -96,7 +96,7 @@ class Revocations:
             subject, stored = f"the revocation list of {held.authority.label}", self._in_file.get(held.authority_id)
             if not self.fault and stored is not held:
                 problem = "is missing from" if stored is None else "was replaced by an older one in"
-                found.append(f"{subject} {problem} {self._path}: restore it before this process restarts")
+                found.append(f"{subject} {problem} {self._path}: it still applies here, but restore the file")
             if held.ends is not None and time.time() > held.ends:
                 found.append(f"{subject} has expired, on {date_of(held.ends)}: it still applies, but get a newer one")
         return found

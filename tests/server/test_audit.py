@@ -9,6 +9,7 @@ import pytest
 from shardraft.errors import ErrorCode
 from shardraft.gateway.https import LOGGED_PER_MINUTE_MAX, RefusalLog
 from shardraft.platform.log_limit import CALLER_LINES_MAX, LogLimit
+from shardraft.requests.admin import HoldLevelRequest
 from shardraft.requests.kinds import Right
 from shardraft.requests.placement import MoveRequest
 from shardraft.requests.recovery import FenceRequest, FetchRequest, InventoryRequest, ReplayRequest
@@ -18,6 +19,7 @@ from shardraft.server.audit import ACTIONS, ConnectionAudit
 from shardraft.server.telemetry import RATE_LIMIT_LINES_MAX, Telemetry, _TextFormatter
 from shardraft.tls.roles import Principal
 from shardraft.transport.log_events import AdminRequested, ConnectionRefused
+from shardraft.types import LEVEL_NOT_HELD
 
 QUERIES = {"HostReportRequest", "MeasureRequest", "InventoryRequest", "ClientsRequest"}
 STEPS_OF_AUDITED_ACTIONS = {"PinRequest", "PauseRequest", "HoldSplitsRequest", "StageRequest"}
@@ -51,6 +53,11 @@ def test_the_changes_that_a_host_requests_are_logged():
     requests = MoveRequest(0, 1, 0, 5, (2,), (3,)), SplitRequest(0, 1, 0, b"")
     logged = actions(*requests, principal=Principal("c", "host", 2))
     assert logged == ["move shard 1, add 2, remove 3, lead 0", "split shard 1"]
+
+
+def test_a_held_level_is_logged_with_its_number_and_a_release_without():
+    requests = HoldLevelRequest(0, 4), HoldLevelRequest(0, LEVEL_NOT_HELD)
+    assert actions(*requests) == ["hold-level level 4", "hold-level released"]
 
 
 def test_names_stay_text_and_changes_have_no_rate_limit(caplog):

@@ -12,6 +12,7 @@ from shardraft.errors import ErrorCode
 from shardraft.host.turn import ReplicaStopped, ShardForceRecovered, SnapshotImpossible
 from shardraft.learner.ready import WHOLE_LINK, LearnerLogEvent
 from shardraft.raft.ready import BecameFollower, BecameLeader, Campaigned, Reconfigured, Refused, StateLost
+from shardraft.requests.error_texts import CONNECTION_LIMIT
 from shardraft.server import telemetry as module
 from shardraft.server.telemetry import (
     OVERLOAD_MESSAGES_MAX,
@@ -160,6 +161,19 @@ def test_a_repeated_overload_message_warns_only_once(capsys: Captured, monkeypat
     now += RATE_LIMIT_WINDOW_SECONDS
     telemetry.record_transport(ConnectionRefused("h:1", ErrorCode.OVERLOADED, "no room for learner 8"))
     assert [event["text"] for event in logged(capsys)] == [f"no room for learner {child}" for child in (8, 9, 8)]
+
+
+def test_refusals_at_the_connection_limit_name_their_callers_and_hide_no_other_refusal(capsys, monkeypatch):
+    telemetry, now = make_telemetry("info"), 1000.0
+    monkeypatch.setattr(module.time, "monotonic", lambda: now)
+    names = [f"app{number}" for number in range(RATE_LIMIT_LINES_MAX + 3)]
+    refusals = [ConnectionRefused("h:1", ErrorCode.OVERLOADED, f"{CONNECTION_LIMIT} 9", name, name) for name in names]
+    for each in [*refusals, ConnectionRefused("h:1", ErrorCode.PERMISSION_DENIED, "it is revoked", "leaked", "0A")]:
+        telemetry.record_transport(each)
+    assert [event["name"] for event in logged(capsys)] == [*names[:RATE_LIMIT_LINES_MAX], "leaked"]
+    now += RATE_LIMIT_WINDOW_SECONDS
+    telemetry.record_transport(refusals[0])
+    assert [event["suppressed"] for event in logged(capsys)] == [3]
 
 
 def test_the_number_of_remembered_overload_messages_is_bounded(capsys: Captured) -> None:
