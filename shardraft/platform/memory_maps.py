@@ -1,8 +1,9 @@
-"""The limit on a process's address space, and the readahead of a file that a library has mapped."""
+"""The limits on a process's address space, and the readahead of a file that a library has mapped."""
 
 from __future__ import annotations
 
 import ctypes
+import errno
 import mmap
 import os
 import resource
@@ -18,6 +19,18 @@ def address_space_limit() -> int | None:
     """Return the limit that ``ulimit -v`` sets, in bytes, or None if there is none."""
     soft, _ = resource.getrlimit(resource.RLIMIT_AS)
     return None if soft == resource.RLIM_INFINITY else soft
+
+
+def can_reserve(size_bytes: int) -> bool:
+    """Return whether this process has a free range of that many addresses."""
+    try:
+        # A private map without any access is not charged as memory, even under strict overcommit.
+        mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE, prot=0).close()
+    except OverflowError:
+        return False
+    except OSError as error:
+        return error.errno != errno.ENOMEM  # Other errors say nothing about addresses.
+    return True
 
 
 def limit_malloc_arenas() -> None:

@@ -121,12 +121,12 @@ def fit_open_files(config: HostConfig, telemetry: Telemetry) -> HostConfig:
 
 
 def fit_address_space(config: HostConfig, telemetry: Telemetry) -> HostConfig:
-    """Return ``config``, with a lower ``state_bytes_max`` if ``ulimit -v`` requires that. A full map ends the host."""
+    """Return ``config``, with a lower ``state_bytes_max`` if address space is short. A full map ends the host."""
     limit_malloc_arenas()
     quota = fitting_quota(config.limits.state_bytes_max)
     if quota == config.limits.state_bytes_max:
         return config
-    telemetry.warn("quota-lowered", state_bytes_max=quota, reason="ulimit -v limits the address space")
+    telemetry.warn("quota-lowered", state_bytes_max=quota, reason="ulimit -v or the machine limits the address space")
     return attrs.evolve(config, limits=config.limits.replace(state_bytes_max=quota))
 
 

@@ -1,13 +1,16 @@
 """The state's map fits a limit on address space, and neither writes nor snapshots fill it."""
 
 import os
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from shardraft.config import Limits
 from shardraft.errors import SnapshotFailed, StorageError
 from shardraft.storage import map_size
 from shardraft.storage.snapshots.outgoing import MAP_SHARE_KEPT_FREE, PACED_GROWTH_MAX
+from shardraft.storage.store import open_store
 from tests.storage.conftest import used_store
 
 GIB = 1 << 30
@@ -26,6 +29,24 @@ def test_the_map_and_the_quota_fit_the_limit(disk_world, monkeypatch, limit, map
     monkeypatch.setattr(map_size, "address_space_limit", lambda: limit)
     assert disk_world.make_store().state.lmdb.info()["map_size"] == map_bytes
     assert map_size.fitting_quota(64 * GIB) == quota
+
+
+@pytest.mark.parametrize(("free_gib", "map_gib"), [(128, 128), (127, 32), (3, 1)])
+def test_the_map_and_the_quota_fit_a_small_address_space(disk_world, monkeypatch, free_gib, map_gib):
+    monkeypatch.setattr(map_size, "can_reserve", lambda size_bytes: size_bytes <= free_gib * GIB)
+    assert disk_world.make_store().state.lmdb.info()["map_size"] == map_gib * GIB
+    assert map_size.fitting_quota(64 * GIB) == map_gib * GIB // 2
+
+
+@pytest.mark.parametrize("configured", [1 << 60, 1 << 63])
+def test_a_quota_beyond_any_address_space_is_lowered(used, configured):
+    quota = map_size.fitting_quota(configured)
+    assert GIB <= quota < configured
+    # A host passes the lowered quota, and an offline command the configured one.
+    for given in (quota, configured):
+        with closing(open_store(used, cluster_id=None, host=None, limits=Limits(state_bytes_max=given))) as store:
+            assert store.state.map_bytes == 2 * quota
+            assert (used / "state" / "data.mdb").stat().st_size < 1 << 20
 
 
 def test_a_state_file_beyond_the_limit_is_refused(disk_world, used, monkeypatch):
