@@ -11,9 +11,10 @@ import pytest
 
 from shardraft.errors import SnapshotFailed, SnapshotRefused, StorageError
 from shardraft.kv.commands import Stored
+from shardraft.kv.records import encode_record
 from shardraft.storage import store as store_module
-from tests.contracts.store_world import flush, state_at
-from tests.storage.conftest import DiskWorld
+from tests.contracts.store_world import flush, scanned, started, state_at
+from tests.storage.conftest import DiskWorld, used_store
 
 MIB = 1 << 20
 
@@ -126,3 +127,22 @@ def test_the_reserve_on_a_small_disk_leaves_space_for_snapshots(disk_world, monk
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(total=disk_mib << 20))
     monkeypatch.setattr("shardraft.storage.directory.DataDirectory.free_bytes", lambda _: disk_mib << 20)
     assert disk_world.make_store().space_for_snapshots() == space_mib << 20
+
+
+def test_a_snapshot_that_fails_while_it_is_installed_at_level_0_frees_its_pages(disk_world):
+    store = used_store(disk_world)
+
+    def records():
+        for key in (b"a", b"b", b"c"):
+            yield key, encode_record(key, Stored(1, bytes(MIB)))
+        raise SnapshotFailed("unreadable chunk")
+
+    with pytest.raises(SnapshotFailed, match="unreadable chunk"):
+        store.state.replace_shard(state_at(1, 50, 2), records())
+    assert store.disk_usage().state_bytes < MIB < store.disk_usage().unused_bytes
+    assert len(scanned(started(disk_world.reopen(store)), 1)) == 200
+
+
+def test_an_error_context_does_not_make_a_failed_snapshot_fatal(disk_world):
+    with pytest.raises(SnapshotFailed), disk_world.make_store().state.error_context("digests"):
+        raise SnapshotFailed("the map is nearly full")

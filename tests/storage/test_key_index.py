@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+from unittest.mock import Mock
 
+import lmdb
 import pytest
 
 from shardraft.errors import StorageError
@@ -11,12 +13,14 @@ from shardraft.kv.scan import ROW_BYTES
 from shardraft.levels import KEY_INDEX_LEVEL
 from shardraft.octets.functions import list_index
 from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range
+from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.storage.layout import INDEX_BLOCK_PREFIX, INDEX_END, INDEX_MARKER_KEY
 from shardraft.storage.shrink import shrink_state
 from shardraft.storage.state import block_sizes, indexing, writing
 from shardraft.storage.state.reading import KEYS
 from shardraft.storage.state.runs import RUN_NAMES, RUNS_MAX
 from tests.contracts.store_walks import EVERYTHING, PLENTY_BYTES, WalkedHost
+from tests.contracts.store_world import CLUSTER, HOST
 from tests.kv.replica import delete, put
 from tests.storage.conftest import flip_everywhere
 
@@ -391,3 +395,18 @@ def test_a_flush_that_finds_all_runs_in_use_verifies_them_before_it_merges(disk_
         cursor.delete()
     with pytest.raises(StorageError, match="a run of flushed keys is damaged"):
         host.fill(1)
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"), [(lmdb.CorruptedError("bad page"), "cannot be read"), (ValueError(), "key index is damaged")]
+)
+def test_a_failed_read_of_the_index_is_a_storage_error(disk_world, monkeypatch, error, reason):
+    disk_world.level = KEY_INDEX_LEVEL
+    store = disk_world.make_store()
+    shard_map = ShardMap.bootstrap(CLUSTER, (HostAddress(HOST, "127.0.0.1:1"),), 1)
+    store.save_shard_map(shard_map)
+    while store.state.build_index():
+        pass
+    monkeypatch.setattr(store.state, "_begin_get", Mock(side_effect=error))
+    with pytest.raises(StorageError, match=reason):
+        store.read_index([1], [shard_map.shards[0].key_range], EVERYTHING, False, False, 1, 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 from contextlib import closing
 from pathlib import Path
 
@@ -172,3 +173,30 @@ def test_hosts_that_held_nothing_or_were_lost_get_no_replicas(backup):
 
     assert holders(old.hosts) == [2, 3, 4]
     assert holders(hosts) == [1, 2, 3, 4, 5, 6, 7], "a different set of hosts is used as given"
+
+
+def rewrite(backup, shard_map, taken_us):
+    """Replace the file with one that has the same snapshot and valid checksums."""
+    with closing(BackupFile(backup.path)) as writer:
+        writer.begin(shard_map, taken_us)
+        for chunk in backup.read_shard(1):
+            writer.write(chunk)
+        writer.finish()
+
+
+def test_a_backup_that_was_replaced_after_its_verification_is_refused(backup):
+    rewrite(backup, MAP, NOW_US + 1)
+    with pytest.raises(StorageError, match=r"changed while it was read \(it is another backup"):
+        list(backup.items())
+
+
+def test_a_backup_whose_snapshot_contradicts_its_map_does_not_replace_the_previous_one(backup):
+    with pytest.raises(StorageError, match="shard 1 has another range"):
+        rewrite(backup, ShardMap.bootstrap(MAP.cluster_id, HOSTS, 2), NOW_US)
+    assert read_backup(backup.path).digest == backup.digest
+
+
+def test_a_compressed_backup_is_refused_with_advice(backup):
+    backup.path.write_bytes(gzip.compress(backup.path.read_bytes()))
+    with pytest.raises(StorageError, match="unpack a compressed backup first"):
+        read_backup(backup.path)

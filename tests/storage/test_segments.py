@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import attrs
 import pytest
@@ -246,7 +248,56 @@ def test_a_segment_is_released_only_once_with_several_blocks_in_flight(log: Segm
     assert again(log, tmp_path)[1].summary.first_index == 15
 
 
+@contextmanager
+def failing(log, owner, name):
+    """Make a function fail, and expect the block to raise an error after which the log refuses all writes."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(owner, name, Mock(side_effect=OSError(errno.EIO, "bad sector")))
+        with pytest.raises(StorageError, match="bad sector"):
+            yield
+    with pytest.raises(StorageError, match="bad sector"):
+        log.commit([])
+
+
+def begin_second_segment(log):
+    """Commit two entries, each in its own segment, and leave the first segment unsealed."""
+    fill(log, 1, 1, 2, payload_bytes=1500)
+    assert log._open.segments.needs_seal
+
+
+def test_a_failed_seal_stops_the_log_and_loses_nothing(log, tmp_path):
+    begin_second_segment(log)
+    with failing(log, Segment, "seal"):
+        log.prepare()()
+    assert len(again(log, tmp_path)[1].summary.terms) == 2
+
+
+def test_a_failed_deletion_of_a_segment_stops_the_log_and_loses_nothing(log, tmp_path):
+    fill(log, 1, 1, 20)
+    log.commit(batch(compactions=((1, 15, 1),)))
+    with failing(log, Path, "unlink"):
+        log.commit([])
+    assert len(again(log, tmp_path)[1].summary.terms) == 5
+
+
+def test_a_failed_move_of_entries_stops_the_log_and_loses_nothing(log, tmp_path):
+    fill(log, 1, 1, 2)
+    with failing(log, type(log._open.mover), "add_moves"):
+        fill(log, 1, 3, 3)
+    assert len(again(log, tmp_path)[1].summary.terms) == 2
+
+
 # Missing and damaged segments.
+
+
+@pytest.mark.parametrize(("kept_bytes", "reason"), [(0, "has 1 blocks and had 2"), (600, "nothing but a seal")])
+def test_a_lost_block_of_an_unsealed_segment_is_not_taken_for_torn(log, tmp_path, kept_bytes, reason):
+    path = segment_path(log.path, numbers(log)[0])
+    empty = path.read_bytes()
+    begin_second_segment(log)
+    path.write_bytes(path.read_bytes()[: len(empty.rstrip(b"\0")) + kept_bytes].ljust(len(empty), b"\0"))
+    with pytest.raises(StorageError, match=reason):
+        again(log, tmp_path)
 
 
 @pytest.mark.parametrize("lost", [0, 1, -1])

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 from pathlib import Path
+from unittest.mock import Mock
 
 import attrs
 import lmdb
@@ -15,7 +16,7 @@ import pytest
 from shardraft.config import Limits
 from shardraft.errors import SnapshotFailed, StorageError
 from shardraft.raft.ready import HardState, LogWrite
-from shardraft.storage import identity, identity_record
+from shardraft.storage import identity, identity_record, inspection, verify
 from shardraft.storage.directory import LOCK_NAME, DataDirectory
 from shardraft.storage.inspection import dry_run
 from shardraft.storage.limits_file import write_limits
@@ -23,6 +24,7 @@ from shardraft.storage.log.blocks import ItemKind
 from shardraft.storage.log.shard_logs import hard_state_item
 from shardraft.storage.log.start import verify_entry
 from shardraft.storage.shrink import shrink_state
+from shardraft.storage.state.pages import check_pages
 from shardraft.wire.stored import encode_identity
 from tests.contracts.store_world import CLUSTER, HOST, append, entries, entry, read, recovered, scanned, started
 from tests.storage.conftest import used_store, write_block
@@ -154,7 +156,12 @@ def test_an_io_error_in_an_open_store_is_reported(disk_world, monkeypatch, funct
 def test_an_lmdb_error_in_a_read_is_reported(used, disk_world):
     store = disk_world.open(used)
     store.state.lmdb.close()
-    for call in (store.recover, lambda: scanned(store, 1), lambda: store.due(1, 10, 1)):
+    for call in (
+        store.recover,
+        lambda: scanned(store, 1),
+        lambda: store.due(1, 10, 1),
+        lambda: store.get_many(1, [b"000"], 1),
+    ):
         with pytest.raises(StorageError, match="cannot be read"):
             call()
 
@@ -175,3 +182,66 @@ def test_a_failed_dry_run_reports_damage(tmp_path, monkeypatch, code, output, re
     monkeypatch.setattr(subprocess, "run", lambda command, **_: subprocess.CompletedProcess(command, code, "", output))
     with pytest.raises(StorageError, match=f"is damaged.*{reason}"):
         dry_run(tmp_path)
+
+
+def raising(error):
+    return Mock(side_effect=error)
+
+
+@pytest.mark.parametrize(
+    ("function", "error", "reason"),
+    [
+        ("lmdb.open", lmdb.MemoryError("no memory"), "reserves [0-9,]+ MiB of addresses.*lower state_bytes_max"),
+        ("shardraft.storage.directory.PinnedDirectory", OSError(errno.EMFILE, "no files"), "cannot be used.*no files"),
+        ("shardraft.storage.store.inspect_data_file", OSError(errno.EIO, "bad sector"), "cannot be used.*bad sector"),
+    ],
+)
+def test_a_failed_start_releases_the_directory(used, disk_world, monkeypatch, function, error, reason):
+    with monkeypatch.context() as patch:
+        patch.setattr(function, raising(error))
+        with pytest.raises(StorageError, match=reason):
+            disk_world.open(used)
+    assert len(scanned(started(disk_world.open(used)), 1)) == 200
+
+
+def test_a_failed_state_write_keeps_its_cause_if_the_free_space_is_unknown(disk_world, monkeypatch):
+    store = used_store(disk_world)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "statvfs", fail)
+        with pytest.raises(StorageError, match=r"failed \(bad sector\)"), store.state.writing():
+            raise lmdb.Error("bad sector")
+    with pytest.raises(StorageError, match="bad sector"):
+        store.state.hold_level(1)
+
+
+def test_an_lmdb_error_during_recovery_is_reported(used, disk_world, monkeypatch):
+    store = disk_world.open(used)
+    monkeypatch.setattr(store.state, "machine_states", raising(lmdb.CorruptedError("bad page")))
+    with pytest.raises(StorageError, match=r"cannot be read \(bad page\)"):
+        store.recover()
+
+
+def test_an_unreadable_state_file_fails_the_page_check(tmp_path):
+    with pytest.raises(StorageError, match=r"data.mdb cannot be read \(No such file"):
+        check_pages(tmp_path)
+
+
+def test_the_verifier_reports_its_result_in_the_exit_code(used, tmp_path, capsys):
+    assert verify.main([str(used)]) == 0
+    assert verify.main([str(tmp_path / "missing")]) == 1
+    assert "No such file" in capsys.readouterr().err
+    assert verify.main([]) == 2
+    assert "usage:" in capsys.readouterr().err
+
+
+def test_only_an_io_error_makes_recovery_zero_an_unallocated_block(tmp_path, monkeypatch):
+    path, block_bytes = tmp_path / "file", os.statvfs(tmp_path).f_frsize
+    path.write_bytes(intact := b"x" * (block_bytes + 10))
+    monkeypatch.setattr(inspection, "_unallocated_ranges", lambda _: [(0, len(intact))])
+    monkeypatch.setattr(os, "pread", raising(OSError(errno.ENOMEM, "no memory")))
+    with pytest.raises(StorageError, match="no memory"):
+        inspection.drop_cached(tmp_path)
+    assert path.read_bytes() == intact
+    monkeypatch.setattr(os, "pread", lambda _, __, at: fail() if at else b"x")
+    inspection.drop_cached(tmp_path)
+    assert path.read_bytes() == intact[:block_bytes] + bytes(10)
