@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias
 
-from shardraft.kv.commands import CHECK_RANGE
+from shardraft.kv.commands import CHECK_RANGE, RANGE_CHECKS_MAX
 from shardraft.kv.ranges import RangeQuery, encode_query
 from shardraft.kv.scan import keys_through
 from shardraft.requests.snapshot_reads import SnapshotRow
@@ -68,13 +68,18 @@ class ScannedRange:
             self.covered = keys_through(self.wanted, self.rows[-1][0], self.reverse)
 
 
-def scans_to_check(scans: Sequence[ScannedRange]) -> list[ScannedRange]:
+def scans_to_check(shard_map: ShardMap, scans: Sequence[ScannedRange]) -> list[ScannedRange]:
     """Return scans in which repeated keys count once against the limits of a check.
 
     Checking them implies the checks of ``scans``, unless there is a ``first_disagreement``.
     """
     complete = join_overlapping([scan for scan in scans if not scan.is_too_large])
-    return complete + _pieces([scan for scan in scans if scan.is_too_large])
+    too_large = list({scan.covered: scan for scan in scans if scan.is_too_large}.values())
+    divided = complete + _pieces(too_large)
+    if len(too_large) > 1 and sum([len(parts_of(shard_map, scan.covered)) for scan in divided]) > RANGE_CHECKS_MAX:
+        # Dividing n scans counts each key once, but makes up to 2n - 1 ranges, which may each be in every shard.
+        return complete + too_large
+    return divided
 
 
 def _pieces(too_large: list[ScannedRange]) -> list[ScannedRange]:
@@ -166,7 +171,7 @@ def range_checks(shard_map: ShardMap, scans: Sequence[ScannedRange]) -> dict[Ope
     Any shard map is safe: a shard that no longer owns its whole part reports ``RANGE_DIVIDED``.
     """
     checks: dict[Operation, ScannedRange] = {}
-    for scan in scans_to_check(scans):
+    for scan in scans_to_check(shard_map, scans):
         for part, count in counted_parts(shard_map, scan.covered, scan.rows):
             checks[CHECK_RANGE, part.span.start, encode_query(part), count] = scan
     return checks

@@ -286,7 +286,7 @@ class TransactionRun:
             raise TooLarge(f"a transaction of {len(reads)} keys is above the limit of {keys_max}")
         absent = [key for key in keys if reads[key][1] == ABSENT]
         if scans:
-            yield from self._validate_ranges(scans_to_check(scans), absent)
+            yield from self._validate_ranges(scans_to_check(self._shard_map, scans), absent)
         else:
             yield from self._validate_absent(absent)
         yield from self._read_again([key for key in keys if reads[key][1] != ABSENT])
