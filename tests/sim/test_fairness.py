@@ -74,3 +74,18 @@ def test_every_pair(source, rival):
 )
 def test_every_pair_in_every_cluster(shards, round_trip_ms, tagged, in_order, source, rival):
     Contest(2, shards, round_trip_ms, tagged, in_order).check(source, [rival])
+
+
+@pytest.mark.parametrize("shards", [8, 64])
+def test_a_batch_without_rivals_takes_at_most_eight_round_trips(shards):
+    contest, durations_ms = Contest(0, shards, round_trip_ms=50), []
+
+    def write_twice(client):
+        for _ in range(2):  # The first batch also connects and fetches the shard map.
+            began_ms = contest.cluster.now_ms
+            yield from contest.wide_batch(client)
+            durations_ms.append(contest.cluster.now_ms - began_ms)
+
+    contest.spawn(write_twice)
+    contest.cluster.run(seconds=1.5)
+    assert durations_ms[1] <= 8 * 50
