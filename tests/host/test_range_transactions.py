@@ -102,3 +102,11 @@ def test_a_role_must_cover_the_whole_range(span, within, is_covered):
         else:
             with pytest.raises(PermissionDenied):
                 principal.check_request(request, 2)
+
+
+def test_a_failed_range_check_of_the_coordinator_releases_the_early_holds():
+    cluster = TransactingCluster()
+    reply = cluster.transact(has(1, prefix_range(cluster.key(1, b"seats/"))), put(cluster.b))
+    assert list(reply().result.outcomes) == [Outcome.CONFLICT, Outcome.ABORTED]
+    assert cluster.write(put(cluster.b, condition=0))().result.outcomes == bytes([Outcome.WRITTEN])
+    cluster.finish()

@@ -89,3 +89,13 @@ def test_a_batch_without_rivals_takes_at_most_eight_round_trips(shards):
     contest.spawn(write_twice)
     contest.cluster.run(seconds=1.5)
     assert durations_ms[1] <= 8 * 50
+
+
+@pytest.mark.parametrize(("shards", "entries"), [(8, 2), (9, 3)])
+def test_a_scanning_writer_is_prepared_early_only_in_few_shards(shards, entries):
+    contest = Contest(0, shards, round_trip_ms=2)
+    coordinator = contest.world.leader_of(1).host.voters[1].machine
+    before = coordinator.last_applied
+    contest.check("scanning_writer", [])
+    contest.cluster.run(seconds=0.3)
+    assert coordinator.last_applied - before == entries  # Begin and Commit, together or separately, and then End.

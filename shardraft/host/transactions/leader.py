@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from shardraft.errors import NotLeader
 from shardraft.host.pending import Pending
 from shardraft.host.transactions.context import TransactionContext
@@ -32,6 +34,12 @@ from shardraft.kv.transactions.table import Hold
 from shardraft.requests import ReadRequest
 from shardraft.requests.snapshot_reads import batch_of_read
 from shardraft.types import ShardId
+
+EARLY_RANGE_SHARDS_MAX: Final = 8
+"""The most shards of a transaction that is prepared early although the coordinator's part has a range.
+
+An early ``TryPrepare`` does not wait, and with more shards, being blocked costs far more than the saved commit.
+"""
 
 
 class TransactionLeader:
@@ -215,17 +223,19 @@ class TransactionLeader:
 
     def _add_step(self, step: Begin | Prepare, waiter: Waiter, now_us: int) -> None:
         """Queue a waiter's step. If possible, a ``Begin`` waits for the votes, to share one entry with ``Commit``."""
-        if isinstance(step, Begin) and not step.is_read and self._may_prepare_early(waiter):
+        if isinstance(step, Begin) and not step.is_read and self._may_prepare_early(step, waiter):
             waiter.reserved_number = self.proposals.reserve(step, waiter)
             if waiter.reserved_number:
                 self.coordinator.prepare_early(waiter.reserved_number, step, now_us)
         else:
             self.proposals.add(step, waiter)
 
-    def _may_prepare_early(self, waiter: Waiter) -> bool:
+    def _may_prepare_early(self, step: Begin, waiter: Waiter) -> bool:
         # After a split has aborted a slow transaction, the early ``Prepare`` of its retry would meet the old holds
         # before they are released. It would be refused, and splits would no longer wait for the transaction.
         if waiter.in_order or not self.coordinator.restarts.is_idle:
+            return False
+        if waiter.ranges and len(set(step.shards)) > EARLY_RANGE_SHARDS_MAX:
             return False
         return self.proposals.can_reserve and self._queue.will_take_hold(waiter)
 

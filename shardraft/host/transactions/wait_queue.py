@@ -273,8 +273,11 @@ class WaitQueue:
         return table.number_of(step.batch) > 0 or self._machine.sessions.result_of(step.batch) is not None
 
     def will_take_hold(self, waiter: Waiter) -> bool:
-        """Returns whether a cheap check shows that a selected waiter's conditions hold in the applied state."""
-        if not waiter.takes_hold or waiter.ranges or not self._may_predict(waiter):
+        """Returns whether a cheap check shows that a selected waiter's conditions hold in the applied state.
+
+        Range checks are assumed to hold, because counting keys is not cheap. A wrong guess only costs entries.
+        """
+        if not waiter.takes_hold or not self._may_predict(waiter):
             return False
         return find_conflict(self._machine, waiter.part) is None
 
