@@ -223,6 +223,8 @@ KNOWN = {
         "new-leader-prepares-in-order",
         "blocked-keeps-its-holds",
         "last-vote-commits",
+        "limited-wait-never-ends",
+        "vote-truncated-at-its-share",
         "too-large-scan-not-validated",
         "backup-trusts-its-pause",
         "backup-ignores-open-transactions",

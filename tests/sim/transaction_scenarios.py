@@ -10,6 +10,7 @@ from itertools import count
 
 import attrs
 
+from shardraft.config import Limits
 from shardraft.errors import Conflict
 from shardraft.host.events import PeerFrameReceived
 from shardraft.host.transactions.messages import TryPrepare, Vote, decode_items, encode_item
@@ -479,3 +480,16 @@ def blocked_transaction_keeps_its_place(scene):
     scene.check()
     if later.revisions[0] < blocked.revisions[1]:
         raise scene.world.failure("transaction progress: a later batch overtook one that was blocked")
+
+
+@partial(scenario, shards=3)
+def snapshot_read_exceeds_the_share_of_a_shard(scene):
+    value = bytes(Limits().page_bytes_max // 5)
+    large = [b"{%s}/%d" % (scene.b, number) for number in range(4)]
+    for key in large:
+        scene.cluster.write(key, value)
+    read = scene.client.core.read_snapshot([scene.a, *large, scene.key_in(3)], scene.client.clock.now_us() + 8_000_000)
+    scene.client.pump()
+    if scene.wait(read).error is not None or list(read.values) != [None, *[value] * 4, None]:
+        raise scene.world.failure(f"transaction progress: a snapshot read that fits one reply failed: {read.error}")
+    scene.check()
