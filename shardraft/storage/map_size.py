@@ -36,9 +36,10 @@ def _map_bytes_max(wanted: int) -> int | None:
     The heap and the threads need the other half.
     """
     limit = address_space_limit()
-    if limit is None and not can_reserve(wanted):
+    size = wanted if limit is None else min(wanted, limit // 2)
+    if size > MAP_BYTES_MIN and not can_reserve(size):
         # No call returns the size of the address space, which is only 512 GiB or less with 39-bit addresses.
-        limit = 1 << (wanted.bit_length() - 1)
+        limit = 1 << (size.bit_length() - 1)
         while limit > MAP_BYTES_MIN and not can_reserve(limit):
             limit //= 2
     return None if limit is None else limit >> 21 << 20

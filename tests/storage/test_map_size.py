@@ -32,7 +32,9 @@ def test_the_map_and_the_quota_fit_the_limit(disk_world, monkeypatch, limit, map
 
 
 @pytest.mark.parametrize(("free_gib", "map_gib"), [(128, 128), (127, 32), (3, 1)])
-def test_the_map_and_the_quota_fit_a_small_address_space(disk_world, monkeypatch, free_gib, map_gib):
+@pytest.mark.parametrize("limit", [None, 2048 * GIB])
+def test_the_map_and_the_quota_fit_a_small_address_space(disk_world, monkeypatch, limit, free_gib, map_gib):
+    monkeypatch.setattr(map_size, "address_space_limit", lambda: limit)
     monkeypatch.setattr(map_size, "can_reserve", lambda size_bytes: size_bytes <= free_gib * GIB)
     assert disk_world.make_store().state.lmdb.info()["map_size"] == map_gib * GIB
     assert map_size.fitting_quota(64 * GIB) == map_gib * GIB // 2
