@@ -38,7 +38,7 @@ def why_unavailable(view: ClusterView) -> str:
         return view.address_problem
     unreachable = ", ".join(map(str, view.unreachable))
     if not view.processes:
-        if reason_in(unreachable) is Reason.CONNECTION_LIMIT:
+        if any(reason_in(each.reason) is Reason.CONNECTION_LIMIT for each in view.unreachable):
             return f"no host can be reached ({unreachable}): close other clients, or raise connections_max"
         if shows_running_server(unreachable):
             return f"no host can be reached ({unreachable})"

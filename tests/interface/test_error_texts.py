@@ -4,6 +4,8 @@ import ast
 
 import pytest
 
+from shardraft.admin.view import Unreachable, view_of
+from shardraft.cli.outages import why_unavailable
 from shardraft.errors import ProtocolError, Unavailable
 from shardraft.requests import error_texts
 from shardraft.requests.error_texts import Reason, is_cluster_mismatch, with_reason
@@ -51,3 +53,9 @@ def test_a_different_founding_id_is_a_mismatch():
 @pytest.mark.parametrize("text", ["connection refused", "host 2 is empty and has not joined the cluster yet"])
 def test_other_connection_errors_are_not_a_mismatch(text):
     assert not names_a_mismatch(text)
+
+
+def test_the_advice_for_a_full_host_survives_another_hosts_error():
+    texts = error_texts.THIS_IS_CLUSTER, error_texts.CONNECTION_LIMIT
+    view = view_of([], None, [Unreachable(host, f"h:{host}", text) for host, text in enumerate(texts, 1)])
+    assert why_unavailable(view).endswith("raise connections_max")
