@@ -152,6 +152,10 @@ class Simulation:
             return True
         watchers, config = self.world.watchers, self.world.config
         drift = (1e6 + config.raft.rho_ppm) / (1e6 - config.raft.rho_ppm)
+        locks, limits = self.world.locks, client.core.limits
+        if locks is not None and client in locks.clients:
+            # A host with a slower clock ends a long poll late.
+            return limits.watch_hold_ms * (drift - 1) >= limits.silence_ms_max
         held_ms = config.limits.replica_wait_ms_max * drift
         return watchers is not None and client in watchers.clients and client.core.limits.silence_ms_max <= held_ms
 

@@ -161,7 +161,12 @@ class World:
             config = lower_limits(config, options.seed)
         if options.splits and options.planner and options.config is None:
             config = lower_split_limits(config, options.seed)
-        if options.locks and options.seed % 2:
+        # With one key per entry and one entry per round trip, expiry alone would exceed a shard's capacity.
+        if (
+            options.locks
+            and options.seed % 2
+            and config.raft.append_entries_max * config.raft.in_flight_messages_max > 1
+        ):
             config = attrs.evolve(config, limits=config.limits.replace(expiry_rows_max=1))
         return config
 

@@ -95,7 +95,7 @@ class SimPlacement:
         world = self._world
         self._late_share = 0.0
         if world.options.upgrades:
-            self._unblock_planner()
+            self.unblock_planner()
         self._acted_us = began_us = world.agenda.now_us
         while world.agenda.now_us < self._acted_us + _QUIET_US:
             world.run_until(self._acted_us + _QUIET_US)
@@ -125,7 +125,7 @@ class SimPlacement:
                 return True
         return False
 
-    def _unblock_planner(self) -> None:
+    def unblock_planner(self) -> None:
         """Remove members on absent hosts, as the manual advises operators to do, until the feature level is high enough
         for the planner.
         """

@@ -237,6 +237,8 @@ class Disaster:
         survivor and are lost.
         """
         world = self._world
+        if world.placement is not None and world.options.upgrades:
+            world.placement.unblock_planner()  # Locks and watches need the same feature level as the planner.
         self._clients.start([self._key_in(shard, KEY_MARKER) for shard in self._shards()])
         self._clients.await_progress(self._wait)
         cut = [(lost, process.node) for lost in self._lost for process in self._survivors]

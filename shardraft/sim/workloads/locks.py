@@ -66,6 +66,7 @@ class LockWorkload:
         self._world = world
         self._random = Random(world.options.seed ^ 0x10C5)
         self._busy = 0
+        self.clients: list[SimClient] = []
         self._burst_clients: list[SimClient] = []
         self.counts: dict[str, int] = {}
         self._stalls_until_us = 0
@@ -89,6 +90,7 @@ class LockWorkload:
         # Use a short silence timeout, so that retries overtake the requests that are stalled in an old connection.
         limits = attrs.evolve(vary_router(self._random, config), silence_ms_max=self._random.choice((80, 300)))
         client = self._world.add_client(attrs.evolve(limits, rho_ppm=config.raft.rho_ppm))
+        self.clients.append(client)
         for program in programs:
             client.core.tasks.spawn(self._repeat(client, program))
         client.pump()
