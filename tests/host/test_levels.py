@@ -142,6 +142,18 @@ def test_a_host_that_is_down_blocks_the_level_until_it_is_removed(cluster_of_old
     assert levels(cluster)[:2] == [(1, 1)] * 2
 
 
+def test_a_stopped_replica_does_not_keep_the_level_waiting_for_a_removed_host() -> None:
+    cluster = make_cluster(NEW, NEW, NEW, NEW, OLD)
+    cluster.crash(5)
+    cluster.loses = lambda source, target, message: 5 in (source, target)
+    cluster.run(5)
+    leader = cluster.leader_of(SHARD).host.host
+    cluster.processes[leader % 4 + 1].host.voters[SHARD].stopped = True
+    assert isinstance(send_request(cluster, leader, ChangeMembersRequest(7, SHARD, 5_000, 0, 5)), ChangeMembersReply)
+    cluster.run(2)
+    assert levels(cluster)[:4] == [(1, 1)] * 4
+
+
 def test_the_level_also_waits_for_hosts_that_share_a_shard_with_a_peer() -> None:
     """Host 2 reports that a host that shares a shard with it lacks the level. Host 1 has no link to that host."""
     cluster = make_cluster(OLD, OLD, OLD)

@@ -224,7 +224,9 @@ class Levels:
 
     def _sharing(self) -> set[HostId]:
         """Return the other hosts that share a shard with this host."""
-        hosts = {member.host for voter in self._voters.values() for member in voter.raft.membership.members}
+        # A stopped replica never learns that a member was removed, and would wait for that member forever.
+        running = [voter for voter in self._voters.values() if not voter.stopped]
+        hosts = {member.host for voter in running for member in voter.raft.membership.members}
         return hosts - {self._host}
 
     def _notice(self) -> LevelNotice:
