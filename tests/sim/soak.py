@@ -74,6 +74,7 @@ def run(options: SimulationOptions) -> tuple[SimulationOptions, Failed | None]:
     try:
         simulate(options)
     except SimulationFailure as failure:
+        print(f"shrinking a failure, which can take minutes: {failure.reason}\n  {options.replay}", flush=True)
         shrunk = shrink(options)
         if shrunk is None:
             return options, (options, failure.reason)

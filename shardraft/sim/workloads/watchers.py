@@ -17,6 +17,7 @@ from shardraft.errors import Compacted
 from shardraft.shards.keyspace import KeyRange, prefix_range, user_key
 from shardraft.sim.client import SimClient
 from shardraft.sim.failure import SimulationFailure
+from shardraft.sim.network import REGION_ROUND_TRIPS_US
 from shardraft.sim.options import vary_router
 from shardraft.types import Revision, ShardId
 from shardraft_router.core.counters import AddCall
@@ -224,6 +225,11 @@ class WatchWorkload:
         """Check that after healing every watcher catches up, and that each addition was applied to the counter once."""
         world = self._world
         deadline_us = world.agenda.now_us + _CATCH_UP_US
+        if world.options.regions:
+            # Only a distant learner may still have the history, and each page from it takes a round trip.
+            self.committed.refresh()
+            pages = len(self.committed.values) // min([each.core.limits.page_entries_max for each in self.clients])
+            deadline_us += pages * max(REGION_ROUND_TRIPS_US)
         while lag := self._lag():
             if world.agenda.now_us >= deadline_us:
                 raise world.failure(f"after healing, a watcher still lacks {lag}")
