@@ -232,6 +232,7 @@ async def test_using_a_router_in_another_thread_raises_runtime_error(server: Fak
 
 
 @pytest.mark.anyio
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # Other tests leave idle worker threads.
 async def test_using_a_router_in_a_forked_child_raises_runtime_error(server: FakeServer) -> None:
     async with open_router(server.endpoints) as router:
         await router.put(b"key", b"value")
