@@ -15,7 +15,8 @@ The level rises in two steps, without a vote:
 
 1. A host permanently raises its data directory to n once it and all *relevant hosts* support n. Older versions then
    refuse the directory. The relevant hosts are the linked voter hosts, and all hosts that share a shard with this host
-   or a linked one. So a host that is down blocks the upgrade until it returns or is replaced.
+   or a linked one. So a host that is down blocks the upgrade until it returns or is replaced. A stopped
+   replica makes no host relevant, because it never learns that a member was removed.
 2. The level is in use at a host once its linked hosts and the members of its shards report that they are raised, or
    once any host reports that the level is in use. After a restart, the directory's level counts as in use.
 
@@ -215,7 +216,7 @@ class Levels:
         return {host for host in self._notices if host == NO_HOST or self._is_member(host)}
 
     def _is_alone(self) -> bool:
-        """Returns whether this host is the only voter of some shard."""
+        """Returns whether this host is the only voter of some shard, even a stopped one: it has no peer to follow."""
         return any(voter.raft.is_sole_voter for voter in self._voters.values())
 
     @property
@@ -223,8 +224,7 @@ class Levels:
         return min(self.known, self._hold)
 
     def _sharing(self) -> set[HostId]:
-        """Return the other hosts that share a shard with this host."""
-        # A stopped replica never learns that a member was removed, and would wait for that member forever.
+        """Return the other hosts that share a shard with a running replica of this host."""
         running = [voter for voter in self._voters.values() if not voter.stopped]
         hosts = {member.host for voter in running for member in voter.raft.membership.members}
         return hosts - {self._host}
