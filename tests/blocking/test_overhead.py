@@ -30,7 +30,12 @@ def test_a_local_store_has_a_fast_path_exactly_if_it_is_compiled(tmp_path):
     with shardraft.open_local(tmp_path / "store", timeout_seconds=60) as store:
         counters = store.bucket("counters/")
         assert [counters.add("visits") for _ in range(30)] == list(range(1, 31))
-        assert (driver_of(store).fast_path.calls_completed > 0) == (shardraft.build() == "compiled")
+        fast_path = driver_of(store).fast_path
+        if shardraft.build() == "compiled":
+            # A new store's feature level, or a takeover by another thread, can keep the first calls off the fast path.
+            eventually(lambda: counters.add("visits") and fast_path.calls_completed)
+        else:
+            assert fast_path.calls_completed == 0
 
 
 def test_short_locks_start_at_most_one_thread_per_second(router):
