@@ -24,9 +24,9 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from shardraft.local.layout import free_ports
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
+from tests.ports import reserve_port
 from tests.rules import ROOT
 
 EXAMPLES = ROOT / "examples" / "deploy"
@@ -70,7 +70,7 @@ class Site:
     def __init__(self, installation, folder, cleanup):
         self.installation, self.folder, self.cleanup = installation, folder, cleanup
         self.pki = self.etc = folder / "deploy-pki"
-        self.ports = defaultdict(free_ports(()).__next__)
+        self.ports = defaultdict(reserve_port)
 
     def localize(self, text, host):
         text = text.replace("/opt/shardraft", self.installation).replace("/etc/shardraft", str(self.etc))

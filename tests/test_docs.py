@@ -22,11 +22,12 @@ import pytest
 import shardraft_router
 from docs import generate
 from shardraft.config import FORMER_SETTINGS, HostConfig, Limits
-from shardraft.local.layout import LOOPBACK, free_ports
+from shardraft.local.layout import LOOPBACK
 from shardraft.server.config_file import read_config
 from tests.dev_cluster import SHARDRAFT, DevCluster, dev_cluster
 from tests.eventually import eventually
 from tests.interface.names import command_names, setting_names
+from tests.ports import reserve_port
 from tests.rules import ROOT, product
 
 README = (ROOT / "README.md").read_text()
@@ -263,7 +264,7 @@ def process(arguments: list[str], log: Path) -> Iterator[subprocess.Popen[bytes]
 
 @pytest.mark.slow
 def test_the_documented_commands_start_three_hosts_and_two_learners_and_replace_a_host(tmp_path: Path) -> None:
-    machines = Machines(tmp_path, free_ports(()))
+    machines = Machines(tmp_path, iter(reserve_port, None))
     first, *learners, spare = [
         block.text
         for page in ("operating.md", "learners.md", "shards.md")

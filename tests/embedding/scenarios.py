@@ -12,7 +12,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection
-from itertools import islice
 from pathlib import Path
 
 import anyio
@@ -20,7 +19,6 @@ import pytest
 
 from shardraft import HostFailed, open_host, open_local
 from shardraft.errors import ShardraftError
-from shardraft.local.layout import free_ports
 from shardraft.tls.authority import Authority
 from shardraft_router import Stale
 from shardraft_router.blocking import open_router
@@ -29,6 +27,7 @@ from tests.dev_cluster import SHARDRAFT
 from tests.embedding.processes import kill_host_and_supervisor, status, wait_for_new_host
 from tests.eventually import eventually, eventually_async
 from tests.machines.simulated import Table
+from tests.ports import reserve_ports
 from tests.rules import ROOT
 
 SITE = """
@@ -49,7 +48,7 @@ def in_temporary_directory(tmp_path, monkeypatch):
 
 
 def addresses(count):
-    return [f"127.0.0.1:{port}" for port in islice(free_ports(()), count)]
+    return [f"127.0.0.1:{port}" for port in reserve_ports(count)]
 
 
 def request(address, method="GET", path="/"):

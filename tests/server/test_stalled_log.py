@@ -9,9 +9,10 @@ from contextlib import suppress
 
 import pytest
 
-from shardraft.local.layout import LOOPBACK, SHARDRAFT, free_ports
+from shardraft.local.layout import LOOPBACK, SHARDRAFT
 from shardraft.platform.standard_error import QUEUED_LINES_MAX, DroppingStream
 from shardraft_router import blocking
+from tests.ports import reserve_port
 
 
 @pytest.fixture
@@ -62,7 +63,7 @@ def test_a_crash_prints_its_traceback_if_it_can_and_always_exits(full_pipe):
 
 @pytest.mark.slow
 def test_a_host_and_its_gateway_serve_and_stop_with_a_full_pipe(full_pipe, tmp_path):
-    ports = free_ports(())
+    ports = iter(reserve_port, None)
     endpoint, http = f"{LOOPBACK}:{next(ports)}", f"{LOOPBACK}:{next(ports)}"
     command = f"host --id 1 --shards 1 --listen {endpoint} --peer 1={endpoint} --http {http}".split()
     with subprocess.Popen([*SHARDRAFT, *command, f"--data-dir={tmp_path}"], stderr=full_pipe[1]) as host:

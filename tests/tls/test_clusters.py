@@ -24,11 +24,12 @@ from shardraft import testing
 from shardraft.cli.main import run
 from shardraft.errors import PermissionDenied, Unavailable
 from shardraft.gateway.routes import ROUTES, UI_ROUTES
-from shardraft.local.layout import LOOPBACK, SHARDRAFT, Layout, LocalNode, free_ports
+from shardraft.local.layout import LOOPBACK, SHARDRAFT, Layout, LocalNode
 from shardraft.requests import StatusReply
 from shardraft.tls.authority import Authority
 from shardraft_router import blocking, open_router
 from tests.eventually import eventually
+from tests.ports import reserve_port
 
 pytestmark = pytest.mark.slow
 
@@ -59,7 +60,7 @@ class TappedHost:
     """One host with a gateway. The host advertises the address of a recording proxy."""
 
     def __init__(self, folder: Path, stack: ExitStack, *options: str) -> None:
-        ports = free_ports(())
+        ports = iter(reserve_port, None)
         port, self.http = next(ports), next(ports)
         self.wire: list[bytes] = []
         self.endpoint = stack.enter_context(tapped(port, self.wire))

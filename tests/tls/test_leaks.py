@@ -12,11 +12,12 @@ import pytest
 
 from shardraft.cli.main import run
 from shardraft.errors import ShardraftError
-from shardraft.local.layout import LOOPBACK, SHARDRAFT, free_ports
+from shardraft.local.layout import LOOPBACK, SHARDRAFT
 from shardraft.tls.authority import Authority
 from shardraft.tls.credentials import Credentials
 from shardraft_router import blocking, open_router
 from tests.eventually import eventually
+from tests.ports import reserve_port
 from tests.tls.test_clusters import TappedHost
 
 pytestmark = pytest.mark.slow
@@ -159,7 +160,7 @@ def test_a_separate_gateway_with_a_data_directory_readmits_nobody_after_a_restar
     ca = Authority(shutil.copytree(host.ca.folder, tmp_path / "ca"))
     leaked = ca.issue("leaked", "read")
     ca.revoke([ca.current_serial("leaked")])
-    monkeypatch.setattr(host, "http", next(free_ports(())))
+    monkeypatch.setattr(host, "http", reserve_port())
     options = [f"--http={LOOPBACK}:{host.http}", f"--endpoint={host.endpoint}", f"--data-dir={tmp_path / 'data'}"]
 
     def status(folder):
