@@ -13,9 +13,11 @@ import pytest
 
 from shardraft.errors import StorageError
 from shardraft.kv.commands import Stored
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.storage.shrink import shrink_state
 from shardraft.storage.state.lookups import CHECKED_BYTES_MAX
 from shardraft.storage.state.pages import check_pages
+from shardraft.storage.state.writing import SMALL_FLUSH_RECORDS_MAX
 from shardraft.storage.store import DiskStore
 from tests.contracts.store_world import SHARD_MAP, flush, state_at
 from tests.storage.conftest import DiskWorld, flip_everywhere
@@ -60,11 +62,16 @@ def flip_a_separator(data: bytearray) -> None:
     data[data.find(b"j/", page + PAGE_BYTES * 3 // 4) + 3] ^= 1
 
 
+def lower_a_separator(data: bytearray) -> None:
+    page = next(page for page in pages_of(data, IS_BRANCH) if data.find(b"j/", page, page + PAGE_BYTES) > 0)
+    data[data.find(b"j/", page + PAGE_BYTES * 3 // 4) + 2] &= ~0x10
+
+
 def pages_of(data: bytearray, kind: int) -> list[int]:
     return [at for at in range(2 * PAGE_BYTES, len(data), PAGE_BYTES) if data[at + 10] == kind]
 
 
-@pytest.mark.parametrize("flip", [flip_a_key, flip_a_separator])
+@pytest.mark.parametrize("flip", [flip_a_key, flip_a_separator, lower_a_separator])
 def test_a_flipped_bit_hides_no_key(directory: Path, disk_world: DiskWorld, flip: Callable[[bytearray], None]) -> None:
     change(directory, flip)
     store = disk_world.open(directory)
@@ -78,6 +85,31 @@ def test_a_flipped_bit_hides_no_key(directory: Path, disk_world: DiskWorld, flip
     assert errors >= 1
     with pytest.raises(StorageError, match=r"the disk changed (it|them); replace this host under a new id"):
         run_idle_work(store)
+
+
+@pytest.mark.parametrize("step", [-1, 1], ids=["lower", "higher"])
+def test_a_changed_separator_of_a_run_is_detected_by_scrubbing_and_at_startup(disk_world: DiskWorld, step: int) -> None:
+    """The leaves are intact, so the run still matches its digest."""
+
+    def move_separators(data: bytearray) -> None:
+        found = [data.find(b"j/0", page, page + PAGE_BYTES) for page in pages_of(data, IS_BRANCH)]
+        assert max(found) > 0
+        for at in set(found) - {-1}:
+            data[at + 3] += step  # By 1,000 keys, which is less than the leaves of one page hold.
+
+    disk_world.level = FEATURE_LEVEL
+    store = disk_world.make_store()
+    store.save_shard_map(SHARD_MAP)
+    store.recover()
+    keys = [b"j/%05d" % number for number in range(SMALL_FLUSH_RECORDS_MAX + 1)]
+    flush(store, state_at(1, 0, 0), dict.fromkeys(keys, Stored(1, bytes(150))))
+    directory = disk_world.close(store)
+    store = disk_world.open(directory)
+    change(directory, move_separators)
+    with pytest.raises(StorageError, match="a run of flushed keys is damaged"):
+        all(iter(store.state.scrub, False))
+    with pytest.raises(StorageError, match="a run of flushed keys is damaged"):
+        disk_world.reopen(store)
 
 
 def test_a_scan_misdirected_past_its_start_key_raises_an_error(directory: Path, disk_world: DiskWorld) -> None:

@@ -150,7 +150,9 @@ def check_run(transaction: lmdb.Transaction[Any], run: Database, expected: RunSu
     """
     cursor = transaction.cursor(run)
     found = add_to_sum(EMPTY_SUM, cursor)
-    if expected not in (None, found) or not all(map(cursor.set_key, list(cursor.iternext(keys=True, values=False)))):
+    keys = cursor.iternext(keys=True, values=False)
+    # A positioned cursor would search its own page first, and so skip the separators that reads depend on.
+    if expected not in (None, found) or any(transaction.get(key, db=run) is None for key in keys):
         raise StorageError(f"a run of flushed keys is damaged ({found[0]} leaves are there): {CORRUPTION_ADVICE}")
     return found
 

@@ -82,12 +82,13 @@ class Scrubbing:
 
     def _audit(self, tree: DigestedTree) -> bool:
         with self._environment.reading(tree.name) as transaction, self._environment.error_context(tree.name.decode()):
-            cursor, last = transaction.cursor(), tree.audited_to
-            rows = read_rows(cursor, last + b"\0")
+            last = tree.audited_to
+            rows = read_rows(transaction.cursor(), last + b"\0")
             for db_key, record in rows:
                 if tree is self._keys:
                     check_record(db_key[SHARD_KEY.size :], record)
-                if db_key <= last or not cursor.set_key(db_key):
+                # A positioned cursor would search its own page first, and so skip the separators that reads depend on.
+                if db_key <= last or transaction.get(db_key) is None:
                     raise misdirected_lookup(db_key)
                 last = db_key
             tree.audit(rows)
