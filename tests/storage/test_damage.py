@@ -60,6 +60,13 @@ def test_a_gap_in_a_log_is_noticed(used: Path, disk_world: DiskWorld, index: int
         store.recover()
 
 
+def test_an_entry_that_no_segment_holds_is_reported_as_missing(used: Path, disk_world: DiskWorld) -> None:
+    store = recover(disk_world, used)
+    write_block(store, (ItemKind.BOUNDS, struct.pack("<IQ", 1, 51) + encode_base(40, 2)))
+    with pytest.raises(StorageError, match="the entry of shard 1 at 51 is missing"):
+        store.recover()
+
+
 def test_a_decreasing_term_in_the_log_is_detected(used: Path, disk_world: DiskWorld) -> None:
     store = recover(disk_world, used)
     write_block(store, (ItemKind.ENTRY, entry(1, 51, 1).encoded))

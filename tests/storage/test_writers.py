@@ -5,9 +5,11 @@ from __future__ import annotations
 import errno
 import os
 import select
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
+from unittest.mock import Mock
 
 import pytest
 
@@ -134,3 +136,14 @@ def test_a_write_to_a_deleted_file_fails(writer: Writer, fd: int, tmp_path: Path
     (tmp_path / "file").unlink()
     writer.write(fd, (b"lost",), 0)
     assert finished(writer, 1) == [errno.ENOENT]
+
+
+def test_an_unexpected_exception_in_a_writer_thread_fails_its_write(fd: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    raised = []
+    monkeypatch.setattr(threading, "excepthook", lambda failure: raised.append(failure.exc_type))
+    monkeypatch.setattr(writers, "write_all", Mock(side_effect=MemoryError))
+    writer = ThreadsWriter(1)
+    writer.write(fd, (b"block",), 0)
+    assert finished(writer, 1) == [errno.EIO]
+    assert writer.stop(STOP_SECONDS)
+    assert raised == [MemoryError]
