@@ -17,9 +17,7 @@ from click.testing import CliRunner
 import shardraft_router
 from shardraft.admin.inventory import take_inventory
 from shardraft.admin.procedure import request_one
-from shardraft.cli.backup import backup_command
-from shardraft.cli.recover import recover_command
-from shardraft.cli.restore import restore_command
+from shardraft.cli.main import group
 from shardraft.errors import Conflict, InvalidArgument, ShardraftError, StorageError, Unavailable
 from shardraft.placement.state import state_of
 from shardraft.requests import AddressReply, LearnerAddress
@@ -43,9 +41,8 @@ TIMEOUT_SECONDS = 60.0
 
 def run(name: str, *arguments: object) -> Any:
     """Run a command with --json and return its parsed output. Errors are raised instead of printed."""
-    command = {"backup": backup_command, "restore": restore_command, "recover": recover_command}[name]
     result = CliRunner().invoke(
-        command, [*map(str, arguments), "--json"], catch_exceptions=False, standalone_mode=False
+        group, [name, *map(str, arguments), "--json"], catch_exceptions=False, standalone_mode=False
     )
     assert result.return_value == 0, result.output
     return json.loads(result.stdout)
@@ -175,7 +172,7 @@ def test_the_last_host_recovers_from_a_learner_and_lost_hosts_are_fenced(tmp_pat
             with pytest.raises(Unavailable, match="learner 101 became unreachable"):
                 run("recover", "--lost", "1,2", "--allow-empty", *there)
             patch.setattr("shardraft.admin.recover_splits.take_inventory", without_the_learner)
-            assert "learners 101 are unreachable" in CliRunner().invoke(recover_command, there).stderr
+            assert "learners 101 are unreachable" in CliRunner().invoke(group, ["recover", *there]).stderr
 
         assert [each["source"] for each in run("recover", "--lost", "1,2", *there)["done"]] == ["learner 101"] * 2
         assert run("recover", "--lost", "1,2", *there)["done"] == []
@@ -240,16 +237,18 @@ def single():
 
 def test_a_backup_is_piped_into_a_restore(single, tmp_path):
     def invoke(command, *arguments, data=None):
-        return CliRunner().invoke(command, ["-", *arguments], data, catch_exceptions=False, standalone_mode=False)
+        return CliRunner().invoke(
+            group, [command, "-", *arguments], data, catch_exceptions=False, standalone_mode=False
+        )
 
-    saved = invoke(backup_command, "--endpoint", single.endpoint)
+    saved = invoke("backup", "--endpoint", single.endpoint)
     assert "is intact: 200 keys" in saved.stderr
-    assert "is intact: 200 keys" in invoke(backup_command, "--check", data=saved.stdout_bytes).stdout
+    assert "is intact: 200 keys" in invoke("backup", "--check", data=saved.stdout_bytes).stdout
     target = ("--id", "1", "--data-dir", str(tmp_path / "new"))
     with pytest.raises(StorageError, match="standard input is damaged"):
-        invoke(restore_command, *target, data=saved.stdout_bytes[:-1])
+        invoke("restore", *target, data=saved.stdout_bytes[:-1])
     assert not (tmp_path / "new").exists()
-    assert "restored the backup" in invoke(restore_command, *target, data=saved.stdout_bytes).stdout
+    assert "restored the backup" in invoke("restore", *target, data=saved.stdout_bytes).stdout
 
 
 def test_a_backup_into_a_closed_pipe_fails_and_leaves_no_file(single, tmp_path):

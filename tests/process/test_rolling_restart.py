@@ -11,7 +11,7 @@ from contextlib import closing
 import pytest
 from click.testing import CliRunner
 
-from shardraft.cli.health import health_command
+from shardraft.cli.main import group
 from shardraft_router.blocking import open_router
 from tests.eventually import eventually
 from tests.process.cluster import ProcessCluster, free_endpoint
@@ -48,7 +48,7 @@ def start_and_await_readyz(cluster, host):
 
 def health(cluster, *arguments):
     arguments = ["--endpoint", ",".join(cluster.voter_endpoints), *arguments]
-    result = CliRunner().invoke(health_command, arguments, standalone_mode=False, catch_exceptions=False)
+    result = CliRunner().invoke(group, ["health", *arguments], standalone_mode=False, catch_exceptions=False)
     return result.return_value, result.stdout.splitlines()[0]
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import attrs
 import pytest
 
+from shardraft.cli.main import group
 from shardraft.cli.sim import sim_command
 from shardraft.sim.options import SimulationOptions, feature_flags
 from shardraft.sim.run import Simulation, simulate
@@ -52,7 +53,8 @@ def test_a_soak_varies_its_options_and_a_seed_always_gives_the_same_options() ->
 
 def test_the_replay_command_and_the_file_of_any_world_give_the_same_options(tmp_path: Path) -> None:
     for world in map(world_of, range(40)):
-        parsed = sim_command.make_context("sim", shlex.split(world.replay)[2:]).params
+        # click caches the help option of a command, so without the settings later tests would find no -h.
+        parsed = sim_command.make_context("sim", shlex.split(world.replay)[2:], **group.context_settings).params
         fields = parsed.keys() & attrs.fields_dict(SimulationOptions).keys()
         assert SimulationOptions(**{name: parsed[name] for name in fields}) == world
         assert load(save(world, "a reason", tmp_path)) == world

@@ -13,8 +13,7 @@ from click.testing import CliRunner
 from fastapi import FastAPI
 
 from shardraft import testing
-from shardraft.cli.backup import backup_command
-from shardraft.cli.status import status_command
+from shardraft.cli.main import group
 from shardraft.gateway import Gateway, GatewayLimits
 from shardraft.requests import StatusReply
 from shardraft.types import Endpoint
@@ -89,8 +88,8 @@ def test_a_blocking_client_moves_to_another_url(cluster):
 
 
 def test_commands_take_a_url(call, tmp_path):
-    for command, arguments in ((status_command, []), (backup_command, [str(tmp_path / "backup")])):
-        result = CliRunner().invoke(command, [*arguments, "--endpoint", url_of(call)], standalone_mode=False)
+    for arguments in (["status"], ["backup", str(tmp_path / "backup")]):
+        result = CliRunner().invoke(group, [*arguments, "--endpoint", url_of(call)], standalone_mode=False)
         assert result.return_value == 0, (result.output, result.exception)
 
 
