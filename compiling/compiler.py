@@ -26,7 +26,7 @@ from compiling.weak_references import add_weak_references
 OPTIMIZATION: Final = "g"
 """The C compiler's optimization level for most modules."""
 HOT_OPTIMIZATION: Final = "1"
-"""The level for ``HOT_MODULES``. It takes twice as long to compile, and its code needs an eighth less CPU time.
+"""The level for ``HOT_MODULES``. It takes a third longer to compile, and its code needs an eighth less CPU time.
 
 Level 2 takes two thirds longer again, and is not measurably faster.
 """
