@@ -6,17 +6,24 @@ import os
 import random
 import struct
 from collections.abc import Callable
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 import lmdb
 import pytest
 
 from shardraft.errors import StorageError
-from shardraft.kv.commands import Stored
+from shardraft.kv.commands import Expiring, Stored
+from shardraft.kv.records import encode_record
+from shardraft.kv.renewals import Renewal
 from shardraft.levels import FEATURE_LEVEL
+from shardraft.storage.layout import RENEWAL_MARK, SHARD_KEY
 from shardraft.storage.shrink import shrink_state
+from shardraft.storage.state.expiries import _rows_after, expiry_rows
 from shardraft.storage.state.lookups import CHECKED_BYTES_MAX
 from shardraft.storage.state.pages import check_pages
+from shardraft.storage.state.renewals import StoredRenewals
 from shardraft.storage.state.writing import SMALL_FLUSH_RECORDS_MAX
 from shardraft.storage.store import DiskStore
 from tests.contracts.store_world import SHARD_MAP, flush, state_at
@@ -110,6 +117,29 @@ def test_a_changed_separator_of_a_run_is_detected_by_scrubbing_and_at_startup(di
         all(iter(store.state.scrub, False))
     with pytest.raises(StorageError, match="a run of flushed keys is damaged"):
         disk_world.reopen(store)
+
+
+@pytest.mark.parametrize("flip", [flip_a_separator, lower_a_separator])
+def test_a_flipped_separator_hides_no_renewal_or_expiry(tmp_path: Path, flip: Callable[[bytearray], None]) -> None:
+    prefix = SHARD_KEY.pack(1)
+    renewals = [(prefix + RENEWAL_MARK + key, encode_record(key, Expiring(1, b"", 5))) for key in KEYS]
+    expiries = expiry_rows(1, {(5, key): True for key in KEYS})
+    for name, rows, is_found in (
+        ("renewals", renewals, lambda cursor, key: StoredRenewals(cursor, prefix).find(key) == Renewal(1, 5)),
+        ("expiries", expiries, lambda cursor, key: (5, key) in islice(_rows_after(cursor, 1, (5, key[:-1])), 10)),
+    ):
+        path = tmp_path / name / "state"
+        path.mkdir(parents=True)
+        with lmdb.open(str(path)) as environment, environment.begin(write=True) as transaction:
+            transaction.cursor().putmulti(rows)
+        change(path.parent, flip)
+        results = []
+        with lmdb.open(str(path)) as environment, environment.begin() as transaction:
+            for key in KEYS:
+                with suppress(StorageError):
+                    results.append(is_found(transaction.cursor(), key))
+        assert all(results), name
+        assert 0 < len(results) < len(KEYS), name
 
 
 def test_a_scan_misdirected_past_its_start_key_raises_an_error(directory: Path, disk_world: DiskWorld) -> None:

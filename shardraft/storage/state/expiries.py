@@ -25,6 +25,7 @@ from shardraft.kv.commands import FIRST_EXPIRY, Expiry
 from shardraft.octets.functions import crc32
 from shardraft.storage.environment import Cursor, Database, Transaction
 from shardraft.storage.layout import EXPIRY_KEY, RENEWAL_MARK, SHARD_KEY, ExpiryIndex, decode_expiry_indexes
+from shardraft.storage.state.lookups import seek
 from shardraft.storage.state.namespaces import KeyNamespace
 from shardraft.storage.state.runs import DELETED, Row
 
@@ -113,7 +114,7 @@ def expiry_rows(index: int, expiries: Mapping[Expiry, bool]) -> list[Row]:
 
 def _rows_after(cursor: Cursor, index: int, after: Expiry) -> Iterator[Expiry]:
     start = EXPIRY_KEY.pack(index, after[0]) + after[1]
-    if not cursor.set_range(start):
+    if not seek(cursor, start, order_only=True):
         return
     renewals = SHARD_KEY.pack(index) + RENEWAL_MARK
     for db_key, checksum in cursor:

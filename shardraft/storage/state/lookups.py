@@ -79,8 +79,8 @@ def _find_in_runs(cursors: list[Any], db_key: bytes) -> bytes | None:
     return None
 
 
-def check_absent(cursor: Any, db_key: bytes) -> tuple[bytes, bytes]:
-    """Confirm that the main tree has no row at ``db_key`` after a lookup missed it. Raises ``StorageError`` otherwise.
+def check_absent(cursor: Any, db_key: bytes, order_only: bool = False) -> tuple[bytes, bytes]:
+    """Confirm that a tree has no row at ``db_key`` after a lookup missed it. Raises ``StorageError`` otherwise.
 
     A record has a checksum, but the LMDB pages and separator keys that lead to it have none. A flipped bit there
     misdirects lookups, so that a stored key appears absent. This function therefore checks the two neighboring rows:
@@ -90,42 +90,45 @@ def check_absent(cursor: Any, db_key: bytes) -> tuple[bytes, bytes]:
 
     This does not detect a page that lost its last rows or was replaced by another page. The digests detect those.
 
-    Returns the database keys of the two rows.
+    Returns the database keys of the two rows. ``order_only`` skips the checksums, for the expiries database, whose
+    rows have other formats.
     """
-    previous_key, next_key = _neighbors(cursor, db_key)
+    previous_key, next_key = _neighbors(cursor, db_key, order_only)
     if next_key == db_key:
         raise misdirected_lookup(db_key)
     return previous_key, next_key
 
 
-def seek(cursor: Any, db_key: bytes) -> bool:
+def seek(cursor: Any, db_key: bytes, order_only: bool = False) -> bool:
     """Move the cursor to the first row at or after ``db_key``. Returns whether there is such a row.
 
-    Raises ``StorageError`` if the neighboring rows show that the lookup was misdirected.
+    Raises ``StorageError`` if the neighboring rows show that the lookup was misdirected; see ``check_absent``.
     """
-    _neighbors(cursor, db_key)
+    _neighbors(cursor, db_key, order_only)
     found: bool = cursor.set_range(db_key)
     return found
 
 
-def _neighbors(cursor: Any, db_key: bytes) -> tuple[bytes, bytes]:
+def _neighbors(cursor: Any, db_key: bytes, order_only: bool) -> tuple[bytes, bytes]:
     """Verify the last row before ``db_key`` and the first row at or after it, and return their database keys."""
     found = cursor.set_range(db_key)
-    next_key = _checked_key(cursor) if found else _AFTER_ALL_KEYS
+    next_key = _checked_key(cursor, order_only) if found else _AFTER_ALL_KEYS
     if next_key < db_key:
         raise misdirected_lookup(db_key)
     if not (cursor.prev() if found else cursor.last()):
         return b"", next_key
-    previous_key = _checked_key(cursor)
+    previous_key = _checked_key(cursor, order_only)
     if previous_key >= db_key:
         raise misdirected_lookup(db_key)
     return previous_key, next_key
 
 
-def _checked_key(cursor: Any) -> bytes:
-    """Return the database key at the cursor, after verifying it against the checksum in its record."""
+def _checked_key(cursor: Any, order_only: bool) -> bytes:
+    """Return the database key at the cursor. Unless ``order_only``, verify it against the checksum in its record."""
     stored_key, record = cursor.item()
     key = bytes(stored_key)
+    if order_only:
+        return key
     if len(record) <= CHECKED_BYTES_MAX:
         check_record(key[SHARD_KEY.size :], bytes(record))
     elif (known := (key, bytes(record[:HEADER_BYTES]))) not in _remembered:

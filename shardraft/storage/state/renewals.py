@@ -17,6 +17,7 @@ from shardraft.kv.machine import MachineImage
 from shardraft.kv.records import Record, check_record, decode_record, encode_record, expiry_in, revision_in
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, Renewal, renewed
 from shardraft.storage.layout import RENEWAL_MARK
+from shardraft.storage.state.lookups import check_absent, seek
 from shardraft.storage.state.runs import DELETED, Row
 
 
@@ -31,12 +32,15 @@ class StoredRenewals:
         self._prefix = prefix + RENEWAL_MARK
 
     def exist(self) -> bool:
-        return bool(self._cursor.set_range(self._prefix)) and bytes(self._cursor.key()).startswith(self._prefix)
+        return seek(self._cursor, self._prefix, order_only=True) and bytes(self._cursor.key()).startswith(self._prefix)
 
     def find(self, key: bytes) -> Renewal | None:
-        """Return the stored renewal of a routing key, or None. Raises ``StorageError`` if the row is corrupt."""
-        found = self._cursor.get(self._prefix + key) if len(key) <= EXPIRING_KEY_BYTES_MAX else None
+        """Return the stored renewal of a routing key, or None. Raises ``StorageError`` on corruption."""
+        if len(key) > EXPIRING_KEY_BYTES_MAX:
+            return None
+        found = self._cursor.get(self._prefix + key)
         if found is None:
+            check_absent(self._cursor, self._prefix + key, order_only=True)
             return None
         record = bytes(found)
         check_record(key, record)
