@@ -6,7 +6,6 @@ exactly its state at ``last_applied``. See ``runs`` for how a flush can span sev
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain, islice
@@ -65,6 +64,7 @@ from shardraft.storage.pacing import Pace
 from shardraft.storage.state.digests import DigestedTree, compare_digests
 from shardraft.storage.state.expiries import expiry_rows
 from shardraft.storage.state.indexing import Indexer, rows_for_run
+from shardraft.storage.state.merging import Merger, verify_run
 from shardraft.storage.state.namespaces import (
     AFTER_ALL_KEYS,
     FIRST_NAMESPACE,
@@ -88,11 +88,9 @@ from shardraft.storage.state.runs import (
     Row,
     RunNumbers,
     add_to_sum,
-    check_run,
     leaves_of,
     leaves_of_rows,
     migrate_legacy_runs,
-    next_rows,
     rows_of_run,
     with_deletions,
 )
@@ -125,11 +123,6 @@ Otherwise it is combined with the newest run, if that run is small.
 """
 _SLICE_BYTES: Final = 128 << 10
 """The size of the leaves packed in one call, which takes about 50 us."""
-_BLOCKS_PER_ROW: Final = 8
-"""A flush counts this many merged blocks of the key index as one merged row.
-
-Each row may change a block of its own, and merging must keep up with flushing even then.
-"""
 
 Changes: TypeAlias = Mapping[bytes, Mapping[bytes, Record | None]]
 """The records to write, by namespace prefix and routing key. None or an empty record is a deletion."""
@@ -166,18 +159,9 @@ class StateEnvironment(StateReader):
             raise
         self._refresh_runs()
         self._measure_rows()
-        self._checked: set[int] = set()
-        """The runs that ``_check_next_run`` has verified since they were filled."""
-        self._filled_at: dict[int, float] = {}
-        """When each run was filled by this process, in monotonic seconds."""
-        self.scrubbing = Scrubbing(self, self._key_tree, self._expiry_tree, self._check_runs)
+        self._merger = Merger(self, self._digests, self._key_tree, self._indexer, self._changing)
+        self.scrubbing = Scrubbing(self, self._key_tree, self._expiry_tree, self._merger.check_runs)
         self._pace = Pace()
-        self._merging: RunNumbers = ()
-        """The runs in the current merge, newest first. They are always the oldest runs, a suffix of ``_runs``."""
-        self._merged_to = b""
-        """The last database key that the current merge has written. Not persisted: a merge restarts after a crash."""
-        self._blocks_merged_to: bytes | None = None
-        """The user key at which the current merge continues with the key index, or None if it has merged all of it."""
 
     # Digests
 
@@ -197,7 +181,7 @@ class StateEnvironment(StateReader):
         if runs and are_legacy_runs(listed):
             migrate_legacy_runs(self, [self._run_databases[run] for run in runs], self.database(KEYS))
             runs, namespaces = (), check_pages(self.path, namespaces)
-        sums = {run: self._check_run(run, known.get(run)) for run in runs}
+        sums = {run: verify_run(self, run, known.get(run)) for run in runs}
         found = Digests(identity_crc, indexes, sums, namespaces[KEYS], namespaces[EXPIRIES])
         with self.error_context("digests"):
             if stored is not None and (expected := decode_digests(stored)).identity_crc == identity_crc:
@@ -215,32 +199,6 @@ class StateEnvironment(StateReader):
         with self._changing() as transaction:
             transaction.put(IDENTITY_KEY, record := encode_identity(identity), db=self.database(META))
             self._digests.identity_crc = crc32(record)
-
-    def _check_run(self, run: int, expected: RunSum | None) -> RunSum:
-        """Verify an entire run, which takes about 50 ms, and return its digest.
-
-        If the run had lost a row unnoticed, reads would return an older value of that key.
-        """
-        with self.readahead.bulk_read(), self.lmdb.begin(buffers=True) as reader, self.error_context("runs"):
-            return check_run(reader, self._run_databases[run], expected)
-
-    def _check_runs(self) -> Iterator[None]:
-        """Verify the current runs, and yield after each. A run that is merged or replaced meanwhile is skipped."""
-        for run in self._runs:
-            if run in self._runs:
-                self._check_run(run, self._digests.runs[run])
-                yield
-
-    def _check_next_run(self, runs: Iterable[int]) -> bool:
-        """Verify the first of ``runs`` that is not yet verified. Returns False if all of them already are.
-
-        Call this before a run's rows are merged or rewritten: they then get new digests, which would hide corruption.
-        """
-        run = next((run for run in runs if run not in self._checked), None)
-        if run is not None:
-            self._check_run(run, self._digests.runs[run])
-            self._checked.add(run)
-        return run is not None
 
     # The feature level
 
@@ -305,12 +263,6 @@ class StateEnvironment(StateReader):
             trees = [transaction.stat(database) for database in (self._keys, *self._runs_to_read)]
         self.readahead.set_size(sum(tree["entries"] for tree in trees), sum(tree["overflow_pages"] for tree in trees))
 
-    def _check_or_merge(self, times: int) -> int:
-        """Verify a run of the current merge that may have left the page cache, or else continue like ``_merge``."""
-        cached_since = time.monotonic() - CACHED_SECONDS
-        old = (run for run in self._merging if self._filled_at.get(run, cached_since) <= cached_since)
-        return 0 if self._check_next_run(old) else self._merge(times)
-
     def _update_range(self, state: MachineState) -> None:
         """Update the cached key range of a shard after ``state`` is persisted.
 
@@ -344,7 +296,7 @@ class StateEnvironment(StateReader):
         others = self._runs
         is_small = is_small and self._bytes_of(others[:1]) <= TRANSACTION_BYTES_MAX
         if is_small and others and others[0] not in self._merging:
-            self._check_next_run(others[:1])
+            self._merger.check_next_run(others[:1])
             changes = self._joined(others[0], changes)
             # Leave the replaced run's data in place until its database is refilled, because a concurrent reader may
             # still use it.
@@ -447,8 +399,7 @@ class StateEnvironment(StateReader):
                     found = add_to_sum(found, leaves)
                     size += sum(map(len, map(_leaf_in, leaves)))
                     is_all = not leaves
-        self._checked.discard(number)
-        self._filled_at[number] = time.monotonic()
+        self._merger.record_filled(number)
         return found
 
     def _run_to_fill(self) -> int:
@@ -467,9 +418,9 @@ class StateEnvironment(StateReader):
         This is meant for an idle host. Once all runs are merged, a read searches only the main tree.
         """
         if not self._merging:
-            if self._check_next_run(self._runs):
+            if self._merger.check_next_run(self._runs):
                 return True
-            self._start_merge()
+            self._merger.start()
         if self._merging:
             self._check_or_merge(1)
         return bool(self._runs)
@@ -498,40 +449,21 @@ class StateEnvironment(StateReader):
 
     def _start_merge_if_due(self) -> bool:
         """Start a merge if there are at least ``MERGED_RUNS`` runs. Returns whether a merge is in progress."""
-        if not self._merging and len(self._runs) >= MERGED_RUNS:
-            self._start_merge()
+        if len(self._runs) >= MERGED_RUNS:
+            self._merger.start()
         return bool(self._merging)
 
-    def _start_merge(self) -> None:
-        self._merging, self._merged_to, self._blocks_merged_to = self._runs, INDEX_END, b""
+    @property
+    def _merging(self) -> RunNumbers:
+        return self._merger.runs
 
-    def _merge(self, times: int = 1) -> int:
-        """Merge up to ``times`` batches of rows into the main tree in one transaction. Returns the number of rows.
-
-        Once all rows are merged, it merges blocks of the key index instead, and returns their cost as a number of rows.
-        After those, it drops the oldest run of the merge and returns 0.
-        """
-        merging = [self._run_databases[number] for number in self._merging]
-        merged = 0
-        with self.readahead.bulk_read(), self._changing() as transaction, self.lmdb.begin(buffers=True) as reader:
-            for _ in range(times):
-                rows = next_rows(reader, merging, self._merged_to, MERGE_RECORDS_MAX, TRANSACTION_BYTES_MAX)
-                if not rows:
-                    break
-                self._key_tree.put(transaction, rows)
-                self._merged_to = rows[-1][0]
-                merged += len(rows)
-            if not merged and self.is_indexing and self._blocks_merged_to is not None:
-                self._blocks_merged_to, blocks = self._indexer.merge(transaction, merging, self._blocks_merged_to)
-                merged = 1 + blocks // _BLOCKS_PER_ROW
-            if not merged:
-                # Drop one run per transaction, because each drop takes milliseconds. Drop the oldest first: without the
-                # newer runs, its stale rows would shadow the merged values.
-                transaction.drop(merging[-1], delete=False)
-                self._put_runs(transaction, {}, self._runs[:-1])
+    def _check_or_merge(self, batches: int) -> int:
+        """Verify a run of the current merge that may have left the page cache, or else do ``Merger.merge``."""
+        if self._merger.check_old_run(CACHED_SECONDS):
+            return 0
+        merged = self._merger.merge(batches, MERGE_RECORDS_MAX, TRANSACTION_BYTES_MAX, is_indexing=self.is_indexing)
         if not merged:
             self._refresh_runs()
-            self._merging = self._merging[:-1]
             self._sweeper.may_be_unowned = True  # The merge may have copied rows of a removed shard.
         return merged
 
@@ -684,7 +616,7 @@ class StateEnvironment(StateReader):
         while self._key_tree.delete(transaction, prefix, prefix + AFTER_ALL_KEYS, SWEPT_ROWS_MAX):
             pass
         for run in self._runs:
-            self._check_run(run, self._digests.runs[run])
+            verify_run(self, run, self._digests.runs[run])
             cursor = transaction.cursor(self._run_databases[run])
             # A leaf never mixes namespace prefixes, so entire leaves can be deleted.
             found = cursor.set_range(prefix)
@@ -714,8 +646,7 @@ class StateEnvironment(StateReader):
             cursors = [transaction.cursor(self._run_databases[run]) for run in self._runs]
             has_earlier_runs = any(cursor.first() and cursor.key() >= INDEX_END for cursor in cursors)
         if has_earlier_runs:  # Runs from before ``KEY_INDEX_LEVEL`` have no blocks.
-            if not self._merging:
-                self._start_merge()
+            self._merger.start()
             self._check_or_merge(1)
             return True
         with self.readahead.bulk_read():

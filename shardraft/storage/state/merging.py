@@ -1,0 +1,122 @@
+"""Verifies runs, and merges them into the main tree. ``runs`` explains why a merge can proceed in steps."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager
+from typing import Final
+
+from shardraft.storage.environment import META, Environment, Transaction
+from shardraft.storage.layout import INDEX_END, RUNS_KEY, Digests, RunSum, encode_runs
+from shardraft.storage.state.digests import DigestedTree
+from shardraft.storage.state.indexing import Indexer
+from shardraft.storage.state.runs import RUN_NAMES, RunNumbers, check_run, next_rows
+
+_BLOCKS_PER_ROW: Final = 8
+"""A flush counts this many merged blocks of the key index as one merged row.
+
+Each row may change a block of its own, and merging must keep up with flushing even then.
+"""
+
+
+def verify_run(state: Environment, run: int, expected: RunSum | None) -> RunSum:
+    """Verify an entire run, which takes about 50 ms, and return its digest.
+
+    If the run had lost a row unnoticed, reads would return an older value of that key.
+    """
+    with state.readahead.bulk_read(), state.lmdb.begin(buffers=True) as reader, state.error_context("runs"):
+        return check_run(reader, state.database(RUN_NAMES[run]), expected)
+
+
+class Merger:
+    """Used only on the state thread. Its caller decides when a merge starts, and how large its steps are.
+
+    ``changing`` opens a write transaction that also persists ``digests``, which lists the visible runs.
+    """
+
+    def __init__(
+        self,
+        state: Environment,
+        digests: Digests,
+        key_tree: DigestedTree,
+        indexer: Indexer,
+        changing: Callable[[], AbstractContextManager[Transaction]],
+    ) -> None:
+        self._state = state
+        self._digests = digests
+        self._key_tree = key_tree
+        self._indexer = indexer
+        self._changing = changing
+        self._checked: set[int] = set()
+        """The runs that ``check_next_run`` has verified since they were filled."""
+        self._filled_at: dict[int, float] = {}
+        """When each run was filled by this process, in monotonic seconds."""
+        self.runs: RunNumbers = ()
+        """The runs in the current merge, newest first. They are always the oldest of the visible runs."""
+        self._merged_to = b""
+        """The last database key that the current merge has written. Not persisted: a merge restarts after a crash."""
+        self._blocks_merged_to: bytes | None = None
+        """The user key at which the current merge continues with the key index, or None if it has merged all of it."""
+
+    def record_filled(self, run: int) -> None:
+        self._checked.discard(run)
+        self._filled_at[run] = time.monotonic()
+
+    def check_runs(self) -> Iterator[None]:
+        """Verify the current runs, and yield after each. A run that is merged or replaced meanwhile is skipped."""
+        for run in tuple(self._digests.runs):
+            if run in self._digests.runs:
+                verify_run(self._state, run, self._digests.runs[run])
+                yield
+
+    def check_next_run(self, runs: Iterable[int]) -> bool:
+        """Verify the first of ``runs`` that is not yet verified. Returns False if all of them already are.
+
+        Call this before a run's rows are merged or rewritten: they then get new digests, which would hide corruption.
+        """
+        run = next((run for run in runs if run not in self._checked), None)
+        if run is not None:
+            verify_run(self._state, run, self._digests.runs[run])
+            self._checked.add(run)
+        return run is not None
+
+    def check_old_run(self, age_seconds_min: float) -> bool:
+        """Like ``check_next_run``, for those runs of the current merge that have at least this age."""
+        filled_by = time.monotonic() - age_seconds_min
+        return self.check_next_run(run for run in self.runs if self._filled_at.get(run, filled_by) <= filled_by)
+
+    def start(self) -> None:
+        """Start a merge of all visible runs, unless a merge is in progress."""
+        if not self.runs:
+            self.runs, self._merged_to, self._blocks_merged_to = tuple(self._digests.runs), INDEX_END, b""
+
+    def merge(self, batches: int, rows_max: int, bytes_max: int, *, is_indexing: bool) -> int:
+        """Merge batches of rows, each within the limits, in one transaction. Returns the number of rows.
+
+        Once all rows are merged, it merges blocks of the key index instead, and returns their cost as a number of rows.
+        After those, it drops the oldest run of the merge and returns 0. The caller must then publish the list of runs.
+        """
+        state = self._state
+        merging = [state.database(RUN_NAMES[run]) for run in self.runs]
+        merged = 0
+        with state.readahead.bulk_read(), self._changing() as transaction, state.lmdb.begin(buffers=True) as reader:
+            for _ in range(batches):
+                rows = next_rows(reader, merging, self._merged_to, rows_max, bytes_max)
+                if not rows:
+                    break
+                self._key_tree.put(transaction, rows)
+                self._merged_to = rows[-1][0]
+                merged += len(rows)
+            if not merged and is_indexing and self._blocks_merged_to is not None:
+                self._blocks_merged_to, blocks = self._indexer.merge(transaction, merging, self._blocks_merged_to)
+                merged = 1 + blocks // _BLOCKS_PER_ROW
+            if not merged:
+                # Drop one run per transaction, because each drop takes milliseconds. Drop the oldest first: without the
+                # newer runs, its stale rows would shadow the merged values.
+                transaction.drop(merging[-1], delete=False)
+                del self._digests.runs[self.runs[-1]]
+                transaction.put(RUNS_KEY, encode_runs(tuple(self._digests.runs)), db=state.database(META))
+        if not merged:
+            self.runs = self.runs[:-1]
+        return merged
