@@ -176,7 +176,7 @@ class Store(LogReader, Protocol):
 
         The scan also yields two kinds of rows that the caller must skip: deleted keys, which have no record, and a
         key's older records, which follow its newest record. That lets the caller count them towards its limit on work.
-        Once ``time_slice`` is over, a scan that skips slots yields absent keys as deleted, so that the caller can stop.
+        A scan that skips slots may also yield its positions (``kv.scan.skip_scan``), so that the caller can stop.
         """
         ...
 

@@ -695,7 +695,7 @@ class ShardStateMachine:
             return Page([], end if reverse else start, bytes_max)
         buffered = [scan for layer in reversed(layers) for scan in layer.scans(start, end, within, reverse)]
         with closing(self._reader.scan(self.shard, start, end, within, reverse, self.time_slice)) as stored:
-            page = read_page(buffered, stored, entries_max, bytes_max, reverse, self.time_slice)
+            page = read_page(buffered, stored, entries_max, bytes_max, reverse, self.time_slice, within)
         if not self._renewals.size_bytes:
             return page
         rows = [(key, self._renewals.apply_to(key, found)) for key, found in page.rows]

@@ -71,10 +71,7 @@ def keys_after(within: KeyRange, last: bytes, reverse: bool) -> KeyRange | None:
 
 
 def skip_scan(
-    seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]],
-    start: bytes,
-    within: KeyRange,
-    time_slice: TimeSlice = UNLIMITED,
+    seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], start: bytes, within: KeyRange
 ) -> RowIterator:
     """Scan a hash-partitioned shard from the routing key ``start``, and yield the rows whose user keys are in
     ``within``.
@@ -83,8 +80,9 @@ def skip_scan(
     skips from one sequence to the next. ``seek(key)`` must return the rows at and after the routing key ``key``. It is
     called about once per slot.
 
-    Once ``time_slice`` is over, the scan also yields a deleted key outside ``within`` before a seek. Otherwise the
-    caller could not stop a scan that finds nothing.
+    Before each seek, the scan yields its *position*: a key outside ``within`` whose record is None. So scans that are
+    merged advance together, and their reader can stop anywhere. Otherwise a scan that finds nothing would search all
+    remaining slots for every page.
     """
     low, high = within.start, within.end
     while True:
@@ -97,20 +95,16 @@ def skip_scan(
             yield row
         if slot == SLOTS_MAX:
             return
-        if not time_slice.count_read():
-            # A client may get this key as its position, so it must not reveal a stored key outside ``within``.
-            position = row[0][:SLOT_BYTES] + (high if key >= low else b"")
-            if position > start:
-                yield position, None
+        # A client may get the position, so it must not reveal a stored key outside ``within``.
+        position = row[0][:SLOT_BYTES] + (high if key >= low else b"")
+        if position > start:
+            yield position, None
         # Always advance past the current row, even if the keys have no slot prefix.
         start = max(slot.to_bytes(SLOT_BYTES, "big") + low, row[0] + b"\0")
 
 
 def skip_scan_back(
-    seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]],
-    end: bytes,
-    within: KeyRange,
-    time_slice: TimeSlice = UNLIMITED,
+    seek: Callable[[bytes], Iterable[tuple[bytes, Record | None]]], end: bytes, within: KeyRange
 ) -> RowIterator:
     """Like ``skip_scan``, but in descending order from before ``end``, which is unbounded if it is empty.
 
@@ -127,9 +121,23 @@ def skip_scan_back(
             yield row
         if slot < 0:
             return
-        if not time_slice.count_read():
-            yield row[0], None
+        yield row[0][:SLOT_BYTES] + (high if key >= low else b""), None
         end = min(slot.to_bytes(SLOT_BYTES, "big") + high if high else row[0][:SLOT_BYTES], row[0])
+
+
+class ScanTally:
+    """Measures the rows that a scan of the store yields. The store's own module is not compiled."""
+
+    def __init__(self) -> None:
+        self.last: bytes | None = None
+        self.read_bytes = 0
+
+    def count(self, rows: Iterable[tuple[bytes, Record | None]]) -> RowIterator:
+        for key, record in rows:
+            if record is not None:
+                self.read_bytes += len(key) + len(record)
+            self.last = key
+            yield key, record
 
 
 def read_page(
@@ -139,12 +147,15 @@ def read_page(
     bytes_max: int,
     reverse: bool = False,
     time_slice: TimeSlice = UNLIMITED,
+    within: KeyRange | None = None,
 ) -> Page:
     """Merge the buffer's ``changes``, newest layer first, over the ``stored`` rows, and return the first live keys.
 
     The page has at most ``entries_max`` rows, whose keys and values total at most ``bytes_max`` bytes. A single larger
     row is returned alone. Any number of deleted or overwritten rows may come between live keys, so the page also ends
     once skipping such rows has cost more than ``bytes_max``. Once ``time_slice`` is over, it visits no further key.
+
+    If the rows come from skip scans, ``within`` must be their range. The caller accounts for the cost of their seeks.
     """
     rows: list[tuple[bytes, Stored]] = []
     found_bytes = passed_bytes = 0
@@ -167,7 +178,10 @@ def read_page(
         if key != last and (is_full or passed_bytes > bytes_max or (time_slice.is_over and last is not None)):
             next_start = key + b"\0" if reverse else key
             break
-        if key == last or not record:
+        if record is None and within is not None and not within.holds(key[SLOT_BYTES:]):
+            if is_change:
+                time_slice.count_read()  # Seeks in the buffer need no disk, but there may be thousands.
+        elif key == last or not record:
             passed_bytes += ROW_BYTES + row_bytes
         else:
             rows.append((key, stored_in(record) if is_change else decode_record(key, record)))

@@ -30,6 +30,7 @@ class TimeSlice:
         self._clock = clock
         self._reads = 0
         self._next_timed_read = 1
+        self._untimed_reads_max = UNTIMED_READS_MAX
         self._deadline_us = 0
 
     def begin(self) -> None:
@@ -37,6 +38,12 @@ class TimeSlice:
         self.is_over = False
         self._reads = 0
         self._next_timed_read = 1
+        self._untimed_reads_max = UNTIMED_READS_MAX
+
+    def time_every_read(self) -> None:
+        """Read the clock before each further read of this slice, because readahead makes a disk read take longer."""
+        self._next_timed_read = self._reads + 1
+        self._untimed_reads_max = 1
 
     def count_read(self) -> bool:
         """Record that the store is about to be read. Returns whether time remains."""
@@ -45,7 +52,7 @@ class TimeSlice:
             return True
         self._reads += 1
         if self._reads == self._next_timed_read:
-            self._next_timed_read += min(self._reads, UNTIMED_READS_MAX)
+            self._next_timed_read += min(self._reads, self._untimed_reads_max)
             if self._reads == 1:
                 self._deadline_us = clock() + TIME_SLICE_US
             elif clock() >= self._deadline_us:

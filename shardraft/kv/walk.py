@@ -1,7 +1,8 @@
 """Reads the keys of one or more shards of a host in the order of user keys, in bounded steps.
 
 With hash partitioning, rows are sorted by slot first, so a range of user keys has a part in every slot. A walk reads
-the store's key index if that is complete, and otherwise searches each slot. Both ways give the same keys.
+the store's key index if that is complete, and otherwise searches each slot. Within one slot, and with range
+partitioning, it reads the rows in their own order. All ways give the same keys.
 """
 
 from __future__ import annotations
@@ -77,16 +78,20 @@ class KeyWalk:
         assert rows_max > 0, "a page without rows could not advance"
         if not machines or self._within.is_empty():
             return KeyPage([], [], None, 0)
-        if self._search is None and self._slot_bytes and not (len(spans) == 1 and _is_one_slot(spans[0])):
+        is_ordered = not self._slot_bytes or (len(spans) == 1 and _is_one_slot(spans[0]))
+        # A count uses the index even for one slot, because scanning rows would read their values.
+        if self._search is None and self._slot_bytes and not (is_ordered and self._with_values):
             unknown = self._skip_empty(machines)
             if unknown is None:
                 return self._advance(KeyPage([], [], None, 0))
             stored = self._read_index(machines, spans, unknown, rows_max, bytes_max)
             if stored is not None:
                 return self._advance(self._fill_page(machines, spans, unknown, stored, rows_max, bytes_max))
+        if is_ordered:
+            return self._advance(self._read_in_order(machines, spans, rows_max, bytes_max))
         search = self._search
         if search is None or search.spans != spans:
-            search = self._search = _Search(spans, self._within, self._slot_bytes, self._reverse, self._with_values)
+            search = self._search = _Search(spans, self._within, self._reverse, self._with_values)
         return self._advance(search.advance(machines, rows_max, bytes_max))
 
     def _advance(self, page: KeyPage | None) -> KeyPage | None:
@@ -94,6 +99,39 @@ class KeyWalk:
             self._search = None
             self._within = KeyRange(b"\0", b"\0") if page.rest is None else page.rest
         return page
+
+    def _read_in_order(
+        self, machines: list[ShardStateMachine], spans: list[KeyRange], rows_max: int, bytes_max: int
+    ) -> KeyPage | None:
+        """Read spans whose rows have the order of user keys, so that the page can end wherever the work stops."""
+        within, slot_bytes, reverse = self._within, self._slot_bytes, self._reverse
+        wanted = _in_slot(within, spans[0]) if slot_bytes else within
+        rows: list[tuple[bytes, Stored]] = []
+        rest: KeyRange | None = None
+        spent_bytes, bytes_left = 0, bytes_max
+        for _, index in sorted([(span.start, index) for index, span in enumerate(spans)], reverse=reverse):
+            machine, unread = machines[index], spans[index].overlap(wanted)
+            if unread.is_empty():
+                continue
+            head = unread.end if reverse else unread.start
+            edge: bytes | None = head
+            if not spent_bytes or (spent_bytes < bytes_max and not machine.time_slice.is_over):
+                page = machine.scan(unread.start, unread.end, rows_max - len(rows), bytes_left, None, reverse)
+                if not spent_bytes and page.next_start == head and not page.rows:
+                    return None  # The write buffer is being sorted.
+                spent_bytes += page.spent_bytes + SEEK_BYTES
+                bytes_left -= sum([len(key) + len(stored.value) for key, stored in page.rows])
+                if bytes_left >= 0 or not rows:
+                    rows += page.rows
+                    edge = page.next_start
+            if len(rows) >= rows_max:
+                rest = keys_after(within, rows[-1][0][slot_bytes:], reverse)
+                break
+            if edge is not None:
+                rest = _continued(within, edge[slot_bytes:], reverse)
+                break
+        found = [stored for _, stored in rows] if self._with_values else []
+        return KeyPage([key for key, _ in rows], found, rest, spent_bytes)
 
     def _skip_empty(self, machines: list[ShardStateMachine]) -> KeyRange | None:
         """Return the unread user keys, without those at their head that no machine has. Returns None if none remain."""
@@ -221,12 +259,9 @@ class _Search:
     Once it has a full page, it reads only the user keys before the page's last, so most slots cost a single seek.
     """
 
-    def __init__(
-        self, spans: list[KeyRange], within: KeyRange, slot_bytes: int, reverse: bool, with_values: bool
-    ) -> None:
+    def __init__(self, spans: list[KeyRange], within: KeyRange, reverse: bool, with_values: bool) -> None:
         self.spans = list(spans)
         self._within = within
-        self._slot_bytes = slot_bytes
         self._reverse = reverse
         self._with_values = with_values
         self._index = 0
@@ -260,68 +295,57 @@ class _Search:
     def _step(self, machine: ShardStateMachine, rows_max: int, bytes_max: int) -> KeyRange | None:
         """Scan one page of ``_unread``. Returns the routing keys that then remain, or None if none does."""
         unread, reverse = self._unread, self._reverse
-        is_ordered = not self._slot_bytes or _is_one_slot(self.spans[self._index])
-        if is_ordered:
-            unread = scanned = unread.overlap(self._wanted_in(unread))
-        else:
-            if _end_slot(unread) - slot_at(unread.start) > STEP_SLOTS_MAX:
-                # The last shard's range is unbounded, so skip to an existing key instead of visiting every slot.
-                probe = machine.scan(unread.start, unread.end, 0, bytes_max, None, reverse)
-                self._spent_bytes += probe.spent_bytes
-                if probe.next_start is None:
-                    return None
-                unread = _continued(unread, probe.next_start, reverse)
-            scanned = _first_slots(unread, reverse)
+        if _end_slot(unread) - slot_at(unread.start) > STEP_SLOTS_MAX:
+            # The last shard's range is unbounded, so skip to an existing key instead of visiting every slot.
+            probe = machine.scan(unread.start, unread.end, 0, bytes_max, None, reverse)
+            self._spent_bytes += probe.spent_bytes
+            if probe.next_start is None:
+                return None
+            unread = _continued(unread, probe.next_start, reverse)
+        scanned = _first_slots(unread, reverse)
         if scanned.is_empty():
             return None
-        within = None if is_ordered else self._wanted()
-        page = machine.scan(scanned.start, scanned.end, rows_max, bytes_max, within, reverse)
+        page = machine.scan(scanned.start, scanned.end, rows_max, bytes_max, self._wanted(), reverse)
         self._add(page.rows, rows_max, bytes_max)
         edge = page.next_start
         if edge is None and scanned != unread:
             edge = scanned.start if reverse else scanned.end
         self._spent_bytes += page.spent_bytes + SEEK_BYTES
-        if not is_ordered:
-            seen = scanned if edge is None else _continued(scanned, edge, not reverse)
-            self._spent_bytes += SEEK_BYTES * min(STEP_SLOTS_MAX, max(0, _end_slot(seen) - slot_at(seen.start) - 1))
-        if edge is None:
-            return None
-        unread = _continued(unread, edge, reverse)
-        return unread.overlap(self._wanted_in(unread)) if is_ordered else unread
+        seen = scanned if edge is None else _continued(scanned, edge, not reverse)
+        self._spent_bytes += SEEK_BYTES * min(STEP_SLOTS_MAX, max(0, _end_slot(seen) - slot_at(seen.start) - 1))
+        return None if edge is None else _continued(unread, edge, reverse)
 
     def _wanted(self) -> KeyRange:
         """Return the user keys that can still be in the page."""
         last = self._last
         return self._within if last is None else keys_through(self._within, last, self._reverse)
 
-    def _wanted_in(self, span: KeyRange) -> KeyRange:
-        """Return ``_wanted`` as routing keys, for a span in which both have the same order."""
-        wanted = self._wanted()
-        if not self._slot_bytes:
-            return wanted
-        head = slot_at(span.start).to_bytes(SLOT_BYTES, "big")
-        return KeyRange(head + wanted.start, head + wanted.end if wanted.end else b"")
-
     def _add(self, rows: list[tuple[bytes, Stored]], rows_max: int, bytes_max: int) -> None:
         """Add ``rows`` to the page, and drop the keys that no longer fit."""
         if not rows:
             return
-        found, slot_bytes = self._found, self._slot_bytes
+        found = self._found
         for key, stored in rows:
             found[key] = stored if self._with_values else None
         self._spent_bytes += KEY_BYTES * len(found)
-        keys = sorted(found, key=user_key_in if slot_bytes else None, reverse=self._reverse)
+        keys = sorted(found, key=user_key_in, reverse=self._reverse)
         self._found = {}
         last = b""
         for key in keys:
             value = found[key]
             bytes_max -= len(key) + (0 if value is None else len(value.value))
-            if self._found and (len(self._found) >= rows_max or bytes_max < 0) and key[slot_bytes:] != last:
+            if self._found and (len(self._found) >= rows_max or bytes_max < 0) and key[SLOT_BYTES:] != last:
                 break
             self._found[key] = value
-            last = key[slot_bytes:]
+            last = key[SLOT_BYTES:]
         if len(self._found) >= rows_max or bytes_max <= 0:
             self._last = last
+
+
+def _in_slot(within: KeyRange, span: KeyRange) -> KeyRange:
+    """Return the user keys ``within`` as routing keys, for a ``span`` of one slot."""
+    slot = slot_at(span.start).to_bytes(SLOT_BYTES, "big")
+    return KeyRange(slot + within.start, slot + within.end if within.end else b"")
 
 
 def _continued(span: KeyRange, edge: bytes, reverse: bool) -> KeyRange:

@@ -9,6 +9,7 @@ import attrs
 import pytest
 
 from shardraft.config import Limits
+from shardraft.host.reads.scans import scan_page
 from shardraft.host.turn import StateBatch
 from shardraft.kv.commands import KEEP, PUT_EXPIRING, with_ttl
 from shardraft.kv.expiries import EXPIRY_BUDGET
@@ -17,6 +18,7 @@ from shardraft.kv.scan import ROW_BYTES
 from shardraft.kv.time_slice import TIME_SLICE_US, TimeSlice
 from shardraft.kv.walk import KeyCount, KeyWalk
 from shardraft.levels import KEY_INDEX_LEVEL
+from shardraft.requests import Consistency, ScanRequest
 from shardraft.shards.keyspace import KeyRange, Partitioning, prefix_range, routing_key, slot_of, slot_range
 from shardraft.shards.shard_map import ShardMap
 from tests.contracts.store_world import CLUSTER, SHARD_MAP, StoreFixtures, send_snapshot
@@ -172,8 +174,22 @@ class WalkedHost:
             yield page
             within = page.rest
 
+    def rows(self, within, machine, span, *, rows_max=4096, bytes_max=PLENTY_BYTES):
+        """Yield the rows of one shard in the order of routing keys, as an in-memory replica or a lock lists them."""
+        if not self.partitioning.slot_bytes:
+            span, within = span.overlap(within), None
+        start = None if span.is_empty() else span.start
+        while start is not None:
+            self.time_slice.begin()
+            request = ScanRequest(
+                1, machine.shard, 1, 1000, Consistency.LINEARIZABLE, start, span.end, rows_max, False, True
+            )
+            page = scan_page(machine, attrs.evolve(request, within=within), rows_max, bytes_max)
+            yield from page.rows
+            start = page.next_start
+
     def check(self, within=EVERYTHING, machines=None, spans=None, **limits):
-        """Compare every kind of walk and the count with the dictionary."""
+        """Compare every kind of walk, the scan of one shard and the count with the dictionary."""
         machines = machines or self.machines
         spans = spans or [machine.key_range for machine in machines]
         slot_bytes = self.partitioning.slot_bytes
@@ -185,11 +201,19 @@ class WalkedHost:
                 assert [key for page in pages for key in page.keys] == keys
                 values = [self.expected[key] for key in keys] if with_values else []
                 assert [found for page in pages for found in page.found] == values
+        rows = [(key, self.expected[key]) for key in sorted(keys) if spans[0].holds(key)]
+        assert list(self.rows(within, machines[0], spans[0], **limits)) == rows
         for keys_max in (3, 10_000):
             counting = KeyCount(within, slot_bytes, keys_max)
             while not counting.advance(machines[0], spans[0]):
                 pass
             assert counting.count == min(keys_max, sum(map(spans[0].holds, keys)))
+
+    def tag_span(self):
+        """Return the machines and spans for a walk of the slot of ``{tag}``. They are empty if its shard has left."""
+        slot = slot_of(b"{tag}", self.slots)
+        machines = [each for each in self.machines if each.key_range.holds(self.routing(b"{tag}"))]
+        return machines, [slot_range(slot, slot + 1) for _ in machines]
 
     def check_at_random(self):
         low, high = sorted((self.some_key(), self.some_key()))
@@ -207,6 +231,8 @@ class WalkedHost:
         if self.partitioning is Partitioning.HASH and self.random.random() < 0.2:
             slot = slot_of(b"{tag}", self.slots)
             spans[0] = spans[0].overlap(slot_range(slot, slot + self.random.choice((1, 2))))
+        elif self.partitioning is Partitioning.HASH and self.random.random() < 0.3:
+            machines, spans = self.tag_span()
         limits = self.random.choice([{}, {"rows_max": 7}, {"rows_max": 30, "bytes_max": 3000}])
         self.check(within, machines, spans, **limits)
 

@@ -16,6 +16,16 @@ def test_cached_reads_rarely_read_the_clock():
     assert next(clock) == 104
 
 
+def test_every_read_is_timed_on_request_until_the_slice_ends():
+    clock = count()
+    time_slice = TimeSlice(clock.__next__)
+    time_slice.time_every_read()
+    for _ in range(2):
+        assert all(time_slice.count_read() for _ in range(32))
+        time_slice.begin()
+    assert next(clock) == 32 + 6
+
+
 def test_each_slice_allows_one_read_however_slow():
     time_slice = TimeSlice(count(step=TIME_SLICE_US).__next__)
     for _ in range(2):
@@ -38,9 +48,9 @@ def test_the_clock_is_read_after_a_large_value(value_bytes, has_time):
 def test_a_scan_that_skips_every_slot_stops_without_revealing_a_key(prefix):
     rows = [(bytes([0, slot]) + b"secret", b"record") for slot in range(100)]
     time_slice, within = TimeSlice(count(step=TIME_SLICE_US).__next__), prefix_range(prefix)
-    stored = skip_scan(lambda start: (row for row in rows if row[0] >= start), b"", within, time_slice)
-    position = read_page([], stored, 10, 1 << 20, False, time_slice).next_start
+    stored = skip_scan(lambda start: (row for row in rows if row[0] >= start), b"", within)
+    position = read_page([], stored, 10, 1 << 20, False, time_slice, within).next_start
     assert b"" < position < rows[3][0]
     assert b"secret" not in position
-    stored = skip_scan_back(lambda end: (row for row in rows[::-1] if row[0] < end), b"\1", within, time_slice)
-    assert rows[-3][0] < read_page([], stored, 10, 1 << 20, True, time_slice).next_start < rows[-1][0]
+    stored = skip_scan_back(lambda end: (row for row in rows[::-1] if row[0] < end), b"\1", within)
+    assert rows[-3][0] < read_page([], stored, 10, 1 << 20, True, time_slice, within).next_start < rows[-1][0]

@@ -6,9 +6,21 @@ from pathlib import Path
 import pytest
 
 from shardraft.kv.commands import Stored
-from shardraft.storage.readahead import LARGE_ROW_PAGES_MIN, Readahead
+from shardraft.shards.keyspace import Partitioning
+from shardraft.storage.readahead import (
+    LARGE_ROW_PAGES_MIN,
+    LONG_SCAN_BYTES_MAX,
+    LONG_SCAN_BYTES_MIN,
+    LONG_SCAN_SHARE,
+    TRACKED_BYTES_MIN,
+    TRACKED_SCANS_MAX,
+    LongScans,
+    Readahead,
+)
 from shardraft.storage.state import digests, reading, runs
+from tests.contracts.store_walks import WalkedHost
 from tests.contracts.store_world import flush, state_at
+from tests.kv.replica import put
 from tests.storage.test_digests import started_store, write_all
 from tests.storage.test_hidden_keys import PAGE_BYTES
 
@@ -77,3 +89,38 @@ def test_a_lookup_that_outlasts_a_bulk_read_leaves_readahead_off():
         readahead.suspend()
     readahead.resume()
     assert settings[-1] is False
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize(("partitioning", "step"), [(Partitioning.HASH, "IndexRead"), (Partitioning.RANGE, "seek")])
+def test_a_long_scan_reads_ahead_but_lists_beside_it_do_not(disk_world, monkeypatch, partitioning, step, reverse):
+    host = WalkedHost(disk_world, partitioning, shards=1)
+    host.apply([put(b"%03d" % number, bytes(LONG_SCAN_BYTES_MIN // 100)) for number in range(250)])
+    host.flush()
+    found, settings = record_readahead(monkeypatch, host.store, reading, step), []
+    for _ in host.pages(rows_max=60, reverse=reverse):
+        settings.append(found.pop())
+        assert not has_readahead(host.store)
+        next(host.pages(rows_max=60, reverse=reverse))
+        assert found.pop() is False
+    assert settings == [False, False, True, True, True]
+
+
+def test_the_length_from_which_a_scattered_scan_is_long_grows_with_the_state():
+    scans = LongScans()
+    for state_bytes, expected in (
+        (0, LONG_SCAN_BYTES_MIN),
+        (LONG_SCAN_SHARE << 20, 1 << 20),
+        (1 << 40, LONG_SCAN_BYTES_MAX),
+    ):
+        scans.set_size(state_bytes)
+        assert scans.scattered_bytes_min == expected
+
+
+def test_only_the_latest_scans_are_tracked_and_short_lists_are_not():
+    scans = LongScans()
+    for scan in range(TRACKED_SCANS_MAX):
+        scans.pause(scan, b"a", b"b", TRACKED_BYTES_MIN, False)
+    scans.pause("list", b"a", b"b", TRACKED_BYTES_MIN - 1, False)
+    scans.pause("interrupted", b"a", b"b", 1, True)
+    assert [scans.resume(scan, b"b\0", False) for scan in (0, 1, "list", "interrupted")] == [0, TRACKED_BYTES_MIN, 0, 1]

@@ -72,6 +72,14 @@ def block_at(cursor: Any) -> tuple[bytes, bytes] | None:
     return last, opened[1]
 
 
+def may_have_keys(run: Any, within: KeyRange) -> bool:
+    """Returns False if the blocks of a run, given as a cursor, show that it has no row for these user keys."""
+    found = block_at(run) if run.set_range(INDEX_BLOCK_PREFIX + within.start) else None
+    if found is None:
+        return bool(run.first()) and bytes(run.key()) >= INDEX_END  # Runs from before the index have no blocks.
+    return within.holds(first_index_key(found[1], within.start) or within.start)
+
+
 def damaged_index(user_key: bytes) -> StorageError:
     return StorageError(f"the key index is damaged near key {user_key[:64]!r}: {CORRUPTION_ADVICE}")
 

@@ -18,7 +18,7 @@ from shardraft.kv.commands import FIRST_EXPIRY, Expiry, Stored
 from shardraft.kv.machine import MachineState
 from shardraft.kv.records import decode_record
 from shardraft.kv.renewals import REWRITTEN_VALUE_BYTES_MAX, renewed
-from shardraft.kv.scan import IndexedKeys, RowIterator, skip_scan, skip_scan_back
+from shardraft.kv.scan import IndexedKeys, RowIterator, ScanTally, skip_scan, skip_scan_back
 from shardraft.kv.time_slice import UNLIMITED, TimeSlice
 from shardraft.shards.keyspace import KeyRange
 from shardraft.shards.shard_map import ShardMap
@@ -35,9 +35,18 @@ from shardraft.storage.layout import (
     decode_runs,
     shard_key,
 )
+from shardraft.storage.readahead import LONG_SCAN_BYTES_MIN, LongScans
 from shardraft.storage.state.digests import check_namespace
 from shardraft.storage.state.expiries import ExpiryIndexes
-from shardraft.storage.state.key_index import Bounds, IndexRead, bounds_of, covers, damaged_index, ranges_in
+from shardraft.storage.state.key_index import (
+    Bounds,
+    IndexRead,
+    bounds_of,
+    covers,
+    damaged_index,
+    may_have_keys,
+    ranges_in,
+)
 from shardraft.storage.state.lookups import look_up_keys, seek
 from shardraft.storage.state.namespaces import (
     KeyNamespace,
@@ -103,6 +112,7 @@ class StateReader(Environment):
         """The database keys for which the key index is complete. ``Indexer`` assigns it after each commit."""
         self._selection: tuple[object, Bounds | None] = (None, None)
         """The arguments and the result of the last ``_select``. Most reads of a host name the same shards."""
+        self._long_scans = LongScans()
 
     def expiry_indexes(self, transaction: Transaction) -> ExpiryIndexes:
         """Return the list of expiry indexes as of ``transaction``. It is decoded again only if it has changed."""
@@ -182,11 +192,27 @@ class StateReader(Environment):
     ) -> RowIterator:
         """Yield the routing keys and unverified records in [``start``, ``end``); see ``host.ports.Store.scan``."""
         namespace = self.namespaces[shard]
-        with self.reading(KEYS) as transaction:
-            sources = self._sources(transaction, namespace, start, end, reverse)
-            skip, edge = (skip_scan_back, end) if reverse else (skip_scan, start)
-            scans = [source(edge) if within is None else skip(source, edge, within, time_slice) for source in sources]
-            yield from heapq.merge(*scans, key=_key_of, reverse=reverse)
+        skip, edge = (skip_scan_back, end) if reverse else (skip_scan, start)
+        scan, tally = (shard, reverse, within), ScanTally()
+        tally.read_bytes = self._long_scans.resume(scan, edge, reverse)
+        is_long = self._begin_page(tally.read_bytes, within is not None, time_slice)
+        try:
+            with self.reading(KEYS) as transaction:
+                sources = self._sources(transaction, namespace, start, end, reverse, within)
+                scans = [source(edge) if within is None else skip(source, edge, within) for source in sources]
+                yield from tally.count(heapq.merge(*scans, key=_key_of, reverse=reverse))
+        finally:
+            self.readahead.end_page(is_long)
+            if tally.last is not None:
+                self._long_scans.pause(scan, edge, tally.last, tally.read_bytes, time_slice.is_over)
+
+    def _begin_page(self, read_bytes: int, is_scattered: bool, time_slice: TimeSlice) -> bool:
+        """Set readahead for the next page of a scan that has read ``read_bytes``. Returns whether the scan is long."""
+        is_long = read_bytes >= (self._long_scans.scattered_bytes_min if is_scattered else LONG_SCAN_BYTES_MIN)
+        self.readahead.begin_page(is_long)
+        if is_long:
+            time_slice.time_every_read()
+        return is_long
 
     def read_index(
         self,
@@ -203,21 +229,27 @@ class StateReader(Environment):
         bounds = self._select(list(map(self.namespaces.__getitem__, shards)), spans)
         if bounds is None:
             return None
+        edge, far_edge = (within.end, within.start) if reverse else (within.start, within.end)
+        scan = (far_edge, reverse, with_records, bounds)
+        read_bytes = self._long_scans.resume(scan, edge, reverse)
         try:
             transaction, runs = self._begin_get()
-            self.readahead.suspend()
+            is_long = self._begin_page(read_bytes, True, time_slice)
             try:
                 reading = IndexRead(transaction, reverse, with_records, rows_max, bytes_max, time_slice)
                 found = reading.read(runs, bounds, within)
                 if self._renewed_prefixes:
                     self._renew_records(transaction, reading.db_keys, found.records)
             finally:
-                self.readahead.resume()
+                self.readahead.end_page(is_long)
                 transaction.abort()
         except lmdb.Error as error:
             raise self.read_error(error) from error
         except ValueError as error:
             raise damaged_index(within.start) from error
+        if found.last is not None and with_records:
+            read_bytes += sum(map(len, found.keys)) + sum(map(len, found.records))
+            self._long_scans.pause(scan, edge, found.last, read_bytes, time_slice.is_over)
         return found
 
     def _select(self, namespaces: list[KeyNamespace], spans: list[KeyRange]) -> Bounds | None:
@@ -256,12 +288,19 @@ class StateReader(Environment):
         return newest_rows([source(start) for source in self._sources(transaction, namespace, start, end, False)])
 
     def _sources(
-        self, transaction: Transaction, namespace: KeyNamespace, start: bytes, end: bytes, reverse: bool
+        self,
+        transaction: Transaction,
+        namespace: KeyNamespace,
+        start: bytes,
+        end: bytes,
+        reverse: bool,
+        within: KeyRange | None = None,
     ) -> list[Callable[[bytes], Iterator[Row]]]:
         """Return one function for each run, newest first, and one for the main tree.
 
         Each takes a start key, and iterates over the shard's rows in that source up to ``end``. If ``reverse``, each
-        takes an end instead, and iterates down to ``start``. Runs also yield deletions.
+        takes an end instead, and iterates down to ``start``. Runs also yield deletions. A run is left out if it is
+        known to lack the user keys ``within``, which saves a seek in each of its slots.
         """
         with self.error_context("runs"):
             runs = decode_runs(transaction.get(RUNS_KEY, db=self.database(META)))
@@ -284,7 +323,8 @@ class StateReader(Environment):
             return rows if renewals is None else renewals.apply_to(rows)
 
         source = read_back if reverse else read
-        in_runs = [partial(source, transaction.cursor(self._run_databases[run]), True) for run in runs]
+        cursors = [transaction.cursor(self._run_databases[run]) for run in runs]
+        in_runs = [partial(source, run, True) for run in cursors if within is None or may_have_keys(run, within)]
         return [*in_runs, partial(source, transaction.cursor(self._keys), False)]
 
     def due(self, shard: ShardId, until_ms: int, rows_max: int, after: Expiry = FIRST_EXPIRY) -> list[Expiry]:

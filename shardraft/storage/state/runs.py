@@ -115,11 +115,9 @@ def rows_of_run(run: Cursor, start: bytes) -> Iterator[Row]:
         raise damaged_leaf(start) from error
     if first is not None:
         yield first
-        start = first[0] + b"\0"
+        start = first[0]
     for key, leaf in run:
-        for row in _merged(((leaf,),), b"", key, len(leaf), len(leaf)):
-            if row[0] >= start:
-                yield row
+        yield from _merged(((leaf,),), start, key, len(leaf), len(leaf))
 
 
 def rows_of_run_back(run: Cursor, end: bytes) -> Iterator[Row]:

@@ -262,6 +262,7 @@ class StateEnvironment(StateReader):
         with self.reading(META) as transaction:
             trees = [transaction.stat(database) for database in (self._keys, *self._runs_to_read)]
         self.readahead.set_size(sum(tree["entries"] for tree in trees), sum(tree["overflow_pages"] for tree in trees))
+        self._long_scans.set_size(sum(tree["psize"] * (tree["leaf_pages"] + tree["overflow_pages"]) for tree in trees))
 
     def _update_range(self, state: MachineState) -> None:
         """Update the cached key range of a shard after ``state`` is persisted.
