@@ -10,6 +10,7 @@ from __future__ import annotations
 import socket
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
@@ -19,6 +20,8 @@ SLOW_LOOKUP_SECONDS: Final = 0.5
 """A lookup that takes longer than this is slow."""
 SLOW_ANSWER_SECONDS_MAX: Final = 60.0
 """How long the answer of a slow lookup may be reused."""
+NEXT_ADDRESS_SECONDS: Final = 0.25
+"""How long an address of a name may stay silent before the next one is tried as well (RFC 8305)."""
 
 Addresses: TypeAlias = list[Any]
 """The result of ``socket.getaddrinfo`` for TCP, with port 0."""
@@ -79,6 +82,21 @@ def look_up(name: str) -> Addresses | NameLookup:
         except RuntimeError:  # No thread can start, as when the interpreter is exiting.
             lookup.run()
     return answer if answer and time.monotonic() < expiry else lookup
+
+
+def hosts_in(found: Addresses) -> list[str]:
+    """Return the distinct IP addresses in ``found``, in the resolver's order."""
+    # ``getaddrinfo`` reports the interface of a link-local IPv6 address separately.
+    hosts = (f"{each[0]}%{each[3]}" if len(each) == 4 and each[3] else each[0] for *_, each in found)
+    return list(dict.fromkeys(hosts))
+
+
+def most_specific(errors: Sequence[Exception]) -> Exception:
+    """Return the error to report when all addresses of a name have failed.
+
+    An address at which nothing listens must not hide why another one rejected a certificate, or that it was silent.
+    """
+    return min(errors, key=lambda error: (isinstance(error, OSError), not isinstance(error, TimeoutError)))
 
 
 def describe_slow_lookup(name: str) -> str:

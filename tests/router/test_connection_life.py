@@ -75,8 +75,8 @@ def interruptions(monkeypatch):
         await stepping(connection)
 
     def then_step(method):
-        def wrapper(connection, argument):
-            method(connection, argument)
+        def wrapper(connection, *arguments):
+            method(connection, *arguments)
             planned[-1].step(connection, connection._driver)
 
         return wrapper

@@ -17,6 +17,7 @@ processes.
 - ``admin``, ``machine``: the twins of ``Admin`` and ``Machine``, which are imported at their first use.
 - ``driver``: drives the core from the threads that wait for it.
 - ``connection``: one connection on a non-blocking socket.
+- ``greeting``: the hello exchange with one address of an endpoint.
 - ``fast_calls``: the router's methods that try the fast path first.
 - ``fast_transactions``: the first attempt of a transaction, outside the driver.
 - ``fast_path``: sends a call and reads its reply without the driver, while nothing else uses the router.

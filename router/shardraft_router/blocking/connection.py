@@ -1,35 +1,37 @@
 """The connection to one endpoint, on a non-blocking socket. The thread that is driving the core performs its I/O.
 
-All bytes go through ``_write`` and ``_read``, except while the fast path uses the connection's ``Channel``.
+After the hello, all bytes go through ``_write`` and ``_read``, except while the fast path uses the ``Channel``.
 """
 
 from __future__ import annotations
 
-import os
 import socket
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ProtocolError
-from shardraft.platform.names import SLOW_LOOKUP_SECONDS
+from shardraft.platform.names import NEXT_ADDRESS_SECONDS, SLOW_LOOKUP_SECONDS, most_specific
 from shardraft.platform.polling import READABLE, WRITABLE, unpatched
-from shardraft.platform.tcp import CONNECT_STARTED, NO_SIGPIPE, unsent_bytes
+from shardraft.platform.tcp import NO_SIGPIPE, unsent_bytes
 from shardraft.tls.session import TlsSession
 from shardraft.types import NEVER_US, Endpoint
 from shardraft.wire.client import decode_reply
 from shardraft.wire.framing import FrameDecoder
-from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
 from shardraft_router.blocking.fast_path import Channel, Transfer
+from shardraft_router.blocking.greeting import Greeting, begin_connecting
 from shardraft_router.runtime.dialing import Destination, Session
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import CONNECT_SECONDS_MAX, RECEIVE_BYTES, why_failed
 
 if TYPE_CHECKING:
     from shardraft_router.blocking.driver import BlockingDriver
+
+Socket: TypeAlias = socket.socket
+"""Inside ``PolledConnection``, the attribute ``socket`` hides the module from type checkers."""
 
 
 class _Progress(Enum):
@@ -73,14 +75,14 @@ class _NameLookup:
 class PolledConnection:
     """A ``Connection`` on a non-blocking socket that the blocking driver polls.
 
-    The driver must call ``ready`` when the poll reports one of ``events`` on ``socket``, and ``tick`` before each wait.
+    The driver must call ``ready`` when the poll reports an event on one of ``polled``, and ``tick`` before each wait.
     """
 
     def __init__(self, endpoint: str, driver: BlockingDriver, wake: Callable[[], None]) -> None:
         self.endpoint = endpoint
         self.socket: socket.socket | None = None
         self.due_us = 0
-        """The time of the next attempt to connect, or the deadline of the current one; ``NEVER_US`` once connected."""
+        """The time of the next attempt to connect, or of the current one's next step; ``NEVER_US`` once connected."""
         self._driver = driver
         self._wake = wake
         self._progress = _Progress.DOWN
@@ -89,16 +91,23 @@ class PolledConnection:
         self._lookup: _NameLookup | None = None
         self._destination: Destination | None = None
         self._addresses: list[Any] = []
+        """The addresses that the current attempt has not dialed yet."""
+        self._next_address_us = 0
+        self._greetings: dict[Socket, Greeting] = {}
+        """The hello exchanges in progress. The first that succeeds provides ``socket``."""
+        self._errors: list[Exception] = []
         self._unsent = bytearray()
         self._queue = SendQueue()
-        self._decoder = FrameDecoder(HELLO_BYTES_MAX)
+        self._decoder = FrameDecoder(CLIENT_FRAME_BYTES_MAX)
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
         self._channel: Channel | None = None
         """Set while the connection is established, unless it passes through a tunnel."""
 
-    @property
-    def events(self) -> int:
-        return READABLE | WRITABLE if self._unsent else READABLE
+    def polled(self) -> list[tuple[Socket, int]]:
+        """Return the sockets to poll, each with the events that it waits for."""
+        if self.socket is not None:
+            return [(self.socket, READABLE | WRITABLE if self._unsent else READABLE)]
+        return [(tcp, greeting.events) for tcp, greeting in self._greetings.items()]
 
     @property
     def only_reads(self) -> bool:
@@ -158,6 +167,9 @@ class PolledConnection:
         self.due_us = now_us() + round(self._driver.retry_seconds(self._failures, self.endpoint) * 1e6)
 
     def close(self) -> None:
+        while self._greetings:
+            self._greetings.popitem()[0].close()
+        self._addresses, self._errors = [], []
         if self.socket is not None:
             self.socket.close()
         self.socket, self._progress, self.due_us = None, _Progress.DOWN, NEVER_US
@@ -171,7 +183,8 @@ class PolledConnection:
 
         That timeout does not count as a failure.
         """
-        if self._progress is not _Progress.UP and now >= self.due_us:
+        deadline_us = min((each.deadline_us for each in self._greetings.values()), default=self.due_us)
+        if self._progress is not _Progress.UP and now >= deadline_us:
             self.close()
             self.due_us = now
 
@@ -183,7 +196,7 @@ class PolledConnection:
     def tick(self, now: int) -> None:
         if now >= self.due_us:
             if self._progress is _Progress.GREETING:
-                self._fail(f"no answer within {CONNECT_SECONDS_MAX:g} s")
+                self._dial(now)
                 return
             if self._progress is _Progress.RESOLVING and self._destination is not None:
                 self._driver.lookup_is_slow(self, self._destination.address.host)
@@ -196,7 +209,8 @@ class PolledConnection:
                     self._driver.restart_local_host()
                     return
                 if self._destination.connected is not None:
-                    self._greet(self._destination.connected)
+                    self._greetings[self._destination.connected] = Greeting(self._driver.hello(), None)
+                    self._dial(now)
                     return
                 self._lookup = _NameLookup(self._destination, self._driver, self._wake)
         if self._progress is _Progress.RESOLVING and self._lookup is not None and self._lookup.found is not None:
@@ -204,10 +218,14 @@ class PolledConnection:
             if isinstance(found, OSError):
                 self._fail(why_failed(found))
             else:
-                self._addresses = found
-                self._dial()
+                self._addresses, self._next_address_us = list(found), 0
+                self._dial(now)
 
-    def ready(self, events: int) -> None:
+    def ready(self, tcp: Socket, events: int) -> None:
+        if tcp is not self.socket:
+            if tcp in self._greetings:  # Otherwise the socket was closed after the poll.
+                self._greet(tcp, events)
+            return
         try:
             if events & ~WRITABLE:
                 self._data_received(self._read())
@@ -230,8 +248,6 @@ class PolledConnection:
         return bytes(self._buffer[:size])
 
     def _open(self, layers: Session, data: bytes) -> bytes:
-        # This address responded, so do not try the others: their errors would hide why a certificate was rejected.
-        self._addresses = []
         try:
             return layers.open(data)
         finally:
@@ -245,46 +261,57 @@ class PolledConnection:
 
     def _plaintext_received(self, data: bytes) -> None:
         frames = self._decoder.feed(data)
-        if self._progress is _Progress.UP:
-            if frames:
-                self._driver.received(self, [decode_reply(frame) for frame in frames])
-            else:
-                self._driver.bytes_received(self)
-        elif frames:
-            host, tier = self._driver.check_hello_reply(self.endpoint, frames[0], self._layers)
-            self._progress, self.due_us, self._failures = _Progress.UP, NEVER_US, 0
-            self._decoder, self._queue = FrameDecoder(CLIENT_FRAME_BYTES_MAX), SendQueue()
-            if self.socket is not None and isinstance(self._layers, TlsSession | None):
-                self._channel = Channel(self.endpoint, self.socket.fileno(), self._layers)
-            self._driver.connected(self, host, tier)
+        if frames:
+            self._driver.received(self, [decode_reply(frame) for frame in frames])
+        else:
+            self._driver.bytes_received(self)
 
-    def _greet(self, connected: socket.socket) -> None:
-        """Begin the hello exchange on a connected socket that needs no TLS."""
-        self.socket, self._layers, self._addresses = connected, None, []
-        self._progress, self.due_us = _Progress.GREETING, now_us() + round(CONNECT_SECONDS_MAX * 1e6)
-        self._decoder = FrameDecoder(HELLO_BYTES_MAX)
-        self._unsent += self._driver.hello()
-
-    def _dial(self) -> None:
-        family, kind, protocol, _, address = self._addresses.pop(0)
-        self.close()
-        self._progress, self.due_us = _Progress.GREETING, now_us() + round(CONNECT_SECONDS_MAX * 1e6)
-        self._decoder = FrameDecoder(HELLO_BYTES_MAX)
+    def _dial(self, now: int) -> None:
+        """End the overdue hello exchanges, dial the next address if that is due, and fail if nothing is left."""
         assert self._destination is not None
+        for tcp in [tcp for tcp, greeting in self._greetings.items() if now >= greeting.deadline_us]:
+            self._abandon(tcp, TimeoutError(f"no answer within {CONNECT_SECONDS_MAX:g} s"))
+        while self._addresses and now >= self._next_address_us:
+            address = self._addresses.pop(0)
+            try:
+                greeting = Greeting(self._driver.hello(), self._destination.begin_session())
+                self._greetings[begin_connecting(address)] = greeting
+                self._next_address_us = now + round(NEXT_ADDRESS_SECONDS * 1e6)
+            except OSError as error:
+                self._errors.append(error)
+        if not self._greetings:
+            self._fail(why_failed(most_specific(self._errors)))
+            return
+        self._progress, self.due_us = _Progress.GREETING, min(each.deadline_us for each in self._greetings.values())
+        if self._addresses:
+            self.due_us = min(self.due_us, self._next_address_us)
+
+    def _abandon(self, tcp: Socket, error: Exception) -> None:
+        del self._greetings[tcp]
+        tcp.close()
+        self._errors.append(error)
+        self._next_address_us = 0
+
+    def _greet(self, tcp: Socket, events: int) -> None:
+        """Continue the hello exchange on ``tcp``. If it succeeds, abandon all other addresses."""
+        greeting = self._greetings[tcp]
         try:
-            layers = self._layers = self._destination.begin_session()
-            self._unsent += self._driver.hello() if layers is None else layers.seal(self._driver.hello())
-            self.socket = socket.socket(family, kind, protocol)
-            self.socket.setblocking(False)
-            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if (code := self.socket.connect_ex(address)) not in CONNECT_STARTED:
-                raise OSError(code, os.strerror(code))
-        except OSError as error:
-            self._fail(why_failed(error))
+            if (reply := greeting.advance(tcp, events)) is None:
+                return
+            host, tier = self._driver.check_hello_reply(self.endpoint, reply, greeting.layers)
+        except (OSError, ProtocolError) as error:
+            self._abandon(tcp, error)
+            self._dial(now_us())
+            return
+        del self._greetings[tcp]
+        self.close()
+        self.socket, self._layers, self._unsent = tcp, greeting.layers, greeting.unsent
+        self._progress, self.due_us, self._failures = _Progress.UP, NEVER_US, 0
+        self._decoder, self._queue = FrameDecoder(CLIENT_FRAME_BYTES_MAX), SendQueue()
+        if isinstance(self._layers, TlsSession | None):
+            self._channel = Channel(self.endpoint, tcp.fileno(), self._layers)
+        self._driver.connected(self, host, tier)
 
     def _fail(self, reason: str) -> None:
-        if self._progress is _Progress.GREETING and self._addresses:
-            self._dial()
-        else:
-            self.drop()
-            self._driver.disconnected(self, reason)
+        self.drop()
+        self._driver.disconnected(self, reason)

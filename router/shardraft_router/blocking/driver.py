@@ -26,7 +26,7 @@ from shardraft.errors import Applied
 from shardraft.platform.polling import READABLE, Poll, Waker, new_immediate_poll, new_poll
 from shardraft.platform.processes import after_fork_in_child
 from shardraft.types import NEVER_US
-from shardraft_router.blocking.connection import PolledConnection
+from shardraft_router.blocking.connection import PolledConnection, Socket
 from shardraft_router.blocking.fast_path import IDLE_US, FastPath, Flight
 from shardraft_router.blocking.handover import Handover
 from shardraft_router.blocking.signals import SIGNALS
@@ -36,7 +36,7 @@ from shardraft_router.runtime.driver import LOGGER, Driver, Settings
 from shardraft_router.runtime.waiting import Awaited, Child, Signal
 
 Result = TypeVar("Result")
-_Polled = dict[int, tuple[PolledConnection, object]]
+_Polled = dict[int, tuple[PolledConnection, Socket]]
 """Connections by descriptor, each with the socket that it had when the poll began."""
 
 _WAIT_US_MAX: Final = 1_000_000
@@ -380,16 +380,16 @@ class BlockingDriver(Driver):
     def _poller(self, poller: Poll) -> tuple[Poll, _Polled]:
         polled: _Polled = {}
         for connection in self._connections.values():
-            if connection.socket is not None:
-                polled[connection.socket.fileno()] = connection, connection.socket
-                poller.register(connection.socket.fileno(), connection.events)
+            for its_socket, events in connection.polled():
+                polled[its_socket.fileno()] = connection, its_socket
+                poller.register(its_socket.fileno(), events)
         return poller, polled
 
     def _read(self, polled: _Polled, events: list[tuple[int, int]]) -> None:
         for descriptor, what in events:
-            connection, its_socket = polled.get(descriptor, (None, None))
-            if connection is not None and connection.socket is its_socket:
-                connection.ready(what)
+            if descriptor in polled:
+                connection, its_socket = polled[descriptor]
+                connection.ready(its_socket, what)
 
     def _serve(self, polled: _Polled, events: list[tuple[int, int]]) -> None:
         self._read(polled, events)

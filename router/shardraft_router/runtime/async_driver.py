@@ -13,11 +13,12 @@ from inspect import CORO_CREATED, getcoroutinestate
 from typing import Any, Final
 
 import anyio
+import anyio.lowlevel
 import anyio.to_thread
 from anyio.abc import ByteStream, SocketStream, TaskGroup
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
-from shardraft.errors import ProtocolError
+from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.platform.names import SLOW_LOOKUP_SECONDS
 from shardraft.types import NEVER_US
 from shardraft.wire.client import decode_reply
@@ -26,7 +27,7 @@ from shardraft.wire.hello import HELLO_BYTES_MAX
 from shardraft.wire.send_queue import SendQueue
 from shardraft_router.core import Call
 from shardraft_router.runtime.certificates import POLL_US
-from shardraft_router.runtime.connecting import connect_to_any, find_addresses
+from shardraft_router.runtime.connecting import find_addresses, open_any
 from shardraft_router.runtime.dialing import Destination, Session, TunnelSession
 from shardraft_router.runtime.dispatcher import now_us
 from shardraft_router.runtime.driver import CONNECT_SECONDS_MAX, Driver, LeaseScope, Settings, why_failed
@@ -327,13 +328,10 @@ class AsyncConnection:
         Returns whether the attempt succeeded.
         """
         try:
-            destination = self._owner.destinations.of(self.endpoint)
-            addresses = [] if destination.connected else await self._find_addresses(destination.address.host)
-            with anyio.fail_after(CONNECT_SECONDS_MAX):
-                stream, host, tier = await self._connect(destination, addresses)
+            stream, host, tier = await self._connect(self._owner.destinations.of(self.endpoint))
         except TimeoutError:
             self._reason = f"no answer within {CONNECT_SECONDS_MAX:g} s"
-        except (OSError, anyio.BrokenResourceError, anyio.EndOfStream, ProtocolError) as error:
+        except (OSError, ProtocolError) as error:
             self._reason = _describe(error)
         else:
             await self._serve(stream, host, tier)
@@ -349,42 +347,50 @@ class AsyncConnection:
         self._owner.lookup_is_slow(self, name)
         return await find_addresses(name)
 
-    async def _connect(self, destination: Destination, addresses: list[str]) -> tuple[ByteStream, int, int]:
-        """Connect and exchange hellos. Returns the stream, and the peer's host id and tier."""
-        if destination.connected is None:
-            stream = await self._reach(addresses, destination.address.port)
-        else:
-            stream = await SocketStream.from_socket(destination.connected)
+    async def _connect(self, destination: Destination) -> tuple[ByteStream, int, int]:
+        """Connect to the first address that accepts the hello. Returns the stream, and the peer's host id and tier.
+
+        A TCP connection alone does not decide, because the kernel also accepts one for a host that hangs.
+        """
+        addresses = [""] if destination.connected else await self._find_addresses(destination.address.host)
         try:
-            self._layers = destination.begin_session()
-            host, tier = await self._exchange_hellos(stream)
-        except BaseException:
-            await anyio.aclose_forcefully(stream)
-            raise
+            return await open_any(
+                addresses,
+                lambda address: self._connect_to(destination, address),
+                lambda opened: anyio.aclose_forcefully(opened[0]),
+            )
+        except* KeyboardInterrupt:
+            self._owner.interrupt()  # The attempts run in tasks of their own, which have no Ctrl-C protection.
+        raise OSError("interrupted")
+
+    async def _connect_to(self, destination: Destination, address: str) -> tuple[ByteStream, int, int]:
+        with anyio.fail_after(CONNECT_SECONDS_MAX):
+            stream = await self._reach(destination, address)
+            try:
+                host, tier = await self._exchange_hellos(stream, destination.begin_session())
+            except BaseException as error:
+                await anyio.aclose_forcefully(stream)
+                if isinstance(error, anyio.BrokenResourceError | anyio.EndOfStream):
+                    raise ProtocolError(ErrorCode.UNAVAILABLE, _describe(error)) from None
+                raise
         return stream, host, tier
 
-    async def _reach(self, addresses: list[str], port: int) -> ByteStream:
-        """Open a TCP connection. Raises ``OSError`` for any unusable address, whichever error the library raised.
+    async def _reach(self, destination: Destination, address: str) -> ByteStream:
+        """Open a stream. Raises ``OSError`` for any unusable address, whichever error the library raised.
 
         Addresses are received from other hosts, and an invalid address must not affect the other connections.
         """
+        if destination.connected is not None:
+            return await SocketStream.from_socket(destination.connected)
         try:
-            return await self._try_to_reach(addresses, port)
+            return await anyio.connect_tcp(address, destination.address.port)
         except OSError:
             raise
         except Exception:
             raise OSError("the address is not usable") from None
 
-    async def _try_to_reach(self, addresses: list[str], port: int) -> ByteStream:
-        try:
-            return await connect_to_any(addresses, port)
-        except* KeyboardInterrupt:
-            self._owner.interrupt()  # anyio connects in tasks of its own, which have no Ctrl-C protection.
-        raise OSError("interrupted")
-
-    async def _exchange_hellos(self, stream: ByteStream) -> tuple[int, int]:
+    async def _exchange_hellos(self, stream: ByteStream, layers: Session | None) -> tuple[int, int]:
         """Send the hello and wait for the reply. Returns the peer's host id and tier."""
-        layers = self._layers
         hello = self._owner.hello(self.endpoint)
         await stream.send(hello if layers is None else layers.seal(hello))
         decoder = FrameDecoder(HELLO_BYTES_MAX)
@@ -396,6 +402,9 @@ class AsyncConnection:
             finally:
                 if layers is not None and (step := layers.output()):
                     await stream.send(step)
+        # If another address has won in this pass of the event loop, its session must not be replaced.
+        await anyio.lowlevel.checkpoint_if_cancelled()
+        self._layers = layers
         return self._owner.check_hello_reply(self.endpoint, frames[0], layers)
 
     async def _serve(self, stream: ByteStream, host: int, tier: int) -> None:

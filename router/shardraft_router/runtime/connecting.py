@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 import anyio
 import anyio.to_thread
 from anyio.abc import SocketStream
 
-from shardraft.platform.names import NameLookup, look_up
+from shardraft.errors import ProtocolError
+from shardraft.platform.names import NEXT_ADDRESS_SECONDS, NameLookup, hosts_in, look_up, most_specific
 
-_NEXT_ADDRESS_SECONDS: Final = 0.25
-"""How long an address is tried alone before the next one is tried as well (RFC 8305)."""
+Opened = TypeVar("Opened")
 
 
 async def find_addresses(name: str) -> list[str]:
@@ -20,22 +21,31 @@ async def find_addresses(name: str) -> list[str]:
     if isinstance(found, NameLookup):
         # A limiter of its own keeps slow lookups from taking the threads that the program needs.
         found = await anyio.to_thread.run_sync(found.wait, abandon_on_cancel=True, limiter=anyio.CapacityLimiter(1))
-    # ``getaddrinfo`` reports the interface of a link-local IPv6 address separately.
-    hosts = (f"{each[0]}%{each[3]}" if len(each) == 4 and each[3] else each[0] for *_, each in found)
-    return list(dict.fromkeys(hosts))
+    return hosts_in(found)
 
 
 async def connect_to_any(addresses: list[str], port: int) -> SocketStream:
     """Return a connection to the first of ``addresses`` that accepts one. Raises ``OSError``."""
+    return await open_any(addresses, lambda address: anyio.connect_tcp(address, port), anyio.aclose_forcefully)
+
+
+async def open_any(
+    addresses: list[str], open_one: Callable[[str], Awaitable[Opened]], close: Callable[[Opened], Awaitable[None]]
+) -> Opened:
+    """Return the first result of ``open_one`` for any of ``addresses``, and ``close`` all other results.
+
+    Each attempt starts when the previous one has failed or is slow. If all raise ``OSError`` or ``ProtocolError``, so
+    does this function.
+    """
     if len(addresses) == 1:
-        return await anyio.connect_tcp(addresses[0], port)
-    streams: list[SocketStream] = []
-    errors: list[OSError] = []
+        return await open_one(addresses[0])
+    results: list[Opened] = []
+    errors: list[Exception] = []
 
     async def attempt(address: str, failed: anyio.Event) -> None:
         try:
-            streams.append(await anyio.connect_tcp(address, port))
-        except OSError as error:
+            results.append(await open_one(address))
+        except (OSError, ProtocolError) as error:
             errors.append(error)
             failed.set()
         else:
@@ -46,12 +56,12 @@ async def connect_to_any(addresses: list[str], port: int) -> SocketStream:
             for address in addresses:
                 failed = anyio.Event()
                 tasks.start_soon(attempt, address, failed)
-                with anyio.move_on_after(_NEXT_ADDRESS_SECONDS):
+                with anyio.move_on_after(NEXT_ADDRESS_SECONDS):
                     await failed.wait()
-        if not streams:
-            raise errors[0]
-        return streams.pop(0)
+        if not results:
+            raise most_specific(errors)
+        return results.pop(0)
     finally:
-        for stream in streams:
+        for result in results:
             with anyio.CancelScope(shield=True):
-                await anyio.aclose_forcefully(stream)
+                await close(result)
