@@ -8,6 +8,7 @@ import attrs
 
 from shardraft.config import HostConfig, Limits, PlannerConfig, RaftConfig
 from shardraft.errors import InvalidArgument
+from shardraft.levels import FEATURE_LEVEL
 from shardraft.sim.workloads.keys import WorkloadOptions
 from shardraft_router.core import RouterLimits
 
@@ -30,6 +31,8 @@ class SimulationOptions:
     seconds: float = 20.0
     upgrades: bool = False
     """Whether hosts and learners start with older versions, and are upgraded or downgraded one at a time."""
+    upgrade_from: int | None = None
+    """With ``upgrades``, the feature level at which the cluster starts. None lets the seed choose."""
     locks: bool = False
     """Whether additional clients contend for a lock, renew keys, and close their sessions."""
     contention: bool = False
@@ -78,6 +81,18 @@ class SimulationOptions:
             raise InvalidArgument("--seconds must be a finite, positive number")
         if self.addresses and self.disaster:
             raise InvalidArgument("--addresses cannot be combined with --disaster: each has its own ending")
+        if self.upgrade_from is not None and not (self.upgrades and 0 <= self.upgrade_from <= FEATURE_LEVEL):
+            raise InvalidArgument(f"--upgrade-from needs --upgrades, and a feature level from 0 to {FEATURE_LEVEL}")
+
+    @property
+    def initial_level(self) -> int:
+        """The feature level of the data directories at the start. Most upgrades begin one level below the newest."""
+        if self.upgrade_from is not None:
+            return self.upgrade_from
+        if not self.upgrades:
+            return FEATURE_LEVEL
+        random = Random(f"initial level {self.seed}")
+        return FEATURE_LEVEL - 1 if random.random() < 0.5 else random.randint(0, FEATURE_LEVEL)
 
     @property
     def replay(self) -> str:
@@ -94,6 +109,8 @@ class SimulationOptions:
             value = getattr(self, name)
             if value:
                 command += f" --{name.replace('_', '-')}" + ("" if value is True else f" {value}")
+        if self.upgrade_from is not None:
+            command += f" --upgrade-from {self.upgrade_from}"
         if self.kinds is not None:
             command += f' --kinds "{",".join(self.kinds)}"'
         if self.only_faults is not None:

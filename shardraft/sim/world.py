@@ -29,7 +29,6 @@ from shardraft.host.events import (
 )
 from shardraft.host.messages import LevelNotice, PeerMessage, TransactionMessage
 from shardraft.host.turn import Turn
-from shardraft.levels import FEATURE_LEVEL
 from shardraft.raft.messages import ShardMessage
 from shardraft.raft.ready import BecameLeader, Role
 from shardraft.shards.marks import Mark, MarkKind
@@ -189,7 +188,7 @@ class World:
         shard_map = None if is_learner else self.shard_map
         chunk_bytes = self.random.choice((500, 4_000))
         store = SimStore(self.shard_map.cluster_id, node, shard_map, chunk_bytes=chunk_bytes)
-        store.level = 0 if self.options.upgrades else FEATURE_LEVEL
+        store.level = self.options.initial_level
         store.on_written = lambda write: self.invariants.check_written(node, write, is_learner=is_learner)
         store.on_flushed = lambda image: self.invariants.check_flushed(node, image)
         self.invariants.stores[node] = store
@@ -551,14 +550,13 @@ class World:
         elif kind is ReplicaCreated:
             self.invariants.replica_created(process.node, event.shard)
             process.stopped.discard(event.shard)
-        if self.levels is not None:
-            self.levels.check_event(process, event)
-        elif kind is ReplicaCreated:  # The guarantee needs proofs, which the oldest simulated version lacks.
             self.invariants.replica_joined(process.node, event.shard)
         elif kind is ShardMapPersisted and process.is_learner:
             for shard in event.shard_map.shards:
                 if shard.shard not in process.host.replicas:
                     self.invariants.replica_joined(process.node, shard.shard)
+        if self.levels is not None:
+            self.levels.check_event(process, event)
         if self.placement is not None:
             self.placement.placement.stepped(process, event)
         self.trace.event(self.agenda.now_us, process.node, event)
@@ -600,6 +598,8 @@ class World:
         """Send a host's new level notice on all its links."""
         if self.levels is not None:
             self.levels.changed(process, notice)
+        if self.upgrades is not None:
+            self.upgrades.level_announced(process, notice.in_use)
 
     def crash_point_reached(self, process: Process, crash: CrashPoint) -> None:
         """Crash the process at its crash point, and restart it after ``crash.down_us``."""

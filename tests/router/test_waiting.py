@@ -205,6 +205,7 @@ async def test_a_spawned_task_is_not_cancelled_with_the_callers_scope() -> None:
     waiting, done = new_loop_adapter(), anyio.Event()
 
     async def main() -> None:
+        await anyio.lowlevel.checkpoint()  # A cancelled task runs up to its first checkpoint.
         done.set()
 
     with anyio.CancelScope() as scope:

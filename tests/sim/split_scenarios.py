@@ -18,7 +18,7 @@ from shardraft.admin.splits import reshape, split
 from shardraft.config import HostConfig, Limits, PlannerConfig
 from shardraft.errors import InvalidArgument, ShardraftError
 from shardraft.kv.commands import ANY_REVISION, PUT
-from shardraft.levels import PARALLEL_PREPARE_LEVEL
+from shardraft.levels import FEATURE_LEVEL, PARALLEL_PREPARE_LEVEL
 from shardraft.requests import Consistency, ErrorReply, ReadRequest
 from shardraft.requests.placement import PushMapRequest
 from shardraft.requests.recovery import FetchRequest, ReplicaInfo
@@ -43,14 +43,14 @@ BOUNDARY = b"\x02\x00"
 WALL_US = 1_800_000_000_000_000
 
 
-def scenario(log_bytes_max=1 << 20, scene_class=None):
+def scenario(log_bytes_max=1 << 20, scene_class=None, suffix=""):
     def register(function):
         def run(seed):
             scene = (scene_class or Scene)(seed, log_bytes_max)
             function(scene)
             scene.finish()
 
-        SCENARIOS[function.__name__] = run
+        SCENARIOS[function.__name__ + suffix] = run
         return function
 
     return register
@@ -244,10 +244,12 @@ def a_write_is_repeated_in_the_child(scene):
 
 
 class DistantScene:
-    """Eight shards on hosts that are 120 ms apart, so that a transaction across all of them takes about two seconds."""
+    """Eight shards on hosts that are so far apart that a transaction across all of them takes over a second."""
 
     SLOTS = 1024
     SHARDS = 8
+    LEVEL = PARALLEL_PREPARE_LEVEL - 1
+    DELAY_US = 60_000
 
     def __init__(self, seed, log_bytes_max):
         self.cluster = Cluster(shards=self.SHARDS, seed=seed, splits=True)
@@ -257,9 +259,9 @@ class DistantScene:
         self.admin = SimAdmin(self.world, [f"node{host}:7000" for host in (1, 2, 3)])
         self.admin.run(reshape(True))
         for one, other in permutations(self.world.processes, 2):
-            self.world.network.special[one, other] = LinkQuality(delay_us=60_000, jitter_us=5_000)
-        for host in self.world.processes:  # Transactions are slow only if they prepare one shard at a time.
-            self.cluster.host(host).levels.in_use = PARALLEL_PREPARE_LEVEL - 1
+            self.world.network.special[one, other] = LinkQuality(delay_us=self.DELAY_US, jitter_us=5_000)
+        for host in self.world.processes:
+            self.cluster.host(host).levels.in_use = self.LEVEL
         self.is_running = True
         self.durations_us = []
 
@@ -304,6 +306,14 @@ class DistantScene:
             self.world.invariants.check_contents(process)
 
 
+class ParallelDistantScene(DistantScene):
+    """Transactions that prepare all shards at once are as slow only on slower links."""
+
+    LEVEL = FEATURE_LEVEL
+    DELAY_US = 150_000
+
+
+@scenario(scene_class=ParallelDistantScene, suffix="_with_parallel_prepares")
 @scenario(scene_class=DistantScene)
 def splits_finish_beside_slow_transactions(scene):
     for number in range(4):
@@ -315,6 +325,7 @@ def splits_finish_beside_slow_transactions(scene):
         scene.expect(error is None, f"slow transactions prevent a split: {error}")
 
 
+@scenario(scene_class=ParallelDistantScene, suffix="_with_parallel_prepares")
 @scenario(scene_class=DistantScene)
 def a_wide_transaction_finishes_beside_continuous_splits(scene):
     scene.is_running = False

@@ -11,6 +11,8 @@ from shardraft.sim.run import simulate
     ("flags", "problem"),
     [
         (["--addresses", "--disaster"], "cannot be combined"),
+        (["--upgrade-from=4"], "needs --upgrades"),
+        (["--upgrades", "--upgrade-from=99"], "feature level from 0"),
         (["--seconds=inf"], "finite"),
         (["--seconds=nan"], "--seconds"),
         (["--kinds=reuse address"], "reuse address"),
@@ -35,8 +37,11 @@ def test_an_open_client_follows_late_learners_reused_addresses_and_a_moved_clust
 
 @pytest.mark.seeds
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_upgrades_finish_with_a_lost_host_and_a_spare_that_never_joins(seed):
-    options = SimulationOptions(seed=seed, seconds=4.0, spares=1, planner=True, upgrades=True, kinds=("lose host",))
+@pytest.mark.parametrize("level", [0, 4])
+def test_upgrades_finish_with_a_lost_host_and_a_spare_that_never_joins(seed, level):
+    options = SimulationOptions(
+        seed=seed, seconds=4.0, spares=1, planner=True, upgrades=True, upgrade_from=level, kinds=("lose host",)
+    )
     assert "lose host" in simulate(options).faults_by_kind
 
 
@@ -54,4 +59,6 @@ def test_faults_of_the_read_tree_combine_with_other_flags(flags):
 
 @pytest.mark.seeds
 def test_leader_placement_is_checked_after_a_late_transfer_to_the_preferred_replica():
-    assert "lose host" in simulate(SimulationOptions(seed=30, planner=True, upgrades=True)).faults_by_kind
+    assert (
+        "lose host" in simulate(SimulationOptions(seed=30, planner=True, upgrades=True, upgrade_from=0)).faults_by_kind
+    )

@@ -247,10 +247,19 @@ def test_an_idle_leaf_wakes_three_times_a_second() -> None:
 
 
 @pytest.mark.seeds
-@pytest.mark.parametrize("seed", range(4))
-def test_the_tree_heals_while_the_fault_lasts(seed: int) -> None:
-    workload = WorkloadOptions(clients=1, tasks=1, think_ms=500)
-    options = SimulationOptions(
-        seed=seed, learners=(2, 3, 2), seconds=30, kinds=KINDS, config=HostConfig(), workload=workload
-    )
-    assert simulate(options).faults
+@pytest.mark.parametrize("mode", ["plain", "regions", "snapshots", "upgrades"])
+def test_the_tree_heals_while_the_fault_lasts(mode: str) -> None:
+    options = {
+        "config": HostConfig(limits=Limits(log_bytes_max=2_000, log_held_bytes_max=2_000, flush_age_ms_max=100))
+        if mode == "snapshots"
+        else HostConfig(),
+        "workload": WorkloadOptions(clients=1, tasks=1, think_ms=100 if mode == "snapshots" else 500),
+        "regions": 2 if mode == "regions" else 0,
+        "upgrades": mode == "upgrades",
+        "seconds": 60 if mode == "upgrades" else 30,
+    }
+    reports = [simulate(SimulationOptions(seed=seed, learners=(2, 3, 2), kinds=KINDS, **options)) for seed in range(4)]
+    if mode == "snapshots":
+        reports = [report for report in reports if report.copies]
+    for name in ("healed_learners", "kept_parents"):
+        assert sum(report.checked[name] for report in reports), name

@@ -22,6 +22,8 @@ AROUND_SNAPSHOTS = ("crash in copy", "wipe disk", "isolate", "crash learner")
 SNAPSHOT_SEEDS = range(6, 20)
 
 REQUIRED_CHECKS = ("elections", "entries_matched", "commits", "applied", "hard_states", "operations_linearized")
+TREE_CHECKS = ("healed_learners", "kept_parents")
+"""These need faults of the read tree alone, so ``test_healing_tree`` requires them."""
 
 
 def must_have_been_tested(report: Report) -> None:
@@ -57,7 +59,7 @@ def every_kind() -> set[str]:
 
 def kinds_in(report: Report) -> set[str]:
     frames = {"loss": report.frames_lost, "doubling": report.frames_doubled, "late frames": report.frames_late}
-    return set(report.faults_by_kind) | {name for name, count in frames.items() if count}
+    return set(report.faults_by_kind) | {name for name, count in (frames | report.checked).items() if count}
 
 
 @pytest.mark.seeds
@@ -78,6 +80,7 @@ def test_invariants_hold_and_the_seeds_together_cover_every_kind_of_fault(first:
     if len(written) == SEEDS // SEEDS_PER_TEST:
         missing = every_kind().difference(*written)
         assert not missing, "no seed met these faults"
+        assert not set(report.checked).difference(TREE_CHECKS, *written), "no seed completed these checks"
 
 
 @pytest.mark.heavy

@@ -179,7 +179,9 @@ def test_a_disaster_in_the_middle_of_a_split(features, seed):
 
 
 def test_recovery_works_where_splits_are_allowed_but_their_feature_level_is_not_in_use():
-    report = simulate(SimulationOptions(seed=103, seconds=3.0, splits=True, disaster=True, upgrades=True))
+    report = simulate(
+        SimulationOptions(seed=103, seconds=3.0, splits=True, disaster=True, upgrades=True, upgrade_from=0)
+    )
     assert report.checked["replicas_compared"]
 
 

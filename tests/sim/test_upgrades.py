@@ -7,9 +7,12 @@ reached the new level.
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
-from shardraft.sim.faults.upgrades import DOWNGRADED, UPGRADED, VERSION_REFUSED
+from shardraft.levels import FEATURE_LEVEL
+from shardraft.sim.faults.upgrades import DOWNGRADED, RAISED_IN_TRANSACTION, UPGRADED, VERSION_REFUSED
 from shardraft.sim.options import SimulationOptions
 from shardraft.sim.run import simulate
 
@@ -24,6 +27,25 @@ def test_the_feature_level_rises_safely_under_faults() -> None:
         assert report.acknowledged > 0
         seen |= set(report.faults_by_kind)
     assert {UPGRADED, DOWNGRADED, VERSION_REFUSED} <= seen
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("level", [4, 5], ids=["0.3.0", "0.4.0"])
+def test_a_release_is_upgraded_under_transactions_locks_and_watches(level) -> None:
+    load = {"transactions": True, "locks": True, "watchers": 1, "late_learners": 1, "kinds": ("worsen network",)}
+    counts = Counter()
+    for seed in range(4):
+        report = simulate(SimulationOptions(seed=seed, seconds=7.0, upgrades=True, upgrade_from=level, **load))
+        counts.update(report.faults_by_kind | report.checked)
+        assert report.faults_by_kind[UPGRADED] >= report.hosts + report.learners
+    assert counts["new_replicas"]
+    assert bool(counts[RAISED_IN_TRANSACTION]) == (level < FEATURE_LEVEL)
+
+
+def test_seeds_start_at_every_level_but_mostly_at_the_previous_one() -> None:
+    levels = Counter(SimulationOptions(seed=seed, upgrades=True).initial_level for seed in range(200))
+    assert sorted(levels) == list(range(FEATURE_LEVEL + 1))
+    assert levels[FEATURE_LEVEL - 1] > 100
 
 
 def test_no_upgrade_faults_are_injected_without_the_upgrades_option() -> None:

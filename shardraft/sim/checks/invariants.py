@@ -30,6 +30,7 @@ import attrs
 
 from shardraft.config import HostConfig
 from shardraft.host.events import RequestReceived
+from shardraft.host.host import Host
 from shardraft.host.messages import PeerMessage
 from shardraft.host.replica import Replica
 from shardraft.host.turn import Turn
@@ -120,6 +121,12 @@ class Counts:
     learner_applied: int = 0
     flushes: int = 0
     hangs: int = 0
+    new_replicas: int = 0
+    """Replicas that were created behind their shard, and have begun to serve."""
+    healed_learners: int = 0
+    """Learners that had to be current at the end of a fault of the read tree."""
+    kept_parents: int = 0
+    """Parents that a learner had to keep during such a fault."""
 
 
 class _Shard:
@@ -164,6 +171,8 @@ class Invariants:
         """The minimum applied index of the reply to each pending linearizable read, by (host, connection,
         request id).
         """
+        self._serving: set[tuple[HostId, ShardId, Index]] = set()
+        """The items of ``_created`` whose replica has begun to serve."""
         self._created: dict[tuple[HostId, ShardId], Index] = {}
         """The commit index at the creation of each replica that joined a running shard."""
         self.flushed = FlushedState(self.stores, self.oracle)
@@ -265,14 +274,22 @@ class Invariants:
         """Record what is committed at the creation of a replica. It must not serve reads before it has applied that."""
         self._created[host, shard] = self._shards[shard].commit_index if shard in self._shards else 0
 
-    def _check_caught_up(self, host: HostId, replica: Replica) -> None:
-        index, applied = self._created.get((host, replica.shard), 0), replica.machine.last_applied
+    def _check_caught_up(self, host: Host, replica: Replica) -> None:
+        key, applied = (host.host, replica.shard), replica.machine.last_applied
+        index = self._created.get(key, 0)
+        if not index:
+            return
+        if not host.proofs.can_ask and replica.log.last_index:
+            del self._created[key]  # The guarantee needs proofs, and this replica may have been marked without one.
         # A child with the mark 0 continues its parent's replica, which was created earlier.
-        if applied < index and replica.has_caught_up and replica.readable_from:
-            raise SimulationFailure(
-                f"new replica: host {host} serves shard {replica.shard} from index {applied}, and {index} was committed"
-                " when the replica was created"
-            )
+        elif replica.has_caught_up and replica.readable_from:
+            if applied < index:
+                raise SimulationFailure(
+                    f"new replica: host {host.host} serves shard {replica.shard} from index {applied}, and {index} was"
+                    " committed when the replica was created"
+                )
+            self._serving.add((*key, index))
+            self.counts.new_replicas = len(self._serving)
 
     def check_flushed(self, host: HostId, image: MachineImage) -> None:
         """Check one shard's part of a flush that has just been committed on ``host``."""
@@ -371,7 +388,7 @@ class Invariants:
             if before.get(shard) != now:
                 self._check_replica(process, replica, now)
             if self._created and not process.impersonates:
-                self._check_caught_up(process.node, replica)
+                self._check_caught_up(host, replica)
 
     def _check_replica(self, process: Process, replica: Replica, seen: tuple[Index, Index]) -> None:
         all_seen = self._seen[process.node]

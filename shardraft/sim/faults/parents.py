@@ -12,7 +12,7 @@ from shardraft.host.events import Tick
 from shardraft.learner.ready import Following
 from shardraft.sim.failure import SimulationFailure
 from shardraft.sim.faults.disks import Schedule
-from shardraft.sim.network import both_ways
+from shardraft.sim.network import REGION_ROUND_TRIPS_US, both_ways
 from shardraft.sim.process import Process
 from shardraft.types import HostId, ShardId
 
@@ -22,6 +22,8 @@ _ELECTION_US: Final = 4_000_000
 """The additional duration of a fault that may remove a leader, to allow for an election."""
 _READ_US: Final = 100_000
 _AGE_US_MAX: Final = 1_000_000
+_HEALING_ROUND_TRIPS: Final = 6
+"""To notice the fault, connect to another parent, try it, attach, fetch the missing entries, and obtain a proof."""
 
 
 def sources_of(process: Process) -> dict[ShardId, HostId]:
@@ -34,6 +36,11 @@ def is_following(process: Process) -> bool:
     """Returns whether a learner is up, and all its shards are following their parents."""
     learner = process.host.tree.learner if process.host is not None else None
     return learner is not None and learner.is_following
+
+
+def _is_copying(process: Process) -> bool:
+    learner = process.host.tree.learner if process.host is not None else None
+    return learner is not None and any(status.following is Following.COPYING for status in learner.shards())
 
 
 def read_at(process: Process, age_us_max: int) -> bool:
@@ -56,7 +63,14 @@ class ParentFaults:
         self._schedule = schedule
         self._world = schedule.world
         self._until_us = 0
-        self._snapshots_before = 0
+        self._began_us = 0
+        self._chunks_before: dict[HostId, int] = {}
+        """The snapshot chunks that each learner had received when the current fault began."""
+        self._exempt: set[HostId] = set()
+        """The learners that copied a snapshot during the current fault, and their descendants."""
+        options = self._world.options
+        self._round_trip_us = max(REGION_ROUND_TRIPS_US[: options.regions], default=0) * len(options.learners)
+        """The most that distance adds to a round trip from the last tier to the voters."""
         self.kinds: tuple[Callable[[], bool | None], ...] = (
             self._kill_parent,
             self._silence_parent,
@@ -91,7 +105,7 @@ class ParentFaults:
         hosts = [process.node for process in self._world.voters()]
         directions = [(one, other) for one in hosts for other in hosts if one != other]
         self._schedule.cut("the voters are apart", directions, (300_000, 1_200_000))
-        self._observe(None, _ELECTION_US)
+        self._observe(None, _ELECTION_US + _HEALING_ROUND_TRIPS * self._round_trip_us)
         return True
 
     def _is_healthy(self) -> bool:
@@ -106,6 +120,7 @@ class ParentFaults:
         parents = sorted({host for learner in world.learners() for host in sources_of(learner).values()})
         parent = world.processes[self._schedule.random.choice(parents)]
         lasts_us = _LASTS_US if parent.is_learner else _LASTS_US + _ELECTION_US
+        lasts_us += _HEALING_ROUND_TRIPS * self._round_trip_us
         if parent.is_learner and any(each.parents == (parent.endpoint,) for each in world.learners()):
             # A learner with no other configured parent waits this long before it falls back to its ancestors.
             lasts_us += world.config.limits.parent_lacks_ms_max * 1000 * (len(world.options.learners) - 1)
@@ -118,7 +133,9 @@ class ParentFaults:
         world = self._world
         end_us = world.agenda.now_us + lasts_us
         self._until_us = end_us + _LASTS_US
-        self._snapshots_before = world.snapshots_installed
+        self._began_us = world.agenda.now_us
+        self._chunks_before = {learner.node: learner.disk.store.chunks_staged for learner in world.learners()}
+        self._exempt.clear()
         before = {learner.node: sources_of(learner) for learner in world.learners() if learner is not lost}
         self._read(before, 0 if lost is None else lost.node, end_us)
 
@@ -126,41 +143,48 @@ class ParentFaults:
         world = self._world
         if not self._schedule.is_running:
             return
-        stale = [learner.node for learner in world.learners() if not read_at(learner, _AGE_US_MAX)]
-        if world.agenda.now_us < end_us:
+        age_us_max = _AGE_US_MAX + 2 * self._round_trip_us  # A proof ages on its own trip and on that of the next.
+        stale = [learner.node for learner in world.learners() if not read_at(learner, age_us_max)]
+        is_over = world.agenda.now_us >= end_us
+        if not is_over:
             world.agenda.after(_READ_US, self._read, before, lost, end_us)
-            if not lost and self._must_heal():  # A learner that left without need would have returned by the end.
-                for node, sources in before.items():
-                    self._check_stayed(world.processes[node], sources, lost)
-        elif self._must_heal():
-            for node, sources in before.items():
-                self._check_healed(world.processes[node], sources, lost, is_stale=node in stale)
+        self._exempt_copying_learners()
+        if not self._must_heal():
+            return
+        for node, sources in before.items():
+            if node in self._exempt:
+                continue
+            if is_over:
+                self._check_healed(world.processes[node], lost, is_stale=node in stale)
+            if is_over or not lost:  # A learner that left without need would have returned by the end.
+                self._check_stayed(world.processes[node], sources, lost)
+
+    def _exempt_copying_learners(self) -> None:
+        """A snapshot transfer may take arbitrarily long, and the learner serves no reads or children meanwhile."""
+        for learner in self._world.learners():  # In the order of their tiers.
+            has_copied = learner.disk.store.chunks_staged != self._chunks_before[learner.node]
+            if has_copied or _is_copying(learner) or not self._exempt.isdisjoint(sources_of(learner).values()):
+                self._exempt.add(learner.node)
 
     def _must_heal(self) -> bool:
-        """Returns whether, in this world, learners must find a working parent while a fault of their parent still
-        lasts.
+        """Returns whether learners must find a working parent while the current fault still lasts.
 
-        They need not if other kinds of faults are injected, which may prevent that; if there are upgrades, which
-        restart processes and run versions that do not replace a failed parent; or if there is only one voter, which has
-        no substitute. The time limits also assume short links.
+        They need not if other kinds of faults or an upgrade may prevent that, or if there is only one voter, which has
+        no substitute.
         """
-        options = self._world.options
-        if options.regions:
+        options, upgrades = self._world.options, self._world.upgrades
+        if upgrades is not None and not upgrades.allows_healing_since(self._began_us - _ELECTION_US):
             return False
-        return all(kind in KINDS for kind in options.kinds or ()) and options.hosts > 1 and not options.upgrades
+        return all(kind in KINDS for kind in options.kinds or ()) and options.hosts > 1
 
-    def _check_healed(self, learner: Process, before: dict[ShardId, HostId], lost: HostId, *, is_stale: bool) -> None:
+    def _check_healed(self, learner: Process, lost: HostId, *, is_stale: bool) -> None:
         after = sources_of(learner)
-        if self._has_installed_snapshot():
-            return  # A snapshot transfer may take arbitrarily long, and the learner serves no reads meanwhile.
         if lost in after.values() or is_stale:
             raise SimulationFailure(f"the tree has not healed: learner {learner.node} follows {after}, and is behind")
-        self._check_stayed(learner, before, lost)
+        self._world.invariants.counts.healed_learners += 1
 
     def _check_stayed(self, learner: Process, before: dict[ShardId, HostId], lost: HostId) -> None:
         after = sources_of(learner)
-        if self._has_installed_snapshot():
-            return
         for shard, former in before.items():
             processes = self._world.processes
             parent = processes[former]
@@ -170,13 +194,11 @@ class ParentFaults:
             position = learner.parents.index(parent.endpoint) if is_lasting else 0
             earlier = learner.parents[:position]
             has_returned = any(each.node == after[shard] and each.endpoint in earlier for each in processes.values())
-            if after[shard] != former != lost and is_lasting and not has_returned:
+            if former == lost or not is_lasting or has_returned:
+                continue
+            if after[shard] != former:
                 raise SimulationFailure(f"learner {learner.node} left {former} without need, for {after[shard]}")
-
-    def _has_installed_snapshot(self) -> bool:
-        learners = [each.host.tree.learner for each in self._world.learners() if each.host is not None]
-        states = [status.following for learner in learners if learner is not None for status in learner.shards()]
-        return Following.COPYING in states or self._world.snapshots_installed > self._snapshots_before
+            self._world.invariants.counts.kept_parents += 1
 
     def _has_small_first_tier(self) -> bool:
         return self._world.options.learners[0] <= self._world.config.limits.leader_children_max

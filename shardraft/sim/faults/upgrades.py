@@ -6,7 +6,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from shardraft.host.events import RequestReceived
-from shardraft.levels import FEATURE_LEVEL
+from shardraft.levels import FEATURE_LEVEL, HEALING_LEVEL
 from shardraft.requests import HoldLevelRequest
 from shardraft.types import LEVEL_NOT_HELD
 
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 UPGRADED: Final = "upgrade"
 DOWNGRADED: Final = "return to an older program"
 VERSION_REFUSED: Final = "older program refused by a directory"
+RAISED_IN_TRANSACTION: Final = "level raised during a transaction"
 _BETWEEN_US: Final = (50_000, 1_500_000)
 _DOWN_US: Final = (1_000, 300_000)
 _OPERATOR: Final = 0
@@ -30,9 +31,14 @@ class UpgradeFaults:
         self._world = world
         self._random = Random(world.random.getrandbits(64))
         self._is_over = False
-        self._has_upgraded_all = False
+        self._initial_level = self._level = world.options.initial_level
+        # Random steps rarely reach the newest level before healing. So a rolling upgrade follows them, unless the
+        # cluster starts at level 0 and has no transactions that need a higher one.
+        self._will_roll = world.options.transactions or self._initial_level > 0
+        self._changed_us = 0
+        """When a process last changed its version."""
         for process in world.processes.values():
-            process.feature_level = self._random.choice((0, FEATURE_LEVEL))
+            process.feature_level = self._random.choice((self._initial_level, FEATURE_LEVEL))
 
     def start(self) -> None:
         """Schedule the next random upgrade, downgrade or change of a level hold."""
@@ -43,31 +49,47 @@ class UpgradeFaults:
             return
         process = self._random.choice(list(self._world.processes.values()))
         chance = self._random.random()
-        options = self._world.options
-        if (
-            options.transactions
-            and not self._has_upgraded_all
-            and self._world.agenda.now_us > options.seconds * 1e6 / 4
-        ):
-            self._upgrade_all()
-        elif chance < 0.2:
-            self._hold(process, self._random.choice((0, LEVEL_NOT_HELD, LEVEL_NOT_HELD)))
+        world = self._world
+        if self._will_roll and world.agenda.now_us > world.options.seconds * 1e6 / 4:
+            self._will_roll = False
+            self._roll([*world.learners(), *world.voters()])
+            return
+        if chance < 0.2:
+            self._hold(process, self._random.choice((self._initial_level, LEVEL_NOT_HELD, LEVEL_NOT_HELD)))
         elif chance < 0.4:
-            self._change(process, self._random.randrange(FEATURE_LEVEL), DOWNGRADED)
+            self._change(process, max(self._initial_level, self._random.randrange(FEATURE_LEVEL)), DOWNGRADED)
         else:
             self._change(process, FEATURE_LEVEL, UPGRADED)
         self.start()
 
-    def _upgrade_all(self) -> None:
-        """Upgrade every process at once.
+    def _roll(self, remaining: list[Process]) -> None:
+        """Restart the processes in turn with the newest version. Then release the level, and resume the random steps.
 
-        Random steps rarely reach the newest feature level before healing, so otherwise no transaction would run during
-        a fault.
+        A process that supports the newest level restarts too, because two releases can have the same level.
         """
-        self._has_upgraded_all = True
-        for process in self._world.processes.values():
-            self._change(process, FEATURE_LEVEL, UPGRADED)
-        self._world.agenda.after(_DOWN_US[1], self.release)
+        if self._is_over:
+            return
+        if remaining:
+            self._restart(remaining[0], FEATURE_LEVEL, UPGRADED)
+            self._world.agenda.after(_DOWN_US[1] + self._random.randrange(*_DOWN_US), self._roll, remaining[1:])
+        else:
+            self.release()
+            self.start()
+
+    def level_announced(self, process: Process, level: int) -> None:
+        """Count the first use of a level, if a transaction is open on the host that announces it."""
+        if level > self._level and process.host is not None:
+            self._level = level
+            tables = [voter.machine.transactions for voter in process.host.voters.values()]
+            if any(table.holds for table in tables):
+                self._world.count(RAISED_IN_TRANSACTION)
+
+    def allows_healing_since(self, time_us: int) -> bool:
+        """Returns whether no version has changed since ``time_us``, and every learner can link to another parent."""
+        return self._changed_us < time_us and all(
+            each.feature_level >= self._level and each.disk.store.level >= HEALING_LEVEL
+            for each in self._world.processes.values()
+        )
 
     def _hold(self, process: Process, level: int) -> None:
         self._world.record(f"hold {process.node} at level {level}")
@@ -75,8 +97,11 @@ class UpgradeFaults:
             process.take(RequestReceived, _OPERATOR, HoldLevelRequest(0, level))
 
     def _change(self, process: Process, feature_level: int, what: str) -> None:
-        if process.feature_level == feature_level:
-            return
+        if process.feature_level != feature_level:
+            self._restart(process, feature_level, what)
+
+    def _restart(self, process: Process, feature_level: int, what: str) -> None:
+        self._changed_us = self._world.agenda.now_us
         self._world.record(f"{process.node}: {what}, which knows level {feature_level}")
         self._world.count(what)
         if process.is_up:

@@ -19,6 +19,7 @@ from shardraft.host.replica import Replica
 from shardraft.host.turn import Turn
 from shardraft.kv.commands import ANY_REVISION, PUT
 from shardraft.kv.machine import MachineImage
+from shardraft.levels import SPLITS_LEVEL
 from shardraft.raft.ready import LogWrite
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.shards.splits import REGISTER_SHARD, Split
@@ -223,7 +224,7 @@ class Disaster:
             world.run(1.0)
             return len(self._follow_map().splits) > count
 
-        if count < SPLITS_MAX and not world.options.upgrades:
+        if count < SPLITS_MAX and all(each.disk.store.level >= SPLITS_LEVEL for each in self._survivors):
             self._wait(has_split, "no shard can be split any more")
         world.run(3.0)
         for split in self._follow_map().splits:
