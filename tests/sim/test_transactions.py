@@ -21,6 +21,7 @@ def test_the_workload_runs_every_kind_of_operation():
     reads = {"read_only_transactions", "large_reads", "gets_at_voters", "gets_at_learners", "scans", "backups"}
     assert writes | reads <= {name for name, count in checked.items() if count}
     assert checked["cross_shard_commits"] > 20
+    assert checked["operations_serialized"] > 20
 
 
 @pytest.mark.seeds

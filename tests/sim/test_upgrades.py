@@ -38,7 +38,8 @@ def test_a_release_is_upgraded_under_transactions_locks_and_watches(level) -> No
         report = simulate(SimulationOptions(seed=seed, seconds=7.0, upgrades=True, upgrade_from=level, **load))
         counts.update(report.faults_by_kind | report.checked)
         assert report.faults_by_kind[UPGRADED] >= report.hosts + report.learners
-    assert counts["new_replicas"]
+    for name in ("new_replicas", "cross_shard_commits", "locks_taken", "changes_watched"):
+        assert counts[name], name
     assert bool(counts[RAISED_IN_TRANSACTION]) == (level < FEATURE_LEVEL)
 
 

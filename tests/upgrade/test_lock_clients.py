@@ -46,7 +46,7 @@ with open_router(sys.argv[1], timeout_seconds=60) as router, ThreadPoolExecutor(
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts_are_old", [False, True])
 @pytest.mark.parametrize(
-    "commit", [each for each, level in LEVELS.items() if level in (1, 2, 4)], ids=lambda commit: commit[:7]
+    "commit", [each for each, level in LEVELS.items() if level in (1, 2, 4, 5)], ids=lambda commit: commit[:7]
 )
 def test_no_update_under_the_lock_is_lost(tmp_path: Path, commit: str, hosts_are_old: bool) -> None:
     if reason := unpack(tmp_path, commit):

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from shardraft.cli.main import run as command
-from shardraft.levels import FEATURE_LEVEL
+from shardraft.levels import EXPIRY_LEVEL, FEATURE_LEVEL, TRANSACTIONS_LEVEL
 from shardraft.shards.founding import is_complete
 from shardraft.storage.identity_record import read_record
 from shardraft.types import HostId
@@ -47,10 +47,10 @@ The data grows with each round, and each chunk waits for the disk, so more round
 class Client:
     """A process that runs ``load.py`` with the router in ``source_tree`` (None for the current version)."""
 
-    def __init__(self, name: str, source_tree: Path | None, endpoints: list[str]) -> None:
+    def __init__(self, name: str, source_tree: Path | None, workloads: list[str], endpoints: list[str]) -> None:
         script = Path(__file__).with_name("load.py")
         self._process = subprocess.Popen(
-            [*python_of(source_tree), str(script), name, *endpoints],
+            [*python_of(source_tree), str(script), name, ",".join(workloads), *endpoints],
             env=environment_of(source_tree),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -93,8 +93,15 @@ class Client:
 class Upgrade:
     """Three hosts and a learner that start on an earlier version, with one client of each version."""
 
-    def __init__(self, directory: Path, released: Path) -> None:
-        self.cluster = ProcessCluster(directory, shards=2, learners={LEARNER: (1, 2)}, limits=SHORT_LOGS)
+    def __init__(self, directory: Path, released: Path, level: int, limits: str = SHORT_LOGS) -> None:
+        self.cluster = ProcessCluster(directory, shards=2, learners={LEARNER: (1, 2)}, limits=limits)
+        self._initial_level = level
+        wanted = {
+            "lock": level >= EXPIRY_LEVEL,
+            "watch": level >= EXPIRY_LEVEL and limits != SHORT_LOGS,  # Short logs drop the history that a watch needs.
+            "bank": level >= TRANSACTIONS_LEVEL,
+        }
+        self._workloads = [name for name, is_wanted in wanted.items() if is_wanted]
         self.released = released
         for process in self.cluster.processes.values():
             process.source_tree = released
@@ -103,8 +110,9 @@ class Upgrade:
     def begin(self) -> None:
         self.cluster.start()
         self.cluster.wait_until_ready()
+        eventually(lambda: all(self.level(host) == self._initial_level for host in self.cluster.hosts))
         for name, source_tree in (("released", self.released), ("today", None)):
-            self.clients.append(Client(name, source_tree, self.cluster.voter_endpoints))
+            self.clients.append(Client(name, source_tree, self._workloads, self.cluster.voter_endpoints))
         self.wait_for_progress()
 
     def wait_for_progress(self) -> None:
@@ -140,14 +148,15 @@ class Upgrade:
         clients, self.clients = self.clients, []
         for client in clients:
             result = client.result()
-            print(f"{result['writes']} writes, the longest gap {result['longest_gap_ms']} ms")
+            print(f"{result['writes']} writes, {result['rounds']}, the longest gap {result['longest_gap_ms']} ms")
             assert result["wrong"] == []
+            assert all(result["rounds"][workload] for workload in self._workloads)
         self.cluster.wait_until_ready()
 
 
 @pytest.fixture
-def upgrade(tmp_path: Path, released: Path) -> Iterator[Upgrade]:
-    with running(Upgrade(tmp_path, released)) as upgrade:
+def upgrade(tmp_path: Path, released: Path, commit: str) -> Iterator[Upgrade]:
+    with running(Upgrade(tmp_path, released, LEVELS[commit])) as upgrade:
         yield upgrade
 
 
@@ -167,7 +176,6 @@ def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade
     cluster, released = upgrade.cluster, upgrade.released
     old_level = LEVELS[commit]
     held = ("--hold-feature-level", str(old_level))
-    eventually(lambda: all(upgrade.level(host) == old_level for host in cluster.hosts))
     for _ in range(ROUNDS):
         for host in cluster.hosts:
             upgrade.restart_with(host, None, *held, kill=host == 2)
@@ -201,6 +209,16 @@ def test_hosts_are_upgraded_one_by_one_and_back_and_then_the_level_rises(upgrade
     host.start()
     assert host.exit_code() == 1
     assert "start the newer " in host.wait_for_event("failed")["reason"]
+
+
+@pytest.mark.parametrize("commit", list(LEVELS)[-2:], ids=lambda commit: commit[:7])
+def test_the_documented_upgrade_keeps_transactions_locks_and_watches(tmp_path, released, commit) -> None:
+    with running(Upgrade(tmp_path, released, LEVELS[commit], limits="")) as upgrade:
+        for host in (LEARNER, *upgrade.cluster.hosts):
+            upgrade.restart_with(host, None)
+        eventually(lambda: {upgrade.level(host) for host in upgrade.cluster.processes} == {FEATURE_LEVEL})
+        upgrade.wait_for_progress()
+        upgrade.finish()
 
 
 def roll_back(upgrade: Upgrade, host: HostId) -> None:
