@@ -31,7 +31,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The stages need root and Debian's packages. Two of them create loop devices and network namespaces.
     container:
-      image: python:${{ matrix.stage == 'python3.15' && '3.15' || matrix.stage == 'python3.14' && '3.14' || '3.11' }}-bookworm
+      image: python:${{ matrix.stage == 'python3.15' && '3.15' || matrix.stage == 'python3.14' && '3.14' || matrix.stage == 'python3.13' && '3.13' || matrix.stage == 'python3.12' && '3.12' || '3.11' }}-bookworm
       options: --init --shm-size=1g --cap-add SYS_NICE ${{ (matrix.stage == 'mounts' || matrix.stage == 'partitions') && '--privileged --volume /dev:/dev' || '' }}
     timeout-minutes: 120
     steps:

@@ -101,6 +101,21 @@ def test_every_test_target_is_a_stage():
     assert set(targets) - set(words) == {"test-newest"}  # test-python runs the same script.
 
 
+def test_every_supported_python_is_tested_compiled():
+    versions = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+    assert versions
+    for version in versions:
+        assert stages_of("nightly")[f"python{version}"] == f"make test-python VERSION={version}"
+        assert f"'{version}'" in (ROOT / ".github/workflows/nightly.yml").read_text()
+
+
+def test_the_help_describes_every_target_once_and_all_are_phony():
+    targets = sorted(re.findall(r"^([a-z][\w-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    assert sorted(re.findall(r"(?m)^  ([a-z][\w-]*) +\S", output_of("make", "help"))) == targets
+    (phony,) = re.findall(r"(?m)^\.PHONY: (.+)", output_of("make", "--print-data-base", "help"))
+    assert sorted(phony.split()) == targets
+
+
 def test_github_runs_every_stage_of_a_landing():
     """The nightly workflow needs no such test, because it asks its script for the stages."""
     jobs = re.findall(r"- stages: (.+)", (ROOT / ".github/workflows/ci.yml").read_text())
