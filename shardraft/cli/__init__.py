@@ -13,7 +13,7 @@ others are:
 - ``import_export``: ``import`` and ``export``.
 - ``common``: shared parameter types and options, opening a router, and printing results.
 - ``paths``: parameter types that expand ``~``.
-- ``selecting``: options and arguments that select hosts or shards.
+- ``selecting``: options and arguments that select hosts, shards or keys, or that grant access.
 - ``operating``: progress reports and concurrency for the commands that change a cluster.
 - ``environment``: option defaults from environment variables.
 - ``explaining``, ``outages``: saying why a command is still waiting, and diagnosing the cause.

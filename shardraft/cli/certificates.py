@@ -11,6 +11,7 @@ import click
 
 from shardraft.cli.common import json_flag, print_done, print_json
 from shardraft.cli.paths import UserPath
+from shardraft.cli.selecting import single_option
 from shardraft.errors import InvalidArgument
 from shardraft.reporting import EXIT_REFUSED
 from shardraft.tls.authority import CA_KEY, Authority, serial_text
@@ -76,14 +77,19 @@ def host_command(hosts: tuple[int, ...], learner: bool, days: int, folder: Path)
 
 @certificates_command.command("client")
 @click.argument("name")
-@click.option(
+@single_option(
     "--role",
+    remedy="choose one; write includes read, and admin includes both",
     type=click.Choice(["read", "write", "admin"]),
     default="read",
     show_default=True,
     help="What the holder may do.",
 )
-@click.option("--prefix", help="Allow only keys and locks with this prefix.")
+@single_option(
+    "--prefix",
+    remedy="use a common prefix, or issue a certificate with its own name for each",
+    help="Allow only keys and locks with this prefix.",
+)
 @click.option(
     "--serves",
     multiple=True,

@@ -28,6 +28,7 @@ from shardraft.cli.common import (
 )
 from shardraft.cli.escaping import escape_if_terminal
 from shardraft.cli.paths import UserFile, UserPath
+from shardraft.cli.selecting import single_option
 from shardraft.errors import Conflict, TooLarge
 from shardraft.reporting import EXIT_REFUSED, shown
 
@@ -246,7 +247,7 @@ def keep_command(
 
 @click.command("delete")
 @click.argument("key", required=False)
-@click.option("--prefix", metavar="TEXT", help="Delete every key that begins with this, not atomically.")
+@single_option("--prefix", metavar="TEXT", help="Delete every key that begins with this, not atomically.")
 @click.option("--yes", is_flag=True, help="With --prefix, do not ask on a terminal.")
 @if_revision_option
 @base64_option
@@ -296,9 +297,9 @@ def _delete_prefix(prefix: bytes, target: Target, *, asks: bool, as_json: bool) 
 
 @click.command("scan")
 @click.argument("prefix", default="")
-@click.option("--prefix", "named_prefix", default="", metavar="TEXT", help="The same as PREFIX.")
-@click.option("--start", metavar="KEY", help="The first key of the range.")
-@click.option("--end", metavar="KEY", help="The end of the range (exclusive).")
+@single_option("--prefix", "named_prefix", default="", metavar="TEXT", help="The same as PREFIX.")
+@single_option("--start", metavar="KEY", help="The first key of the range.")
+@single_option("--end", metavar="KEY", help="The end of the range (exclusive).")
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="The maximum number of keys.")
 @click.option("--keys-only", is_flag=True, help="List keys without their values.")
 @click.option("--reverse", is_flag=True, help="List in descending order. --start remains the lower bound.")
@@ -371,8 +372,8 @@ def scan_command(
 
 @click.command("ls")
 @click.argument("prefix", default="")
-@click.option("--separator", metavar="TEXT", help="What separates the levels of a key.  [default: /]")
-@click.option("--after", metavar="KEY", help="Continue after this line of an earlier listing.")
+@single_option("--separator", metavar="TEXT", help="What separates the levels of a key.  [default: /]")
+@single_option("--after", metavar="KEY", help="Continue after this line of an earlier listing.")
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="The maximum number of lines.")
 @base64_option
 @stale_option

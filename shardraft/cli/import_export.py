@@ -43,6 +43,7 @@ from shardraft.cli.common import Target, bytes_of, print_done, standard_output, 
 from shardraft.cli.escaping import escape_if_terminal
 from shardraft.cli.output_files import replace_on_success
 from shardraft.cli.paths import UserPath
+from shardraft.cli.selecting import single_option
 from shardraft.cli.terminal import progress
 from shardraft.reporting import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, line_of, shown, size_in_words
 from shardraft.shards.keyspace import LOCKS
@@ -81,7 +82,7 @@ def text_encoding(name: str) -> str:
 
 @click.command("import")
 @click.argument("source", type=UserPath(exists=True, allow_dash=True), metavar="FILE|DIR|-")
-@click.option("--prefix", default="", metavar="TEXT", help="Prepend this to each key.")
+@single_option("--prefix", default="", metavar="TEXT", help="Prepend this to each key.")
 @exclude_option
 @click.option("--dry-run", is_flag=True, help="Show what would be stored and what would not; needs no cluster.")
 @click.option(
@@ -90,7 +91,14 @@ def text_encoding(name: str) -> str:
     metavar="SECONDS",
     help="The TTL in seconds for records that have no ttl_seconds.",
 )
-@click.option("--key-field", default="key", show_default=True, metavar="NAME", help="The field or column of keys.")
+@single_option(
+    "--key-field",
+    remedy="choose one field that is unique",
+    default="key",
+    show_default=True,
+    metavar="NAME",
+    help="The field or column of keys.",
+)
 @click.option(
     "--value-field", default="value", show_default=True, metavar="NAME", help="The field or column of values."
 )
@@ -259,12 +267,12 @@ def _report_failures(task: Import, written: str) -> int:
 
 @click.command("export")
 @click.argument("file", type=UserPath(allow_dash=True), default="-", metavar="[FILE|DIR/|-]")
-@click.option("--prefix", default="", metavar="TEXT", help="Only keys that begin with this.")
+@single_option("--prefix", default="", metavar="TEXT", help="Only keys that begin with this.")
 @exclude_option
 @click.option(
     "--stale", is_flag=True, help="Allow stale data: read from a learner or any other replica, without a quorum."
 )
-@click.option(
+@single_option(
     "--from",
     "source",
     type=UserPath(exists=True, dir_okay=False, allow_dash=True, path_type=Path),

@@ -1,9 +1,10 @@
-"""Options and arguments that select hosts or shards."""
+"""Options and arguments that select hosts, shards or keys, or that grant access."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 import click
@@ -19,12 +20,16 @@ def host_or_domain(text: str) -> HostId | str:
     return int(positive_id(text)) if re.fullmatch(r"\s*[-+]?\d*\s*", text) else text
 
 
-def single_option(*names: str, **settings: Any) -> Callable[[Decorated], Decorated]:
-    """Like ``click.option``, but refuses a second value, where click would silently keep only the last."""
-    return click.option(*names, multiple=True, callback=_only_value, **settings)
+def single_option(
+    *names: str, remedy: str = "run the command once for each", **settings: Any
+) -> Callable[[Decorated], Decorated]:
+    """Like ``click.option``, but refuses a second, different value, where click would silently keep only the last."""
+    if "default" in settings:
+        settings["default"] = (settings["default"],)
+    return click.option(*names, multiple=True, callback=partial(_only_value, remedy), **settings)
 
 
-def _only_value(context: click.Context, option: click.Parameter, values: tuple[object, ...]) -> object:
+def _only_value(remedy: str, context: click.Context, option: click.Parameter, values: tuple[object, ...]) -> object:
     if len(set(values)) > 1:
-        raise click.BadParameter("it takes one value, but was given several: run the command once for each")
+        raise click.BadParameter(f"it takes one value, but was given several: {remedy}")
     return values[0] if values else None

@@ -20,6 +20,7 @@ from shardraft.cli.common import (
     with_router,
 )
 from shardraft.cli.data import base64_option
+from shardraft.cli.selecting import single_option
 from shardraft.errors import Unavailable
 from shardraft.reporting import shown
 
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 @click.command("watch")
 @click.argument("prefix", default="")
-@click.option("--key", metavar="KEY", help="Watch this one key instead of a prefix.")
+@single_option("--key", metavar="KEY", help="Watch this one key instead of a prefix.")
 @click.option("--follow", is_flag=True, help="Print the current keys first, then each change.")
 @click.option("--token", metavar="TOKEN", help="Resume an earlier watch of the same keys.")
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Stop after this many changes.")
