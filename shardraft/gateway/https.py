@@ -23,14 +23,17 @@ class RefusalLog:
     """A rate-limited log of refused callers and the reasons."""
 
     def __init__(self) -> None:
-        self._limit = LogLimit(LOGGED_PER_MINUTE_MAX)
+        # The limits are separate, so that health checks cannot hide the refusal of a revoked certificate.
+        self._with_certificate = LogLimit(LOGGED_PER_MINUTE_MAX)
+        self._without_certificate = LogLimit(LOGGED_PER_MINUTE_MAX)
 
     def record(self, caller: tuple[str, int] | None, reason: str, session: TlsSession | None = None) -> None:
         name, serial = NO_HOLDER if session is None else session.holder
         remote = caller[0] if caller else ""
-        if not self._limit.allow(time.monotonic(), serial or remote):
+        limit = self._with_certificate if serial else self._without_certificate
+        if not limit.allow(time.monotonic(), serial or remote):
             return
-        fields = {"remote": remote, "reason": reason, "name": name, "serial": serial, **self._limit.take_suppressed()}
+        fields = {"remote": remote, "reason": reason, "name": name, "serial": serial, **limit.take_suppressed()}
         # Standard logging prints the message. Our own formatters print the event and its fields instead.
         logging.getLogger("shardraft").warning(
             "refused %s at %s: %s",

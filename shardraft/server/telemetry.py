@@ -174,6 +174,8 @@ class Telemetry:
             self._warn_rate_limited(event, _fields_of(log_event), "connection-limit")
         elif self._is_repeated(log_event):
             self.log(event, logging.DEBUG, **_fields_of(log_event))
+        elif isinstance(log_event, ConnectionRefused):
+            self._warn_rate_limited(event, _fields_of(log_event), _limit_name_of(log_event))
         else:
             self._warn_rate_limited(event, _fields_of(log_event))
 
@@ -251,6 +253,15 @@ class Telemetry:
 
     def _may_log(self, event: str, caller: str | None = None) -> bool:
         return self._rate_limits.setdefault(event, LogLimit(RATE_LIMIT_LINES_MAX)).allow(time.monotonic(), caller)
+
+
+def _limit_name_of(refusal: ConnectionRefused) -> str:
+    """Choose the rate limit of a refusal, so that health checks cannot hide the refusal of a certificate.
+
+    A TCP check only disconnects or times out. An HTTP or TLS check is denied, but has no verified certificate.
+    """
+    caller = "authenticated" if refusal.serial else "unauthenticated"
+    return f"{caller}-denied" if refusal.code is ErrorCode.PERMISSION_DENIED else f"{caller}-failed"
 
 
 def _caller_of(fields: dict[str, object]) -> str | None:

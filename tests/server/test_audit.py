@@ -92,6 +92,34 @@ def test_a_retrying_caller_does_not_hide_the_refusal_of_another(caplog, monkeypa
     ]
 
 
+TCP_CHECK, HTTP_CHECK = (ErrorCode.UNAVAILABLE, None), (ErrorCode.PERMISSION_DENIED, None)
+
+
+@pytest.mark.parametrize(
+    ("check", "refusal"),
+    [
+        pytest.param(TCP_CHECK, (ErrorCode.PERMISSION_DENIED, "07"), id="revoked"),
+        pytest.param(TCP_CHECK, (ErrorCode.UNAVAILABLE, "07"), id="revoked while connected"),
+        pytest.param(TCP_CHECK, (ErrorCode.PERMISSION_DENIED, None), id="expired"),
+        pytest.param(HTTP_CHECK, (ErrorCode.PERMISSION_DENIED, "07"), id="revoked beside HTTP checks"),
+    ],
+)
+def test_health_checks_do_not_hide_the_refusal_of_a_certificate(caplog, monkeypatch, check, refusal):
+    monkeypatch.setattr("time.monotonic", lambda: 0)
+    telemetry = Telemetry(1)
+    for number, (code, serial) in enumerate([check] * 100 + [refusal]):
+        telemetry.record_transport(ConnectionRefused(f"h{number % 10}:{number}", code, "no", None, serial))
+    assert [record.fields["remote"] for record in caplog.records[RATE_LIMIT_LINES_MAX:]] == ["h0:100"]
+
+
+def test_callers_without_a_certificate_do_not_hide_a_revoked_caller_of_a_gateway(caplog, monkeypatch):
+    monkeypatch.setattr("time.monotonic", lambda: 0)
+    refusals = RefusalLog()
+    for number, serial in enumerate([None] * 100 + ["07"]):
+        refusals.record((f"h{number}", 1), "no", SimpleNamespace(holder=(None, serial)))
+    assert [record.fields["serial"] for record in caplog.records] == [None] * LOGGED_PER_MINUTE_MAX + ["07"]
+
+
 def test_the_rate_limit_remembers_only_the_logged_callers_of_one_window():
     limit = LogLimit(lines_max=3)
     for now in (0, 60):
