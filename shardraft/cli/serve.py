@@ -328,6 +328,7 @@ def _serve(
     require_assertions("a host")
     from shardraft.server.app import run
     from shardraft.server.options import ServerOptions
+    from shardraft.server.saved_lists import OWN_LISTS
     from shardraft.server.supervision import stop_with_supervisor
     from shardraft.tls.credentials import Credentials
 
@@ -339,7 +340,8 @@ def _serve(
     _add_via_headers(options)
     options["data_dir"] = click.get_current_context().obj or options["data_dir"]
     if certificates is not None:
-        options |= {"credentials": Credentials(certificates), "tls": tls or "require"}
+        credentials = Credentials(certificates, saved_lists=options["data_dir"] / OWN_LISTS)
+        options |= {"credentials": credentials, "tls": tls or "require"}
     elif tls or options["http_certificates"]:
         raise click.UsageError("--tls and --http-certificates need --certificates")
     if config_path is not None:

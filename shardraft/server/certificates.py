@@ -26,7 +26,8 @@ def check_certificates(options: ServerOptions) -> Credentials | None:
         raise InvalidArgument(f"--certificates: the certificate {principal} is not that of {role} {options.host}")
     if options.http is None or options.dialing is None:
         return None
-    gateway = None if options.http_certificates is None else Credentials(options.http_certificates)
+    folder = options.http_certificates
+    gateway = None if folder is None else Credentials(folder, saved_lists=options.data_dir / GATEWAY_LISTS)
     if gateway is None or gateway.certificate.principal.host:
         raise InvalidArgument(
             "with TLS, --http needs a client's certificate in --http-certificates: "

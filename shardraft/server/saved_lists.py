@@ -1,4 +1,4 @@
-"""Copies revocation lists into the data directory, so that a restart without ca.crl readmits nobody."""
+"""Copies revocation lists and their CAs into the data directory, so that a restart without ca.crl readmits nobody."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 from shardraft.errors import InvalidArgument, StorageError
 from shardraft.storage.directory import replace_file
-from shardraft.tls.revocation import Revocations
+from shardraft.tls.revocation import Revocations, issuers_path
 
 OWN_LISTS: Final = "revoked.crl"
 GATEWAY_LISTS: Final = "gateway-revoked.crl"
@@ -31,15 +31,19 @@ class SavedLists:
         """Save the lists unless they are saved. A thread writes them, because a sync would block the main loop."""
         lists = self._revocations.lists
         if lists and lists is not self._saved and not (self._writer and self._writer.is_alive()):
-            self._writer = threading.Thread(target=self._write, name="list-writer", daemon=True)
+            issuers = "".join(dict.fromkeys(each.authority.pem for each in lists.values())).encode()
+            pems = [each.pem for each in lists.values()] + [each.pem for each in self._revocations.unverified]
+            arguments = lists, issuers, b"".join(pems)
+            self._writer = threading.Thread(target=self._write, args=arguments, name="list-writer", daemon=True)
             self._writer.start()
 
-    def _write(self) -> None:
-        lists = self._revocations.lists
+    def _write(self, lists: object, issuers: bytes, content: bytes) -> None:
         try:
-            replace_file(self._path, b"".join(each.pem for each in lists.values()))
+            # The issuers come first, so that a crash between the two writes leaves no list without its CA.
+            for path, data in ((issuers_path(self._path), issuers), (self._path, content)):
+                replace_file(path, data)
         except OSError as error:
             problem = f"cannot be written in the data directory ({error.strerror})"
-            self._revocations.save_fault = f"{self._path.name} {problem}"
+            self._revocations.save_fault = f"{path.name} {problem}"
         else:
             self._saved, self._revocations.save_fault = lists, ""

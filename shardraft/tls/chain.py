@@ -77,11 +77,16 @@ def authorities_of(context: ssl.SSLContext) -> list[ChainMember]:
     return [ChainMember.of(decoded, ssl.DER_cert_to_PEM_cert(der)) for decoded, der in pairs]
 
 
-def appended_authorities(path: Path, leaf: ChainMember) -> list[ChainMember]:
-    """Return the CAs that follow ``leaf`` in the file ``path``."""
+def authorities_in(path: Path) -> list[ChainMember]:
+    """Return the CAs in the PEM file ``path``. Raises ``OSError``."""
     context = StandardContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(path)
-    return [each for each in authorities_of(context) if (each.subject, each.serial) != (leaf.subject, leaf.serial)]
+    return authorities_of(context)
+
+
+def appended_authorities(path: Path, leaf: ChainMember) -> list[ChainMember]:
+    """Return the CAs that follow ``leaf`` in the file ``path``."""
+    return [each for each in authorities_in(path) if (each.subject, each.serial) != (leaf.subject, leaf.serial)]
 
 
 def own_chain(

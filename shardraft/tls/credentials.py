@@ -88,15 +88,18 @@ class Certificate:
 class Credentials:
     """The TLS contexts for the certificates in ``folder``. Raises ``InvalidArgument`` if the files are unusable.
 
-    With ``for_http``, clients may connect without a certificate.
+    With ``for_http``, clients may connect without a certificate. ``saved_lists`` is the process's copy of its
+    revocation lists, whose CAs may have left ``folder`` while their lists are still in it.
     """
 
-    def __init__(self, folder: Path, *, for_http: bool = False) -> None:
+    def __init__(self, folder: Path, *, for_http: bool = False, saved_lists: Path | None = None) -> None:
         self.folder = folder.absolute()
         self.fault = ""
         """Why the last reload failed, as it may during a renewal, or "". The previously loaded files stay in use."""
         self.for_http = for_http
         self.revocations = Revocations(self.folder)
+        if saved_lists is not None:
+            self.revocations.restore_issuers(saved_lists)
         self._recheck_at = 0.0
         for retries_left in reversed(range(round(RENEWAL_SECONDS_MAX / _RENEWAL_POLL_SECONDS) + 1)):
             self._stamp = self._stamp_now()

@@ -135,6 +135,40 @@ def test_changes_backups_and_refusals_are_logged_with_the_name_and_no_value(host
     assert not lines_with(host, "confidential")
 
 
+def test_hosts_and_gateways_restart_with_the_list_of_a_ca_that_has_left_their_directories(tmp_path):
+    with ExitStack() as stack:
+        host = TappedHost(tmp_path, stack)
+
+        def start(command):
+            process = stack.enter_context(subprocess.Popen(command))
+            stack.callback(process.terminate)
+
+        def is_serving():
+            with suppress(ConnectionError):
+                return host.https(host.admin, "GET", "/v1/kv/ready")[0] == 200
+
+        former = Authority.create(tmp_path / "former", "prod")
+        folders = [host.ca.folder / name for name in ("host-1", "gateway")]
+        for folder in folders:
+            with (folder / "ca.crt").open("ab") as trusted:
+                trusted.write((former.folder / "ca.crt").read_bytes())
+            shutil.copy(former.revoke([1]), folder)
+        eventually(lambda: len(list(tmp_path.glob("data/*.crl"))) == 2)
+        host.process.terminate()
+        host.process.wait()
+        for folder in folders:
+            shutil.copy(host.ca.folder / "ca.crt", folder)
+        (tmp_path / "separate").mkdir()
+        for path in tmp_path.glob("data/gateway-revoked*"):
+            shutil.copy(path, tmp_path / "separate")
+        start(host.process.args)
+        eventually(is_serving)
+        host.http = reserve_port()
+        options = [f"--http={LOOPBACK}:{host.http}", f"--endpoint={host.endpoint}", f"--certificates={folders[1]}"]
+        start([*SHARDRAFT, "gateway", *options, f"--data-dir={tmp_path / 'separate'}"])
+        eventually(is_serving)
+
+
 def test_a_host_and_its_gateway_readmit_nobody_after_a_restart_without_the_list(tmp_path):
     with ExitStack() as stack:
         host = TappedHost(tmp_path, stack)

@@ -112,7 +112,19 @@ def load(credentials, data):
     credentials.refresh()
 
 
+def bare(pem, separator=b""):
+    """Return a PEM block without its first and last line."""
+    return separator.join(pem.splitlines()[1:-1]) + b"\n"
+
+
 REVOKING = {
+    "base64": bare(LIST),
+    "wrapped base64 in UTF-16": bare(LIST, b"\r\n").decode().encode("utf-16"),
+    "several in base64": b"".join(bare(ROOT.crl(number=256**size)) for size in range(9)) + bare(LIST, b"\n"),
+    "base64 after PEM": ROOT.crl() + bare(LIST),
+    "a certificate in front": MIDDLE.pem + LIST,
+    "labeled as a certificate": ROOT.crl() + LIST.replace(b"X509 CRL", b"CERTIFICATE"),
+    "indented": LIST.replace(b"\n", b" \n  "),
     "PEM": LIST,
     "DER": MIDDLE.crl(LEAKED, encoding=Encoding.DER),
     "edited on Windows": b"\xef\xbb\xbfa comment\r\n" + LIST.replace(b"\n", b"\r\n"),
@@ -133,7 +145,7 @@ def test_a_list_refuses_new_connections_and_outdates_open_ones(host, leaked, inn
 
 
 @pytest.mark.parametrize(("found", "number"), [(4, 5), (5, 5), (6, 6)])
-def test_a_start_uses_the_newer_of_the_saved_list_and_the_file_and_ignores_former_cas(host, tmp_path, found, number):
+def test_a_start_uses_the_newer_of_the_saved_list_and_the_file(host, tmp_path, found, number):
     (tmp_path / "saved").write_bytes(Outside("former").crl(1) + LIST)
     load(host, MIDDLE.crl(LEAKED, number=found))
     SavedLists(host.revocations, tmp_path / "saved")
@@ -174,12 +186,18 @@ def test_cas_with_the_same_name_have_separate_lists_and_dates(tmp_path, innocent
 
 ONLY_CAS = x509.IssuingDistributionPoint(None, None, False, True, None, False, False)
 UNKNOWN = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"")
+OTHER = Outside("other")
 UNUSABLE = {
+    "truncated base64": (ROOT.crl() + bare(LIST)[:-41], "empty or damaged"),
+    "DER after PEM": (ROOT.crl() + REVOKING["DER"], "empty or damaged"),
+    "JSON": (json.dumps({"crl": LIST.decode()}).encode(), "it is JSON"),
+    "PKCS 7": (ROOT.pem.replace(b"CERTIFICATE", b"PKCS7"), "of type PKCS7"),
+    "another CA with its certificate": (OTHER.pem + OTHER.crl(), "unknown CA"),
     "empty": (b"", "empty or damaged"),
     "truncated": (ROOT.crl() + LIST[:-40], "empty or damaged"),
     "a certificate": (ROOT.pem, "only complete X.509 CRLs"),
     "another key": (Outside("middle").crl(number=6), "invalid signature"),
-    "another CA": (Outside("other").crl(), "unknown CA"),
+    "another CA": (OTHER.crl(), "unknown CA"),
     "delta": (MIDDLE.crl(number=6, extension=x509.DeltaCRLIndicator(5)), "delta"),
     "partitioned": (LIST + MIDDLE.crl(number=6, extension=ONLY_CAS), "different distribution points"),
     "critical extension": (MIDDLE.crl(number=6, extension=UNKNOWN), "1.2.3.4"),
@@ -213,6 +231,118 @@ def test_a_bad_file_is_reported_and_neither_readmits_nor_locks_out(host, leaked,
         Credentials(host.folder)
     load(host, MIDDLE.crl(number=7) + ROOT.crl())
     assert (connect(host, leaked), host.warning()) == (("", ""), "")
+
+
+@pytest.mark.parametrize(("last_arc", "words"), [(5, "SHA-1"), (4, "MD5"), (99, "the algorithm 1.2.840.113549.1.1.99")])
+def test_an_unsupported_signature_algorithm_is_named(tmp_path, last_arc, words):
+    old = Outside("old", key=rsa.generate_private_key(65537, 2048))
+    host = Credentials(Outside("host", old, 3, "host/1").install(tmp_path / "host"))
+    # ``cryptography`` refuses to sign with these algorithms, so replace the identifier of RSA with SHA-256.
+    pkcs1 = bytes.fromhex("2a864886f70d0101")
+    load(host, old.crl(encoding=Encoding.DER).replace(pkcs1 + bytes([11]), pkcs1 + bytes([last_arc])))
+    assert f"is signed with {words}, which" in host.warning()
+
+
+def start(folder):
+    """Load the certificates and the saved lists as a starting host does, and wait until the lists are saved again."""
+    path = folder.parent / "revoked.crl"
+    credentials = Credentials(folder, saved_lists=path)
+    saved = SavedLists(credentials.revocations, path)
+    saved.poll()
+    saved._writer.join()
+    return credentials
+
+
+def renew(folder, issuer, lists, role="host/1"):
+    renewed = Outside(folder.name, issuer, 3, role).install(folder.with_name("renewed"))
+    (renewed / "ca.crl").write_bytes(lists)
+    for path in renewed.iterdir():
+        path.replace(folder / path.name)
+    renewed.rmdir()
+
+
+@pytest.mark.parametrize("name", ["middle", "successor"])
+@pytest.mark.parametrize("case", ["only the new list", "both lists", "no saved issuers"])
+def test_a_saved_list_applies_after_a_renewal_by_another_intermediate_ca(host, leaked, tmp_path, name, case):
+    successor = Outside(name, ROOT, 4)
+    same_serial = Outside("app", successor, LEAKED, "read").install(tmp_path / "same-serial")
+    same_ca = Outside("app", MIDDLE, 8, "read").install(tmp_path / "same-ca")
+    load(host, LIST)
+    start(host.folder)
+    renew(host.folder, successor, successor.crl() + (LIST if case == "both lists" else b""))
+    if case == "no saved issuers":
+        (tmp_path / "revoked-issuers.pem").unlink()
+    for _ in range(2):
+        host = start(host.folder)
+        both_say("is revoked", connect(host, leaked))
+        assert (connect(host, same_serial), connect(host, same_ca), host.warning()) == (("", ""), ("", ""), "")
+    if case == "no saved issuers":
+        (host.folder / "ca.crt").write_bytes(ROOT.pem + MIDDLE.pem)
+    load(host, successor.crl() + MIDDLE.crl(8, number=6))
+    both_say("is revoked", connect(host, same_ca))
+    assert (connect(host, leaked), host.warning(), len(host.revocations.current())) == (("", ""), "", 2)
+
+
+def test_without_a_saved_copy_the_previous_intermediate_ca_can_be_appended_to_the_certificate(host, leaked, innocent):
+    renew(host.folder, Outside("successor", ROOT, 4), LIST)
+    with (host.folder / "tls.crt").open("ab") as file:
+        file.write(MIDDLE.pem)
+    host = Credentials(host.folder)
+    both_say("is revoked", connect(host, leaked))
+    assert (connect(host, innocent), host.warning(host.defect())) == (("", ""), "")
+
+
+def test_a_saved_issuer_adds_no_trust_and_its_list_applies_when_it_is_trusted_again(host, leaked, tmp_path):
+    client = Outside("app", MIDDLE, 8, "read").install(tmp_path / "app", OTHER.pem)
+    load(host, LIST)
+    start(host.folder)
+    renew(host.folder, OTHER, MIDDLE.pem + OTHER.crl())
+    host = start(host.folder)
+    assert "a CA that is not in ca.crt" in connect(host, client)[0]
+    assert not host.warning()
+    renew(host.folder, ROOT, ROOT.crl())
+    both_say("is revoked", connect(start(host.folder), leaked))
+
+
+def test_damaged_saved_issuers_refuse_a_start(host, tmp_path):
+    (tmp_path / "revoked-issuers.pem").write_bytes(MIDDLE.pem[:-40])
+    with pytest.raises(InvalidArgument, match=r"revoked-issuers\.pem is damaged or unreadable: delete it"):
+        start(host.folder)
+
+
+def point(name, only_users=False):
+    names = [x509.UniformResourceIdentifier(f"http://ca.example/{name}")]
+    return x509.IssuingDistributionPoint(names, None, only_users, False, None, False, False)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    ("before", "after", "serials", "replaces"),
+    [
+        (None, point("b"), (LEAKED, 8), True),
+        (point("a"), point("b"), (LEAKED, 8), True),
+        (point("a"), None, (LEAKED, 8), True),
+        (point("a", only_users=True), point("b", only_users=True), (LEAKED, 8), True),
+        (None, point("b"), (8,), False),
+        (point("a"), point("b"), (8,), False),
+        (None, point("b", only_users=True), (LEAKED, 8), False),
+    ],
+)
+def test_a_list_with_another_distribution_point_applies_but_replaces_only_what_it_covers(
+    host, leaked, tmp_path, before, after, serials, replaces, restarts
+):
+    second = Outside("second", MIDDLE, 8, "read").install(tmp_path / "second")
+    load(host, MIDDLE.crl(LEAKED, number=5, extension=before))
+    host = start(host.folder)
+    load(host, MIDDLE.crl(*serials, number=6, extension=after))
+    for _ in range(2):
+        host = start(host.folder) if restarts else host
+        both_say("is revoked", connect(host, leaked))
+        both_say("is revoked", connect(host, second))
+        assert [each.number for each in host.revocations.current()] == [6 if replaces else 5]
+        assert not host.warning() if replaces else "use a complete one" in host.warning()
+    load(host, MIDDLE.crl(LEAKED, number=7))
+    assert (connect(host, second), host.warning()) == (("", ""), "")
 
 
 def test_no_damaged_byte_replaces_the_list(host):
