@@ -1,4 +1,4 @@
-"""Clusters of child processes on this machine, for ``shardraft dev`` and ``shardraft.testing``.
+"""Child processes on this machine, for ``--processes``, ``shardraft dev`` and ``shardraft.testing``.
 
 A child must never keep running after the process that started it has exited. Start with ``layout``.
 The host of ``open_local`` is not here, but in ``shardraft.embedding``.
@@ -8,4 +8,5 @@ The host of ``open_local`` is not here, but in ``shardraft.embedding``.
 - ``certificates``: a CA and certificates for a cluster with TLS.
 - ``fork_server``: starts processes quickly, by forking a process that has already imported the server.
 - ``supervisor``: restarts the processes of ``shardraft dev`` and collects their logs.
+- ``service``: runs the processes of a command with ``--processes`` as one service.
 """

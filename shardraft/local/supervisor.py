@@ -13,6 +13,7 @@ import json
 import os
 import signal
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -33,6 +34,8 @@ BACK_OFF_SECONDS_MAX: Final = 5.0
 """The maximum delay before a restart. The delay doubles each time a child exits within ``STEADY_SECONDS``."""
 STEADY_SECONDS: Final = 10.0
 """How long a child must run for its restart delay to be reset. An exit before that counts as an early exit."""
+EARLY_EXITS_MAX: Final = 4
+"""A child with more consecutive early exits counts as unable to start."""
 AFTER_SECONDS_MAX: Final = 5.0
 """The maximum time that a child's start waits for one of its ``ChildCommand.after`` endpoints."""
 LOG_BYTES_MAX: Final = 16 << 20
@@ -48,7 +51,8 @@ class ChildCommand:
 
     name: str
     command: tuple[str, ...]
-    log_path: Path
+    log_path: Path | None = None
+    """None for a child of a service, which logs to the inherited standard error."""
     after: tuple[Endpoint, ...] = ()
     """The first start waits until one of these endpoints is listening, for at most ``AFTER_SECONDS_MAX``."""
 
@@ -62,7 +66,7 @@ class Child:
         self.last_line = ""
         self.early_exits = 0
         """The number of consecutive runs that ended within ``STEADY_SECONDS``."""
-        self.process: Fork | None = None
+        self.process: Fork | trio.Process | None = None
         self.ended = trio.Event()
 
     @property
@@ -79,29 +83,14 @@ class Child:
         return self.process is not None and self.process.returncode is None
 
 
-class Supervisor:
-    """Runs and restarts all children. ``print_line`` shows a message, and ``changed`` is called when a child starts."""
+class BaseSupervisor(ABC):
+    """Runs, restarts and stops children. A subclass decides how a process starts, and where its output goes."""
 
-    def __init__(
-        self,
-        commands: Sequence[ChildCommand],
-        *,
-        lock: int,
-        restart: bool,
-        print_line: Callable[[str], None],
-        changed: Callable[[], None],
-    ) -> None:
+    def __init__(self, commands: Sequence[ChildCommand], *, restart: bool, print_line: Callable[[str], None]) -> None:
         self.children = {command.name: Child(command) for command in commands}
-        self._lock = lock
         self._restart = restart
         self._print_line = print_line
-        self._changed = changed
         self._stopping = False
-        self.echoed_levels: tuple[str, ...] = LEVELS[3:]
-        """The log levels whose lines are also passed to ``print_line``.
-
-        Every line is written to the child's log file.
-        """
 
     async def run(self) -> None:
         """Run all children until ``stop`` is called. Cancelling this call kills them."""
@@ -114,23 +103,22 @@ class Supervisor:
 
         Such a child has exited within ``STEADY_SECONDS`` five times in a row, or once if restarts are disabled.
         """
-        allowed = 4 if self._restart else 0
+        allowed = EARLY_EXITS_MAX if self._restart else 0
         return next((child for child in self.children.values() if child.early_exits > allowed), None)
 
-    async def stop(self) -> bool:
+    async def stop(self, grace_seconds: float = 0.0) -> bool:
         """Send SIGTERM to all children, and kill any that have not exited in time. Returns whether none was killed."""
         self._stopping = True
-        # Hide warnings: children are expected to lose their connections as their peers stop.
-        self.echoed_levels = LEVELS[3:]
+        seconds = STOP_SECONDS_MAX + grace_seconds
         for child in self.children.values():
             child.send_signal(signal.SIGTERM)
-        with trio.move_on_after(STOP_SECONDS_MAX):
+        with trio.move_on_after(seconds):
             for child in self.children.values():
                 if child.process is not None:
                     await child.ended.wait()
         slow = [child for child in self.children.values() if child.runs]
         for child in slow:
-            self._print_line(f"{child.name} (pid {child.pid}) did not stop within {STOP_SECONDS_MAX:.0f} s; killing it")
+            self._print_line(f"{child.name} (pid {child.pid}) did not stop within {seconds:.0f} s; killing it")
             child.send_signal(signal.SIGKILL)
         return not slow
 
@@ -153,6 +141,40 @@ class Supervisor:
                 return
             await trio.sleep(back_off)
 
+    @abstractmethod
+    async def _run_once(self, child: Child) -> int:
+        """Start the child's process and return its exit code. Cancelling this call kills the process."""
+
+
+class Supervisor(BaseSupervisor):
+    """The supervisor of ``shardraft dev``: forks its children and writes their log files.
+
+    ``print_line`` shows a message, and ``changed`` is called when a child starts.
+    """
+
+    def __init__(
+        self,
+        commands: Sequence[ChildCommand],
+        *,
+        lock: int,
+        restart: bool,
+        print_line: Callable[[str], None],
+        changed: Callable[[], None],
+    ) -> None:
+        super().__init__(commands, restart=restart, print_line=print_line)
+        self._lock = lock
+        self._changed = changed
+        self.echoed_levels: tuple[str, ...] = LEVELS[3:]
+        """The log levels whose lines are also passed to ``print_line``.
+
+        Every line is written to the child's log file.
+        """
+
+    async def stop(self, grace_seconds: float = 0.0) -> bool:
+        # Hide warnings: children are expected to lose their connections as their peers stop.
+        self.echoed_levels = LEVELS[3:]
+        return await super().stop(grace_seconds)
+
     async def _run_once(self, child: Child) -> int:
         reading, writing = os.pipe()
         with closing(trio.lowlevel.FdStream(reading)) as output:
@@ -174,6 +196,7 @@ class Supervisor:
                 child.ended.set()
 
     async def _collect_log(self, child: Child, output: trio.abc.ReceiveStream) -> None:
+        assert child.command.log_path is not None
         with open_log(child.command.log_path) as log:
             rest = b""
             async for data in output:

@@ -4,14 +4,23 @@ from __future__ import annotations
 
 import os
 import socket
+from contextlib import suppress
+from typing import Final
 
 from shardraft.server.telemetry import Telemetry
+
+TO_SUPERVISOR: Final = "stdout"
+"""The ``NOTIFY_SOCKET`` of a child of ``--processes``, whose supervisor reads notifications from standard output."""
 
 
 def notify(state: str, telemetry: Telemetry) -> None:
     """Send ``state`` to the socket in ``NOTIFY_SOCKET``, if that is set. A failure is only logged."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
+        return
+    if address == TO_SUPERVISOR:
+        with suppress(BrokenPipeError):  # The supervisor has exited, which already stops this process.
+            os.write(1, f"{state}\n".encode())
         return
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
