@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from contextlib import closing
 from copy import deepcopy
@@ -13,7 +12,7 @@ from shardraft.errors import DeadlineExceeded, InvalidArgument, TooStale, Unavai
 from shardraft_router.core.arguments import Duration, plain
 from shardraft_router.core.keys import encode_key
 from shardraft_router.core.machines.definition import Definition
-from shardraft_router.core.machines.format import CHECKED, MachineKeys
+from shardraft_router.core.machines.format import CHECKED, WRITER_ID_BYTES, MachineKeys
 from shardraft_router.core.machines.local_copy import LocalCopy
 from shardraft_router.core.machines.values import IMMUTABLE_SCALARS
 from shardraft_router.core.machines.writer import LogWriter
@@ -56,7 +55,7 @@ class Machine(Generic[State]):
         timeout_us = driver.begin(timeout_seconds) - now_us()
         self._driver = driver
         self._definition = Definition(cls)
-        writer_id = os.urandom(12).hex() + CHECKED
+        writer_id = driver.core.sessions.entropy(WRITER_ID_BYTES).hex() + CHECKED
         self._local = LocalCopy(driver.core, keys, self._definition, writer_id, timeout_us, bool(repair))
         self._changed = Broadcast(driver)
         self._local.listeners.append(self._changed.notify)

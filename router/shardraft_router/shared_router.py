@@ -35,8 +35,8 @@ def open_router(
     ``endpoints``: any hosts or learners of the cluster, "HOST:PORT"; the others are discovered. The default is
     ``SHARDRAFT_ENDPOINT``, else the cluster of ``shardraft dev``. Connections are made in the background, and a call
     waits for them within its own timeout. ``timeout_seconds`` (above 0, at most 60): the default for calls.
-    ``in_flight_max``: the number of concurrent calls; further ones wait. ``zone``: where this program runs; not used
-    yet. ``certificates``: the directory with the TLS certificates, by default ``SHARDRAFT_CERTIFICATES``; without one,
+    ``in_flight_max``: the number of concurrent calls; further ones wait. ``zone``: obsolete; accepted and ignored.
+    ``certificates``: the directory with the TLS certificates, by default ``SHARDRAFT_CERTIFICATES``; without one,
     or with False, connections are not encrypted. ``tunnel_headers``: HTTP headers for an authenticating proxy in front
     of a URL endpoint, as a mapping or the path of a file; by default ``SHARDRAFT_TUNNEL_HEADERS`` or
     ``SHARDRAFT_TUNNEL_HEADERS_FILE``.

@@ -15,6 +15,8 @@ READABLE: Final[int] = getattr(select, "POLLIN", 1)
 WRITABLE: Final[int] = getattr(select, "POLLOUT", 4)
 PEER_CLOSED: Final[int] = getattr(select, "EPOLLRDHUP", READABLE)
 """The ``new_epoll`` event for a connection that the peer has closed. Without epoll, incoming data triggers it too."""
+_HUNG_UP: Final[int] = 0x2000 if sys.platform == "linux" else getattr(select, "POLLHUP", 0)
+"""On Linux this is POLLRDHUP, which a Python that was built against old headers does not name."""
 
 
 class Waker:
@@ -127,6 +129,16 @@ def new_immediate_poll() -> Poll:
     """Return a poll object for use with a timeout of 0. gevent's poll would switch greenlets even then."""
     poll: Poll = unpatched(select, "poll")() if hasattr(select, "poll") else _SelectPoll()
     return poll
+
+
+def is_any_broken(descriptors: list[int]) -> bool:
+    """Returns whether the system reports one of these sockets as closed or reset. A closed socket has descriptor -1."""
+    poll = new_immediate_poll()
+    for descriptor in descriptors:
+        if descriptor < 0:
+            return True
+        poll.register(descriptor, _HUNG_UP)
+    return bool(poll.poll(0))
 
 
 class Epoll(Protocol):

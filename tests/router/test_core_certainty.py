@@ -262,7 +262,9 @@ def test_answered_below_does_not_pass_a_batch_that_may_be_retried() -> None:
         seen.put(b"key %d" % number)
         seen.settle()
     assert {batch.answered_below for batch in seen.cluster.batches} == {0}
-    seen.pass_time(4)
+    for _ in range(5):
+        seen.read(b"first")  # A silent connection would be replaced, and the session with it.
+        seen.pass_time(1)
     assert first.error is None
     seen.put(b"last")
     seen.settle()

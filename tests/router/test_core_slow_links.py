@@ -46,7 +46,7 @@ def test_the_normal_silence_timeout_applies_once_a_request_is_transmitted() -> N
     seen = world()
     seen.put(b"large", bytes(1 << 20), seconds=60)
     seen.settle()
-    transmit_slowly(seen, 5)
+    transmit_slowly(seen, 3)
     seen.pass_time(SILENCE + 0.01)
     assert len(seen.batches_sent()) == 2
 

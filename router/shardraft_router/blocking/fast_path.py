@@ -290,7 +290,7 @@ class FastPath:
             check_leases()
 
     def _admits(self, now: int) -> bool:
-        if now < self._open_until_us:
+        if now < self._open_until_us and not self._dispatcher.has_clock_jumped(now):
             self.openings = OPENINGS_MAX
             return True
         if self._contended_calls > 0:

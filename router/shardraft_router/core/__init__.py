@@ -10,7 +10,7 @@ that. Of ``shardraft``, it imports only ``requests`` and the packages below it.
 After any event, the driver passes the event in, flushes, takes the output, and executes it::
 
     core = RouterCore(session=sixteen_random_bytes, random=Random(seed), limits=RouterLimits(),
-                      codec=codec, endpoints=("h1:7001", "h2:7001"))
+                      codec=codec, endpoints=("h1:7001", "h2:7001"), entropy=os.urandom)
 
     call = core.write(PUT, key, value, ANY_REVISION, deadline_us=now_us() + 10_000_000)   # any number of calls
     call.waiter = handle_of_the_caller
@@ -29,6 +29,7 @@ After any event, the driver passes the event in, flushes, takes the output, and 
     core.received(endpoint, reply, now_us())                 # on ProtocolError: close, then host_disconnected
     core.bytes_received(endpoint, now_us())                  # part of a reply arrived
     core.sending_delayed(endpoint, since_us, until_us)       # requests waited in the send buffer of a slow link
+    core.suspect_connections(now_us())                       # the wall clock jumped
     core.tick(now_us())                                      # at core.next_deadline_us at the latest
     core.cancel(call)                                        # the caller stopped waiting
 
@@ -43,7 +44,7 @@ The core guarantees:
 - A call is reported as completed once, by ``take``. The parts of a group are not reported; the group is.
 - A call completes no later than its deadline, provided that ``tick`` is called, and never after ``cancel``.
 - An error's ``applied`` covers all attempts of the operation, not only the last.
-- The same inputs give the same outputs.
+- The same inputs, including the results of ``entropy``, give the same outputs.
 
 A batch is frozen when it is first sent: every retry repeats its sequence number and operations. After an attempt with
 an unknown outcome, only a result from the shard's session table resolves it. ``answered_below`` is the sequence number
@@ -60,6 +61,7 @@ Start with ``core``, then read ``calls``, ``lanes`` and ``writes``.
 - ``lanes``: the queues of all shards, and routing calls to them.
 - ``writes``: one shard's write queue, with retries.
 - ``batches``: sessions, and batches that keep their identity across retries.
+- ``retired_sessions``: ending the sessions that were replaced after a broken connection.
 - ``reads``: one shard's read queues, with retries.
 - ``hedging``: sending overdue reads to a second replica.
 - ``pacing``: delaying requests under load, so that batches are larger.

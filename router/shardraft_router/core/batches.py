@@ -10,7 +10,7 @@ Also, a shard's sequence numbers have no gaps that would use up its window.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol, TypeAlias
 
 from shardraft.errors import ShardraftError
@@ -23,6 +23,8 @@ from shardraft_router.core.limits import RouterLimits
 from shardraft_router.core.routing.links import Link
 
 SESSION_BYTES: Final = 16
+_SHARED_SEQUENCES: Final = 1 << 40
+"""More sequence numbers than any copy of a router can have used in one session."""
 NO_POSITIONS: Final[Sequence[int]] = ()
 _KINDS: Final = tuple(bytes([kind]) for kind in range(256))
 """The column of kinds for a single operation, by its kind."""
@@ -37,15 +39,19 @@ AtomicMember: TypeAlias = tuple[AtomicCall, Sequence[int]]
 class Session:
     """Assigns sequence numbers to batches, and tracks which batches may still be retried."""
 
-    __slots__ = ("has_lost_attempt", "next_sequence", "opened", "outstanding", "session")
+    __slots__ = ("is_retired", "may_reopen", "next_sequence", "opened", "outstanding", "session", "unresolved_batches")
 
     def __init__(self, session: SessionId) -> None:
         self.session = session
         self.next_sequence = 0
         self.opened = False
         """Whether the shard has acknowledged a batch of this session."""
-        self.has_lost_attempt = False
-        """Whether any attempt got no reply, so that a delayed duplicate of a batch may still reach the shard."""
+        self.may_reopen = False
+        """Whether an attempt that opens the session got no reply, and so may still reach the shard."""
+        self.unresolved_batches = 0
+        """An upper bound on the batches that have a lost attempt and no result, and so may still be applied."""
+        self.is_retired = False
+        """Whether the session takes no new calls, because a copy of the router may share it."""
         self.outstanding: dict[int, int] = {}
         """For each sequence number in ascending order, the number of pieces of that batch that may still be sent.
 
@@ -66,10 +72,20 @@ class Session:
     def may_close(self) -> bool:
         """Whether the shard may safely discard the session.
 
-        After a lost attempt it may not: a delayed duplicate of the first batch would reopen the session and apply
-        twice.
+        It may not if a delayed duplicate could reopen the session, and apply twice. The shard refuses other duplicates.
         """
-        return self.opened and not self.outstanding and not self.has_lost_attempt
+        return self.opened and not self.outstanding and not self.may_reopen
+
+    def closing_batch(self, epoch: int) -> Batch:
+        return Batch(self.session, self.next_sequence, self.next_sequence, False, False, epoch, b"", (), ())
+
+    def skip_shared_sequences(self) -> None:
+        """Prepare a barrier in a retired session that has no outstanding batch.
+
+        Another copy of the router may still use the session, and must not get the barrier's result for its own batch.
+        It gets ``SessionExpired`` instead.
+        """
+        self.next_sequence = max(self.next_sequence, _SHARED_SEQUENCES)
 
     def begin(self) -> int:
         """Allocate the sequence number for a new batch."""
@@ -95,14 +111,21 @@ class Session:
 
 
 class SessionSource:
-    """Derives distinct session ids from the router's random seed."""
+    """Derives distinct session ids from a random seed. ``entropy`` returns the given number of random bytes."""
 
-    __slots__ = ("_next",)
+    __slots__ = ("_next", "entropy", "generation")
 
-    def __init__(self, seed: bytes) -> None:
+    def __init__(self, seed: bytes, entropy: Callable[[int], bytes]) -> None:
         if len(seed) != SESSION_BYTES:
             raise ValueError(f"a session is {SESSION_BYTES} random bytes, not {len(seed)}")
         self._next = int.from_bytes(seed, "big")
+        self.entropy = entropy
+        self.generation = 0
+        """The number of times that the seed was replaced. Copies of the router may share ids of earlier generations."""
+
+    def reseed(self) -> None:
+        self._next = int.from_bytes(self.entropy(SESSION_BYTES), "big")
+        self.generation += 1
 
     def fresh(self) -> Session:
         number = self._next
@@ -129,10 +152,10 @@ class FrozenBatch:
         "lane",
         "lost_attempts",
         "maybe_applied",
+        "opens_session",
         "operations",
         "payload",
         "positions",
-        "regrouped",
         "sent_us",
         "sequence",
         "session",
@@ -152,12 +175,12 @@ class FrozenBatch:
         self.calls = calls
         self.positions = positions
         """For a piece of a divided batch, each operation's position in the original batch; otherwise empty."""
-        self.regrouped = False
-        """Whether this is a piece of an earlier batch, made after a change of the shard map or a refusal."""
         self.has_moved = False
         """Whether a split has moved the keys to a different shard than the one that the session belongs to."""
         self.lane = lane
         self.payload = b""
+        self.opens_session = False
+        """Whether ``payload`` lets the shard create the session."""
         self.operations = 0
         """The number of operations in ``calls``. Set by ``encode``."""
         self.in_flight = False
@@ -186,6 +209,9 @@ class FrozenBatch:
         """Whether any caller is still waiting for a result from this batch."""
         return any(not call.done for call in self.calls)
 
+    def keys(self) -> list[bytes]:
+        return _columns(self.calls)[1]
+
     def deadline_us(self) -> int:
         """Return the latest deadline of the batch's calls, after which no caller waits for it."""
         latest_us = 0
@@ -213,13 +239,13 @@ class FrozenBatch:
         # parent opened after the split, so operations that were rerouted to the child may create theirs. That is as
         # safe as a session's first batch: if the parent had applied the operations, the child would have inherited the
         # session, and shards retain a session for longer than any client retries.
-        opens = not session.opened or self.has_moved or (self.regrouped and not self.maybe_applied)
+        self.opens_session = not session.opened or self.has_moved
         self.payload = codec.encode_batch(
             Batch(
                 session.session,
                 self.sequence,
                 session.answered_below,
-                opens,
+                self.opens_session,
                 atomic,
                 epoch,
                 kinds,
@@ -401,6 +427,6 @@ def _pieces(batch: FrozenBatch, calls: list[WriteCall], parts: list[list[int]]) 
 
 def _piece(batch: FrozenBatch, calls: BatchCalls, positions: Sequence[int]) -> FrozenBatch:
     piece = FrozenBatch(batch.session, batch.sequence, calls, positions, batch.lane)
-    piece.maybe_applied, piece.cause, piece.regrouped = batch.maybe_applied, batch.cause, True
+    piece.maybe_applied, piece.cause = batch.maybe_applied, batch.cause
     piece.has_moved = batch.has_moved
     return piece

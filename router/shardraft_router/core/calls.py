@@ -244,7 +244,7 @@ RequestFactory: TypeAlias = Callable[[int], ClientRequest]
 class HostCall(Call):
     """A request to one specific host. It is never redirected or retried. ``reply`` is set on success."""
 
-    __slots__ = ("changes", "endpoint", "make_request", "reply", "timeout_us")
+    __slots__ = ("changes", "endpoint", "make_request", "needs_confirmed_link", "reply", "timeout_us")
 
     def __init__(self, endpoint: str, make_request: RequestFactory, deadline_us: int, changes: bool) -> None:
         super().__init__(deadline_us)
@@ -257,6 +257,8 @@ class HostCall(Call):
 
         The reply itself may then take any time.
         """
+        self.needs_confirmed_link = True
+        """Whether the request waits after a pause until the connection is confirmed or replaced."""
         self.reply: ClientReply | None = None
 
 

@@ -38,6 +38,7 @@ from shardraft_router.core.locks.claims import Locks
 from shardraft_router.core.locks.queries import LockQuery
 from shardraft_router.core.pacing import Pacing
 from shardraft_router.core.reads import ReadWave
+from shardraft_router.core.routing.confirmation import confirm_idle_links
 from shardraft_router.core.routing.host_calls import HostAttempt, HostCalls
 from shardraft_router.core.routing.links import Attempt, Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
@@ -69,10 +70,20 @@ class RouterCore:
     ``session`` is 16 random bytes that no other router uses. ``random`` is used only for jitter and random choices.
     ``endpoints`` are the seed addresses, at least one. All times and deadlines are microseconds on the driver's
     monotonic clock, and the current time must never decrease.
+
+    ``entropy`` returns the given number of random bytes for later ids. A real driver must read them from the operating
+    system, because copies of a process share all its generators. By default they are derived from ``session``.
     """
 
     def __init__(
-        self, *, session: bytes, random: Random, limits: RouterLimits, codec: BatchCodec, endpoints: Sequence[str]
+        self,
+        *,
+        session: bytes,
+        random: Random,
+        limits: RouterLimits,
+        codec: BatchCodec,
+        endpoints: Sequence[str],
+        entropy: Callable[[int], bytes] | None = None,
     ) -> None:
         if not endpoints:
             raise InvalidArgument("a router needs at least one endpoint")
@@ -82,7 +93,7 @@ class RouterCore:
         self._stale_pace = self._exchange.paces[Pacing.FREE]
         self._read_pace = self._exchange.paces[Pacing.HALVES]
         self._links = Links(endpoints, random)
-        self._sessions = SessionSource(session)
+        self.sessions = SessionSource(session, entropy or Random(session).randbytes)
         self._maps = MapSource(self._links, self._exchange, self._map_received)
         self._replicas = Replicas(self._links, self._maps, self._exchange)
         self._host_calls = HostCalls(self._links, self._exchange, self._maps)
@@ -90,7 +101,7 @@ class RouterCore:
         self.watches = Watches(self, self.tasks, self._replicas, self._exchange)
         self.additions = Additions(self, self.tasks, self._exchange)
         self.transactions = Transactions(self, self.tasks, self._exchange)
-        self.locks = Locks(self, self.tasks, self.watches, self._sessions, self._exchange)
+        self.locks = Locks(self, self.tasks, self.watches, self.sessions, self._exchange)
         self._local_replicas: list[LocalReplica] = []
         self._lanes: Lanes | None = None
         self._unmapped: list[Call] = []
@@ -326,15 +337,26 @@ class RouterCore:
         assert self._lanes is not None
         return self._lanes.writes[self._lanes.shard_map.shard_of(routing_key).shard]
 
+    def is_leader_confirmed(self, key: bytes, now_us: int) -> bool:
+        """Returns whether the router has a confirmed connection to the presumed leader for the user key ``key``."""
+        lanes = self._lanes
+        if lanes is None:
+            return False
+        link = self._links.of(lanes.writes[lanes.shard_map.locate(key)[0].shard].route.leader)
+        return link is not None and link.up and link.is_confirmed(now_us)
+
     def close_sessions(self, now_us: int) -> list[HostCall]:
         """Request each shard's leader to free this router's session, without retries. Call this before ``close``."""
         calls: list[HostCall] = []
         if self._lanes is None:
             return calls
-        for lane in [*self._lanes.writes.values(), *self._lanes.transactions.values()]:
+        for lane in self._lanes.write_lanes():
             link = self._links.of(lane.route.leader)
-            if link is not None and link.up and (make_request := lane.close_session()) is not None:
-                calls.append(self.call_host(link.endpoint, make_request, now_us + 1000 * self.limits.close_ms_max))
+            if link is not None and link.up:
+                for make_request in lane.close_sessions():
+                    call = self.call_host(link.endpoint, make_request, now_us + 1000 * self.limits.close_ms_max)
+                    call.needs_confirmed_link = False  # An event loop that is ending cannot wait for a reply.
+                    calls.append(call)
         return calls
 
     def cancel(self, call: Call) -> Certainty:
@@ -404,6 +426,8 @@ class RouterCore:
 
     def host_connected(self, endpoint: str, host: HostId, tier: int, now_us: int) -> None:
         """Handle a new connection, whose hello identified ``host`` at ``tier`` of the read tree (0 for a voter)."""
+        if not any(each.up and each.is_confirmed(now_us) for each in self._links.by_endpoint.values()):
+            self._replace_ids(now_us)  # No other connection shows that the router was not copied in the meantime.
         link = self._links.connected(endpoint, host, tier, now_us)
         self._maps.request_map(link, now_us)
         self._links_changed()
@@ -414,9 +438,13 @@ class RouterCore:
         error = Unavailable(f"{endpoint}: {reason}")
         pending, link.pending = list(link.pending.values()), {}
         self._exchange.unsend(endpoint)
+        was_up = link.up
+        link.broke_in_pause = was_up and not link.is_confirmed(now_us)
         self._links.disconnected(link, reason)
         for attempt in pending:
             attempt.lost(link, now_us, error)
+        if was_up and link.state is LinkState.DOWN:
+            self._replace_ids(now_us)
         self._links_changed()
 
     def received(self, endpoint: str, reply: ClientReply, now_us: int) -> None:
@@ -426,6 +454,11 @@ class RouterCore:
         report that with ``host_disconnected``.
         """
         link = self._links.at(endpoint)
+        if not link.is_confirmed(now_us):
+            link.check_pause(self._exchange.next_request_id, now_us)
+            if reply.request_id >= link.confirming_id:
+                link.confirming_id = 0
+            self._queue_lanes()
         link.last_received_us = now_us
         if link.window.used_bytes:
             self._exchange.release_window(link, reply.request_id, now_us)
@@ -451,9 +484,15 @@ class RouterCore:
         """Record that the driver has read no replies for a while, so that the pause is not mistaken for distance."""
         self._replicas.ranking.probes.driver_resumed(now_us)
 
+    def suspect_connections(self, now_us: int) -> None:
+        """Confirm each connection before its next write, because of a sign that the core's clock does not show."""
+        for link in self._links.by_endpoint.values():
+            link.confirming_id, link.paused_us = self._exchange.next_request_id, now_us
+
     def bytes_received(self, endpoint: str, now_us: int) -> None:
         """Record that part of a reply arrived, which shows that the host is alive while it sends a large reply."""
         link = self._links.at(endpoint)
+        link.check_pause(self._exchange.next_request_id, now_us)
         link.last_received_us = link.partial_reply_us = now_us
 
     def sending_delayed(self, endpoint: str, since_us: int, until_us: int) -> None:
@@ -505,6 +544,8 @@ class RouterCore:
             self._maps.refresh(now_us)
         if self._host_calls.waiting:
             self._host_calls.flush(now_us)
+        if self._exchange.uses_unconfirmed_link:
+            confirm_idle_links(self._links, self._exchange, now_us)
         if self._replicas.needed:
             groups = self._replicas.ranking.groups
             self._exchange.wake_at(self._links.release_unused(groups[0] if groups else [], now_us))
@@ -547,6 +588,13 @@ class RouterCore:
 
     # --- internals
 
+    def _replace_ids(self, now_us: int) -> None:
+        """Give new calls new ids, because this router may be one of several copies of a memory snapshot."""
+        self.sessions.reseed()
+        if self._lanes is not None:
+            for lane in self._lanes.write_lanes():
+                lane.retire_session(now_us)
+
     def _links_changed(self) -> None:
         self._replicas.ranking.is_outdated = True
         self._queue_lanes()
@@ -574,7 +622,7 @@ class RouterCore:
         self._exchange.frontier.follow_map(self.shard_map, joined, shard_map.is_reshaping, now_us)
         if self._lanes is None:
             self._links.adopt(shard_map)
-            self._lanes = Lanes(shard_map, self._links, self._replicas, self._sessions, self._exchange)
+            self._lanes = Lanes(shard_map, self._links, self._replicas, self.sessions, self._exchange)
             unmapped, self._unmapped = self._unmapped, []
             for call in unmapped:
                 if not call.done:

@@ -110,6 +110,7 @@ class Exchange:
         "shared_requests",
         "subscriptions",
         "unrouted",
+        "uses_unconfirmed_link",
         "wake_us",
         "writes_retried",
     )  # fmt: skip
@@ -147,8 +148,14 @@ class Exchange:
         """When to look for slow replies. This timer is frequent, so unlike ``wake_us`` it flushes no lanes."""
         self.map_is_stale = False
         """Whether the shard map must be refreshed, for example because a reply named a host that is not in it."""
+        self.uses_unconfirmed_link = False
+        """Whether a call has needed an unconfirmed link since the last flush."""
         self._next_request_id = 1
         self._window_waiters: dict[Lane, None] = {}
+
+    @property
+    def next_request_id(self) -> int:
+        return self._next_request_id
 
     def take_request_id(self) -> int:
         request_id = self._next_request_id
@@ -159,6 +166,10 @@ class Exchange:
         """Queue ``request`` for the driver. ``attempt`` is notified of its reply or its loss."""
         assert link.up, f"nothing can be sent to {link.endpoint}"
         attempt.sent_us = attempt.timeout_from_us = now_us
+        if not link.is_confirmed(now_us):
+            link.check_pause(request.request_id, now_us)
+            if not isinstance(request, MapRequest):
+                self.uses_unconfirmed_link = True
         if not link.pending:
             self.wake_at(now_us + self.limits.silence_ms_max * 1000)
         link.pending[request.request_id] = attempt

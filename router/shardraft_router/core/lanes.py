@@ -64,6 +64,9 @@ class Lanes:
         yield from self._snapshots.values()
         yield from self._demand_lanes.values()
 
+    def write_lanes(self) -> list[WriteLane]:
+        return [*self.writes.values(), *self.transactions.values()]
+
     def follow_map(self, shard_map: ShardMap) -> None:
         """Create lanes for new shards, close the lanes of removed shards, and reroute all calls that are not in
         flight.

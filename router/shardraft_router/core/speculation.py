@@ -58,7 +58,7 @@ class Speculation:
         self.sent_us = sent_us
         self.slow_us = SLOW_LEADER_US
         """After waiting this long, the core may turn to other hosts, so it must take the call over."""
-        self.first_request_id = core._exchange._next_request_id
+        self.first_request_id = core._exchange.next_request_id
         self.requests: list[tuple[str, ClientRequest]] = []
         """The (endpoint, request) pairs. Their request ids are consecutive from ``first_request_id``."""
 
@@ -103,7 +103,9 @@ def _leader_link(target: LeaderTarget, now_us: int) -> Link | None:
     if target._resume_us > now_us or route.failures or route.redirects or route.resume_us:
         return None
     link = route._links.of(route.leader)
-    return link if link is not None and link.up and link.is_kept and not link.pending else None
+    if link is None or not link.up or not link.is_kept or link.pending:
+        return None
+    return link if link.is_confirmed(now_us) else None
 
 
 def _lanes_of(core: RouterCore) -> Lanes:
@@ -222,7 +224,8 @@ class KeyRead(Speculation):
     def _replica_link(self, target: ReplicaTarget) -> Link | None:
         """Return the next replica in rotation. This advances the rotation, which only spreads the load."""
         self.slow_us = self.core.limits.hedge_ms_min * 1000
-        return target.idle_link(self.sent_us)
+        link = target.idle_link(self.sent_us)
+        return link if link is not None and link.is_confirmed(self.sent_us) else None
 
     def take_read_reply(self, reply: ReadReply, now_us: int) -> bool:
         read = self._read
@@ -328,7 +331,7 @@ class BatchWrite(Speculation):
         """The shards of a transaction across shards, except its coordinator; None for any other batch."""
 
     def _plan_batch(self, lane: WriteLane | None, calls: BatchCalls) -> bool:
-        if lane is None or lane.has_unsent or lane.unsettled or lane._blocked.waiting:
+        if lane is None or lane.has_unsent or lane.unsettled or lane._blocked.waiting or lane.retired.waiting:
             return False
         link, session, exchange = _leader_link(lane._target, self.sent_us), lane.session, self.core._exchange
         if link is None or session.outstanding:

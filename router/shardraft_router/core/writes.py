@@ -15,7 +15,7 @@ from shardraft.errors import (
     ShardraftError,
     WrongShard,
 )
-from shardraft.kv.commands import ANY_REVISION, KEEP, Batch, BatchResult, Outcome
+from shardraft.kv.commands import ANY_REVISION, KEEP, BatchResult, Outcome
 from shardraft.kv.counters import decode_total
 from shardraft.levels import GROUPS_LEVEL
 from shardraft.requests import ClientReply, ErrorReply, WriteReply, WriteRequest
@@ -48,6 +48,8 @@ from shardraft_router.core.exchange import (
     refusal,
 )
 from shardraft_router.core.pacing import Pace
+from shardraft_router.core.retired_sessions import RetiredSessions
+from shardraft_router.core.routing.confirmation import confirm
 from shardraft_router.core.routing.links import Link
 from shardraft_router.core.routing.route import LeaderTarget, ShardRoute
 from shardraft_router.core.transactions.blocked_calls import PROBES_MAX, BlockedCalls, is_key_held
@@ -79,6 +81,7 @@ class WriteLane:
         "pace",
         "pending",
         "queued",
+        "retired",
         "route",
         "session",
         "unsettled",
@@ -100,11 +103,12 @@ class WriteLane:
         self._blocked = BlockedCalls(exchange)
         self.session: Session = sessions.fresh()
         self.inherited: dict[Session, int] = {}
-        """The sessions of ancestor shards whose batches may have been rerouted to this shard after a split.
+        """Other sessions whose batches may still reach this shard: retired ones, and those of ancestors after a split.
 
         Each value is an exclusive upper bound on the sequence numbers of those batches. A lock's release waits for
-        them; see ``Locks.remove``.
+        them; see ``Locks.settle_writes``.
         """
+        self.retired = RetiredSessions(route, exchange, self.inherited)
         self.pending: list[PendingWrite] = []
         """Calls that are not yet part of a batch."""
         self.urgent: list[PendingWrite] = []
@@ -139,7 +143,7 @@ class WriteLane:
         The sessions are recorded because batches of ``ancestor`` may be rerouted to this lane.
         """
         self.route.follow_split(ancestor.route)
-        self.inherited = dict(ancestor.inherited)
+        self.inherited.update(ancestor.inherited)
         if ancestor.session.outstanding:
             self.inherited[ancestor.session] = ancestor.session.next_sequence
 
@@ -152,26 +156,43 @@ class WriteLane:
         self.inherited[batch.session] = max(self.inherited.get(batch.session, 0), batch.sequence + 1)
 
     def submit_in(self, session: Session, call: WriteCall) -> None:
-        """Send ``call`` as a new batch of ``session``, the session of an ancestor shard.
+        """Send ``call`` as a new batch of ``session``, which is in ``inherited``.
 
         The batch carries that session's ``answered_below``, which makes this shard refuse delayed duplicates of the
         session's earlier batches.
         """
+        if session.is_retired and not session.outstanding:
+            session.skip_shared_sequences()
         batch = freeze(session, [call], self)
         batch.has_moved = True
         self.accept(batch)
 
-    def close_session(self) -> RequestFactory | None:
-        """Return a factory for the request that frees the session at the shard, or None if freeing it is not safe.
+    def retire_session(self, now_us: int) -> None:
+        """Use a new session for the calls that were not sent yet."""
+        session = self.session
+        if session.may_reopen and not self.retired.may_leave_open(now_us):
+            # Connections that keep breaking under writes would fill the shard with sessions that cannot be closed. If
+            # the router was copied, it has already sent this batch in the shared session.
+            for batch in self.unsettled.values():
+                if batch.session is session and batch.lost_attempts and batch.is_live:
+                    return
+        self.retired.add(session)
+        self.session = self._sessions.fresh()
+
+    def close_sessions(self) -> list[RequestFactory]:
+        """Return factories for the requests that free the lane's sessions at the shard, where that is safe.
 
         Later writes open a new session.
         """
-        session, shard, epoch = self.session, self.route.shard.shard, self.route.epoch
-        if not session.may_close:
-            return None
-        self.session = self._sessions.fresh()
-        last = Batch(session.session, session.next_sequence, session.next_sequence, False, False, epoch, b"", (), ())
-        payload, timeout_ms = self._exchange.codec.encode_batch(last), self._exchange.limits.close_ms_max
+        closable = [session for session in [*self.retired.waiting, self.session] if session.may_close]
+        self.retired.waiting = [session for session in self.retired.waiting if not session.may_close]
+        if self.session.may_close:
+            self.session = self._sessions.fresh()
+        return [self._closing_request(session) for session in closable]
+
+    def _closing_request(self, session: Session) -> RequestFactory:
+        shard, epoch, timeout_ms = self.route.shard.shard, self.route.epoch, self._exchange.limits.close_ms_max
+        payload = self._exchange.codec.encode_batch(session.closing_batch(epoch))
         return lambda request_id: WriteRequest(request_id, shard, epoch, timeout_ms, payload)
 
     def accept(self, batch: FrozenBatch) -> None:
@@ -194,6 +215,9 @@ class WriteLane:
         link = self._target.link(now_us)
         if link is None:
             return
+        if not link.is_confirmed(now_us):
+            confirm(link, self._exchange, now_us)
+            return
         self._may_group = (link.feature_level or 0) >= GROUPS_LEVEL
         while self._may_send():
             batch = self._next_batch(link.window.is_full)
@@ -201,6 +225,8 @@ class WriteLane:
                 if link.window.is_full and self.has_unsent:
                     self._exchange.wait_for_window(self, link)
                 return
+            if self.retired.waiting:
+                self.retired.end_before(batch, link, now_us)
             self._send(batch, link, now_us)
 
     def _retry_blocked(self, now_us: int) -> None:
@@ -319,8 +345,10 @@ class WriteLane:
             self.pace.answered(now_us - batch.sent_us, now_us)
             self._attempt_ended(batch)
             self._target.reached(link)
-            if batch.session is self.session:
-                self.session.opened = True
+            if not batch.has_moved:
+                batch.session.opened = True
+            if batch.lost_attempts:
+                batch.session.unresolved_batches -= 1
             self._exchange.queue(self)
             self._take_result(batch, reply.result)
         elif isinstance(reply, ErrorReply):
@@ -331,7 +359,10 @@ class WriteLane:
 
     def batch_lost(self, batch: FrozenBatch, link: Link, now_us: int, reason: ShardraftError) -> None:
         self._attempt_ended(batch)
-        batch.session.has_lost_attempt = True
+        if batch.opens_session:
+            batch.session.may_reopen = True
+        if not batch.lost_attempts:
+            batch.session.unresolved_batches += 1
         batch.lost_attempts += 1
         batch.maybe_applied = True
         batch.cause = reason
@@ -484,7 +515,7 @@ class WriteLane:
         # Reroute the operations that were refused as belonging to another shard. This result is authoritative: they
         # were not applied, even if an earlier attempt got no reply.
         rest = FrozenBatch(batch.session, batch.sequence, moved, positions, self)
-        rest.regrouped, rest.cause = True, WrongShard(shard=self.route.shard.shard)
+        rest.cause = WrongShard(shard=self.route.shard.shard)
         rest.has_moved = batch.has_moved
         del self.unsettled[id(batch)]
         self._exchange.unrouted.append(rest)

@@ -7,6 +7,7 @@ These tasks belong to the driver, so cancelling a caller does not affect them.
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from inspect import CORO_CREATED, getcoroutinestate
@@ -15,11 +16,12 @@ from typing import Any, Final
 import anyio
 import anyio.lowlevel
 import anyio.to_thread
-from anyio.abc import ByteStream, SocketStream, TaskGroup
+from anyio.abc import ByteStream, SocketAttribute, SocketStream, TaskGroup
 
 from shardraft.config import CLIENT_FRAME_BYTES_MAX
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.platform.names import SLOW_LOOKUP_SECONDS
+from shardraft.platform.polling import is_any_broken
 from shardraft.types import NEVER_US
 from shardraft.wire.client import decode_reply
 from shardraft.wire.framing import FrameDecoder
@@ -37,6 +39,8 @@ from shardraft_router.runtime.waiting import Awaited, Child, Signal, ignore_aban
 _PASSES_TO_READ: Final = 3
 """The number of event loop passes after which every connection's task has read the data that had arrived."""
 _TIMER_PRECISION_US: Final = 2_000
+_SOCKET_CHECK_US: Final = 5_000
+"""The shortest interval at which flushes check for broken sockets that no reader task has reported yet."""
 
 
 class AsyncDriver(Driver):
@@ -56,6 +60,9 @@ class AsyncDriver(Driver):
         """The coroutines of spawned tasks that may not have started. Those that never start are closed at shutdown."""
         self._scope = anyio.CancelScope()
         self._finished = anyio.Event()
+        self.sockets: set[socket.socket] = set()
+        """The sockets of the established connections."""
+        self._socket_check_us = 0
 
     def open(self) -> None:
         """Start the tasks; connections are made in the background."""
@@ -173,6 +180,14 @@ class AsyncDriver(Driver):
         connection = AsyncConnection(endpoint, self)
         self.spawn(connection.run)
         return connection
+
+    def _pump(self, now: int) -> None:
+        if now >= self._socket_check_us:
+            # In a restored process, the first call can run before the event loop has polled any socket.
+            self._socket_check_us = now + _SOCKET_CHECK_US
+            if is_any_broken([each.fileno() for each in self.sockets]):
+                self.core.suspect_connections(now)
+        Driver._pump(self, now)
 
     def _tick_sooner(self) -> None:
         self._time_changed.set()
@@ -410,6 +425,8 @@ class AsyncConnection:
     async def _serve(self, stream: ByteStream, host: int, tier: int) -> None:
         channel = self._owner.channel(stream)
         self._queue = SendQueue()
+        raw_socket = stream.extra(SocketAttribute.raw_socket)
+        self._owner.sockets.add(raw_socket)
         try:
             async with anyio.create_task_group() as tasks:
                 if self._lifetime.cancel_called:
@@ -430,6 +447,7 @@ class AsyncConnection:
                 self._end(outbox)
                 tasks.cancel_scope.cancel()
         finally:
+            self._owner.sockets.discard(raw_socket)
             self._session = None
             await anyio.aclose_forcefully(stream)
 

@@ -7,6 +7,7 @@ the task.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -23,6 +24,9 @@ from shardraft_router.runtime.waiting import Waiting
 
 _NOW_US: Final = clock.now_us
 """A local alias: every call reads the clock, and compiled code looks up its own names faster than imported names."""
+_WALL_CLOCK: Final = time.time
+CLOCK_JUMP_SECONDS: Final = 1.0
+"""If the wall clock moves this far relative to ``now_us``, the process may have been paused."""
 
 
 def now_us() -> int:
@@ -90,6 +94,8 @@ class Dispatcher:
         """Raises ``LeaseLost`` if the caller is in the body of a lost lock. None until a lock's body is entered."""
         self.held: list[Call] = []
         """Completed calls whose callers are woken only after the next flush; see ``wake_done``."""
+        self.wall_clock: Callable[[], float] = _WALL_CLOCK
+        self._wall_offset_seconds = self.wall_clock() - now_us() / 1e6
         self._halves_min: int = core.limits.paced_operations_min
         self._timeout_us = self.check_timeout(timeout_seconds)
         self._forks = _PROCESS.forks
@@ -98,6 +104,18 @@ class Dispatcher:
         self._wait = waiting.wait
         self._wake = waiting.wake
         self._abandon: Callable[[Call], None] = self.abandon
+
+    # --- pauses
+
+    def has_clock_jumped(self, now: int) -> bool:
+        """Returns whether only the wall clock shows a pause, as in a virtual machine that was saved and restored."""
+        return abs(self.wall_clock() - now / 1e6 - self._wall_offset_seconds) >= CLOCK_JUMP_SECONDS
+
+    def check_clocks(self, now: int) -> None:
+        """Make the core confirm its connections if the wall clock has jumped."""
+        if self.has_clock_jumped(now):
+            self._wall_offset_seconds = self.wall_clock() - now_us() / 1e6
+            self.core.suspect_connections(now)
 
     # --- starting a call
 

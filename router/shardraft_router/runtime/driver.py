@@ -145,6 +145,7 @@ class Driver(ABC):
             limits=settings.limits,
             codec=CapnpBatchCodec(),
             endpoints=self.destinations.seeds,
+            entropy=os.urandom,
         )
         self.dispatcher = Dispatcher(
             self.core,
@@ -395,6 +396,7 @@ class Driver(ABC):
 
     def _pump(self, now: int) -> None:
         if self.dispatcher.fault is None:  # A task that was already scheduled must not send from a broken core.
+            self.dispatcher.check_clocks(now)
             self.core.flush(now)
             self._carry_out(self.core.take(), now)
 
@@ -512,6 +514,7 @@ class Driver(ABC):
             self.log(logging.INFO, "reconnected to %s after %.1f s", connection.endpoint, (now - since_us) / 1e6)
         self._is_up[connection.endpoint] = True
         self.destinations.connected(connection.endpoint)
+        self.dispatcher.check_clocks(now)
         self.core.host_connected(connection.endpoint, host, tier, now)
         self._pump(now)
 

@@ -231,7 +231,7 @@ class Locks:
 
     def fresh_key(self, lock: bytes) -> bytes:
         """Return a new, globally unique key for a claim on ``lock``."""
-        return self._prefix(lock) + self._sessions.fresh().session.hex().encode()
+        return self._prefix(lock) + self._sessions.entropy(CLAIM_ID_BYTES // 2).hex().encode()
 
     def write(self, kind: int, key: bytes, value: bytes, condition: int, deadline_us: int) -> WriteCall:
         """Write a claim's key ahead of all queued writes, because a renewal behind a bulk load would arrive too
@@ -249,26 +249,35 @@ class Locks:
         until all earlier batches are answered or abandoned. The delete's batch then reports that no lower sequence
         number will be retried (``answered_below``), and the shard refuses delayed duplicates of those batches.
         """
-        deadline_us, routing = self.tasks.now_us + timeout_us, self._shard_map.routing_key(key)
+        deadline_us = self.tasks.now_us + timeout_us
+        if (yield from self.settle_writes(key, deadline_us)):  # Otherwise the key expires by its TTL.
+            yield self.write(DELETE, key, b"", ANY_REVISION, deadline_us)
+
+    def settle_writes(self, key: bytes, deadline_us: int) -> Generator[Call, None, bool]:
+        """Wait until no earlier write to the shard of ``key`` can be applied after the next; False on failure."""
+        routing = self._shard_map.routing_key(key)
         session = self.core.write_lane(routing).session
         if not (yield from self._await_settled(session, session.next_sequence, deadline_us)):
-            return  # Give up; the key expires by its TTL.
-        # Batches that were rerouted here by a split still use the sessions of ancestor shards. Wait for those batches
+            return False
+        if session.unresolved_batches and not session.is_retired:
+            # The next write may use a new session, and then does not advance ``answered_below`` in this one.
+            self.core.write_lane(routing).inherited.setdefault(session, session.answered_below)
+        # Batches from before a reconnection or a split still use their original sessions. Wait for those batches
         # too, and make the shard refuse their delayed duplicates by advancing ``answered_below`` in each such session.
         while (lane := self.core.write_lane(routing)).inherited:
             session, sent_below = next(iter(lane.inherited.items()))
             if not (yield from self._await_settled(session, sent_below, deadline_us)):
-                return
-            if session.has_lost_attempt:
+                return False
+            if session.unresolved_batches and session in lane.inherited:
                 barrier = WriteCall(KEEP, routing, b"", ANY_REVISION, deadline_us)
                 self.exchange.expiry_us = min(self.exchange.expiry_us, deadline_us)
                 lane.submit_in(session, barrier)
                 yield barrier
                 if barrier.error is not None:
-                    return
+                    return False
             if lane.inherited.get(session) == sent_below:  # If it differs, another batch was rerouted here meanwhile.
                 del lane.inherited[session]
-        yield self.write(DELETE, key, b"", ANY_REVISION, deadline_us)
+        return True
 
     def _await_settled(self, session: Session, below: int, deadline_us: int) -> Generator[Call, None, bool]:
         """Wait until all batches of ``session`` before sequence number ``below`` are settled.

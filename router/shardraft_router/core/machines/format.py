@@ -15,6 +15,7 @@ FORMAT: Final = 1
 NAME_BYTES_MAX: Final = 200
 """The longest name of a machine. Each key contains the name twice, and must fit in the key size limit."""
 ENTRY_HEADER_BYTES_MAX: Final = 128
+WRITER_ID_BYTES: Final = 12
 CHECKED: Final = "+"
 """Ends the id of a writer that checks each call against the signature of its command.
 

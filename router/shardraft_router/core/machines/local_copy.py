@@ -18,7 +18,7 @@ from shardraft_router.core.exchange import FINAL_ERRORS
 from shardraft_router.core.freshness import Demand, Freshness
 from shardraft_router.core.machines.definition import Definition
 from shardraft_router.core.machines.errors import Diverged, Outdated
-from shardraft_router.core.machines.format import MachineKeys, Manifest, has_no_commands
+from shardraft_router.core.machines.format import CHECKED, WRITER_ID_BYTES, MachineKeys, Manifest, has_no_commands
 from shardraft_router.core.machines.state import MachineState
 from shardraft_router.core.machines.storage import MachineStorage, finished
 from shardraft_router.core.tasks import Steps
@@ -44,6 +44,8 @@ class LocalCopy:
         self.keys = keys
         self.writer = writer
         """A random id for this copy's log entries, which no other local copy uses."""
+        self.writer_generation = core.sessions.generation
+        """The ``SessionSource.generation`` in which ``writer`` was chosen."""
         self.storage = MachineStorage(core, keys, timeout_us)
         self.error: ShardraftError | None = None
         """The error that stopped this copy. While it is set, ``state`` must not be used."""
@@ -73,6 +75,12 @@ class LocalCopy:
     def close(self) -> None:
         self.is_closed = True
         self.stop(Unavailable("it was closed while the call was in flight"))
+
+    def replace_writer(self) -> None:
+        """Choose a new writer id. No entry may be in flight."""
+        sessions, mark = self.core.sessions, CHECKED if self.writer.endswith(CHECKED) else ""
+        self.writer, self.writer_generation = sessions.entropy(WRITER_ID_BYTES).hex() + mark, sessions.generation
+        self.state.writer, self.state.captured = self.writer, None
 
     def stop(self, error: ShardraftError) -> None:
         self.error = error
@@ -231,6 +239,7 @@ class LocalCopy:
         for key, value, revision, _ in stored.entries:
             yield from self._apply(state, key, value, revision)
         self.state, self.error, self._is_loading, self.is_repairing = state, None, False, is_repairing
+        state.writer = self.writer  # The id may have been replaced during the load.
         self.loads += 1
         self.notify()
 

@@ -70,7 +70,7 @@ class MachineState:
         self.hashes_from = 0
         """Other writers' checkpoints before this revision are not hashed, because later ones supersede them."""
         self._definition = definition
-        self._writer = writer
+        self.writer = writer
         self._calls: OrderedDict[str, Outcome] = OrderedDict()
         self._hashes: dict[str, int] = {}
         self._confirmed = -1
@@ -133,7 +133,7 @@ class MachineState:
                 if call_id is not None:
                     _remember(self._calls, call_id, outcome, CALL_IDS_MAX)
             outcomes.append(outcome)
-        if entry.writer == self._writer:
+        if entry.writer == self.writer:
             self.exceptions = exceptions
         # Only the class name of an exception enters the checksum, because messages differ between Python versions.
         self.checksum = crc32(to_json([outcome[0] for outcome in outcomes]).encode(), self.checksum)
@@ -158,7 +158,7 @@ class MachineState:
     # --- snapshots
 
     def _take_checkpoint(self, writer: str) -> None:
-        is_local = writer == self._writer
+        is_local = writer == self.writer
         self.checkpoint, self._hashes, self.is_checkpoint_checked = self.position, {}, writer.endswith(CHECKED)
         self.bytes_before_checkpoint += self.bytes_since_checkpoint
         self.bytes_since_checkpoint = self.entries_since_checkpoint = 0

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from shardraft.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, ShardraftError, TooLarge
+from shardraft.requests import Consistency
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Call
 from shardraft_router.core.exchange import FINAL_ERRORS
@@ -67,6 +68,8 @@ class LogWriter:
         self._queue: deque[PendingCommand] = deque()
         self._in_flight: list[PendingCommand] = []
         self._number = 0
+        self._has_unresolved_entry = False
+        """Whether the last entry has an unknown outcome, and so may still be appended."""
         self._is_confirming = False
         """Whether the results of the entry in flight must wait for ``_confirm``."""
         self._confirmed: dict[tuple[str, int], int] = {}
@@ -138,6 +141,8 @@ class LogWriter:
             while not self._queue and not self._snapshot_requests:
                 self._idle = Call(NEVER_US)
                 yield self._idle
+            if not self._is_id_current() and not (yield from self._update_id()):
+                continue
             if self._snapshot_requests:
                 yield from self._serve_snapshot_requests()
                 continue
@@ -152,6 +157,36 @@ class LogWriter:
                 self._fail(commands, self._refusal[1])
             elif commands:
                 yield from self._send(commands)
+
+    def _is_id_current(self) -> bool:
+        local, core = self._local, self._local.core
+        is_same = local.writer_generation == core.sessions.generation
+        return is_same and core.is_leader_confirmed(local.keys.head, self._tasks.now_us)
+
+    def _update_id(self) -> Generator[Call, None, bool]:
+        """Replace the writer id if the router may have been copied. Returns whether the next entry may be written.
+
+        An entry contains the id, so the connection must be confirmed before the entry is encoded.
+        """
+        local, core = self._local, self._local.core
+        waiting = [*self._queue, *self._snapshot_requests]
+        deadline_us = max(pending.call.deadline_us for pending in waiting)
+        try:
+            if not core.is_leader_confirmed(local.keys.head, self._tasks.now_us):
+                yield from finished(core.read(local.keys.head, Consistency.LINEARIZABLE, deadline_us))
+            if local.writer_generation != core.sessions.generation:
+                # Entry numbers keep a delayed entry from being applied after its successor only under one writer id.
+                if self._has_unresolved_entry and not (
+                    yield from core.locks.settle_writes(local.keys.head, deadline_us)
+                ):
+                    raise DeadlineExceeded("the command timed out behind an earlier one, and was not applied")
+                local.replace_writer()
+        except ShardraftError as error:
+            self._fail(waiting, error)
+            self._queue = deque(pending for pending in self._queue if not pending.call.done)
+            self._snapshot_requests = [pending for pending in self._snapshot_requests if not pending.call.done]
+            return False
+        return True
 
     def _take_commands(self) -> list[PendingCommand]:
         commands, bytes_left = [], self._bytes_max()
@@ -222,7 +257,9 @@ class LogWriter:
         if write.error is not None:
             for pending in commands:
                 pending.call.sent = write.error.applied != "no"
+            self._has_unresolved_entry |= write.error.applied != "no"
             raise write.error
+        self._has_unresolved_entry = False
         local.appended(local.keys.log + name, value, write.revisions[0])
         yield from local.wait_until(lambda: local.state.position >= write.revisions[0], deadline_us)
         return write.revisions[0]

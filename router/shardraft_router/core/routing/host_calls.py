@@ -14,6 +14,7 @@ from shardraft.requests.table import kind_of
 from shardraft.types import NEVER_US
 from shardraft_router.core.calls import Certainty, HostCall
 from shardraft_router.core.exchange import Exchange, deadline_exceeded, refusal
+from shardraft_router.core.routing.confirmation import confirm
 from shardraft_router.core.routing.links import Link, Links, LinkState
 from shardraft_router.core.routing.maps import MapSource
 
@@ -89,7 +90,10 @@ class HostCalls:
             link = self._links.at(call.endpoint)
             if call.done:
                 continue
-            if link.up:
+            if link.up and call.needs_confirmed_link and not link.is_confirmed(now_us):
+                confirm(link, self._exchange, now_us)
+                self.waiting.append(call)
+            elif link.up:
                 if not link.tier and self._links.of(link.host) is link:
                     self._links.use(link, now_us)  # A procedure makes several calls to the same voters.
                 call.sent = True
@@ -97,7 +101,7 @@ class HostCalls:
                 request = call.make_request(self._exchange.take_request_id())
                 attempt = HostAttempt(call, kind_of(request), self._exchange, self._maps)
                 self._exchange.send(link, attempt, request, now_us)
-            elif link.state is LinkState.DOWN:
+            elif link.state is LinkState.DOWN and not link.broke_in_pause:
                 self._fail(call, Unavailable(f"{link.endpoint}: {link.reason}"))
             else:
                 self.waiting.append(call)

@@ -22,6 +22,8 @@ SLOW_LEADER_US: Final = 250_000
 """If a leader takes this long to connect or to answer, the router connects to all voters, to be ready for failover."""
 UNUSED_US_MAX: Final = 5_000_000
 """A connection that was opened for reads at a replica is closed once it has been unused for this long."""
+PAUSE_US: Final = 5_000_000
+"""A connection on which nothing has arrived for this long must be confirmed before it carries a write."""
 
 
 class Attempt(Protocol):
@@ -71,6 +73,17 @@ class Link:
         self.window = SendWindow()
         self.last_received_us = 0
         """When anything was last received from the host."""
+        self.confirming_id = 0
+        """After a pause, the lowest request id whose reply confirms the connection; 0 once it is confirmed.
+
+        Replies to earlier requests prove nothing, because they may have waited in the socket during the pause.
+        """
+        self.paused_us = 0
+        """When the last pause was noticed."""
+        self.broke_in_pause = False
+        """Whether the last failure was that of an unconfirmed connection, which says nothing about the host."""
+        self.is_confirming = False
+        """Whether a ``ConfirmationAttempt`` is in flight."""
         self.answered_us = 0
         """The latest ``timeout_from_us`` of any answered request, excluding long polls.
 
@@ -115,6 +128,15 @@ class Link:
     @property
     def up(self) -> bool:
         return self.state is LinkState.UP
+
+    def is_confirmed(self, now_us: int) -> bool:
+        """Returns whether the connection, which must be up, is known to have survived all pauses."""
+        return self.confirming_id == 0 and now_us < self.last_received_us + PAUSE_US
+
+    def check_pause(self, next_request_id: int, now_us: int) -> None:
+        """Notice a pause that ends now. Call this before sending, and before updating ``last_received_us``."""
+        if now_us >= self.last_received_us + PAUSE_US and now_us >= self.paused_us + PAUSE_US:
+            self.confirming_id, self.paused_us = next_request_id, now_us
 
 
 class Links:
@@ -258,6 +280,7 @@ class Links:
             link.distance, link.latency = RecentMinimum(QUEUEING_US_MAX), RecentMinimum(0)
         link.host, link.tier = host, tier
         link.state, link.reason, link.last_received_us = LinkState.UP, "", now_us
+        link.confirming_id = 0
         best = self.of(host)
         # Keep a working link to this host: a seed endpoint and the advertised endpoint may both reach it. Never route
         # by a URL, which serves only for discovery, because the next connection to it may reach another host.

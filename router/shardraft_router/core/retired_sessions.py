@@ -1,0 +1,98 @@
+"""Ends the sessions that a lane has replaced (docs/protocol/writes.md, "Copied routers").
+
+The request that ends a session precedes the lane's next batch on the same connection. So a reconnection causes no
+request in an idle lane, and the shard frees the old session before it opens the new one.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardraft.errors import SessionExpired, ShardraftError
+from shardraft.kv.commands import KEEP, Batch
+from shardraft.requests import ClientReply, ErrorReply, WriteRequest
+from shardraft.requests.error_texts import Reason, has_reason
+from shardraft_router.core.batches import FrozenBatch, Session
+from shardraft_router.core.exchange import FINAL_ERRORS, Exchange
+from shardraft_router.core.routing.links import Link
+from shardraft_router.core.routing.route import ShardRoute
+
+UNCLOSED_SESSIONS_MAX: Final = 2
+"""After leaving this many sessions open within ``UNCLOSED_PERIOD_US``, a lane avoids leaving further ones."""
+UNCLOSED_PERIOD_US: Final = 300_000_000
+"""The default ``session_idle_ms_min``, after which a full shard evicts an unused session."""
+
+
+class RetiredSessions:
+    """The sessions of one lane that take no new calls. Their unsettled batches are still retried in them."""
+
+    def __init__(self, route: ShardRoute, exchange: Exchange, inherited: dict[Session, int]) -> None:
+        self._route = route
+        self._exchange = exchange
+        self._inherited = inherited
+        self.waiting: list[Session] = []
+        """The sessions that have not ended, except those whose last request is in flight."""
+        self._unclosed_us: list[int] = []
+        """When the lane last left sessions open, oldest first."""
+
+    def add(self, session: Session) -> None:
+        session.is_retired = True
+        if session.outstanding or session.unresolved_batches:
+            self._inherited[session] = session.next_sequence
+        if session.opened or session.outstanding or session.unresolved_batches:
+            self.waiting.append(session)
+
+    def may_leave_open(self, now_us: int) -> bool:
+        return len(self._unclosed_us) < UNCLOSED_SESSIONS_MAX or now_us >= self._unclosed_us[0] + UNCLOSED_PERIOD_US
+
+    def end_before(self, batch: FrozenBatch, link: Link, now_us: int) -> None:
+        """End the sessions whose batches are all settled. The lane sends ``batch`` next."""
+        for session in [each for each in self.waiting if not each.outstanding]:
+            self.waiting.remove(session)
+            if session.may_reopen:
+                self._unclosed_us = [*self._unclosed_us, now_us][-UNCLOSED_SESSIONS_MAX:]
+            if session.may_close:
+                self._send(session, session.closing_batch(self._route.epoch), link, now_us)
+            elif session.unresolved_batches:
+                self._send(session, self._barrier(session, batch), link, now_us)
+            else:
+                self.ended(session)
+
+    def ended(self, session: Session) -> None:
+        """Record that the shard will apply no further batch of ``session``."""
+        self._inherited.pop(session, None)
+
+    def _barrier(self, session: Session, following: FrozenBatch) -> Batch:
+        """Return a batch that changes no key, and makes the shard refuse the delayed batches of ``session``."""
+        # The keys of ``following`` are ones that the client's certificate permits. Range checks come first in a batch.
+        keys, owned = following.keys(), self._route.shard.key_range
+        key = ([each for each in keys if owned.holds(each)] or keys)[-1]
+        session.skip_shared_sequences()
+        sequence = session.next_sequence
+        return Batch(session.session, sequence, sequence, True, False, self._route.epoch, bytes([KEEP]), [key], [b""])
+
+    def _send(self, session: Session, last: Batch, link: Link, now_us: int) -> None:
+        exchange, route = self._exchange, self._route
+        timeout_ms, payload = exchange.limits.unanswered_ms_max, exchange.codec.encode_batch(last)
+        request = WriteRequest(exchange.take_request_id(), route.shard.shard, route.epoch, timeout_ms, payload)
+        exchange.send(link, EndAttempt(self, session), request, now_us)
+
+
+class EndAttempt:
+    """The last request of a retired session. If it fails, it is repeated before the lane's next batch."""
+
+    def __init__(self, retired: RetiredSessions, session: Session) -> None:
+        self.sent_us = self.timeout_from_us = 0
+        self._retired = retired
+        self._session = session
+
+    def answered(self, link: Link, reply: ClientReply, now_us: int) -> None:
+        if not isinstance(reply, ErrorReply) or isinstance(reply.error, SessionExpired):
+            self._retired.ended(self._session)
+        elif not isinstance(reply.error, FINAL_ERRORS) and not has_reason(reply.error, Reason.LEVEL_NOT_IN_USE):
+            self._retired.waiting.append(self._session)
+        elif not self._session.unresolved_batches:
+            self._retired.ended(self._session)
+
+    def lost(self, link: Link, now_us: int, reason: ShardraftError) -> None:
+        self._retired.waiting.append(self._session)
