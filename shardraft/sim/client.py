@@ -124,6 +124,8 @@ class SimClient:
     ) -> None:
         self.node = node
         self.core = core
+        self.cores = [core]
+        """``core``, followed by cores that get the same inputs, and whose requests are not sent."""
         self.clock = clock
         self._agenda = agenda
         self._random = random
@@ -149,6 +151,27 @@ class SimClient:
         self.hosts_dropped = 0
         """How many times the core has dropped its connection to a host."""
 
+    def drive(self, cores: list[RouterCore]) -> None:
+        """Replace ``cores``. They must all be in the same state."""
+        self.core, self.cores = cores[0], cores
+
+    def connections(self) -> dict[str, bool]:
+        """Return whether each wanted endpoint is connected."""
+        return {endpoint: stream is not None for endpoint, stream in self._streams.items()}
+
+    def inherit_connections(self, connections: dict[str, bool], are_reset: bool) -> None:
+        """Begin with another client's ``connections``. They reach no host, and look alive unless they are reset."""
+        for endpoint, is_connected in connections.items():
+            self._streams[endpoint] = None
+            if is_connected and not are_reset:
+                ours = StreamEnd(self.node, lambda _: None, partial(self._closed, endpoint))
+                theirs = StreamEnd(self._directory.process_at(endpoint).node, lambda _: None, lambda: None)
+                self._streams[endpoint] = self._network.open_stream(ours, theirs)
+                continue
+            if is_connected:
+                self.core.host_disconnected(endpoint, self.clock.now_us(), "connection reset")
+            self._connect(endpoint)
+
     def kill(self) -> None:
         """End like a killed process: what it has sent still arrives, and nothing is cleaned up."""
         self._is_dead = True
@@ -163,6 +186,10 @@ class SimClient:
         now_us = self.clock.now_us()
         core.flush(now_us)
         output = core.take()
+        for other in self.cores[1:]:
+            other.flush(now_us)
+            if other.take().requests != output.requests:
+                raise SimulationFailure("two routers with the same inputs sent different requests")
         for endpoint in output.drops:
             self._drop(endpoint)
         for endpoint, request in output.requests:
@@ -188,7 +215,8 @@ class SimClient:
         if wake_us != self._wake_us:
             return
         self._wake_us = None
-        self.core.tick(self.clock.now_us())
+        for core in self.cores:
+            core.tick(self.clock.now_us())
         self.pump()
 
     # Connections.
@@ -199,7 +227,8 @@ class SimClient:
             stream = self._streams.pop(endpoint)
             if stream is not None:
                 stream.close(0)
-                self.core.host_disconnected(endpoint, self.clock.now_us(), "not wanted any more")
+                for core in self.cores:
+                    core.host_disconnected(endpoint, self.clock.now_us(), "not wanted any more")
         for endpoint in kept:
             if endpoint not in self._streams:
                 self._streams[endpoint] = None
@@ -219,7 +248,8 @@ class SimClient:
         now_us = self.clock.now_us()
         is_listening = process.is_up and endpoint not in self._directory.vacated
         if not is_listening or not self._network.reaches_both_ways(self.node, process.node):
-            self.core.host_disconnected(endpoint, now_us, "connection refused")
+            for core in self.cores:
+                core.host_disconnected(endpoint, now_us, "connection refused")
             self._agenda.after(self._random.randrange(*_RETRY_US), self._try_again, endpoint)
             self.pump()
             return
@@ -230,7 +260,8 @@ class SimClient:
         process.opened(number, stream, 1)
         assert process.host is not None
         self._on_input(self.node, process.node)
-        self.core.host_connected(endpoint, process.node, process.host.tier, now_us)
+        for core in self.cores:
+            core.host_connected(endpoint, process.node, process.host.tier, now_us)
         self.pump()
 
     def _try_again(self, endpoint: str) -> None:
@@ -260,7 +291,8 @@ class SimClient:
                 continue
             if endpoint not in reported:
                 reported[endpoint] = None
-                self.core.sending_delayed(endpoint, sent_us, self.clock.now_us())
+                for core in self.cores:
+                    core.sending_delayed(endpoint, sent_us, self.clock.now_us())
             self._late.append((endpoint, stream, sent_us, left_us))
         if self._late:
             self._schedule_queue_poll()
@@ -269,7 +301,8 @@ class SimClient:
         return self._network.reaches(self.node, self._directory.process_at(endpoint).node)
 
     def _part_received(self, endpoint: str) -> None:
-        self.core.bytes_received(endpoint, self.clock.now_us())
+        for core in self.cores:
+            core.bytes_received(endpoint, self.clock.now_us())
 
     def _received(self, endpoint: str, replies: Any) -> None:
         if self._agenda.now_us < self.receives_from_us:
@@ -278,14 +311,16 @@ class SimClient:
         now_us = self.clock.now_us()
         for reply in replies:
             self._on_input(self.node, reply)
-            self.core.received(endpoint, reply, now_us)
+            for core in self.cores:
+                core.received(endpoint, reply, now_us)
         self.pump()
 
     def _closed(self, endpoint: str) -> None:
         if self._streams.get(endpoint) is None:
             return
         self._streams[endpoint] = None
-        self.core.host_disconnected(endpoint, self.clock.now_us())
+        for core in self.cores:
+            core.host_disconnected(endpoint, self.clock.now_us())
         self._agenda.after(self._random.randrange(*_RETRY_US), self._try_again, endpoint)
         self.pump()
 

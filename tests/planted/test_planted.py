@@ -230,6 +230,8 @@ KNOWN = {
         "backup-ignores-open-transactions",
     ),
     "clients": (
+        "copied-routers-share-ids",
+        "write-on-an-unconfirmed-connection",
         "granted-place-not-kept",
         "slow-link-taken-for-silent",
         "refusal-fails-neighbours",

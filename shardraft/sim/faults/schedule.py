@@ -12,6 +12,7 @@ from random import Random
 from typing import Final, TypeAlias
 
 from shardraft.errors import InvalidArgument
+from shardraft.sim.faults.copied_routers import CopiedRouter
 from shardraft.sim.faults.crash_points import SNAPSHOT_POINTS, CrashPoint, Point
 from shardraft.sim.faults.disks import DOWN_US, DiskFaults
 from shardraft.sim.faults.hosts import HostFaults
@@ -136,7 +137,12 @@ class Faults:
 
         Adding a kind to those that the seed chooses from would change the run of every seed.
         """
-        everywhere = [*DiskFaults(self).named_only, *LinkFaults(self).kinds, *ParentFaults(self).kinds]
+        everywhere = [
+            *DiskFaults(self).named_only,
+            *LinkFaults(self).kinds,
+            *ParentFaults(self).kinds,
+            self._copy_router,
+        ]
         if not self._world.options.spares:
             return everywhere
         return [*everywhere, *MemberFaults(self, self.leaders).named_only, *self.moves.kinds]
@@ -225,6 +231,9 @@ class Faults:
         pause_us = self.random.randrange(5_000, 2_000_000)
         self._world.record(f"pause {process.node} for {pause_us // 1000} ms")
         process.pause(pause_us)
+
+    def _copy_router(self) -> None:
+        CopiedRouter(self._world, Random(self.random.getrandbits(64))).start()
 
     # The network.
 
