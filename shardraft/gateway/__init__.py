@@ -13,6 +13,8 @@ Start with ``routes``, then read ``app``.
 - ``unsupported``: rejection of headers and bodies that a route would ignore.
 - ``limits``: the limits, and the usage that counts against them.
 - ``keys``, ``batches``, ``locks``, ``watches``, ``monitoring``: the route handlers.
+- ``events``: server-sent events, and their cache.
+- ``json_fields``: keys and values as JSON text.
 - ``ranges``: byte ranges of a value.
 - ``metrics``: the Prometheus metrics.
 - ``openapi``: the OpenAPI document.

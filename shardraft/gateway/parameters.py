@@ -31,6 +31,9 @@ class Syntax:
     pattern: bytes
     convert: Callable[[bytes], Any]
     schema: Mapping[str, Any]
+    regex: re.Pattern[bytes] = attrs.field(
+        init=False, default=attrs.Factory(lambda self: re.compile(self.pattern, re.DOTALL), takes_self=True)
+    )
 
 
 @attrs.frozen(slots=True)
@@ -43,7 +46,7 @@ class Parameter:
 
     def read(self, text: bytes) -> Any:
         syntax = self.syntax
-        if re.fullmatch(syntax.pattern, text, re.DOTALL):
+        if syntax.regex.fullmatch(text):
             value = syntax.convert(text)
             if "minimum" not in syntax.schema or syntax.schema["minimum"] <= value <= syntax.schema["maximum"]:
                 return value

@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 import subprocess
+from contextlib import ExitStack
 from http.client import HTTPResponse
 from typing import Any
 
@@ -65,6 +66,21 @@ def test_a_reader_that_lags_misses_nothing(cluster: BlockingCluster) -> None:
         assert stream.readline().startswith(b"id: "), "a quiet watch says where it stands"
         revisions = [call("PUT", "/v1/kv/lag/k", b"x" * size).json["revision"] for size in [200_000, 1] * 8]
         assert [next_event(stream)["revision"] for _ in revisions] == revisions
+
+
+def test_a_burst_reaches_every_watcher_while_others_disconnect(call: Caller, caplog: pytest.LogCaptureFixture) -> None:
+    puts = [{"op": "put", "key": f"{{burst}}{n}", "value": "é" * size} for n, size in enumerate([1, 900, 4000] * 20)]
+    with ExitStack() as stack:
+        streams = [stack.enter_context(call.open("GET", "/v1/watch?prefix=%7Bburst")) for _ in range(3)]
+        leavers = [stack.enter_context(call.connect(head("GET", "/v1/watch?prefix=%7Bburst"))) for _ in range(3)]
+        assert all(leaver.recv(1) for leaver in leavers)
+        call("POST", "/v1/batch", json.dumps({"operations": puts}), content_type="application/json")
+        for stream, leaver in zip(streams, leavers, strict=True):
+            leaver.close()  # It has unread data, so this resets the connection.
+            assert next_event(stream)["event"] == "ready"
+            events = [next_event(stream) for _ in puts]
+            assert [{"op": each["event"], "key": each["key"], "value": each["value"]} for each in events] == puts
+    assert "Exception" not in caplog.text
 
 
 def test_streams_are_limited_and_end_with_their_caller_or_the_gateway(cluster: BlockingCluster) -> None:

@@ -206,15 +206,21 @@ class Cohort:
         self.polls: dict[str, int] = {}
         """For each endpoint that has received this cohort's key ranges, the request id of the last poll sent there."""
         self._members: dict[KeyRange, dict[Watcher, None]] = {}
+        floors: dict[WatchPosition, WatchPosition] = {}
         for watcher in watchers:
             watcher.cohort = self
+            watcher.floor = floors.setdefault(watcher.floor, watcher.floor)  # ``_origin_of`` compares identities.
             self._members.setdefault(watcher.keys, {})[watcher] = None
-        floors = {watcher.floor for watcher in watchers}
         self.cursors: list[CohortCursor] = []
+        self._highest_floors: dict[CohortCursor, Revision] = {}
+        """The highest floor of any member, for each cursor that has not reached it."""
         for shard in shard_map.shards:
-            after = min([floor.lowest(shard.key_range) for floor in floors])
-            if after < UNWATCHED:
-                self.cursors.append(CohortCursor(shard, after))
+            revisions = {floor.lowest(shard.key_range) for floor in floors}
+            watched = [revision for revision in revisions if revision < UNWATCHED]
+            if watched:
+                self.cursors.append(CohortCursor(shard, min(watched)))
+            if len(watched) > 1:
+                self._highest_floors[self.cursors[-1]] = max(watched)
         self._position: WatchPosition | None = None
         self._step_starts = tuple([shard.key_range.start for shard in shard_map.shards])
         afters = {cursor.shard: cursor.after for cursor in self.cursors}
@@ -248,13 +254,20 @@ class Cohort:
 
     def release(self, watchers: Sequence[Watcher]) -> None:
         """Remove ``watchers`` from the cohort, and advance the ``floor`` of each to the cohort's position."""
+        self._advance_floors(watchers)
+        for watcher in watchers:
+            watcher.cohort = None
+            del self._members[watcher.keys][watcher]
+        self.size -= len(watchers)
+
+    def _advance_floors(self, watchers: Sequence[Watcher]) -> None:
+        """Advance each watcher's ``floor`` to the cohort's position. Equal results are the same object."""
         floors: dict[WatchPosition, WatchPosition] = {}
         for watcher in watchers:
             if watcher.floor not in floors:
-                floors[watcher.floor] = watcher.floor.joined(self.position())
-            watcher.floor, watcher.cohort = floors[watcher.floor], None
-            del self._members[watcher.keys][watcher]
-        self.size -= len(watchers)
+                advanced = watcher.floor.joined(self.position())
+                floors[watcher.floor] = floors.setdefault(advanced, advanced)
+            watcher.floor = floors[watcher.floor]
 
     def deliver(self, cursor: CohortCursor, page: ShardChanges) -> list[Watcher]:
         """Queue each change for the members that watch its key, and advance ``cursor``.
@@ -262,6 +275,7 @@ class Cohort:
         Returns the members that got any.
         """
         origins: dict[Watcher, ChangeOrigin] = {}
+        shared: dict[tuple[bytes, bytes, bytes, int], ChangeOrigin] = {}
         for routing_key, value, revision in zip(page.keys, page.values, page.revisions, strict=True):
             key = routing_key[self.slot_bytes :]
             for members in self._segments[bisect_right(self._starts, key) - 1]:
@@ -269,9 +283,26 @@ class Cohort:
                     if revision <= watcher.floor.at(routing_key):
                         continue
                     if watcher not in origins:
-                        origins[watcher] = watcher.origin((watcher.floor, self.position()), cursor.key_range)
+                        origins[watcher] = self._origin_of(watcher, cursor, shared)
                     watcher.push(Change(key, value, revision, origins[watcher]))
         if page.revision > cursor.after:
             cursor.after, self._position = page.revision, None
             self._step_revisions[bisect_left(self._step_starts, cursor.key_range.start)] = page.revision
+            if page.revision >= self._highest_floors.get(cursor, UNWATCHED):
+                del self._highest_floors[cursor]
+                if not self._highest_floors:
+                    # Members that began at different positions are now at the same one, and can share origins.
+                    self._advance_floors(self.watchers())
         return list(origins)
+
+    def _origin_of(
+        self, watcher: Watcher, cursor: CohortCursor, shared: dict[tuple[bytes, bytes, bytes, int], ChangeOrigin]
+    ) -> ChangeOrigin:
+        """Return one origin for all members with the same keys and floor, so that a gateway encodes their token once.
+
+        Floors are compared by identity, because hashing one takes a step per shard.
+        """
+        group = watcher.cluster_id, watcher.keys.start, watcher.keys.end, id(watcher.floor)
+        if group not in shared:
+            shared[group] = watcher.origin((watcher.floor, self.position()), cursor.key_range)
+        return shared[group]
