@@ -227,8 +227,9 @@ test-mounts: $(VENV)/developing
 	command -v mkfs.ext4 || $(call APT_INSTALL,e2fsprogs)
 	$(BIN)/python -m pytest tests/mounts/low_disks.py tests/mounts/broken_disks.py
 
-## schemathesis and an OpenAPI validator against the HTTP gateway
+## schemathesis, an OpenAPI validator and the Node.js example against the HTTP gateway
 test-openapi: $(VENV)/developing
+	command -v node || $(call APT_INSTALL,nodejs)
 	$(INSTALL) --group openapi
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/python -m pytest -s tests/gateway/conformance.py -k "not promtool"
 

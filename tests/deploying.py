@@ -167,6 +167,20 @@ def test_the_unit_starts_reloads_and_stops(site):
         stop(*hosts)
 
 
+def test_the_unit_of_a_separate_gateway_serves_and_stops(site):
+    for host in (1, 2, 3):
+        site.start(host, settings(UNIT)["ExecStart"].split(), environment_file(host))
+    (create,) = re.findall(r"^    (/opt/shardraft/bin/shardraft tokens .*)", MANUAL, re.M)
+    assert site.start(4, create.split(), {}).wait(60) == 0
+    variables = settings((EXAMPLES / "gateway.env").read_text())
+    command = settings((EXAMPLES / "shardraft-gateway.service").read_text())["ExecStart"]
+    gateway = site.start(4, command.replace("$OPTIONS", variables["OPTIONS"]).split(), variables)
+    site.await_ready(4)
+    assert not site.probe(4, "/metrics")
+    stop(gateway)
+    assert "token-file-unusable" not in (site.folder / "4.log").read_text()
+
+
 def test_the_backup_service_writes_the_file_of_the_weekday(site):
     for host in (1, 2, 3):
         site.start(host, settings(UNIT)["ExecStart"].split(), environment_file(host))

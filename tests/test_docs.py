@@ -217,7 +217,8 @@ def test_the_figures_of_the_readme_are_ratios_of_the_performance_page() -> None:
 
 
 def test_the_index_lists_every_example() -> None:
-    programs = {path.name for path in (ROOT / "examples").glob("*.py")} - {"local_cluster.py"}  # A shared helper.
+    programs = {path.name for path in (ROOT / "examples").iterdir() if path.suffix in (".py", ".mjs")}
+    programs.remove("local_cluster.py")  # A shared helper.
     assert set(re.findall(r"^\| `examples/(.+?)` \|", PAGES["index.md"], re.MULTILINE)) == programs
 
 

@@ -27,6 +27,7 @@ SECTIONS: Final[dict[str, dict[str, tuple[str, str]]]] = {
         "learner": ("serve", "Start one learner, a read replica."),
         "gateway": ("gateway", "Serve a cluster over HTTP."),
         "certificates": ("certificates", "Create a CA and certificates for TLS."),
+        "tokens": ("tokens", "Create and revoke access tokens for HTTP."),
     },
     "Use a cluster": {
         "get": ("data", "Print the value of a key."),
@@ -92,7 +93,7 @@ These names are not accepted, but the error message suggests the equivalent.
 
 COMMANDS: Final = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
-POSIX_MODULES: Final = ("dev", "serve", "gateway", "certificates", "backup", "restore", "recover", "shrink")
+POSIX_MODULES: Final = ("dev", "serve", "gateway", "certificates", "tokens", "backup", "restore", "recover", "shrink")
 """Command modules that run servers or write a server's data files, and so cannot be imported on Windows."""
 
 

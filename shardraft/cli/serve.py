@@ -11,6 +11,7 @@ import click
 
 from shardraft.cli.common import endpoint, log_format_option, log_level_option, peer, require_assertions
 from shardraft.cli.environment import EnvironmentCommand
+from shardraft.cli.http_access import http_access_options
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
 from shardraft.errors import InvalidArgument
@@ -132,6 +133,7 @@ def serve_options(command: Decorated) -> Decorated:
         _via_headers_option,
         _via_option,
         tunnel_options,
+        http_access_options,
         allowed_hosts_option,
         click.option("--http", type=endpoint, metavar="HOST:PORT", help="Serve keys, health and metrics over HTTP."),
         *_TLS_OPTIONS,

@@ -8,15 +8,19 @@ from functools import partial
 from typing import Final
 
 from shardraft.errors import InvalidArgument, PermissionDenied
+from shardraft.gateway.access_tokens import AccessToken
+from shardraft.gateway.authentication import TokenFile
 from shardraft.gateway.exchange import HttpRequest, Problem, Scope
-from shardraft.gateway.https import RefusalLog
+from shardraft.gateway.https import CertificateWarningLog, RefusalLog
 from shardraft.gateway.parameters import shown
-from shardraft.gateway.routes import Access, HttpRoute, Touches
+from shardraft.gateway.routes import PUBLIC_PATHS, Access, HttpRoute, Touches
 from shardraft.requests.kinds import Right
 from shardraft.shards.keyspace import prefix_range
 from shardraft.tls.credentials import Credentials
+from shardraft.tls.https_certificate import HttpsCertificate
 from shardraft.tls.roles import only
 from shardraft.tls.session import TlsSession
+from shardraft.types import is_loopback
 
 _HOST: Final = re.compile(rb"(?:\d+\.\d+\.\d+\.\d+|\[[0-9a-f:.]+\]|(?P<name>[\w.-]+))(?::\d*)?")
 _FORMS: Final = (b"application/x-www-form-urlencoded", b"multipart/form-data", b"text/plain")
@@ -26,9 +30,11 @@ _RIGHTS: Final = {
     Access.WRITE: Right.WRITE,
     Access.ADMINISTER: Right.ADMINISTER,
 }
-_WITHOUT_CERTIFICATE: Final = ("/healthz", "/readyz")
 TLS_SESSION: Final = "shardraft.tls"
-"""The ASGI scope key under which the gateway's own server stores a connection's ``TlsSession``."""
+"""The ASGI scope key under which the gateway's own server stores a connection's ``TlsSession``.
+
+The value is None if the caller uses plain text. The key is absent if the gateway is mounted, or serves no HTTPS.
+"""
 
 
 class AdmissionPolicy:
@@ -38,13 +44,19 @@ class AdmissionPolicy:
     shows in ``Host``. A direct cross-site request shows in ``Origin``, ``Sec-Fetch-Site`` or the content type of a
     form. An IP address cannot be rebound, so only names need an allow-list.
 
-    With ``credentials``, this class also checks each request against the caller's certificate. Hosts cannot do that,
-    because they see only the gateway's certificate.
+    With ``credentials`` or ``tokens``, this class also checks each request against the caller's certificate or access
+    token. Hosts cannot do that, because they see only the gateway's certificate.
     """
 
-    def __init__(self, allowed_hosts: Iterable[str], credentials: Credentials | None, takes_plain: bool) -> None:
+    def __init__(
+        self, allowed_hosts: Iterable[str], credentials: Credentials | None, takes_plain: bool, tokens: TokenFile | None
+    ) -> None:
         self.credentials = credentials
+        self.tokens = tokens
+        self.https_certificate: HttpsCertificate | None = None
+        """If set, the gateway's own server shows this certificate instead of that in ``credentials``."""
         self.refusals = RefusalLog()
+        self._certificate_warnings = CertificateWarningLog()
         self._takes_plain = takes_plain
         self._names = {b"localhost"}
         if credentials is not None:
@@ -55,10 +67,30 @@ class AdmissionPolicy:
         for given in [allowed_hosts] if isinstance(allowed_hosts, str) else allowed_hosts:
             self._names.add(re.sub(r"\.?(:\d+)?$", "", given.lower()).encode("idna"))
 
+    @property
+    def serves_https(self) -> bool:
+        return self.credentials is not None or self.https_certificate is not None
+
+    def refresh(self) -> None:
+        """Reload the certificates that have changed."""
+        if self.credentials is not None:
+            self.credentials.refresh()
+        if self.https_certificate is not None:
+            self.https_certificate.refresh()
+            self._certificate_warnings.record(self.https_certificate.warning())
+
+    def authenticate_early(self, request: HttpRequest, path: bytes) -> None:
+        """With access tokens, identify the caller before routing, so that an unknown caller gets no other error."""
+        if self.tokens is not None and path.decode("latin-1") not in PUBLIC_PATHS:
+            self._authenticate(request)
+
     def check(self, request: HttpRequest, route: HttpRoute) -> None:
-        self._authorize(request, route, ())
+        if route.path not in PUBLIC_PATHS:
+            if request.caller is None:
+                self._authenticate(request)
+            _authorize(request, route)
         if route.touches is Touches.BODY:
-            request.authorize = partial(self._authorize, request, route)
+            request.authorize = partial(_authorize_body, request)
         if route.access is Access.PROBE:
             return
         headers = request.headers
@@ -79,36 +111,63 @@ class AdmissionPolicy:
             if b"text/html" in headers.get(b"accept", b"").lower() or (origin is None and b"referer" in headers):
                 raise Problem(415, "form", "forms are refused: send this request without the header Content-Type")
 
-    def record_refusal(self, scope: Scope, reason: str) -> None:
-        self.refusals.record(scope.get("client"), reason, scope.get(TLS_SESSION))
+    def record_refusal(self, scope: Scope, reason: str, caller: object = None) -> None:
+        token_name = caller.name if isinstance(caller, AccessToken) else ""
+        self.refusals.record(scope.get("client"), reason, scope.get(TLS_SESSION), token_name)
 
-    def _authorize(self, request: HttpRequest, route: HttpRoute, body_keys: Sequence[bytes]) -> None:
-        if self.credentials is not None and route.path not in _WITHOUT_CERTIFICATE:
-            self._check_role(request, route, body_keys)
-
-    def _check_role(self, request: HttpRequest, route: HttpRoute, body_keys: Sequence[bytes]) -> None:
+    def _authenticate(self, request: HttpRequest) -> None:
+        """Set ``request.caller``, or raise. It stays None only if this gateway admits anonymous callers."""
         session: TlsSession | None = request.scope.get(TLS_SESSION)
-        if session is None:
-            if self._takes_plain:
-                return
-            raise PermissionDenied("this gateway requires TLS and got plain text: use https, with a certificate")
-        if session.peer is None:
+        if session is None and self.serves_https:
+            self._check_plain_text(request.scope)
+        peer = None if session is None else session.peer
+        # An invalid access token never falls back to the certificate, whose rights the caller did not ask for.
+        if self.tokens is not None and (peer is None or b"authorization" in request.headers):
+            self.tokens.authenticate(request)
+        elif peer is not None:
+            request.caller = peer.principal
+        elif session is not None and self.credentials is not None:
             raise PermissionDenied("this needs a client's certificate: curl --cert tls.crt --key tls.key")
-        keys = [only(request.arguments["lock"])] if "lock" in request.arguments else []
-        if route.touches is Touches.BODY:
-            keys += map(only, body_keys)
-        elif route.touches is not Touches.NOTHING:
-            keys.append(prefix_range(request.key) if route.touches is Touches.PREFIX else only(request.key))
-        session.principal.check(_RIGHTS[route.access], keys)
-        request.caller = session.principal
+
+    def _check_plain_text(self, scope: Scope) -> None:
+        if self.tokens is None:
+            if not self._takes_plain:
+                remedy = "use https" if self.credentials is None else "use https, with a certificate"
+                raise PermissionDenied(f"this gateway requires TLS and got plain text: {remedy}")
+        elif TLS_SESSION in scope:  # Otherwise the gateway is mounted, and its application supplies HTTPS.
+            client = scope.get("client")
+            if not (self._takes_plain and client and is_loopback(client[0])):
+                # The status is not 401, which would make a browser ask for a secret and send it unencrypted.
+                raise PermissionDenied("this gateway accepts access tokens only over TLS and got plain text: use https")
 
     def _check_host(self, host: bytes) -> None:
         found = _HOST.fullmatch(host)
         if found is None:
             raise InvalidArgument("a request needs one Host header, with a name or an address")
         name = found["name"]
-        if name is not None and name.removesuffix(b".") not in self._names:
+        if name is None or (bare := name.removesuffix(b".")) in self._names:
+            return
+        if self.https_certificate is None or bare not in self.https_certificate.names:
             raise PermissionDenied(
                 f"this gateway does not answer to the name {shown(name)}: use its address, or allow the name with "
                 "--http-allow-host (allowed_hosts in a program)"
             )
+
+
+def _authorize(request: HttpRequest, route: HttpRoute) -> None:
+    """Check the route's right on the key, prefix and lock that the URL names.
+
+    Bounds, cursors and resume tokens need no check here: the router confines each of them to that key or prefix.
+    """
+    if request.caller is None:
+        return
+    keys = [only(request.arguments["lock"])] if "lock" in request.arguments else []
+    if route.touches not in (Touches.NOTHING, Touches.BODY):
+        keys.append(prefix_range(request.key) if route.touches is Touches.PREFIX else only(request.key))
+    request.caller.check(_RIGHTS[route.access], keys)
+
+
+def _authorize_body(request: HttpRequest, written: Sequence[bytes], checked: Sequence[bytes]) -> None:
+    if request.caller is not None:
+        request.caller.check(Right.WRITE, map(only, written))
+        request.caller.check(Right.READ, map(only, checked))

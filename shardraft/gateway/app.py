@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Final
 from urllib.parse import quote, unquote
 
 import anyio
 from anyio.lowlevel import RunVar
 
-from shardraft.errors import PermissionDenied, ShardraftError, Unavailable
+from shardraft.errors import InvalidArgument, PermissionDenied, ShardraftError, Unavailable
+from shardraft.gateway.access_tokens import AccessToken
 from shardraft.gateway.admission import AdmissionPolicy
+from shardraft.gateway.authentication import TokenFile
 from shardraft.gateway.exchange import (
     Backend,
     CallerDisconnected,
@@ -22,6 +27,7 @@ from shardraft.gateway.exchange import (
     Send,
 )
 from shardraft.gateway.limits import GatewayLimits, Usage
+from shardraft.gateway.reconnection import for_event_source
 from shardraft.gateway.routes import Access, HttpRoute, find_route
 from shardraft.gateway.tunnel import Tunnel, refuse_websocket, tunnel_refusal
 from shardraft.gateway.ui.survey import SharedSurvey
@@ -31,6 +37,9 @@ from shardraft_router.arguments import Duration
 from shardraft_router.endpoints import Certificates, find_credentials, parse_endpoints
 from shardraft_router.shared_router import SharedRouter
 
+TOKEN_CHECK_SECONDS: Final = 2.0
+"""How often an open stream checks that its access token is still valid."""
+
 
 class Gateway:
     """A cluster over HTTP, as an ASGI app: ``app.mount("/store", Gateway("10.0.0.1:7400"))``.
@@ -39,8 +48,11 @@ class Gateway:
     represents: it answers reads where it can, and ``/readyz`` and ``/metrics`` describe it alone. ``allowed_hosts`` are
     the names to accept in the Host header, besides addresses and "localhost".
 
-    With ``certificates``, callers need client certificates too, but a mounted gateway cannot see those. Authenticate
-    callers in your application and pass ``takes_plain=True``; they then have the gateway's rights.
+    ``tokens`` is the path of a token file (docs/access-tokens.md). Every caller then needs an access token, even with
+    ``takes_plain``, and your application must supply HTTPS.
+
+    With ``certificates`` and no ``tokens``, callers need client certificates, but a mounted gateway cannot see those.
+    Authenticate callers in your application and pass ``takes_plain=True``; they then have the gateway's rights.
 
     ``tunnel`` and ``tunnel_allow`` are ``--http-tunnel`` and ``--http-tunnel-allow`` (docs/tunnel.md).
 
@@ -60,14 +72,22 @@ class Gateway:
         takes_plain: bool = False,
         tunnel: bool = False,
         tunnel_allow: Iterable[str] = (),
+        tokens: str | os.PathLike[str] | None = None,
     ) -> None:
         self.limits = limits or GatewayLimits()
         self.usage = Usage(self.limits)
         self._endpoints = endpoints
         self._near = near
         self._timeout_seconds = timeout_seconds
-        self.policy = AdmissionPolicy(allowed_hosts, find_credentials(certificates, for_http=True), takes_plain)
-        requires_tls = self.policy.credentials is not None and not takes_plain
+        token_file = None if tokens is None else TokenFile(Path(tokens))
+        credentials = find_credentials(certificates, for_http=True)
+        self.policy = AdmissionPolicy(allowed_hosts, credentials, takes_plain, token_file)
+        requires_tls = credentials is not None and not takes_plain
+        if tunnel and tokens is not None and not requires_tls:
+            raise InvalidArgument(
+                "the tunnel would relay plain text, and so bypass the access tokens: "
+                "pass certificates without takes_plain, or leave out tunnel"
+            )
         self.tunnel = Tunnel(tunnel_allow, self.limits, requires_tls=requires_tls) if tunnel else None
         if self.tunnel is not None and endpoints is not None:
             self.tunnel.add_configured(parse_endpoints(endpoints))
@@ -141,8 +161,10 @@ class Gateway:
             await refuse_websocket(scope, send, problem)
 
     async def _serve(self, request: HttpRequest) -> None:
+        path = _path_of(request.scope)
         try:
-            route, tail = find_route(request.method, _path_of(request.scope), request.scope["query_string"])
+            self.policy.authenticate_early(request, path)
+            route, tail = find_route(request.method, path, request.scope["query_string"])
             route.bind(request, tail)
             self.policy.check(request, route)
             if route.access is Access.PROBE:
@@ -156,15 +178,22 @@ class Gateway:
             return
         except ShardraftError as error:
             if isinstance(error, PermissionDenied):
-                self.policy.record_refusal(request.scope, str(error))
+                self.policy.record_refusal(request.scope, str(error), request.caller)
             refusal = Problem.of(error).response
         except Problem as problem:
+            if problem.status == 401:
+                self.policy.record_refusal(request.scope, str(problem), request.caller)
             refusal = problem.response
+        if request.response_started:
+            # The stream's access token is no longer valid. Send no error event: the handler may have been cancelled in
+            # the middle of another event, which the caller would then take as complete.
+            await request.write(b"", is_last=True)
+            return
         if refusal.status < 500:
             self.usage.client_errors += 1
         else:
             self.usage.server_errors += 1
-        await request.respond(refusal)
+        await request.respond(for_event_source(refusal, request.method, path, request.headers))
 
     async def _within_limits(self, request: HttpRequest, route: HttpRoute) -> None:
         began = time.monotonic()
@@ -185,7 +214,7 @@ class Gateway:
             self.usage.leave(time.monotonic() - began, is_stream=route.is_stream)
 
     async def _stream(self, request: HttpRequest, route: HttpRoute) -> HttpResponse | None:
-        """Run a streaming handler until it returns, the caller disconnects or the gateway stops."""
+        """Run a streaming handler until it returns, the caller disconnects or loses access, or the gateway stops."""
         outcome: HttpResponse | Exception | None = None
         if self._is_stopping:
             return None
@@ -194,7 +223,19 @@ class Gateway:
             await request.wait_for_disconnect()
             scope.cancel()
 
+        async def end_with_token(scope: anyio.CancelScope, tokens: TokenFile, token: AccessToken) -> None:
+            nonlocal outcome
+            try:
+                while True:
+                    await anyio.sleep(TOKEN_CHECK_SECONDS)
+                    tokens.check_unchanged(request, token)
+            except Problem as problem:
+                outcome = outcome or problem
+                scope.cancel()
+
         async with anyio.create_task_group() as tasks:
+            if self.policy.tokens is not None and isinstance(request.caller, AccessToken):
+                tasks.start_soon(end_with_token, tasks.cancel_scope, self.policy.tokens, request.caller)
             tasks.start_soon(end_with_caller, tasks.cancel_scope)
             self._streams.add(tasks.cancel_scope)
             try:

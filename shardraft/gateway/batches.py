@@ -48,10 +48,16 @@ async def write_batch(request: HttpRequest) -> HttpResponse:
     check_digests(request, body)
     writes = parse_batch(body)
     keys = [write.key for write in writes]
-    request.authorize(keys)
+    request.authorize(
+        [write.key for write in writes if not _is_check(write)], [write.key for write in writes if _is_check(write)]
+    )
     revisions = await apply_batch(request, writes)
     token = request.router.causal().token_for(*keys)
     return json_response({"revisions": revisions}, [(b"shardraft-token", token.encode())])
+
+
+def _is_check(write: Put | Delete | Keep) -> bool:
+    return isinstance(write, Keep) and write.ttl_seconds is None
 
 
 def parse_batch(body: bytes) -> list[Put | Delete | Keep]:

@@ -12,7 +12,8 @@ from typing import Any, Final
 
 from shardraft.platform.log_limit import LogLimit
 from shardraft.reporting import shown
-from shardraft.tls.credentials import Credentials
+from shardraft.tls.credentials import WARNING_REPEATS_SECONDS, Credentials
+from shardraft.tls.https_certificate import HttpsCertificate
 from shardraft.tls.session import NO_HOLDER, TlsSession, begins_tls
 
 LOGGED_PER_MINUTE_MAX: Final = 30
@@ -23,34 +24,57 @@ class RefusalLog:
     """A rate-limited log of refused callers and the reasons."""
 
     def __init__(self) -> None:
-        # The limits are separate, so that health checks cannot hide the refusal of a revoked certificate.
-        self._with_certificate = LogLimit(LOGGED_PER_MINUTE_MAX)
-        self._without_certificate = LogLimit(LOGGED_PER_MINUTE_MAX)
+        # The limits are separate, so that health checks cannot hide the refusal of a known caller.
+        self._identified = LogLimit(LOGGED_PER_MINUTE_MAX)
+        self._anonymous = LogLimit(LOGGED_PER_MINUTE_MAX)
 
-    def record(self, caller: tuple[str, int] | None, reason: str, session: TlsSession | None = None) -> None:
+    def record(
+        self, caller: tuple[str, int] | None, reason: str, session: TlsSession | None = None, token_name: str = ""
+    ) -> None:
         name, serial = NO_HOLDER if session is None else session.holder
         remote = caller[0] if caller else ""
-        limit = self._with_certificate if serial else self._without_certificate
-        if not limit.allow(time.monotonic(), serial or remote):
+        limit = self._identified if token_name or serial else self._anonymous
+        if not limit.allow(time.monotonic(), token_name or serial or remote):
             return
         fields = {"remote": remote, "reason": reason, "name": name, "serial": serial, **limit.take_suppressed()}
+        who = repr(name) if name else "a caller"
+        if token_name:
+            fields["access_token"], who = token_name, f"the access token {token_name}"
         # Standard logging prints the message. Our own formatters print the event and its fields instead.
         logging.getLogger("shardraft").warning(
             "refused %s at %s: %s",
-            repr(name) if name else "a caller",
+            who,
             remote or "an unknown address",
             shown(reason.encode(errors="replace")),
             extra={"event": "caller-refused", "fields": fields},
         )
 
 
+class CertificateWarningLog:
+    """Logs the warning about the HTTPS certificate when it changes, and repeats it while it lasts."""
+
+    def __init__(self) -> None:
+        self._warning = ""
+        self._repeat_at = 0.0
+
+    def record(self, warning: str) -> None:
+        if warning and (warning != self._warning or time.monotonic() >= self._repeat_at):
+            self._repeat_at = time.monotonic() + WARNING_REPEATS_SECONDS
+            extra = {"event": "certificate-warning", "fields": {"reason": warning}}
+            logging.getLogger("shardraft").warning("%s", warning, extra=extra)
+        self._warning = warning
+
+
 class TlsTransport:
     """Wraps an asyncio transport in TLS. ``session`` stays None if the caller starts in plain text."""
 
-    def __init__(self, transport: asyncio.Transport, credentials: Credentials) -> None:
+    def __init__(
+        self, transport: asyncio.Transport, credentials: Credentials | None, certificate: HttpsCertificate | None
+    ) -> None:
         self.session: TlsSession | None = None
         self._transport = transport
         self._credentials = credentials
+        self._https_context = None if certificate is None else certificate.context
         self._has_begun = False
 
     def __getattr__(self, name: str) -> Any:
@@ -59,7 +83,7 @@ class TlsTransport:
     def open(self, data: bytes) -> bytes:
         """Decrypt received bytes and return the plain text. Raises ``ProtocolError``."""
         if not self._has_begun and begins_tls(data):
-            self.session = TlsSession(self._credentials, accepts=True)
+            self.session = TlsSession(self._credentials, accepts=True, https_context=self._https_context)
         self._has_begun = True
         if self.session is None:
             return data

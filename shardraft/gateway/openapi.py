@@ -148,7 +148,10 @@ RESPONSES: Final = {
         "The number right after the addition.", _object({"value": {"type": "integer"}}), "Shardraft-Token"
     ),
     "Events": _response(
-        "`ready`, then `put` and `delete` with an Item, or `error` with a Problem.", {}, media_type=EVENTS
+        "`ready`, then `put` and `delete` with an Item, or `error` with a Problem. With `Last-Event-ID` or "
+        "`Accept: text/event-stream`, such an `error` event replaces the status 503.",
+        {},
+        media_type=EVENTS,
     ),
     "Lease": _response("The lock is held for the TTL, counted from when the request was sent.", _named("Lease")),
     "Holder": _response("Who holds the lock, and how many wait.", _named("Holder")),
@@ -160,7 +163,8 @@ RESPONSES: Final = {
 }
 _PROBLEMS: Final = {
     400: "The request is malformed, or has an unsupported header.",
-    403: "The certificate does not allow the request, or it comes from a foreign web page or names a forbidden host.",
+    401: "The access token is missing, unknown, revoked or expired.",
+    403: "The caller lacks the right, or the request comes from a foreign web page or names a forbidden host.",
     404: "There is no such key.",
     408: "The request did not arrive in time.",
     409: "Somebody else holds the lock, or the lease is lost.",
@@ -174,13 +178,17 @@ _PROBLEMS: Final = {
     503: "Nothing was done; try again.",
     504: "It is unknown whether the write was applied.",
 }
+_SECURITY_SCHEMES: Final = {
+    "accessToken": {"type": "http", "scheme": "bearer", "description": "The secret from `shardraft tokens create`."},
+    "accessTokenAsPassword": {"type": "http", "scheme": "basic", "description": "The same secret, with any user name."},
+}
 
 
-def document_of(routes: Sequence[HttpRoute], root: str) -> Json:
+def document_of(routes: Sequence[HttpRoute], root: str, public_paths: Sequence[str]) -> Json:
     """Return the OpenAPI document for an app that is mounted at ``root``."""
     paths: dict[str, Json] = {}
     for route in routes:
-        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, route.path in public_paths)
     problems = {
         f"Problem{status}": _response(text, _named("Problem"), media_type=PROBLEM) for status, text in _PROBLEMS.items()
     }
@@ -189,11 +197,11 @@ def document_of(routes: Sequence[HttpRoute], root: str) -> Json:
         "info": {"title": "shardraft", "version": __version__, "summary": "A replicated, sharded key-value store."},
         "servers": [{"url": root or "/"}],
         "paths": paths,
-        "components": {"schemas": SCHEMAS, "responses": RESPONSES | problems},
+        "components": {"schemas": SCHEMAS, "responses": RESPONSES | problems, "securitySchemes": _SECURITY_SCHEMES},
     }
 
 
-def _operation(route: HttpRoute) -> Json:
+def _operation(route: HttpRoute, is_public: bool) -> Json:
     in_path = {"in": "path", "required": True, "description": "Any bytes, percent-encoded."}
     parameters = [{"name": name, **in_path, "schema": _IN_PATH[name]} for name in re.findall(r"{(\w+)}", route.path)]
     parameters += [
@@ -211,12 +219,21 @@ def _operation(route: HttpRoute) -> Json:
         responses["206"] = RESPONSES["Value"] | {"description": "The part of the value that `Range` selects."}
         responses["304"] = {"description": "The key is still at that revision."}
     responses |= {str(status): {"$ref": f"#/components/responses/Problem{status}"} for status in _refusals(route)}
+    # The empty alternative stands for a client certificate, or a gateway that requires no authentication.
+    security: list[Json] = [
+        {"accessToken": []},
+        *([{"accessTokenAsPassword": []}] if route.method == "GET" else []),
+        {},
+    ]
+    if is_public:
+        del responses["401"]
     operation = {
         "operationId": route.handle.__name__,
         "summary": route.summary,
         "tags": [route.access.value],
         "parameters": parameters,
         "responses": responses,
+        "security": [] if is_public else security,
     }
     if route.response == "Revisions":
         return operation | {"requestBody": {"required": True, "content": {JSON: {"schema": _named("Batch")}}}}

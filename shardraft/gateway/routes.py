@@ -16,6 +16,9 @@ from shardraft.gateway.exchange import HttpRequest, HttpResponse, Problem, json_
 from shardraft.gateway.openapi import document_of
 from shardraft.gateway.ui import handlers as ui
 
+PUBLIC_PATHS: Final = ("/healthz", "/readyz")
+"""The routes that need neither a certificate nor an access token."""
+
 
 class Access(Enum):
     """The permission that a route requires."""
@@ -23,7 +26,7 @@ class Access(Enum):
     PROBE = "probe"
     """For health probes and metrics, which expose no keys or values, and bypass the Host check and the load limits.
 
-    With TLS, ``/metrics`` still requires the right to read.
+    With TLS or access tokens, ``/metrics`` still requires the right to read.
     """
     READ = "read"
     WRITE = "write"
@@ -94,7 +97,7 @@ class HttpRoute:
 
 
 async def openapi(request: HttpRequest) -> HttpResponse:
-    return json_response(document_of(ROUTES, request.root))
+    return json_response(document_of(ROUTES, request.root, PUBLIC_PATHS))
 
 
 async def index(request: HttpRequest) -> HttpResponse:

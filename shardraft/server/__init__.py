@@ -19,6 +19,7 @@ Startup and shutdown:
 - ``local_store``: the additions for the host of ``open_local``.
 - ``clock_record``: the file with which a local store counts the time while it is closed.
 - ``gateway_process``: supervises the HTTP gateway as a child process.
+- ``http_access``: the gateway's options for access tokens and HTTPS.
 
 The main loop:
 

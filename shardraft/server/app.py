@@ -33,7 +33,7 @@ from shardraft.server.boot import (
 )
 from shardraft.server.certificates import check_certificates
 from shardraft.server.disk import as_storage_error
-from shardraft.server.gateway_process import GatewayProcess, gateway_arguments, wait_for_port
+from shardraft.server.gateway_process import GatewayProcess, check_gateway_options, gateway_arguments, wait_for_port
 from shardraft.server.joining import fetch_cluster_id, fetch_shard_map
 from shardraft.server.options import ServerOptions
 from shardraft.server.running import Running
@@ -288,8 +288,7 @@ def run(options: ServerOptions) -> int:
     try:
         options = attrs.evolve(options, http_credentials=check_certificates(options))
         check_listen_address(options.listen.host, insecure=options.may_listen_anywhere)
-        if options.http is not None:
-            check_listen_address(options.http.host, insecure=options.may_listen_anywhere)
+        check_gateway_options(options)
     except InvalidArgument as error:
         telemetry.fail(error)
         return EXIT_USAGE

@@ -22,6 +22,7 @@ from shardraft.server.saved_lists import GATEWAY_LISTS
 from shardraft.shards.founding import UPGRADED
 from shardraft.storage.identity import has_identity
 from shardraft.storage.identity_record import read_record
+from shardraft.transport.sockets import check_listen_address
 from shardraft.types import Endpoint
 
 PORT_WAIT_SECONDS: Final = 5.0
@@ -55,6 +56,15 @@ async def wait_for_port(endpoint: Endpoint) -> socket.socket:
         await trio.sleep(_PAUSE_SECONDS)
 
 
+def check_gateway_options(options: ServerOptions) -> None:
+    """Raise ``InvalidArgument`` if the gateway of a host or learner would be unsafe, or would refuse to start."""
+    access, has_plain_tunnel = options.http_access, options.http_tunnel and options.takes_plain
+    access.check(options.http, has_tls=options.dialing is not None, has_plain_tunnel=has_plain_tunnel)
+    access.load_certificate(None)
+    if options.http is not None and access.http_tokens is None:
+        check_listen_address(options.http.host, insecure=options.may_listen_anywhere)
+
+
 def gateway_arguments(options: ServerOptions) -> list[str]:
     """Return the command-line arguments for the gateway of a host or learner.
 
@@ -73,6 +83,7 @@ def gateway_arguments(options: ServerOptions) -> list[str]:
     # Restrict the gateway to this host's founding id. Other hosts may reply to it first, and they may have founded a
     # different cluster after their disks were emptied.
     arguments += [f"--founding-id={_stored_founding_id(options.data_dir).hex()}"]
+    arguments += options.http_access.arguments()
     if options.dialing is not None:
         arguments += ["--certificates", str(options.http_certificates)]
         arguments += [f"--saved-lists={options.data_dir.resolve() / GATEWAY_LISTS}"]

@@ -8,6 +8,7 @@ from pathlib import Path
 import attrs
 
 from shardraft.config import HostConfig
+from shardraft.server.http_access import HttpAccess
 from shardraft.shards.labels import LEADER_PRIORITY_DEFAULT
 from shardraft.shards.shard_map import Partitioning
 from shardraft.tls.credentials import Credentials
@@ -64,6 +65,10 @@ class ServerOptions:
 
     "allow" and "prefer" accept both TLS and plain connections. "allow" dials without TLS, and the other two with it.
     """
+    http_tokens: Path | None = None
+    http_tokens_only: bool = False
+    https_certificate: Path | None = None
+    https_key: Path | None = None
     http_certificates: Path | None = None
     http_credentials: Credentials | None = attrs.field(default=None, kw_only=True)
     """Loaded from ``http_certificates`` at the start, so that the status can report on the gateway's files."""
@@ -88,6 +93,10 @@ class ServerOptions:
     def dialing(self) -> Credentials | None:
         """The credentials for outbound connections, or None to connect without TLS."""
         return None if self.tls == "allow" else self.credentials
+
+    @property
+    def http_access(self) -> HttpAccess:
+        return HttpAccess(self.http_tokens, self.http_tokens_only, self.https_certificate, self.https_key)
 
     @property
     def takes_plain(self) -> bool:

@@ -8,6 +8,7 @@ Start reading at ``roles`` for authorization, or at ``session`` for encryption.
 - ``roles``: the identity in a certificate, and the rights of each role.
 - ``session``: one side of a TLS connection.
 - ``credentials``: loads and reloads a directory of certificates.
+- ``https_certificate``: loads and reloads a gateway's certificate from any CA.
 - ``chain``: a certificate's issuers, and their dates.
 - ``revocation``: keeps the newest revocation list of each CA.
 - ``crl_format``: decodes and verifies revocation lists.

@@ -78,10 +78,11 @@ class Principal:
         """
         if right not in RIGHTS[self.role] or (self.prefix and right is Right.COPY):
             raise PermissionDenied(f"the role of the certificate {self} may not {right.value}")
-        if self.prefix and not all(map(self._covers, keys)):
+        if self.prefix and not all(map(self.covers, keys)):
             raise PermissionDenied(f"the certificate {self} may not {right.value} outside its prefix")
 
-    def _covers(self, keys: KeyRange) -> bool:
+    def covers(self, keys: KeyRange) -> bool:
+        """Returns whether all of ``keys`` have this principal's prefix, or belong to locks whose names have it."""
         prefix, first = self.prefix, keys.start
         heads = [prefix, LOCKS + prefix, LOCKS + b"{" + prefix]
         name = first.partition(b"}")[0]

@@ -57,10 +57,20 @@ class TlsSession:
 
     During the handshake, also send ``output()`` after each ``open``, even if it raised: the output then has the alert
     for the other side. Data sealed during the handshake is held back until the other side is authenticated.
+
+    A gateway may pass ``https_context``, which returns the context to accept the connection with. If that context asks
+    for no client certificate, ``credentials`` may be None.
     """
 
-    def __init__(self, credentials: Credentials, *, accepts: bool = False) -> None:
-        credentials.refresh()
+    def __init__(
+        self,
+        credentials: Credentials | None,
+        *,
+        accepts: bool = False,
+        https_context: Callable[[], ssl.SSLContext] | None = None,
+    ) -> None:
+        if credentials is not None:
+            credentials.refresh()
         self.is_established = False
         self.is_over = False
         self.peer: Certificate | None = None
@@ -69,10 +79,14 @@ class TlsSession:
         self._passed_lists: object = None
         """The revocation lists against which ``peer`` was last found valid."""
         self._credentials = credentials
-        self._trusted = credentials.trusted
+        self._trusted: frozenset[bytes] = frozenset() if credentials is None else credentials.trusted
         self._accepts = accepts
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        context = credentials.accepting if accepts else credentials.dialing
+        if https_context is not None:
+            context = https_context()
+        else:
+            assert credentials is not None
+            context = credentials.accepting if accepts else credentials.dialing
         self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side=accepts)
         # The methods of ``SSLObject`` only call those of this private object, and cost an interpreted frame each.
         records: Any = getattr(self._ssl, "_sslobj", self._ssl)
@@ -97,6 +111,8 @@ class TlsSession:
 
     def why_outdated(self) -> str:
         """Return why the connection must close (an expired or revoked certificate, or a removed CA), or ""."""
+        if self._credentials is None:
+            return ""
         if self.peer is not None and time.time() > self.peer.ends:
             return self.peer.warning()
         if self.peer is not None and (revoked := self._why_revoked(self.peer)):
@@ -104,6 +120,7 @@ class TlsSession:
         return "" if self._trusted <= self._credentials.trusted else f"a CA was taken out of {TRUSTED}"
 
     def _why_revoked(self, peer: Certificate) -> str:
+        assert self._credentials is not None
         revocations = self._credentials.revocations
         lists = revocations.lists
         if lists is not self._passed_lists and (problem := revocations.why_revoked(peer.chain)):
@@ -188,6 +205,7 @@ class TlsSession:
                 raise _denied(str(error)) from None
             if revoked := self._why_revoked(peer):
                 raise _denied(revoked)
+            assert self._credentials is not None
             cluster = self._credentials.certificate.principal.cluster
             if peer.principal.cluster != cluster:
                 raise _denied(f"the certificate {peer.principal} belongs to {ANOTHER_CLUSTER} than {cluster}")

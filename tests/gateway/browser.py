@@ -25,6 +25,7 @@ from shardraft.tls.authority import Authority
 from shardraft_router import blocking
 from tests.dev_cluster import dev_cluster
 from tests.eventually import eventually
+from tests.gateway.access import add_token, outside_certificate, with_https
 from tests.gateway.calling import served
 from tests.gateway.reports import ReportedCluster
 from tests.ports import reserve_port
@@ -303,3 +304,27 @@ def test_with_tls_the_page_shows_only_what_the_certificate_allows(browser, role)
                 page.goto("/ui/#/keys?prefix=bank/")
                 expect(page.locator("#key-notice")).to_contain_text("outside its prefix")
                 expect(page.locator("#key-list button")).to_have_count(0)
+
+
+def test_a_browser_signs_in_with_an_access_token(browser, cluster, call, tmp_path):
+    file = tmp_path / "tokens.json"
+    password = {"username": "", "password": add_token(file, "ada", "write:shop/", "read:shared/")}
+    for key in ("shop/a", "shared/a", "bank/a"):
+        call("PUT", f"/v1/kv/{key}", b"1")
+    with served(with_https(Gateway(cluster.endpoints, tokens=file), outside_certificate(tmp_path))) as guarded:
+        origin = f"https://127.0.0.1:{guarded.port}"
+        with page_of(browser, origin, http_credentials=password, ignore_https_errors=True) as page:
+            page.goto("/ui/")
+            expect(page.locator("#viewer")).to_have_text("ada · write role")
+            expect(page.locator("#planner")).to_contain_text("admin role")
+            page.get_by_role("link", name="Keys").click()
+            expect(page.locator("#key-list button")).to_have_text(["shop/a"])
+            expect(page.locator("#changes")).to_contain_text("Watching for changes")
+            call("PUT", "/v1/kv/shop/b", b"2")
+            expect(page.locator("#changes")).to_contain_text("shop/b")
+            assert page.evaluate("fetch('/v1/kv/shop/a', {method: 'DELETE'}).then(reply => reply.status)") == 401
+            page.goto("/ui/#/keys?prefix=shared/")
+            expect(page.locator("#key-list button")).to_have_text(["shared/a"])
+            page.goto("/ui/#/keys?prefix=bank/")
+            expect(page.locator("#key-notice")).to_contain_text("may not read outside")
+            expect(page.locator("#key-list button")).to_have_count(0)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import http.client
 import json
 import socket
+import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any
 
 import attrs
@@ -37,6 +39,7 @@ class Response:
 @attrs.frozen
 class Caller:
     port: int
+    tls: ssl.SSLContext | None = None
 
     def __call__(self, method: str, path: str, body: Any = None, **headers: str) -> Response:
         with self.open(method, path, body, **headers) as response:
@@ -44,7 +47,10 @@ class Caller:
 
     @contextmanager
     def open(self, method: str, path: str, body: Any = None, **headers: str) -> Iterator[http.client.HTTPResponse]:
-        with closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=TIMEOUT_SECONDS)) as connection:
+        kind = (
+            http.client.HTTPConnection if self.tls is None else partial(http.client.HTTPSConnection, context=self.tls)
+        )
+        with closing(kind("127.0.0.1", self.port, timeout=TIMEOUT_SECONDS)) as connection:
             connection.request(method, path, body, {name.replace("_", "-"): text for name, text in headers.items()})
             with connection.getresponse() as response:
                 yield response

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 from pathlib import Path
 
-from tests.gateway.calling import Caller
+from shardraft.gateway import Gateway
+from shardraft.testing import BlockingCluster
+from tests.gateway.access import add_token, outside_certificate, revoke, with_https
+from tests.gateway.calling import Caller, served
 from tests.rules import ROOT
 
 
@@ -87,3 +91,34 @@ def test_schemathesis_finds_no_failures(call: Caller, tmp_path: Path) -> None:
     command = [program("schemathesis", "pip install --group openapi")]
     command += ["--config-file", str(Path(__file__).with_name("schemathesis.toml"))]
     subprocess.run([*command, "run", f"http://127.0.0.1:{call.port}/openapi.json"], cwd=tmp_path, check=True)
+
+
+def test_the_node_example_reads_watches_and_locks(cluster: BlockingCluster, call: Caller, tmp_path: Path) -> None:
+    file, web = tmp_path / "tokens.json", outside_certificate(tmp_path)
+    secret = add_token(file, "worker", "read:config/", "write:jobs/")
+    call("PUT", "/v1/kv/config/color", b"blue")
+    command = [program("node", "Debian's package nodejs"), ROOT / "examples/http_worker.mjs"]
+    variables = os.environ | {"SHARDRAFT_ACCESS_TOKEN": secret, "NODE_EXTRA_CA_CERTS": str(web / "ca.crt")}
+    with served(with_https(Gateway(cluster.endpoints, tokens=file), web)) as guarded:
+        command.append(f"https://127.0.0.1:{guarded.port}")
+        output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        with subprocess.Popen(command, env=variables, **output) as worker:
+
+            def await_line(text: str) -> None:
+                assert any(print(line, end="") or text in line for line in worker.stdout), text
+
+            try:
+                await_line("config/color = blue")
+                await_line("renewed the lock")
+                assert call("POST", "/v1/locks/jobs/report").status == 409
+                assert call("GET", "/v1/kv/jobs/report/color").body == b"blue"
+                file.rename(tmp_path / "moved")
+                await_line("the watch is interrupted")
+                call("PUT", "/v1/kv/config/color", "grün".encode())
+                (tmp_path / "moved").rename(file)
+                await_line("config/color = grün")
+                revoke(file, "worker")
+                await_line("revoked")
+                assert worker.wait(60) == 1
+            finally:
+                worker.kill()

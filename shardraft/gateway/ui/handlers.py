@@ -7,11 +7,12 @@ from importlib.resources import files
 from typing import Final
 
 from shardraft.errors import Unavailable
+from shardraft.gateway.access_tokens import ROLES, AccessToken
 from shardraft.gateway.exchange import TEXT, HttpRequest, HttpResponse, Problem, json_response, text_field
 from shardraft.gateway.keys import listing_slot
 from shardraft.gateway.ui.lock_list import list_locks
 from shardraft.requests.kinds import Right
-from shardraft.tls.roles import RIGHTS
+from shardraft.tls.roles import RIGHTS, Principal
 
 _MEDIA_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 # The Content-Security-Policy of the status page. It requires Trusted Types but allows no Trusted Types policy, so the
@@ -53,10 +54,17 @@ async def static_file(request: HttpRequest) -> HttpResponse:
 
 
 async def cluster(request: HttpRequest) -> HttpResponse:
-    caller = request.caller
+    caller = _viewer_of(request.caller) if isinstance(request.caller, AccessToken) else request.caller
     document = await request.backend.survey.document(with_placement=not caller or Right.PLAN in RIGHTS[caller.role])
     viewer = caller and {"cluster": caller.cluster, "role": caller.role, **text_field("prefix", caller.prefix)}
     return json_response(document | {"viewer": viewer})
+
+
+def _viewer_of(token: AccessToken) -> Principal:
+    """Summarize ``token`` for display: its name, its highest role, and the prefix at which the page starts."""
+    role = max((grant.role for grant in token.grants), key=ROLES.index)
+    prefixes = [grant.prefix for grant in token.grants]
+    return Principal(token.name, role, prefix=prefixes[0] if all(prefixes) else b"")
 
 
 async def locks(request: HttpRequest) -> HttpResponse:

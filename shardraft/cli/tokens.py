@@ -1,0 +1,134 @@
+"""``shardraft tokens``: create, list and revoke the access tokens in a token file."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import click
+
+from shardraft.cli.common import json_flag, json_of, print_done, print_json, standard_output
+from shardraft.cli.output_files import replace_on_success
+from shardraft.cli.paths import UserPath
+from shardraft.cli.selecting import single_option
+from shardraft.gateway.access_tokens import (
+    AccessToken,
+    decode_tokens,
+    encode_tokens,
+    grant_text,
+    new_token,
+    read_token_file,
+)
+from shardraft.platform.files import sync
+from shardraft.tls.chain import date_of
+
+_file_option = single_option(
+    "--file",
+    "path",
+    type=UserPath(dir_okay=False, path_type=Path),
+    required=True,
+    metavar="FILE",
+    help="The token file, which gateways take as --http-tokens.",
+)
+
+
+@click.group("tokens")
+def tokens_command() -> None:
+    """Create and revoke access tokens for HTTP.
+
+    These commands change only the file. Copy it to every gateway; each reloads it within a second.
+
+    \b
+    shardraft tokens create shop --file tokens.json --grant write:shop/
+    shardraft gateway --http-tokens tokens.json
+    shardraft tokens revoke shop --file tokens.json
+    """
+
+
+@tokens_command.command("create")
+@click.argument("name")
+@_file_option
+@click.option(
+    "--grant",
+    "grants",
+    multiple=True,
+    required=True,
+    metavar="ROLE[:PREFIX]",
+    help="Allow read, write or admin on the keys and locks with this prefix, or on all; may be repeated.",
+)
+@click.option(
+    "--days", type=click.IntRange(1, 36_500), default=365, show_default=True, help="How many days the token is valid."
+)
+@json_flag("Print the name, expiry, grants and secret as JSON.")
+def create_command(name: str, path: Path, grants: tuple[str, ...], days: int, as_json: bool) -> None:
+    """Create an access token, and print its secret.
+
+    The file stores only a hash, so the secret cannot be shown again.
+    """
+    token, secret = new_token(name, [os.fsencode(each).decode(errors="surrogateescape") for each in grants], days)
+    output = standard_output()
+    with _editing(path, may_create=True) as tokens:
+        if any(each.name == name for each in tokens):
+            raise click.ClickException(f"{path} already has the access token {name}: revoke it, or use another name")
+        tokens.append(token)
+    output.write(f"{json_of(token.as_value() | {'secret': secret}) if as_json else secret}\n".encode())
+    output.flush()
+    if not as_json:
+        print(f"created {name}, valid until {date_of(token.expires)}; its secret is shown only once", file=sys.stderr)
+
+
+@tokens_command.command("list")
+@_file_option
+@json_flag("Print the access tokens as JSON.")
+def list_command(path: Path, as_json: bool) -> None:
+    """List the access tokens, with expiry and grants."""
+    tokens = decode_tokens(read_token_file(path), path)
+    if as_json:
+        print_json({"tokens": [token.as_value() | {"expired": token.has_expired} for token in tokens]})
+        return
+    width = max((len(token.name) for token in tokens), default=0)
+    for token in tokens:
+        expiry = f"{'expired' if token.has_expired else 'expires'} {date_of(token.expires)}"
+        print(f"{token.name:{width}}  {expiry}  {' '.join(map(grant_text, token.grants))}")
+
+
+@tokens_command.command("revoke")
+@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@_file_option
+def revoke_command(names: tuple[str, ...], path: Path) -> None:
+    """Remove access tokens from the file."""
+    with _editing(path, may_create=False) as tokens:
+        if unknown := sorted(set(names) - {token.name for token in tokens}):
+            raise click.ClickException(
+                f"{path} has no access token {unknown[0]}, so nothing was revoked; see shardraft tokens list"
+            )
+        tokens[:] = [token for token in tokens if token.name not in names]
+    print_done(f"revoked {', '.join(names)}; copy {path} to every gateway that has its own copy")
+
+
+@contextmanager
+def _editing(path: Path, *, may_create: bool) -> Iterator[list[AccessToken]]:
+    """Yield the file's access tokens, and then save the changed list atomically and durably."""
+    directory = os.open(path.resolve().parent, os.O_RDONLY)
+    try:
+        # Without a lock, a concurrent command could undo a revocation. The file is replaced, so lock its directory.
+        fcntl.flock(directory, fcntl.LOCK_EX)
+        is_new = may_create and not path.exists()
+        data = b"" if is_new else read_token_file(path)
+        # An operator may have created an empty file, to set its owner and mode.
+        tokens = [] if may_create and not data else decode_tokens(data, path)
+        yield tokens
+        with replace_on_success(path) as file:
+            if is_new:  # Whoever can write the file can create access tokens.
+                os.fchmod(file.fileno(), os.fstat(file.fileno()).st_mode & ~(stat.S_IWGRP | stat.S_IWOTH))
+            file.write(encode_tokens(tokens))
+            file.flush()
+            sync(file.fileno())
+        sync(directory)
+    finally:
+        os.close(directory)

@@ -1,0 +1,178 @@
+"""Access tokens, their grants, and the format of the file that lists them (docs/access-tokens.md)."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import secrets
+import time
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+
+from shardraft.errors import InvalidArgument, PermissionDenied
+from shardraft.requests.kinds import Right
+from shardraft.shards.keyspace import LOCKS, KeyRange
+from shardraft.tls.roles import RIGHTS, Principal
+
+FORMAT: Final = 1
+FILE_BYTES_MAX: Final = 1 << 20
+"""The size limit of a token file, which each gateway process reads once a second."""
+GRANTS_MAX: Final = 32
+"""The most grants of one access token. Each key of a batch may be compared with all of them."""
+NAME_CHARS_MAX: Final = 64
+ROLES: Final = ("read", "write", "admin")
+"""The roles that a grant can have. Each includes the rights of those before it."""
+_SECRET_PREFIX: Final = "shardraft_"
+"""Lets people and secret scanners recognize a leaked secret."""
+_SECRET_BYTES: Final = 32
+
+
+@attrs.frozen(slots=True)
+class AccessToken:
+    """One entry of a token file. ``expires`` is a Unix time."""
+
+    name: str
+    sha256: str = attrs.field(repr=False)
+    expires: int
+    grants: tuple[Principal, ...]
+
+    def __attrs_post_init__(self) -> None:
+        if not re.fullmatch(r"\w[\w.@+-]*", self.name) or len(self.name) > NAME_CHARS_MAX:
+            raise InvalidArgument(
+                f"the name of an access token must be 1 to {NAME_CHARS_MAX} letters, digits or characters of _.@+-, "
+                "and begin with a letter or digit"
+            )
+        if not re.fullmatch(r"[0-9a-f]{64}", self.sha256):
+            raise InvalidArgument("sha256 must be 64 hexadecimal digits in lower case")
+        if not 1 <= len(self.grants) <= GRANTS_MAX:
+            raise InvalidArgument(f"an access token must have 1 to {GRANTS_MAX} grants, not {len(self.grants)}")
+
+    @property
+    def has_expired(self) -> bool:
+        return time.time() >= self.expires
+
+    def check(self, right: Right, keys: Iterable[KeyRange] = ()) -> None:
+        """Raise ``PermissionDenied`` unless each range lies within a single grant that has ``right``."""
+        grants = [grant for grant in self.grants if right in RIGHTS[grant.role]]
+        if not grants:
+            raise PermissionDenied(f"the access token {self.name} may not {right.value}")
+        for each in keys:
+            if not any(grant.covers(each) for grant in grants):
+                listed = ", ".join(map(grant_text, grants))
+                raise PermissionDenied(f"the access token {self.name} may not {right.value} outside {listed}")
+
+    def as_value(self) -> dict[str, Any]:
+        """Return the JSON fields of this token, without its hash."""
+        expires = datetime.fromtimestamp(self.expires, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        return {"name": self.name, "expires": expires, "grants": [grant_text(grant) for grant in self.grants]}
+
+
+def new_token(name: str, grants: Iterable[str], days: float) -> tuple[AccessToken, str]:
+    """Return a new access token and its secret."""
+    secret = _SECRET_PREFIX + secrets.token_hex(_SECRET_BYTES)
+    expires = int(time.time() + days * 86_400)
+    return AccessToken(name, hash_of(secret.encode()), expires, tuple(map(parse_grant, grants))), secret
+
+
+def hash_of(secret: bytes) -> str:
+    # A secret has 256 random bits, so it needs neither a salt nor a slow hash.
+    return hashlib.sha256(secret).hexdigest()
+
+
+def parse_grant(text: str) -> Principal:
+    """Parse ``ROLE`` or ``ROLE:PREFIX``. A grant names no cluster: it applies to that of the gateway."""
+    role, colon, rest = text.partition(":")
+    prefix = rest.encode(errors="surrogateescape")
+    if role not in ROLES:
+        raise InvalidArgument("a grant must be read, write or admin, with an optional prefix, as in write:shop/")
+    if colon and not prefix:  # An unset shell variable must not grant all keys.
+        raise InvalidArgument(f"the grant {text} has an empty prefix; leave out the colon to allow all keys")
+    if prefix and (LOCKS + b"{").startswith(prefix):
+        raise InvalidArgument(f"the grant {text} would include the locks of all clients; use another prefix")
+    return Principal("", role, prefix=prefix)
+
+
+def grant_text(grant: Principal) -> str:
+    return f"{grant.role}:{grant.prefix.decode(errors='surrogateescape')}" if grant.prefix else grant.role
+
+
+def encode_tokens(tokens: Sequence[AccessToken]) -> bytes:
+    entries = [token.as_value() | {"sha256": token.sha256} for token in tokens]
+    data = json.dumps({"format": FORMAT, "tokens": entries}, indent=2).encode() + b"\n"
+    if len(data) > FILE_BYTES_MAX:
+        raise InvalidArgument(f"the token file would exceed {FILE_BYTES_MAX} bytes: revoke unused access tokens")
+    return data
+
+
+def read_token_file(path: Path) -> bytes:
+    """Return the input for ``decode_tokens``. Raises ``InvalidArgument``."""
+    try:
+        if path.exists() and not path.is_file():  # Opening a pipe would block the gateway.
+            raise InvalidArgument(f"the token file {path} is not a regular file")
+        with path.open("rb") as file:
+            return file.read(FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise InvalidArgument(f"the token file {path} cannot be read: {error.strerror}") from None
+
+
+def decode_tokens(data: bytes, path: Path) -> list[AccessToken]:
+    """Parse a token file. Raises ``InvalidArgument`` if any part of it is invalid.
+
+    The error does not quote the file, because it is logged, and someone may have saved a secret there.
+    """
+    try:
+        return _decode(data)
+    except InvalidArgument as error:
+        problem = str(error)
+    except json.JSONDecodeError as error:
+        problem = f"line {error.lineno} is not valid JSON"
+    except (ValueError, RecursionError):
+        problem = "it is not valid JSON"
+    raise InvalidArgument(f"the token file {path} cannot be used: {problem}; correct or replace the file")
+
+
+def _decode(data: bytes) -> list[AccessToken]:
+    if len(data) > FILE_BYTES_MAX:
+        raise InvalidArgument(f"it is above the limit of {FILE_BYTES_MAX} bytes")
+    document = json.loads(data, object_pairs_hook=_unique_fields)
+    if isinstance(document, dict) and isinstance(found := document.get("format"), int) and found != FORMAT:
+        raise InvalidArgument(f"it has format {found}, and this version of shardraft reads format {FORMAT}")
+    _check_fields(document, {"format": int, "tokens": list})
+    tokens = []
+    for number, entry in enumerate(document["tokens"], 1):
+        try:
+            tokens.append(_decode_entry(entry))
+        except InvalidArgument as error:
+            raise InvalidArgument(f"entry {number}: {error}") from None
+    if not len(tokens) == len({token.name for token in tokens}) == len({token.sha256 for token in tokens}):
+        raise InvalidArgument("two entries have the same name or hash")
+    return tokens
+
+
+def _decode_entry(entry: Any) -> AccessToken:
+    _check_fields(entry, {"name": str, "expires": str, "grants": list, "sha256": str})
+    try:
+        expires = datetime.strptime(entry["expires"], "%Y-%m-%dT%H:%M:%S%z").astimezone(UTC)
+    except (ValueError, OverflowError):
+        raise InvalidArgument("expires must be a time such as 2030-01-31T12:00:00Z") from None
+    grants = tuple(parse_grant(str(text)) for text in entry["grants"])
+    return AccessToken(entry["name"], entry["sha256"], int(expires.timestamp()), grants)
+
+
+def _check_fields(fields: object, types: dict[str, type]) -> None:
+    # An unknown field is an error, because its author may have meant it as a restriction.
+    if not isinstance(fields, dict) or {name: type(value) for name, value in fields.items()} != types:
+        expected = ", ".join(f"{name} ({kind.__name__})" for name, kind in types.items())
+        raise InvalidArgument(f"expected an object with exactly the fields {expected}")
+
+
+def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        raise InvalidArgument("an object has the same field twice")
+    return fields

@@ -1,0 +1,125 @@
+"""Finds the access token of a request in the gateway's token file, and reloads that file."""
+
+from __future__ import annotations
+
+import base64
+import logging
+import time
+import zlib
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from shardraft.errors import InvalidArgument
+from shardraft.gateway.access_tokens import AccessToken, decode_tokens, hash_of, read_token_file
+from shardraft.gateway.exchange import HttpRequest, Problem
+from shardraft.tls.chain import date_of
+
+RELOAD_SECONDS: Final = 1.0
+"""A request is checked against a copy of the token file that is at most this old."""
+_BASIC_METHODS: Final = ("GET", "HEAD")
+"""A browser adds Basic credentials to requests by itself, even to those of other sites, so they must not write."""
+_BEARER_CHALLENGE: Final = (b"www-authenticate", b'Bearer realm="shardraft"')
+_BASIC_CHALLENGE: Final = (b"www-authenticate", b'Basic realm="shardraft", charset="UTF-8"')
+
+
+class TokenFile:
+    """The access tokens in the file ``path``.
+
+    Requests and open streams trigger the reloads, because a mounted gateway has no background task. The file is only
+    read, so any number of processes can share it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path.expanduser().absolute()
+        self._tokens: dict[str, AccessToken] | None = None
+        """The access tokens by the hash of their secret, or None while the file is unusable."""
+        self._data: bytes | None = None
+        self._fault = ""
+        self._reload()
+
+    @property
+    def checksum(self) -> int | None:
+        """The CRC-32 of the file, for comparing gateways, or None while the file is unusable."""
+        return None if self._tokens is None or self._data is None else zlib.crc32(self._data)
+
+    def refresh(self) -> None:
+        if time.monotonic() - self._read_at >= RELOAD_SECONDS:
+            self._reload()
+
+    def authenticate(self, request: HttpRequest) -> None:
+        """Set ``request.caller`` to its access token. Raises a 401 ``Problem``, or 503 if the file is unusable."""
+        # The time of a lookup by hash reveals nothing about a secret.
+        sha256 = hash_of(_secret_of(request))
+        if sha256 not in (self._tokens or ()) and self._stamp_now() != self._stamp:
+            self._reload()  # A new access token works at once.
+        token = self._find(sha256)
+        if token is None:
+            raise _unauthenticated(request, "the access token is unknown or revoked")
+        request.caller = token  # The log also names a token that has expired.
+        _check_expiry(request, token)
+
+    def check_unchanged(self, request: HttpRequest, admitted: AccessToken) -> None:
+        """Raise a ``Problem`` unless the access token that ``request`` was admitted with still has the same rights."""
+        token = self._find(admitted.sha256)
+        if token is None or token.grants != admitted.grants:
+            raise _unauthenticated(request, f"the access token {admitted.name} was revoked or changed")
+        _check_expiry(request, token)
+
+    def _find(self, sha256: str) -> AccessToken | None:
+        self.refresh()
+        tokens = self._tokens
+        if tokens is None:
+            detail = "this gateway cannot read its token file: see its log, or ask another gateway"
+            raise Problem(503, "unavailable", detail, [(b"retry-after", b"1")])
+        return tokens.get(sha256)
+
+    def _reload(self) -> None:
+        read_at, stamp, data = time.monotonic(), self._stamp_now(), None
+        try:
+            # Compare the content, because two edits within one tick of the file system's clock have the same stamp.
+            data = read_token_file(self._path)
+            if data != self._data:
+                self._tokens = {token.sha256: token for token in decode_tokens(data, self._path)}
+                self._fault = ""
+        except InvalidArgument as error:
+            self._tokens = None
+            if str(error) != self._fault:
+                self._fault = str(error)
+                extra = {"event": "token-file-unusable", "fields": {"reason": self._fault}}
+                logging.getLogger("shardraft").warning("refusing all access tokens: %s", self._fault, extra=extra)
+        self._data = data
+        self._read_at: float = read_at
+        self._stamp: tuple[int, ...] = stamp
+
+    def _stamp_now(self) -> tuple[int, ...]:
+        try:
+            found = self._path.stat()
+        except OSError:
+            return ()
+        return found.st_ino, found.st_ctime_ns, found.st_size
+
+
+def _secret_of(request: HttpRequest) -> bytes:
+    scheme, _, value = request.headers.get(b"authorization", b"").partition(b" ")
+    if scheme.lower() == b"bearer":
+        return value.strip()
+    if scheme.lower() == b"basic":
+        if request.method not in _BASIC_METHODS:
+            raise _unauthenticated(request, "Basic authentication is only for GET and HEAD: use Authorization: Bearer")
+        with suppress(ValueError):
+            return base64.b64decode(value.strip(), validate=True).partition(b":")[2].strip()
+    raise _unauthenticated(
+        request, "this request needs an access token: send it as Authorization: Bearer, or as a browser's password"
+    )
+
+
+def _check_expiry(request: HttpRequest, token: AccessToken) -> None:
+    if token.has_expired:
+        raise _unauthenticated(request, f"the access token {token.name} expired on {date_of(token.expires)}")
+
+
+def _unauthenticated(request: HttpRequest, detail: str) -> Problem:
+    # Basic comes first, because some proxies forward only the first challenge, and only browsers depend on one.
+    challenges = [_BASIC_CHALLENGE, _BEARER_CHALLENGE] if request.method in _BASIC_METHODS else [_BEARER_CHALLENGE]
+    return Problem(401, "unauthenticated", detail, challenges)
