@@ -10,6 +10,7 @@ others are:
 - ``main``: the entry point, the list of commands, and error handling.
 - ``data``: ``get``, ``put``, ``add``, ``keep``, ``delete``, ``scan`` and ``ls``.
 - ``serve``: ``host`` and ``learner``.
+- ``gateway_processes``: the supervisor and the children of ``gateway --processes``.
 - ``import_export``: ``import`` and ``export``.
 - ``common``: shared parameter types and options, opening a router, and printing results.
 - ``http_access``: the options for access tokens and HTTPS.

@@ -8,6 +8,9 @@ from typing import Final
 
 import click
 
+ARGUMENTS: Final = "shardraft.arguments"
+"""The key in ``Context.meta`` of the command's unparsed arguments, which a supervisor passes to its children."""
+
 _ALTERNATIVES: Final = {"--peer": "--join", "--join": "--peer", "--empty": "--peer"}
 """Maps a flag to another flag that excludes it.
 
@@ -44,6 +47,7 @@ class EnvironmentCommand(click.Command):
         return advice
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[ARGUMENTS] = tuple(args)
         flags = {argument.partition("=")[0] for argument in args}
         sources: dict[click.Parameter | None, str] = {}
         ctx.default_map = {}

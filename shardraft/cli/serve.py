@@ -15,7 +15,7 @@ from shardraft.cli.http_access import http_access_options
 from shardraft.cli.paths import UserPath
 from shardraft.cli.selecting import single_option
 from shardraft.errors import InvalidArgument
-from shardraft.local.sizes import check_host_count
+from shardraft.local.sizes import PROCESSES_MAX, check_host_count
 from shardraft.shards.labels import LEADER_PRIORITY_DEFAULT, LEADER_PRIORITY_MAX
 from shardraft.shards.shard_map import Partitioning
 from shardraft.shards.splits import SHARDS_MAX
@@ -55,6 +55,16 @@ _TLS_OPTIONS = (
     click.option(
         "--certificates", type=_FOLDER, metavar="DIR", help="Use TLS, with the certificates in this directory."
     ),
+)
+
+
+_http_processes_option = click.option(
+    "--http-processes",
+    type=click.IntRange(1, PROCESSES_MAX),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="Serve --http from this many gateway processes in total, to use more cores.",
 )
 
 
@@ -135,6 +145,7 @@ def serve_options(command: Decorated) -> Decorated:
         tunnel_options,
         http_access_options,
         allowed_hosts_option,
+        _http_processes_option,
         click.option("--http", type=endpoint, metavar="HOST:PORT", help="Serve keys, health and metrics over HTTP."),
         *_TLS_OPTIONS,
         click.option(
@@ -337,6 +348,8 @@ def _serve(
     _warn_of_unknown_variables(options["host"], options["log_level"], options["log_format"])
     if options["http_tunnel"] and options["http"] is None:
         raise click.UsageError("--http-tunnel needs --http")
+    if options["http_processes"] > 1 and options["http"] is None:
+        raise click.UsageError("--http-processes needs --http")
     if options["http_tunnel_allowed"] and not options["http_tunnel"]:
         raise click.UsageError("--http-tunnel-allow needs --http-tunnel")
     _add_via_headers(options)

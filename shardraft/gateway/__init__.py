@@ -20,10 +20,12 @@ Start with ``routes``, then read ``app``.
 - ``json_fields``: keys and values as JSON text.
 - ``ranges``: byte ranges of a value.
 - ``metrics``: the Prometheus metrics.
+- ``counters``: the counters that the processes of a gateway share.
 - ``openapi``: the OpenAPI document.
 - ``serving``: the gateway's own server, on uvicorn.
 - ``https``: TLS for that server.
 - ``upgraded``: WebSockets for that server.
+- ``child_server``: that server in each process of ``--processes``.
 - ``tunnel``: the WebSocket tunnel to hosts and learners.
 - ``ui``: the status page.
 """

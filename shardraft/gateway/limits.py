@@ -9,13 +9,23 @@ import attrs
 
 from shardraft.config import check_numbers
 from shardraft.errors import Overloaded
+from shardraft.gateway.counters import (
+    CLIENT_ERRORS,
+    DURATION_BOUNDS_SECONDS,
+    DURATIONS,
+    HELD_BYTES,
+    REQUEST_SECONDS,
+    REQUESTS,
+    SERVER_ERRORS,
+    STREAMS,
+    CounterTable,
+)
 
 PIECE_BYTES: Final = 16 << 10
 """The size of one write to a caller.
 
 Bodies up to this size do not count against ``held_bytes_max``, so large values never crowd out small values.
 """
-DURATION_BOUNDS_SECONDS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 
 
 @attrs.frozen(slots=True, kw_only=True)
@@ -62,18 +72,33 @@ class GatewayLimits:
         check_numbers(self)
 
 
-class Usage:
-    """The gateway's current resource usage, and its cumulative error and latency counters."""
+class _Column:
+    """An attribute of ``Usage`` that is stored in the process's row of counters."""
 
-    def __init__(self, limits: GatewayLimits) -> None:
+    def __init__(self, column: int) -> None:
+        self._column = column
+
+    def __get__(self, usage: Usage | None, owner: object = None) -> int:
+        return 0 if usage is None else int(usage.table.own[self._column])
+
+    def __set__(self, usage: Usage, value: int) -> None:
+        usage.table.own[self._column] = value
+
+
+class Usage:
+    """This process's current resource usage, and its cumulative error and latency counters."""
+
+    requests = _Column(REQUESTS)
+    streams = _Column(STREAMS)
+    held_bytes = _Column(HELD_BYTES)
+    client_errors = _Column(CLIENT_ERRORS)
+    server_errors = _Column(SERVER_ERRORS)
+
+    def __init__(self, limits: GatewayLimits, table: CounterTable | None = None) -> None:
         self._limits = limits
-        self.requests = 0
-        self.streams = 0
-        self.held_bytes = 0
-        self.client_errors = 0
-        self.server_errors = 0
-        self.seconds = 0.0
-        self.durations = [0] * (len(DURATION_BOUNDS_SECONDS) + 1)
+        self.table = table or CounterTable()
+        self._row = self.table.own
+        self.durations = self._row[DURATIONS.start : DURATIONS.stop]
 
     def enter(self, *, is_stream: bool) -> None:
         """Count a request that starts. Raises ``Overloaded`` if the limit of requests or streams is reached."""
@@ -82,16 +107,16 @@ class Usage:
                 raise Overloaded(f"this gateway has {self.streams} watches and waiters, which is its limit")
             self.streams += 1
         else:
-            if self.requests >= self._limits.requests_max:
+            if self._row[REQUESTS] >= self._limits.requests_max:
                 raise Overloaded(f"this gateway has {self.requests} requests in flight, which is its limit")
-            self.requests += 1
+            self._row[REQUESTS] += 1
 
     def leave(self, seconds: float, *, is_stream: bool) -> None:
         if is_stream:
             self.streams -= 1
         else:
-            self.requests -= 1
-            self.seconds += seconds
+            self._row[REQUESTS] -= 1
+            self._row[REQUEST_SECONDS] += seconds
             self.durations[bisect_left(DURATION_BOUNDS_SECONDS, seconds)] += 1
 
     def hold(self, more_bytes: int) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import time
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
 from typing import Final
@@ -11,12 +13,15 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from shardraft.admin.view import ClusterView, ShardView
+from shardraft.gateway import counters as columns
+from shardraft.gateway.counters import DURATION_BOUNDS_SECONDS, CounterTable
 from shardraft.gateway.exchange import Backend
-from shardraft.gateway.limits import DURATION_BOUNDS_SECONDS
 from shardraft.gateway.ui.rates import buckets_of
 from shardraft.platform.standard_error import dropped_log_lines
 from shardraft.requests import ShardStatus, StatusReply
+from shardraft.tls.credentials import Credentials
 from shardraft.types import NO_HOST
+from shardraft_router import Router
 
 PROMETHEUS: Final = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -167,9 +172,18 @@ def render(own: ClusterView, cluster: ClusterView, backend: Backend) -> bytes:
     registry = CollectorRegistry()
     families = [*_of_cluster(cluster), *_of_processes(own.processes, len(own.unreachable))]
     families += [_histogram(name, own.processes) for name in HISTOGRAMS]
-    registry.register(_Scrape([*families, *_of_gateway(backend)]))
-    ProcessCollector(namespace="shardraft_gateway", registry=registry)
+    publish_counters(backend.usage.table, backend.router, backend.credentials)
+    registry.register(_Scrape([*families, *_of_gateway(backend), *_of_resources(backend.usage.table)]))
     return generate_latest(registry)
+
+
+def publish_counters(table: CounterTable, router: Router, credentials: Credentials | None) -> None:
+    """Update the columns of this process's row that ``Usage`` does not keep current."""
+    table.own[columns.PID] = os.getpid()
+    table.own[columns.CERTIFICATE_WARNING] = bool(credentials and credentials.warning())
+    table.publish(columns.LOG_LINES_DROPPED, dropped_log_lines() or 0)
+    table.publish(columns.WRITES_RETRIED, router.writes_retried)
+    table.publish(columns.CPU_SECONDS, time.process_time())
 
 
 class _Scrape(Collector):
@@ -232,26 +246,55 @@ def _histogram(histogram: str, replies: Sequence[StatusReply]) -> Metric:
     return family
 
 
+def _of_resources(table: CounterTable) -> Iterator[Metric]:
+    """Yield the usual process metrics. With several processes: their sums, and the start time of the supervisor."""
+    if not table.is_shared:
+        yield from _resources_of("self")
+        return
+    children = [family for row in table.rows if row[columns.PID] for family in _resources_of(int(row[columns.PID]))]
+    for family in _resources_of(os.getppid()):
+        (sample,) = family.samples
+        if family.name.endswith("_cpu_seconds"):
+            more = table.total(columns.CPU_SECONDS)  # Unlike /proc, this includes replaced processes.
+        elif family.name.endswith("_start_time_seconds"):
+            more = 0
+        else:
+            more = sum(each.samples[0].value for each in children if each.name == family.name)
+        family.samples = [sample._replace(value=sample.value + more)]
+        yield family
+
+
+def _resources_of(pid: int | str) -> list[Metric]:
+    return list(ProcessCollector(namespace="shardraft_gateway", pid=lambda: pid, registry=None).collect())
+
+
 def _of_gateway(backend: Backend) -> Iterator[Metric]:
-    usage = backend.usage
-    for name, text, value in (
-        ("http_requests_in_flight", "Requests in flight, without watches and probes.", usage.requests),
-        ("http_streams", "Open watches, and callers that wait for a lock.", usage.streams),
-        ("http_held_bytes", "Large bodies that are being received or sent.", usage.held_bytes),
-        ("http_client_errors_total", "Answers with a status of 400 to 499.", usage.client_errors),
-        ("http_server_errors_total", "Answers with a status of 500 or more.", usage.server_errors),
-        ("gateway_log_lines_dropped_total", "Lines of standard error that this gateway dropped.", dropped_log_lines()),
-        ("router_writes_retried_total", "Writes that this gateway had to send again.", backend.router.writes_retried),
+    table = backend.usage.table
+    for name, text, column in (
+        ("http_requests_in_flight", "Requests in flight, without watches and probes.", columns.REQUESTS),
+        ("http_streams", "Open watches, and callers that wait for a lock.", columns.STREAMS),
+        ("http_held_bytes", "Large bodies that are being received or sent.", columns.HELD_BYTES),
+        ("http_client_errors_total", "Answers with a status of 400 to 499.", columns.CLIENT_ERRORS),
+        ("http_server_errors_total", "Answers with a status of 500 or more.", columns.SERVER_ERRORS),
+        (
+            "gateway_log_lines_dropped_total",
+            "Lines of standard error that this gateway dropped.",
+            columns.LOG_LINES_DROPPED,
+        ),
+        ("router_writes_retried_total", "Writes that this gateway had to send again.", columns.WRITES_RETRIED),
     ):
-        yield _family(name, text, {(): value})
+        # A mounted gateway does not own standard error, so it cannot count dropped lines.
+        is_known = column != columns.LOG_LINES_DROPPED or dropped_log_lines() is not None
+        yield _family(name, text, {(): table.total(column) if is_known else None})
     if backend.credentials is not None:
-        for name, gauge in backend.credentials.gauges().items():
+        warning = {"certificate_warning": int(table.total(columns.CERTIFICATE_WARNING) > 0)}
+        for name, gauge in (backend.credentials.gauges() | warning).items():
             if name in TLS_GAUGES:
                 yield _family(f"gateway_{name}", TLS_GAUGES[name], {(): gauge})
     bounds = [*map(str, DURATION_BOUNDS_SECONDS), "+Inf"]
     yield HistogramMetricFamily(
         "shardraft_http_request_duration_seconds",
         "Time to answer a request, without watches and probes.",
-        buckets=list(zip(bounds, accumulate(usage.durations), strict=True)),
-        sum_value=usage.seconds,
+        buckets=list(zip(bounds, accumulate(map(table.total, columns.DURATIONS)), strict=True)),
+        sum_value=table.total(columns.REQUEST_SECONDS),
     )

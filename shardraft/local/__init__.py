@@ -7,6 +7,7 @@ The host of ``open_local`` is not here, but in ``shardraft.embedding``.
 - ``sizes``: validation of the numbers of hosts and learners.
 - ``certificates``: a CA and certificates for a cluster with TLS.
 - ``fork_server``: starts processes quickly, by forking a process that has already imported the server.
+- ``shared_port``: a service whose processes share the connections of one port.
 - ``supervisor``: restarts the processes of ``shardraft dev`` and collects their logs.
 - ``service``: runs the processes of a command with ``--processes`` as one service.
 """

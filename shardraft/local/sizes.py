@@ -1,4 +1,4 @@
-"""Validation of the numbers of hosts and learners in a new cluster."""
+"""Validation of the numbers of hosts and learners in a new cluster, and the limit on processes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import click
 VOTERS = (1, 3, 5)
 """The allowed numbers of voters in a new Raft group."""
 LEARNERS_PER_TIER_MAX = 99
+PROCESSES_MAX = 64
+"""The limit on ``--processes``."""
 
 
 def check_host_count(count: int) -> None:

@@ -76,6 +76,7 @@ def gateway_arguments(options: ServerOptions) -> list[str]:
     others = [*(endpoint for host, endpoint in options.peers if host != options.host), *options.join, *options.parents]
     arguments = ["--http", str(options.http), "--near", str(near), "--log-format", options.log_format]
     arguments += ["--endpoint", ",".join(map(str, [near, *others] if options.via is None else [near, options.via]))]
+    arguments += [f"--processes={options.http_processes}"]
     if options.http_tunnel:
         arguments += ["--http-tunnel", *(f"--http-tunnel-allow={entry}" for entry in options.http_tunnel_allowed)]
         own = dict(options.peers).get(options.host, "")
@@ -146,8 +147,8 @@ class GatewayProcess:
                 stdout=subprocess.DEVNULL,
                 pass_fds=[self._listener.fileno()],
                 start_new_session=True,
-                # The gateway must not inherit the operator's certificates.
-                env={**child_environment(), "SHARDRAFT_CERTIFICATES": ""},
+                # The gateway must not inherit the operator's certificates, or report its own state to systemd.
+                env={**child_environment(), "SHARDRAFT_CERTIFICATES": "", "NOTIFY_SOCKET": ""},
             )
         except OSError as error:
             self._warn(f"the HTTP gateway cannot be started: {error}")

@@ -49,6 +49,7 @@ class ServerOptions:
     http: Endpoint | None = None
     """The listen address of the process's HTTP gateway, or None for no gateway."""
     http_allowed_hosts: tuple[str, ...] = ()
+    http_processes: int = attrs.field(default=1, kw_only=True)
     http_tunnel: bool = False
     """Whether the gateway serves the WebSocket tunnel."""
     http_tunnel_allowed: tuple[str, ...] = ()

@@ -167,7 +167,7 @@ class Running:
 
     def _make_listener(self) -> Listener:
         options, credentials = self._options, self._options.credentials
-        return Listener(
+        listener = Listener(
             self._admit,
             self._connections.serve,
             limits=options.config.limits,
@@ -176,6 +176,8 @@ class Running:
             tls=None if credentials is None else TlsAcceptor(credentials, takes_plain=options.takes_plain),
             gateway=options.http_credentials,
         )
+        listener.pools.gateway_processes = options.http_processes
+        return listener
 
     def _admit(self, hello: Hello) -> HelloReply:
         reply = self._connections.admit(hello)

@@ -25,6 +25,8 @@ class ConnectionPools:
     def __init__(
         self, general_max: int, reserved_max: int, candidates_max: int, gateway: Credentials | None = None
     ) -> None:
+        self.gateway_processes = 1
+        """Each further process of the gateway adds a connection to its reserve."""
         self._gateway = gateway
         self._general_max = general_max
         self._reserved_max = reserved_max
@@ -87,7 +89,7 @@ class ConnectionPools:
 
     def _limit_of(self, role: str, hello: Hello) -> int:
         if role == "gateway":
-            return GATEWAY_CONNECTIONS_MAX
+            return GATEWAY_CONNECTIONS_MAX + self.gateway_processes - 1
         # Any number of programs may act as administrators, so half of their reserve is kept for commands.
         is_program = role == "admin" and hello.purpose is not Purpose.COMMAND
         return self._reserved_max // 2 if is_program else self._reserved_max

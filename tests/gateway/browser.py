@@ -248,6 +248,23 @@ def document_of(cluster):
         return pool.submit(trio.run, survey_for_a_minute).result()
 
 
+def test_the_charts_merge_the_histories_of_several_processes(browser, call):
+    document = document_of(ReportedCluster(shards=2))
+    measured, baseline = document["history"][-1], document["history"][0] | {"age_seconds": 0}
+    histories = [[measured | {"writes": 111}], [baseline], [baseline | {"age_seconds": 1}, measured | {"writes": 222}]]
+
+    def respond(route):
+        route.fulfill(json=document | {"history": histories.pop(0) if len(histories) > 1 else histories[0]})
+
+    histories[0].insert(0, measured | {"age_seconds": 100})
+    with page_of(browser, f"http://127.0.0.1:{call.port}/") as page:
+        page.route("**/api/cluster", respond)
+        page.goto("ui/")
+        expect(page.locator(".chart.writes p")).to_contain_text("222")
+        expect(page.locator(".chart.writes title").first).to_contain_text("111")
+        expect(page.locator(".chart.writes .line")).to_have_count(1)
+
+
 def test_the_page_handles_1000_shards_and_200_learners(browser, call):
     cluster = ReportedCluster(hosts=12, shards=1000, learners=200)
     cluster.down, cluster.lagging = {7}, {333}

@@ -41,9 +41,13 @@ def status_of(call: Caller, path: str) -> int | None:
         return None
 
 
-def child_of(parent: int) -> int:
+def children_of(parent: int) -> list[int]:
     tasks = Path(f"/proc/{parent}/task")
-    (child,) = [int(pid) for children in tasks.glob("*/children") for pid in children.read_text().split()]
+    return [int(pid) for children in tasks.glob("*/children") for pid in children.read_text().split()]
+
+
+def child_of(parent: int) -> int:
+    (child,) = children_of(parent)
     return child
 
 

@@ -190,12 +190,16 @@ def test_a_host_and_its_gateway_readmit_nobody_after_a_restart_without_the_list(
         assert "certificate-warning reason=" in of_gateway
 
 
-def test_a_separate_gateway_with_a_data_directory_readmits_nobody_after_a_restart(host, tmp_path, monkeypatch):
+@pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.nightly)])
+def test_a_separate_gateway_with_a_data_directory_readmits_nobody_after_a_restart(
+    host, tmp_path, monkeypatch, processes
+):
     ca = Authority(shutil.copytree(host.ca.folder, tmp_path / "ca"))
     leaked = ca.issue("leaked", "read")
     ca.revoke([ca.current_serial("leaked")])
     monkeypatch.setattr(host, "http", reserve_port())
     options = [f"--http={LOOPBACK}:{host.http}", f"--endpoint={host.endpoint}", f"--data-dir={tmp_path / 'data'}"]
+    options.append(f"--processes={processes}")
 
     def status(folder):
         with suppress(ConnectionRefusedError):

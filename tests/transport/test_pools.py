@@ -69,6 +69,8 @@ def test_only_the_own_gateway_gets_the_gateway_reserve(role):
     pools, hello = ConnectionPools(0, 2, 4, gateway), Hello(role=Role.CLIENT, purpose=Purpose.OWN_GATEWAY)
     assert admitted(pools, hello, "read") == admitted(pools, CLIENT, role) == 0
     assert admitted(pools, hello, role) == GATEWAY_CONNECTIONS_MAX
+    pools.gateway_processes += 2
+    assert admitted(pools, hello, role) == 2
     assert admitted(pools, COMMAND) == 2
 
 

@@ -107,7 +107,8 @@ class SharedSurvey:
         replicas = sum(len(shard.hosts) + len(self._overview["learners"]) for shard in view.shards)
         self._interval_seconds = max(INTERVAL_SECONDS_MIN, replicas / REPLICAS_PER_SECOND_MAX)
         self._finished_at = self._clock()
-        self._history.append((self._finished_at, rates.totals(view)))
+        baseline = {} if is_consecutive else {"is_baseline": True}  # See static/history.js.
+        self._history.append((self._finished_at, rates.totals(view) | baseline))
         self._events.update(view.processes, self._finished_at)
         self._learners_seen_at |= {each["id"]: self._finished_at for each in self._overview["learners"]}
         self._forget_before(self._finished_at - HISTORY_SECONDS_MAX)

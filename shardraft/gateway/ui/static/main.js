@@ -7,6 +7,7 @@ import { renderEvents } from "./events.js";
 import { capitalize, duration } from "./format.js";
 import { renderGrid } from "./grid.js";
 import { renderHealth } from "./health.js";
+import { withMergedHistory } from "./history.js";
 import { renderHosts } from "./hosts.js";
 import { openKeys } from "./keys.js";
 import { openLocks } from "./locks.js";
@@ -21,7 +22,7 @@ let view = null;
 let closeList = null;
 
 const cluster = new Poller({
-  load: () => getJson("api/cluster"),
+  load: () => getJson("api/cluster").then(withMergedHistory),
   pauseSeconds: (data) => (document.hidden ? BACKGROUND_PAUSE_SECONDS : data.interval_seconds - data.age_seconds),
   staleSeconds: (data) =>
     data.interval_seconds + data.timeout_seconds + 2 + (document.hidden ? BACKGROUND_PAUSE_SECONDS : 0),
