@@ -7,7 +7,6 @@ read their response. The CPU time of the gateway and its host is read from /proc
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import resource
 import socket
@@ -18,6 +17,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
+from bench.harness.process import cpu_seconds
 from shardraft import testing
 
 WRITERS = 64
@@ -44,9 +44,13 @@ def expect_success(connection: socket.socket) -> None:
         raise SystemExit(f"error: the gateway answered {answer!r}")
 
 
-def cpu_seconds(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+def start_gateway(stack: ExitStack, near: str, *arguments: str) -> tuple[int, int]:
+    """Start a gateway that stops when ``stack`` closes. Returns its port and pid."""
+    with socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN) as listener:
+        command = [sys.executable, "-m", "shardraft", "gateway", "--near", near, "--timeout", "60", *arguments]
+        command += ["--socket", str(listener.fileno())]
+        gateway = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=[listener.fileno()]))
+        return listener.getsockname()[1], gateway.pid
 
 
 def peak_mib(pid: int) -> int:
@@ -100,11 +104,9 @@ def main() -> None:
     options = parser.parse_args()
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    with testing.cluster(hosts=1, shards=2) as cluster, socket.create_server(("127.0.0.1", 0)) as listener:
-        command = [sys.executable, "-m", "shardraft", "gateway", "--near", cluster.endpoint, "--timeout", "60"]
-        command += ["--socket", str(listener.fileno())]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=[listener.fileno()]) as gateway:
-            measure(listener.getsockname()[1], [gateway.pid, cluster.pids[1]], options)
+    with testing.cluster(hosts=1, shards=2) as cluster, ExitStack() as stack:
+        port, pid = start_gateway(stack, cluster.endpoint)
+        measure(port, [pid, cluster.pids[1]], options)
 
 
 if __name__ == "__main__":
