@@ -13,6 +13,7 @@ from shardraft.config import Limits
 from shardraft.host.replica import Replica
 from shardraft.host.turn import StateBatch
 from shardraft.host.watches.history import FLUSH_SAVED_BYTES_MAX, SAVED_BYTES_MAX
+from shardraft.kv.dead_rows import DeadRows
 from shardraft.kv.machine import LOOKUP_BYTES, MachineImage
 from shardraft.kv.size import SAMPLE_KEYS_MAX
 from shardraft.types import ShardId
@@ -21,6 +22,14 @@ CAPTURED_ITEMS_MAX: Final = 512
 """A turn captures no further image after this many sessions and transaction items, which take about 10 ms."""
 IMAGE_ITEMS: Final = 16
 """The fixed cost of capturing one image, as a number of such items."""
+EARLY_FLUSH_PAUSE_US_MIN: Final = 100_000
+EARLY_FLUSH_PAUSES: Final = 4
+"""After a flush that reads have caused, the next such flush waits this many times as long as that one took.
+
+It also waits for at least ``EARLY_FLUSH_PAUSE_US_MIN``.
+"""
+_IMAGE_BYTES: Final = 64 << 10
+"""The fixed cost of flushing one image, as an equivalent number of buffered bytes."""
 _SAMPLED_BYTES: Final = 4096
 """Capturing an image also looks up about one key per this many buffered bytes, to estimate the shard's size."""
 _APPLIED_ENTRY_BYTES: Final = 32 << 10
@@ -45,7 +54,8 @@ class Flusher:
     """The flush policy of a host: one flush at a time, covering every replica that has applied entries.
 
     A flush begins when the write buffers reach ``write_buffer_bytes_max`` or ``flush_age_ms_max``, or when a compaction
-    or a snapshot needs it. At twice ``write_buffer_bytes_max``, no further entries are applied (``stalled``).
+    or a snapshot needs it. At twice ``write_buffer_bytes_max``, no further entries are applied (``stalled``). An
+    *early flush* begins when reads keep skipping deletions in the buffers (``kv.dead_rows``).
 
     The images of many replicas are captured over several turns. Each is consistent by itself, and no rule relates the
     applied indexes of different shards.
@@ -67,6 +77,11 @@ class Flusher:
         self._submitted: _Flush | None = None
         """The flush that the store is writing. At most one of ``_waiting`` and ``_submitted`` is set."""
         self._wanted = False
+        self.dead_rows = DeadRows()
+        """The buffered deletions that reads have skipped since the last flush ended."""
+        self._early_begun_us: int | None = None
+        """When the flush in progress began, if it is an early flush."""
+        self._early_allowed_us = 0
         self._turn_apply_bytes_max = limits.turn_apply_bytes_max
         self._turn_apply_bytes = 0
         """The work of applying entries since the last ``take``, which each turn calls once."""
@@ -100,7 +115,12 @@ class Flusher:
             return 0
         if not self._dirty or self._waiting is not None or self._submitted is not None:
             return None
-        return self._oldest_us + self._age_us_max
+        due_us = self._oldest_us + self._age_us_max
+        return min(due_us, self._early_allowed_us) if self._is_wanted_by_reads() else due_us
+
+    def _is_wanted_by_reads(self) -> bool:
+        dead_rows = self.dead_rows
+        return dead_rows.skipped > 0 and dead_rows.justify(self.buffer_bytes + _IMAGE_BYTES * len(self._dirty))
 
     def apply(self, replica: Replica, now_us: int) -> None:
         """Apply the committed entries of ``replica``, up to one turn's limit, and account for the buffered bytes."""
@@ -146,10 +166,13 @@ class Flusher:
             return False
         if self._wanted or self.buffer_bytes >= self._flushed_bytes_min:
             return True
+        if now_us >= self._early_allowed_us and self._is_wanted_by_reads():
+            return True
         return now_us - self._oldest_us >= self._age_us_max
 
     def _begin(self, now_us: int) -> None:
         self._number += 1
+        self._early_begun_us = now_us if self._is_wanted_by_reads() else None
         self._waiting = _Flush(self._number, list(self._dirty))
         self._oldest_us = now_us
         self._wanted = False
@@ -169,12 +192,16 @@ class Flusher:
                     break
         return not flush.uncaptured
 
-    def flushed(self, number: int) -> tuple[Replica, ...]:
+    def flushed(self, number: int, now_us: int) -> tuple[Replica, ...]:
         """Complete the submitted flush, which is durable. Returns the replicas whose ``flushed_index`` advanced."""
         flush = self._submitted
         assert flush is not None, "a flush finished, but none was submitted"
         assert flush.number == number, "flushes finish in the order they were submitted"
         self._submitted = None
+        self.dead_rows.skipped = 0
+        if self._early_begun_us is not None:
+            pause_us = EARLY_FLUSH_PAUSES * (now_us - self._early_begun_us)
+            self._early_allowed_us = now_us + max(pause_us, EARLY_FLUSH_PAUSE_US_MIN)
         for replica in flush.replicas:
             machine = replica.machine
             buffered = machine.buffer_bytes

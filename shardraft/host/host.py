@@ -367,7 +367,7 @@ class Host:
                 self.tree.received(event.connection, message, event.now_us)
 
     def _state_flushed(self, event: events.StateFlushed) -> None:
-        self.flusher.flushed(event.number)
+        self.flusher.flushed(event.number, event.now_us)
         self.outbox.counters.flushes += 1
         self.compaction.review(event.now_us)
         for voter in self.voters.values():

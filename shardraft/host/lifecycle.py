@@ -81,7 +81,9 @@ class ReplicaMaker:
             preferred=PREFERRED_REPLICA,
             contact_of=self._rounds.contact_of,
         )
-        machine = ShardStateMachine(state, self._store, config.limits, self._context.time_slice)
+        machine = ShardStateMachine(
+            state, self._store, config.limits, self._context.time_slice, self._context.flusher.dead_rows
+        )
         voter = Voter(self._context, raft, machine, now_us, slot_bytes)
         voter.history.load(state.history)
         self.unmarked[voter.shard] = voter
@@ -94,7 +96,9 @@ class ReplicaMaker:
     def learner(self, stored: RecoveredShard) -> LearnerReplica:
         """Build a learner's replica, which is outside the Raft group and follows a parent."""
         limits = self._config.limits
-        machine = ShardStateMachine(stored.state, self._store, limits, self._context.time_slice)
+        machine = ShardStateMachine(
+            stored.state, self._store, limits, self._context.time_slice, self._context.flusher.dead_rows
+        )
         replica = LearnerReplica(self._log_of(stored), machine, self._codec, limits, self._pending)
         replica.history.load(stored.state.history)
         self.unmarked[replica.shard] = replica

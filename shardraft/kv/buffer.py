@@ -14,7 +14,6 @@ from itertools import compress, filterfalse, islice
 from operator import not_
 from typing import Final
 
-from shardraft.kv.empty_ranges import EmptyRanges
 from shardraft.kv.records import Record
 from shardraft.kv.scan import IndexedKeys, RowIterator, keys_through, skip_scan, skip_scan_back, user_key_in
 from shardraft.octets.functions import put_records, seek_user_key
@@ -165,13 +164,11 @@ class Layer:
 class WriteBuffer:
     """A shard's unflushed writes: the active layer and, while a flush is in flight, the flushing layer."""
 
-    __slots__ = ("_active", "_empty_ranges", "_flushing")
+    __slots__ = ("_active", "_flushing")
 
     def __init__(self) -> None:
         self._active = Layer()
         self._flushing: Layer | None = None
-        self._empty_ranges: dict[bool, EmptyRanges] = {}
-        """For ascending (False) and descending (True) walks. Every write of a live key must be excluded from them."""
 
     @property
     def size_bytes(self) -> int:
@@ -197,30 +194,10 @@ class WriteBuffer:
     def install(self, changes: dict[bytes, Record | None]) -> None:
         """Make applied ``changes`` visible to reads."""
         self._active.install(changes)
-        if self._empty_ranges:
-            self._exclude([key for key, record in changes.items() if record is not None])
 
     def put(self, keys: Sequence[bytes], values: Sequence[bytes], first_revision: Revision) -> None:
         """Make the puts of a batch visible to reads, with consecutive revisions. The last put of a key wins."""
         self._active.put(keys, values, first_revision)
-        if self._empty_ranges:
-            self._exclude(keys)
-
-    def _exclude(self, keys: Sequence[bytes]) -> None:
-        for ranges in self._empty_ranges.values():
-            for key in keys:
-                ranges.exclude(key)
-
-    def find_empty(self, within: KeyRange, reverse: bool) -> KeyRange | None:
-        """Return a range of user keys without live keys, in the buffer or the store, at which a walk would begin."""
-        ranges = self._empty_ranges.get(reverse)
-        return None if ranges is None else ranges.find(within)
-
-    def record_empty(self, empty: KeyRange, reverse: bool) -> None:
-        """Record for ``find_empty`` that the whole shard has no live key in a range of user keys."""
-        if reverse not in self._empty_ranges:
-            self._empty_ranges[reverse] = EmptyRanges(reverse)
-        self._empty_ranges[reverse].add(empty)
 
     def layers(self) -> tuple[Layer, ...]:
         """Return the layers, oldest first."""
@@ -237,7 +214,6 @@ class WriteBuffer:
         assert self._flushing is None, "only one flush at a time: a second would hide the first one's writes from reads"
         self._flushing = self._active
         self._active = Layer()
-        self._empty_ranges = {}  # They are still valid, but puts should not pay for ranges that nobody lists any more.
         return self._flushing.changes
 
     def end_flush(self) -> None:
@@ -274,6 +250,8 @@ class BufferedKeys:
         """The user key through which ``within`` is covered, or None if all of it is."""
         self.count = 0
         """The number of changes in the covered range."""
+        self.deletions = 0
+        """The number of deleted keys that ``merge`` has skipped."""
         self._covered = within if last is None else keys_through(within, last, reverse)
         self._reverse = reverse
         self._stretches: list[_Stretch] = []
@@ -332,6 +310,7 @@ class BufferedKeys:
                 if span.holds(key):
                     rows[key] = changes[key]
         live = [key for key, record in rows.items() if record is not None]
+        self.deletions = len(rows) - len(live)
         live.sort(key=user_key_in, reverse=self._reverse)
         keys += live
         if with_records:

@@ -32,6 +32,7 @@ from shardraft.kv.commands import (
     group_ranges,
     shared_ttl,
 )
+from shardraft.kv.dead_rows import DeadRows
 from shardraft.kv.evaluation import Effects, Evaluation, evaluate, ttl_start_ms
 from shardraft.kv.expiries import EXPIRY_BUDGET, ExpiredKeys, Expiries, ExpiryReader
 from shardraft.kv.prefetch import PREFETCH_OPERATIONS_MIN, Prefetch, RangeCounts, keys_read_by
@@ -149,8 +150,15 @@ class ShardStateMachine:
     """
 
     def __init__(
-        self, state: MachineState, reader: StateReader, limits: Limits, time_slice: TimeSlice = UNLIMITED
+        self,
+        state: MachineState,
+        reader: StateReader,
+        limits: Limits,
+        time_slice: TimeSlice = UNLIMITED,
+        dead_rows: DeadRows | None = None,
     ) -> None:
+        self.dead_rows = dead_rows or DeadRows()
+        """Shared by all machines of a host. It counts the deletions that reads skip in their write buffers."""
         self.time_slice = time_slice
         """Shared by all machines of a host. It may shorten pages and prefetching, but must not affect applying."""
         self._reader = reader
@@ -696,6 +704,7 @@ class ShardStateMachine:
         buffered = [scan for layer in reversed(layers) for scan in layer.scans(start, end, within, reverse)]
         with closing(self._reader.scan(self.shard, start, end, within, reverse, self.time_slice)) as stored:
             page = read_page(buffered, stored, entries_max, bytes_max, reverse, self.time_slice, within)
+        self.dead_rows.skipped += page.buffered_deletions
         if not self._renewals.size_bytes:
             return page
         rows = [(key, self._renewals.apply_to(key, found)) for key, found in page.rows]

@@ -42,6 +42,8 @@ class Page:
     """
     spent_bytes: int
     """The cost of reading the page, including skipped rows, as a number of bytes copied."""
+    buffered_deletions: int = 0
+    """The number of deletions that were skipped in the write buffer."""
 
 
 @attrs.frozen(slots=True)
@@ -131,11 +133,15 @@ class ScanTally:
     def __init__(self) -> None:
         self.last: bytes | None = None
         self.read_bytes = 0
+        self.dead_rows = 0
+        """The rows that a merge of all runs would remove, including positions that several runs yield."""
 
     def count(self, rows: Iterable[tuple[bytes, Record | None]]) -> RowIterator:
         for key, record in rows:
             if record is not None:
                 self.read_bytes += len(key) + len(record)
+            if key == self.last or (record is not None and not record):
+                self.dead_rows += 1
             self.last = key
             yield key, record
 
@@ -158,7 +164,7 @@ def read_page(
     If the rows come from skip scans, ``within`` must be their range. The caller accounts for the cost of their seeks.
     """
     rows: list[tuple[bytes, Stored]] = []
-    found_bytes = passed_bytes = 0
+    found_bytes = passed_bytes = buffered_deletions = 0
     changed = heapq.merge(*changes, key=_key_of, reverse=reverse)
     time_slice.count_read()
     change, flushed = next(changed, None), next(stored, None)
@@ -183,6 +189,8 @@ def read_page(
                 time_slice.count_read()  # Seeks in the buffer need no disk, but there may be thousands.
         elif key == last or not record:
             passed_bytes += ROW_BYTES + row_bytes
+            if is_change and not record:
+                buffered_deletions += 1
         else:
             rows.append((key, stored_in(record) if is_change else decode_record(key, record)))
             found_bytes += row_bytes
@@ -193,4 +201,4 @@ def read_page(
             time_slice.count_bytes(row_bytes)
             time_slice.count_read()
             flushed = next(stored, None)
-    return Page(rows, next_start, ROW_BYTES * len(rows) + found_bytes + passed_bytes)
+    return Page(rows, next_start, ROW_BYTES * len(rows) + found_bytes + passed_bytes, buffered_deletions)

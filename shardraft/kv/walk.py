@@ -31,8 +31,6 @@ SEEK_BYTES: Final = 16 << 10
 """The cost of seeking to a slot in all runs and the write buffer, as an equivalent number of bytes copied."""
 _SKIP_GROWTH: Final = 4
 """The factor by which a walk reads more keys at once after deleted keys have left its page short."""
-_SKIPPED_BYTES_MIN: Final = 16 * KEY_BYTES
-"""The work of skipping deleted keys from which a walk records an empty range (``empty_ranges``)."""
 
 
 @attrs.frozen(slots=True)
@@ -81,12 +79,9 @@ class KeyWalk:
         is_ordered = not self._slot_bytes or (len(spans) == 1 and _is_one_slot(spans[0]))
         # A count uses the index even for one slot, because scanning rows would read their values.
         if self._search is None and self._slot_bytes and not (is_ordered and self._with_values):
-            unknown = self._skip_empty(machines)
-            if unknown is None:
-                return self._advance(KeyPage([], [], None, 0))
-            stored = self._read_index(machines, spans, unknown, rows_max, bytes_max)
+            stored = self._read_index(machines, spans, self._within, rows_max, bytes_max)
             if stored is not None:
-                return self._advance(self._fill_page(machines, spans, unknown, stored, rows_max, bytes_max))
+                return self._advance(self._fill_page(machines, spans, stored, rows_max, bytes_max))
         if is_ordered:
             return self._advance(self._read_in_order(machines, spans, rows_max, bytes_max))
         search = self._search
@@ -133,29 +128,6 @@ class KeyWalk:
         found = [stored for _, stored in rows] if self._with_values else []
         return KeyPage([key for key, _ in rows], found, rest, spent_bytes)
 
-    def _skip_empty(self, machines: list[ShardStateMachine]) -> KeyRange | None:
-        """Return the unread user keys, without those at their head that no machine has. Returns None if none remain."""
-        within = empty = self._within
-        for machine in machines:
-            known = machine.buffer.find_empty(within, self._reverse)
-            if known is None:
-                return within
-            empty = empty.overlap(known)
-        if self._reverse:
-            return KeyRange(within.start, empty.start) if empty.start > within.start else None
-        return None if empty.end == within.end else KeyRange(empty.end, within.end)
-
-    def _record_empty(self, machines: list[ShardStateMachine], spans: list[KeyRange], rest: KeyRange | None) -> None:
-        """Record that the unread user keys before ``rest`` are absent, in each machine that was read entirely."""
-        empty = self._within
-        if rest == empty:
-            return
-        if rest is not None:
-            empty = KeyRange(rest.end, empty.end) if self._reverse else KeyRange(empty.start, rest.start)
-        for index, machine in enumerate(machines):
-            if spans[index] == machine.key_range:
-                machine.buffer.record_empty(empty, self._reverse)
-
     def _read_index(
         self, machines: list[ShardStateMachine], spans: list[KeyRange], within: KeyRange, rows_max: int, bytes_max: int
     ) -> IndexedKeys | None:
@@ -169,12 +141,11 @@ class KeyWalk:
         self,
         machines: list[ShardStateMachine],
         spans: list[KeyRange],
-        unknown: KeyRange,
         first: IndexedKeys,
         rows_max: int,
         bytes_max: int,
     ) -> KeyPage | None:
-        """Merge the write buffers over the indexed keys in ``unknown``, which begin with ``first``, to fill a page.
+        """Merge the write buffers over the indexed keys, which begin with ``first``, to fill a page.
 
         Returns None while the buffers are being sorted.
         """
@@ -185,13 +156,14 @@ class KeyWalk:
                 return None
         keys: list[bytes] = []
         records: list[Record] = []
-        within, stored, wanted, spent_bytes = unknown, first, rows_max, 0
+        within, stored, wanted, spent_bytes = self._within, first, rows_max, 0
         while True:
             buffered = BufferedKeys(within, self._reverse, stored.last)
             for index, machine in enumerate(machines):
                 buffered.add(machine.buffer, spans[index])
             buffered.limit(wanted)
             buffered.merge(stored, keys, records, self._with_values)
+            machines[0].dead_rows.skipped += buffered.deletions
             spent_bytes += stored.spent_bytes + KEY_BYTES * buffered.count
             rest = None if buffered.last is None else keys_after(within, buffered.last, self._reverse)
             if rest is None or len(keys) >= rows_max or spent_bytes >= bytes_max or machines[0].time_slice.is_over:
@@ -201,27 +173,11 @@ class KeyWalk:
             if more is None:
                 break
             within, stored = rest, more
-        if unknown is not self._within or spent_bytes > _SKIPPED_BYTES_MIN + _cost_of(keys, records):
-            self._record_empty(machines, spans, _from_key(self._within, keys[0], self._reverse) if keys else rest)
         count = _rows_that_fit(keys, records, rows_max, bytes_max)
         if count < len(keys):
             del keys[count:], records[count:]
             rest = keys_after(self._within, keys[-1][SLOT_BYTES:], self._reverse)
         return KeyPage(keys, _decode(machines, spans, keys, records), rest, spent_bytes)
-
-
-def _cost_of(keys: list[bytes], records: list[Record]) -> int:
-    """Return an upper limit on the work of reading these rows, if no deleted key is between them."""
-    cost_bytes = 2 * ROW_BYTES * len(keys)
-    for record in records:
-        cost_bytes += len(record)
-    return cost_bytes
-
-
-def _from_key(within: KeyRange, routing_key: bytes, reverse: bool) -> KeyRange:
-    """Return the part of ``within`` that a walk reads from a key on."""
-    key = routing_key[SLOT_BYTES:]
-    return KeyRange(within.start, key + b"\0") if reverse else KeyRange(key, within.end)
 
 
 def _rows_that_fit(keys: list[bytes], records: list[Record], rows_max: int, bytes_max: int) -> int:

@@ -98,6 +98,12 @@ def first_index_key(block: bytes, start: bytes, /) -> bytes | None:
     return opened.user_key(number) if number < len(opened.ends) else None
 
 
+def count_deletions(block: bytes, /) -> int:
+    """Return the number of deletions in a valid block of less than 16 MiB. This function has no C implementation."""
+    highest_bytes = block[2 * _NUMBER.size - 1 : _NUMBER.size * (1 + _NUMBER.unpack_from(block)[0]) : _NUMBER.size]
+    return highest_bytes.count(_IS_DELETED >> 24)
+
+
 class _OpenBlock:
     def __init__(self, block: bytes) -> None:
         count = _NUMBER.unpack_from(block)[0] if len(block) >= _NUMBER.size else 0

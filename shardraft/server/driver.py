@@ -68,7 +68,11 @@ class LoopStore(Store, LogStore, Protocol):
     """A store whose log is committed from the main loop."""
 
     def sweep(self) -> bool:
-        """Delete some data that no replica owns, or index some keys, on the state thread. Returns whether to go on."""
+        """Do a step of deleting unowned data, indexing or merging, on the state thread. Returns whether to go on."""
+        ...
+
+    def on_merge_request(self, callback: Callable[[], object]) -> None:
+        """Set the function that any thread calls when reads have given ``sweep`` work to do."""
         ...
 
     def maintain(self) -> float:
@@ -123,6 +127,7 @@ class Driver:
         self._is_sweeping = False
         """Whether a ``_sweep`` job is queued or running."""
         self._must_sweep_again = False
+        store.on_merge_request(lambda: inbox.call_soon(self._start_sweep))
         self._snapshots = DiskThread("shardraft-copies", on_failure, inbox.call_soon)
         self._encoder = DiskThread("shardraft-replies", on_failure, inbox.call_soon)
         self._encoding_replies = 0
@@ -251,7 +256,8 @@ class Driver:
         """Sweep the state after the jobs that are queued, one piece at a time, each behind the other jobs.
 
         This does not wait until the thread is idle. A replica may have been removed to free disk space, and the halves
-        of a split read each other's expiry rows until the sweep has moved them. The sweep also builds the key index.
+        of a split read each other's expiry rows until the sweep has moved them. The sweep also builds the key index,
+        and does the merges that reads request.
         """
         # A sweep job that is already queued runs before the caller's job, so it may find nothing to do.
         self._must_sweep_again = self._is_sweeping

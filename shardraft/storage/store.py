@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import secrets
 import shutil
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -312,11 +312,21 @@ class DiskStore:
         return left_bytes < limits.disk_regained_bytes
 
     def sweep(self) -> bool:
-        """Do one step of deleting rows that no shard owns, or of building the key index.
+        """Do one step of deleting rows that no shard owns, of building the key index, or of a merge for reads.
 
         Returns whether more work may remain. Call on the state thread.
         """
-        return self._state.sweep() or self._build_index() or self._state.sweep_index()
+        return self._state.sweep() or self._build_index() or self._state.sweep_index() or self._merge_for_reads()
+
+    def on_merge_request(self, callback: Callable[[], object]) -> None:
+        """Set the function that a read calls, on its own thread, when it has requested a merge from ``sweep``."""
+        self._state.merge_demand.on_request = callback
+
+    def _merge_for_reads(self) -> bool:
+        if not (self._state.is_merge_requested and self._has_space_to_merge()):
+            return False
+        self._state.merge_for_reads()
+        return True
 
     def _build_index(self) -> bool:
         """Do one step of building the key index, if the disk has room. One step completes it for empty shards."""

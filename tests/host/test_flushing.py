@@ -8,7 +8,9 @@ import attrs
 import pytest
 
 from shardraft.config import HostConfig, Limits
+from shardraft.host.flushing import EARLY_FLUSH_PAUSE_US_MIN, EARLY_FLUSH_PAUSES, Flusher
 from shardraft.kv.commands import DELETE
+from shardraft.kv.dead_rows import DEAD_ROWS_MIN
 from tests.host.cluster import Cluster, put_batch, write_request
 from tests.host.test_host import SHARD, put
 
@@ -88,3 +90,33 @@ def test_applying_deletes_is_limited_by_the_number_of_lookups_per_turn() -> None
     assert lookups[-1] == len(keys)
     assert max(after - before for before, after in pairwise(lookups)) < 1024 + 250
     assert machine.scan(b"", b"", 1, 1 << 30).rows == []
+
+
+def test_reads_that_keep_skipping_buffered_deletions_cause_a_flush() -> None:
+    cluster = Cluster(hosts=1, shards=1)
+    cluster.run(3)
+    process, keys = cluster.leader_of(SHARD), dict.fromkeys([b"\0\0%03d" % number for number in range(500)], b"")
+    for number, batch in enumerate((put_batch(1, keys), attrs.evolve(put_batch(2, keys), kinds=bytes([DELETE]) * 500))):
+        cluster.send_request(process, write_request(1 + number, SHARD, batch))
+    cluster.settle()
+    machine = process.host.replicas[SHARD].machine
+    for is_flushed in (False, True):
+        for _ in range(DEAD_ROWS_MIN // len(keys)):
+            assert machine.scan(b"", b"", 1, 1 << 30).buffered_deletions == len(keys)
+        cluster.run(1)
+        assert (machine.flushed_index == machine.last_applied) is is_flushed
+    assert machine.scan(b"", b"", 1, 1 << 30).spent_bytes == machine.dead_rows.skipped == 0
+
+
+@pytest.mark.parametrize(("took_us", "pause_us"), [(1, EARLY_FLUSH_PAUSE_US_MIN), (10**6, EARLY_FLUSH_PAUSES * 10**6)])
+def test_flushes_that_reads_cause_are_rate_limited(cluster: Cluster, took_us: int, pause_us: int) -> None:
+    flusher, replica = Flusher(Limits()), cluster.leader_of(SHARD).host.replicas[SHARD]
+    flusher.mark_dirty(replica, 0)
+    flusher.dead_rows.skipped = 2 * DEAD_ROWS_MIN
+    assert flusher.take(0) is not None
+    flusher.flushed(1, took_us)
+    flusher.mark_dirty(replica, took_us)
+    flusher.dead_rows.skipped = 2 * DEAD_ROWS_MIN
+    assert flusher.deadline_us == took_us + pause_us
+    assert flusher.take(took_us + pause_us - 1) is None
+    assert flusher.take(took_us + pause_us) is not None

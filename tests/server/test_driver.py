@@ -1,4 +1,4 @@
-"""A snapshot failure on a disk thread is reported to the host, and does not stop the process."""
+"""Work on the disk threads: a snapshot failure does not stop the process, and reads can request a merge."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 from shardraft.host.host import Host
 from shardraft.host.snapshots.transfer import SnapshotTarget
 from shardraft.host.turn import HostLogEvent, SnapshotImpossible, StageChunk
+from shardraft.kv.dead_rows import DEAD_ROWS_MIN
 from shardraft.server.boot import open_voter_store
 from shardraft.server.driver import Driver
 from shardraft.server.inbox import Inbox
@@ -23,7 +24,7 @@ from shardraft.wire.client import CapnpBatchCodec
 pytestmark = pytest.mark.trio
 
 
-async def test_a_snapshot_without_disk_space_or_a_rejected_chunk_is_not_fatal(tmp_path: Path) -> None:
+def start_driver(tmp_path: Path):
     address = Endpoint.of("127.0.0.1:1")
     options = ServerOptions(data_dir=tmp_path / "h1", host=1, listen=address, peers=((1, address),), shards=1)
     store, recovered = open_voter_store(options)
@@ -40,6 +41,11 @@ async def test_a_snapshot_without_disk_space_or_a_rejected_chunk_is_not_fatal(tm
     log_events: list[HostLogEvent] = []
     inbox = Inbox(limits.inbox_events_max)
     driver = Driver(host, store, Network(), inbox, limits, log_events.extend, failures.append, lambda places: None)
+    return driver, host, store, failures, log_events
+
+
+async def test_a_snapshot_without_disk_space_or_a_rejected_chunk_is_not_fatal(tmp_path: Path) -> None:
+    driver, host, store, failures, log_events = start_driver(tmp_path)
     store._disk_free_bytes_min = 1 << 60
     done: list[bool] = []
 
@@ -53,5 +59,21 @@ async def test_a_snapshot_without_disk_space_or_a_rejected_chunk_is_not_fatal(tm
         until=lambda: bool(failures or (done and any(isinstance(n, SnapshotImpossible) for n in log_events)))
     )
     assert failures == []
+    assert await driver.close()
+    store.close()
+
+
+async def test_the_state_thread_serves_each_request_for_a_merge(tmp_path: Path) -> None:
+    driver, _, store, failures, _ = start_driver(tmp_path)
+    requests = []
+
+    def request_when_idle() -> bool:
+        if not (driver._is_sweeping or store.state.is_merge_requested):
+            store.state.merge_demand.add(DEAD_ROWS_MIN)
+            requests.append(store.state.is_merge_requested)
+        return bool(failures) or len(requests) == 3
+
+    await driver.run(until=request_when_idle)
+    assert requests == [True] * 3
     assert await driver.close()
     store.close()

@@ -194,7 +194,6 @@ def test_deleted_keys_leave_the_index_so_that_the_head_of_a_queue_stays_cheap(di
     host.fill(3000)
     host.apply([delete(b"key-%06d" % number) for number in range(2990)])
     assert len(list(host.pages(bytes_max=30_000))) > 3, "skipping deleted keys counts towards the limit on work"
-    assert next(host.pages(rows_max=1)).spent_bytes < 3 * ROW_BYTES, "those pages found the range to be empty"
     host.flush()
     assert next(host.pages(rows_max=1)).spent_bytes < 2 * ROW_BYTES
     assert len(host.tree()[0]) == 1

@@ -20,6 +20,7 @@ its state except its keys and expiry rows. ``storage.layout`` has the formats.
 - ``lookups``: finds keys in the runs and the main tree, and verifies failed lookups.
 - ``writing``: ``StateEnvironment``, for flushes, snapshot installs and splits. It decides when runs are merged.
 - ``merging``: verifies runs, and merges them into the main tree.
+- ``merge_demand``: lets reads that keep skipping dead rows request a merge.
 - ``sweeping``: deletes the rows that no shard owns.
 - ``runs``: flushed rows that are not yet merged into the main tree.
 - ``namespaces``: the key prefix and range of each shard, and this host's replica ids and marks.

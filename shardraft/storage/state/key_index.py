@@ -22,6 +22,7 @@ from shardraft.errors import StorageError
 from shardraft.kv.records import HEADER_BYTES, Record
 from shardraft.kv.scan import KEY_BYTES, ROW_BYTES, IndexedKeys, keys_after, keys_through
 from shardraft.kv.time_slice import TimeSlice
+from shardraft.octets.blocks import count_deletions
 from shardraft.octets.functions import find_row, first_index_key, list_index, open_record
 from shardraft.shards.keyspace import SLOT_BYTES, KeyRange
 from shardraft.storage.environment import CORRUPTION_ADVICE
@@ -139,6 +140,8 @@ class IndexRead:
         self._bytes_max = bytes_max
         self._time_slice = time_slice
         self.db_keys: list[bytes] = []
+        self.deletions = 0
+        """The number of deletions in the blocks that the read has passed."""
         self._records: list[Record] = []
         self._record_bytes = 0
 
@@ -166,7 +169,11 @@ class IndexRead:
                 break
             if rest is None:
                 break
-            block_bytes += sum([len(source.block) for source in sources if source.edge == edge])
+            for source in sources:
+                if source.edge == edge:
+                    block_bytes += len(source.block)
+                    if source.database is not None:
+                        self.deletions += count_deletions(source.block)
             is_full = self._is_full() or block_bytes // _ENTRY_BYTES * KEY_BYTES > self._bytes_max
             if is_full or not self._time_slice.count_read():
                 last = edge

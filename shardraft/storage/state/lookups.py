@@ -66,6 +66,23 @@ def look_up_keys(
     return found
 
 
+def absent_keys(transaction: Any, runs: Sequence[Any], prefix: bytes, keys: list[bytes]) -> set[bytes]:
+    """Return those of ``keys`` for which ``look_up_keys`` would find no value, without decoding the others."""
+    cursors, tree = [transaction.cursor(run) for run in runs], transaction.cursor()
+    absent: set[bytes] = set()
+    absent_above = absent_below = b""
+    for key in keys:
+        db_key = prefix + key
+        record = _find_in_runs(cursors, db_key)
+        if record is None and not absent_above < db_key < absent_below:
+            if tree.set_key(db_key):
+                continue
+            absent_above, absent_below = check_absent(tree, db_key)
+        if not record:
+            absent.add(key)
+    return absent
+
+
 def _find_in_runs(cursors: list[Any], db_key: bytes) -> bytes | None:
     """Return the newest record of ``db_key``, which is empty for a deletion, or None if no run has the key."""
     try:

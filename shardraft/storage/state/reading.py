@@ -48,6 +48,7 @@ from shardraft.storage.state.key_index import (
     ranges_in,
 )
 from shardraft.storage.state.lookups import look_up_keys, seek
+from shardraft.storage.state.merge_demand import MergeDemand
 from shardraft.storage.state.namespaces import (
     KeyNamespace,
     KeyNamespaces,
@@ -113,6 +114,7 @@ class StateReader(Environment):
         self._selection: tuple[object, Bounds | None] = (None, None)
         """The arguments and the result of the last ``_select``. Most reads of a host name the same shards."""
         self._long_scans = LongScans()
+        self.merge_demand = MergeDemand()
 
     def expiry_indexes(self, transaction: Transaction) -> ExpiryIndexes:
         """Return the list of expiry indexes as of ``transaction``. It is decoded again only if it has changed."""
@@ -203,6 +205,7 @@ class StateReader(Environment):
                 yield from tally.count(heapq.merge(*scans, key=_key_of, reverse=reverse))
         finally:
             self.readahead.end_page(is_long)
+            self.merge_demand.add(tally.dead_rows)
             if tally.last is not None:
                 self._long_scans.pause(scan, edge, tally.last, tally.read_bytes, time_slice.is_over)
 
@@ -247,6 +250,7 @@ class StateReader(Environment):
             raise self.read_error(error) from error
         except ValueError as error:
             raise damaged_index(within.start) from error
+        self.merge_demand.add(reading.deletions)
         if found.last is not None and with_records:
             read_bytes += sum(map(len, found.keys)) + sum(map(len, found.records))
             self._long_scans.pause(scan, edge, found.last, read_bytes, time_slice.is_over)

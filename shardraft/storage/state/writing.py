@@ -64,6 +64,7 @@ from shardraft.storage.pacing import Pace
 from shardraft.storage.state.digests import DigestedTree, compare_digests
 from shardraft.storage.state.expiries import expiry_rows
 from shardraft.storage.state.indexing import Indexer, rows_for_run
+from shardraft.storage.state.lookups import absent_keys
 from shardraft.storage.state.merging import Merger, verify_run
 from shardraft.storage.state.namespaces import (
     AFTER_ALL_KEYS,
@@ -162,6 +163,7 @@ class StateEnvironment(StateReader):
         self._merger = Merger(self, self._digests, self._key_tree, self._indexer, self._changing)
         self.scrubbing = Scrubbing(self, self._key_tree, self._expiry_tree, self._merger.check_runs)
         self._pace = Pace()
+        self._is_merging_for_reads = False
 
     # Digests
 
@@ -295,13 +297,15 @@ class StateEnvironment(StateReader):
         changes = self._changes_of(images)
         run = self._run_to_fill()
         others = self._runs
-        is_small = is_small and self._bytes_of(others[:1]) <= TRANSACTION_BYTES_MAX
-        if is_small and others and others[0] not in self._merging:
+        may_join = is_small and self._bytes_of(others[:1]) <= TRANSACTION_BYTES_MAX
+        if may_join and others and others[0] not in self._merging:
             self._merger.check_next_run(others[:1])
             changes = self._joined(others[0], changes)
             # Leave the replaced run's data in place until its database is refilled, because a concurrent reader may
             # still use it.
             others = others[1:]
+        if is_small:
+            changes = self._without_needless_deletions(changes, others)
         leaves = chain.from_iterable(leaves_of(prefix, changes[prefix], _SLICE_BYTES) for prefix in sorted(changes))
         if self.is_indexing:
             leaves = chain(_block_rows(changes), leaves)
@@ -374,6 +378,19 @@ class StateEnvironment(StateReader):
             joined[prefix].update(later)
         return joined
 
+    def _without_needless_deletions(self, changes: Changes, older: RunNumbers) -> Changes:
+        """Return ``changes`` without the new deletions of keys that have no value in ``older`` and the main tree.
+
+        So short-lived keys, such as jobs and claims, leave no dead rows for which large runs would have to be merged.
+        """
+        runs, needed = [self._run_databases[run] for run in older], dict(changes)
+        with self.lmdb.begin(self._keys, buffers=True) as reader:
+            for prefix, records in changes.items():
+                deleted = sorted(key for key, record in records.items() if record is None)
+                if deleted and (absent := absent_keys(reader, runs, prefix, deleted)):
+                    needed[prefix] = {key: record for key, record in records.items() if key not in absent}
+        return needed
+
     def _put_runs(self, transaction: Transaction, new: dict[int, RunSum], older: RunNumbers) -> None:
         self._digests.runs = new | {run: self._digests.runs[run] for run in older}
         transaction.put(RUNS_KEY, encode_runs((*new, *older)), db=self.database(META))
@@ -426,6 +443,20 @@ class StateEnvironment(StateReader):
             self._check_or_merge(1)
         return bool(self._runs)
 
+    @property
+    def is_merge_requested(self) -> bool:
+        """Whether ``merge_for_reads`` has work to do."""
+        return self.merge_demand.is_requested or self._is_merging_for_reads
+
+    def merge_for_reads(self) -> None:
+        """Do one step of the merge that reads have requested. A merge that is already in progress is finished first."""
+        if self.merge_demand.is_requested and not self._merging:
+            self.merge_demand.is_requested = False
+            self._merger.start()
+        if self._merging:
+            self._check_or_merge(1)
+        self._is_merging_for_reads = bool(self._merging)
+
     def purge(self) -> None:
         """Delete every row that no read can return. No reader may be active, because the unused runs are emptied."""
         while self.merge_when_idle() or self.sweep() or self.sweep_index():
@@ -473,6 +504,7 @@ class StateEnvironment(StateReader):
         self._runs: RunNumbers = tuple(self._digests.runs)
         """The visible runs, newest first."""
         self._runs_to_read = tuple([self._run_databases[run] for run in self._runs])
+        self.merge_demand.runs_bytes = self.runs_bytes()
 
     def save_shard_map(self, shard_map: ShardMap, host: HostId) -> None:
         """Persist the shard map, and create empty states for its shards that belong on ``host`` and do not exist."""
