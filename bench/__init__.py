@@ -8,6 +8,7 @@ and durability guarantee. Start reading at ``__main__``.
 - ``harness``: the plan, the workloads, the measurements and the report.
 - ``systems``: one adapter per measured system.
 - ``proxied_cluster``: a cluster behind nginx, for ``tunnel`` and the tests.
+- ``used_store``: the steps of ``size`` that measure a store with deleted keys, and queues.
 - ``capacity``: two programs that estimate how capacity grows with hosts and learners.
 
 The other modules are separate programs (``python -m bench.NAME``):

@@ -3,6 +3,9 @@
 One host has eight shards. A row has the CPU time and the disk reads of all processes involved, including the client.
 With ``--directory`` the data is kept, so that single ``--steps`` can be repeated. Needs Linux, and 1.5 GiB of disk
 space per million keys.
+
+The steps ``used`` and ``queue`` (``used_store``) each start an empty host for each ``--partitioning``, and ignore
+``--keys``. ``queue`` runs only if ``--steps`` names it.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from pathlib import Path
 import shardraft
 from bench.harness.machine import describe_machine
 from bench.harness.process import cpu_seconds, own_seconds, read_bytes
+from bench.used_store import compare_with_fresh, run_queues
 from shardraft.local.layout import free_ports
 from shardraft_router import ShardraftError
 from shardraft_router.blocking import open_router
@@ -37,6 +41,9 @@ SCANNED_KEYS = 20_000
 STEADY_KEYS, STEADY_PAUSE_SECONDS = 100, 0.1
 WAIT_SECONDS_MAX = 3600
 STEPS = ("load", "restart", "get", "scan", "backup", "restore", "learner", "voter")
+USED_STEPS = ("used", "queue")
+CACHED_READ_BYTES_MAX = len(VALUE) // 2
+"""A step counts as cached if it reads at most this many bytes per key from the disk, and otherwise as uncached."""
 
 
 def key_of(number: int) -> bytes:
@@ -54,6 +61,12 @@ def set_cached(path: Path, *, is_cached: bool) -> None:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
+def cache_warning(name: str, read_bytes_per_key: float) -> str:
+    """Return a remark if the disk reads of a step contradict the state of the page cache in its name."""
+    found = "cached" if read_bytes_per_key <= CACHED_READ_BYTES_MAX else "uncached"
+    return "" if name.partition(", ")[2] in ("", found) else f"INVALID: too much of the data was {found}"
+
+
 def command(*arguments: object) -> None:
     subprocess.run([sys.executable, "-m", "shardraft", *map(str, arguments)], check=True, stdout=sys.stderr)
 
@@ -61,8 +74,8 @@ def command(*arguments: object) -> None:
 class Site:
     """The host of one size, its files, and the processes that copy its data."""
 
-    def __init__(self, directory: Path, keys: int, cleanup: ExitStack) -> None:
-        self.directory, self.keys = directory, keys
+    def __init__(self, directory: Path, keys: int, cleanup: ExitStack, partitioning: str = "hash") -> None:
+        self.directory, self.keys, self.partitioning = directory, keys, partitioning
         self.state_file, self.backup_file = directory / "1/state/data.mdb", directory / "backup"
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.endpoints = (f"127.0.0.1:{port}" for port in free_ports(()))
@@ -82,7 +95,8 @@ class Site:
             self.processes[host] = subprocess.Popen(program, stdout=subprocess.PIPE, stderr=log)
 
     def start_host(self) -> None:
-        self.start("host", 1, f"--listen={self.endpoint}", f"--peer=1={self.endpoint}", f"--shards={SHARDS}")
+        layout = f"--shards={SHARDS}", f"--partitioning={self.partitioning}"
+        self.start("host", 1, f"--listen={self.endpoint}", f"--peer=1={self.endpoint}", *layout)
         self.wait_until(
             lambda: self.router.get_many([key_of(number) for number in range(100)], timeout_seconds=2) is not None
         )
@@ -130,7 +144,10 @@ class Site:
         seconds, cpu, read = (now - then for now, then in zip(self.usage(), before, strict=True))
         totals = f"{seconds:9.1f}{cpu:9.1f}{read / 2**20:10,.0f}"
         per_key = f"{cpu / keys * 1e6:12.1f}{read / keys:12,.0f}"
-        print(f"{self.keys:11,}  {name:18}{totals}{per_key}  {self.remark}", flush=True)
+        # A backup always reads its own file back from the disk.
+        source_bytes = read - (self.backup_file.stat().st_size if name.startswith("backup") else 0)
+        remarks = "; ".join(filter(None, (cache_warning(name, source_bytes / keys), self.remark)))
+        print(f"{self.keys:11,}  {name:18}{totals}{per_key}  {remarks}", flush=True)
 
     @contextmanager
     def steady_writes(self) -> Iterator[None]:
@@ -235,15 +252,37 @@ def run_step(site: Site, step: str, caches: list[str]) -> None:
         getattr(site, step)(f"{step}, {cache}")
 
 
+def run_used_step(step: str, partitioning: str, minutes: int, parent: Path | None) -> None:
+    if parent is not None:
+        parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=parent) as directory, ExitStack() as cleanup:
+        print(f"\n{step}, {partitioning} partitioning; {describe_machine(Path(directory))}", flush=True)
+        site = Site(Path(directory), 0, cleanup, partitioning)
+        if step == "used":
+            compare_with_fresh(site.router, site.processes[1].pid)
+        else:
+            run_queues(site.router, minutes)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description="The cost of each operation by the number of keys, cached and not.")
     parser.add_argument("--keys", default="1000000,10000000", help="sizes to measure (default: %(default)s)")
-    parser.add_argument("--steps", nargs="+", choices=STEPS, default=STEPS, help="default: all; load runs if needed")
+    parser.add_argument(
+        "--steps",
+        nargs="+",
+        choices=STEPS + USED_STEPS,
+        default=[*STEPS, "used"],
+        help="default: all but queue; load runs if needed",
+    )
+    parser.add_argument(
+        "--partitioning", nargs="+", choices=("hash", "range"), default=["hash", "range"], help="for used and queue"
+    )
+    parser.add_argument("--minutes", type=int, default=10, help="how long the queues run (default: %(default)s)")
     parser.add_argument("--cache", nargs="+", choices=("uncached", "cached"), default=["uncached", "cached"])
     parser.add_argument("--directory", type=Path, help="keep the data and the logs here (default: delete them)")
     arguments = parser.parse_args()
     print(f"shardraft {shardraft.__version__}, {shardraft.build()}")
-    for keys in map(int, arguments.keys.split(",")):
+    for keys in map(int, arguments.keys.split(",")) if set(arguments.steps) & set(STEPS) else ():
         with ExitStack() as cleanup:
             directory = Path(arguments.directory or cleanup.enter_context(tempfile.TemporaryDirectory()), str(keys))
             if "load" in arguments.steps:
@@ -255,6 +294,9 @@ def main() -> None:
             for step in STEPS:
                 if step in arguments.steps or (step == "load" and site.router.get(key_of(keys - 1)) is None):
                     run_step(site, step, arguments.cache)
+    for step in USED_STEPS:
+        for partitioning in arguments.partitioning if step in arguments.steps else ():
+            run_used_step(step, partitioning, arguments.minutes, arguments.directory)
 
 
 if __name__ == "__main__":

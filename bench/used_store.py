@@ -1,0 +1,125 @@
+"""The steps of ``bench.size`` that measure a used store: one with finished jobs, expired sessions and unmerged runs."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from shardraft_router.blocking import Router, Transaction
+
+PREFIXES = (b"jobs/", b"{jobs}/")
+LIVE_KEYS, DEAD_KEYS, OTHER_KEYS = 3_000, 100_000, 20_000
+VALUE = bytes(100)
+TRIES = 9
+SETTLE_SECONDS = 5
+"""The pause before the measured calls, in which the host does the flushes and merges that the first calls caused."""
+QUEUE_JOBS, UNFINISHED_JOBS = 1_000, 5
+
+
+def live_keys(prefix: bytes) -> list[bytes]:
+    return sorted(b"%s5%02d/%05d" % (prefix, number % 30, number) for number in range(LIVE_KEYS))
+
+
+def calls_on(router: Router, prefix: bytes) -> dict[str, Callable[[], bool]]:
+    """Return each kind of call by its name. A call returns whether its result was correct."""
+    live = live_keys(prefix)
+
+    def open_replica() -> bool:
+        with router.open_replica(prefix) as replica:
+            return sorted(replica.get_all()) == live
+
+    def rewrite_head(transaction: Transaction) -> bool:
+        [(key, value)] = transaction.scan(prefix=prefix, limit=1)
+        transaction.put(key, value)
+        return key == live[0]
+
+    return {
+        "get_many": lambda: router.get_many(live) == dict.fromkeys(live, VALUE),
+        "scan": lambda: [key for key, _ in router.scan(prefix=prefix)] == live,
+        "first ten": lambda: [key for key, _ in router.scan(prefix=prefix, limit=10)] == live[:10],
+        "count": lambda: router.count(prefix=prefix) == LIVE_KEYS,
+        "children": lambda: len(router.children(prefix)) == 30,
+        "open_replica": open_replica,
+        "transaction": lambda: router.transact(rewrite_head),
+    }
+
+
+def use_store(router: Router) -> None:
+    """Leave deleted and expired keys around the live keys, and other keys in runs and in the write buffer."""
+    for prefix in PREFIXES:
+        jobs = [b"%s0/%06d" % (prefix, number) for number in range(DEAD_KEYS)]
+        sessions = [b"%s-%d" % (key, number) for key in live_keys(prefix) for number in range(DEAD_KEYS // LIVE_KEYS)]
+        router.put_many(dict.fromkeys(jobs, VALUE))
+        router.admin.compact(1, 1)
+        router.put_many(dict.fromkeys(sessions, VALUE), ttl_seconds=1)
+        router.delete_many(jobs)
+        while router.count(prefix=prefix) > LIVE_KEYS:
+            time.sleep(1)
+    for batch in range(4):
+        router.admin.compact(1, 1)
+        router.put_many({b"orders/%d/%d" % (batch, number): VALUE for number in range(OTHER_KEYS)})
+
+
+def cost_ms(call: Callable[[], bool], pid: int) -> float:
+    """Return the CPU time of a host's main thread for one call."""
+    statistics_file = Path(f"/proc/{pid}/schedstat")
+    before_ns = int(statistics_file.read_text().split()[0])
+    if not call():
+        raise SystemExit("a call returned a wrong result")
+    time.sleep(0.002)  # The kernel updates the figure when the thread sleeps.
+    return (int(statistics_file.read_text().split()[0]) - before_ns) / 1e6
+
+
+def repeated_costs_ms(router: Router, pid: int) -> dict[str, float]:
+    calls = {f"{name} {each.decode()}": call for each in PREFIXES for name, call in calls_on(router, each).items()}
+    for _ in ("a flush", "a merge"):
+        for call in calls.values():
+            cost_ms(call, pid)
+        time.sleep(SETTLE_SECONDS)
+    return {name: statistics.median(cost_ms(call, pid) for _ in range(TRIES)) for name, call in calls.items()}
+
+
+def compare_with_fresh(router: Router, pid: int) -> None:
+    """Print what each call costs the empty host ``pid`` on the same live keys, before and after ``use_store``."""
+    router.put_many({key: VALUE for prefix in PREFIXES for key in live_keys(prefix)})
+    router.admin.compact(1, 1)
+    fresh = repeated_costs_ms(router, pid)
+    use_store(router)
+    used = repeated_costs_ms(router, pid)
+    ratios = {name: used[name] / fresh[name] for name in fresh}
+    print("call                   fresh ms   used ms   ratio")
+    for name, ratio in ratios.items():
+        print(f"{name:22}{fresh[name]:9.2f}{used[name]:10.2f}{ratio:8.1f}")
+    worst = max(ratios, key=ratios.__getitem__)
+    print(f"worst ratio: {ratios[worst]:.1f} ({worst})", flush=True)
+
+
+def replace_job(prefix: bytes, taken: int, transaction: Transaction) -> bool:
+    """Delete the first job behind the unfinished ones, and append a job. Returns whether it was the expected job."""
+    key = transaction.scan(prefix=prefix, limit=UNFINISHED_JOBS + 1)[-1][0]
+    transaction.delete(key)
+    transaction.put(b"%s%09d" % (prefix, QUEUE_JOBS + taken), VALUE)
+    return key == b"%s%09d" % (prefix, UNFINISHED_JOBS + taken)
+
+
+def run_queues(router: Router, minutes: int) -> None:
+    """Print the jobs per second of one worker in each minute. It alternates between the queues every second."""
+    router.put_many({b"%s%09d" % (prefix, number): VALUE for prefix in PREFIXES for number in range(QUEUE_JOBS)})
+    taken, first = dict.fromkeys(PREFIXES, 0), dict.fromkeys(PREFIXES, 0.0)
+    print("minute  queue      jobs/s  of the first minute")
+    for minute in range(1, minutes + 1):
+        before, seconds = dict(taken), dict.fromkeys(PREFIXES, 0.0)
+        for prefix in PREFIXES * (60 // len(PREFIXES)):
+            began = time.monotonic()
+            while (elapsed := time.monotonic() - began) < 1:
+                if not router.transact(partial(replace_job, prefix, taken[prefix])):
+                    raise SystemExit("the queue returned a wrong job")
+                taken[prefix] += 1
+            seconds[prefix] += elapsed
+        for prefix in PREFIXES:
+            rate = (taken[prefix] - before[prefix]) / seconds[prefix]
+            first[prefix] = first[prefix] or rate
+            print(f"{minute:6}  {prefix.decode():8}{rate:9.0f}{rate / first[prefix]:21.2f}", flush=True)
