@@ -163,6 +163,33 @@ def test_a_token_that_is_too_old_raises_and_does_not_affect_other_watches() -> N
     assert take(cluster, young, 1) == [(b"w/a", b"1")]
 
 
+@pytest.mark.sweep
+@pytest.mark.parametrize("rank", range(2, 7))
+def test_a_token_resumes_at_the_only_learner_that_has_its_history(rank: int) -> None:
+    cluster = Cluster(learners=(7,), config=SHORT_LOG)
+    cluster.settle()
+    token = token_of_now(cluster)
+    cluster.write(b"w/a", b"1")
+    cluster.run(seconds=1)
+    holder = [link.host for group in cluster.client().core._replicas.ranking.groups for link in group if link.tier][
+        rank
+    ]
+    for node in {*cluster.members(), *cluster.learners()} - {holder}:
+        cluster.cut_one_way(node, holder)  # Without new entries, this learner does not compact its log.
+    cut_logs(cluster)
+    assert take(cluster, watch(cluster, token=token), 1) == [(b"w/a", b"1")]
+
+
+def test_dead_learners_do_not_keep_a_watch_from_raising() -> None:
+    cluster = Cluster(learners=(7,), config=SHORT_LOG)
+    cluster.settle()
+    token = token_of_now(cluster)
+    cut_logs(cluster)
+    cluster.crash(*cluster.learners()[2:])
+    watcher = watch(cluster, token=token)
+    cluster.run_until(lambda: isinstance(watcher.error, Compacted), seconds_max=20)
+
+
 def test_a_watch_whose_position_precedes_an_installed_snapshot_raises() -> None:
     cluster = Cluster(learners=(1,), config=SHORT_LOG, router=RouterLimits(watch_hold_ms=8_000))
     cluster.settle()

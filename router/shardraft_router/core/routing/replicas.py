@@ -128,6 +128,24 @@ class Replicas:
             link = self._nearest(search, now_us, False)
         return link if link is not None or search.is_waiting else self._last_resort(search, now_us)
 
+    def choose_any_learner(self, search: Search, now_us: int) -> Link | None:
+        """Return any untried learner, for a watch whose history none of the results of ``choose`` has.
+
+        ``TRIES_PER_TIER`` does not apply, because the learners of a tier begin and compact their logs independently.
+        """
+        untried = [link for link in self.ranking.reports.links() if link.endpoint not in search.tried]
+        connecting = 0
+        for link in sorted(untried, key=lambda each: (not each.up, each.distance.us)):
+            self._links.use(link, now_us)
+            if link.up:
+                return link
+            # A learner that has failed before is dialed again, but must not postpone the end of the search.
+            connecting += not link.reason
+            if connecting == self.ranking.width:
+                break
+        search.is_waiting = connecting > 0
+        return None
+
     def choose_connected(self, search: Search, now_us: int) -> Link | None:
         """Like ``choose``, for the fast path. Returns None if the choice needs a connection or a new ranking."""
         ranking = self.ranking

@@ -249,6 +249,8 @@ class Poller:
             search = Search(cursor.shard, is_watch=True)
             search.tried = cursor.without_history
             link = self._choose(search, now_us)
+            if link is None and not search.is_waiting:
+                link = self._replicas.choose_any_learner(search, now_us)
             if search.is_waiting:
                 cursor.give_up_us = max(cursor.give_up_us, now_us + self._hold_us)
             return link
