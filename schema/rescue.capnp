@@ -124,6 +124,10 @@ struct Holding {
   # Whether `end` is set; false from versions without splits.
   start @18 :Data;
   # The start of the key range. Always empty from 0.2.0 and earlier.
+  caughtUp @19 :Bool;
+  # Whether `commitIndex` is known to cover everything that was committed before this replica was created.
+  knowsCaughtUp @20 :Bool;
+  # Whether `caughtUp` is set; false from 0.4.0 and earlier.
 }
 
 struct RescueReply {

@@ -8,11 +8,11 @@ from functools import partial
 from typing import Final, Protocol, TypeVar, runtime_checkable
 
 from shardraft.admin.cut import CutPoint, notify, pin_cut, read_indexes
-from shardraft.admin.inventory import Inventory, Node, fetch_snapshot, hold_splits, take_inventory
-from shardraft.admin.procedure import OnProgress, Procedure, Result, Sleep, invoke, new_deadline, now, report
+from shardraft.admin.inventory import Inventory, Node, catch_up_warnings, fetch_snapshot, hold_splits, take_inventory
+from shardraft.admin.procedure import OnProgress, Procedure, Result, Sleep, invoke, listed, new_deadline, now, report
 from shardraft.errors import ShardraftError, Unavailable, Unimplemented
 from shardraft.reporting import line_of, size_in_words
-from shardraft.requests.recovery import PAUSE_MS_MAX, PauseRequest, PinRequest, RecoveryReply
+from shardraft.requests.recovery import PAUSE_MS_MAX, PauseRequest, PinRequest, RecoveryReply, ReplicaInfo
 from shardraft.shards.shard_map import Shard, ShardMap
 from shardraft.shards.splits import Split
 from shardraft.types import NO_HOST, HostId, Index, ShardId
@@ -125,6 +125,7 @@ class _Backup:
         self._cut: dict[ShardId, CutPoint] = {}
         self._failures: Counter[HostId] = Counter()
         self._keepalive_us = 0
+        self._saved_from: dict[ShardId, ReplicaInfo] = {}
 
     def run(self) -> Procedure[None]:
         reason = ""
@@ -151,10 +152,9 @@ class _Backup:
         )
 
     def _attempt(self, pause_ms: int) -> Procedure[None]:
-        self._cut = {}
+        self._cut, self._saved_from = {}, {}
         yield from hold_splits(self._found, is_held=True)
-        if not self._stale:
-            yield from self._retry(self._check_map)
+        yield from self._retry(self._check_data if self._stale else self._check_map)
         shard_map = _stale_map(self._found) if self._stale else self._found.shard_map
         self._shards = shard_map.shards
         yield from invoke(self._begin, shard_map)
@@ -168,6 +168,18 @@ class _Backup:
             yield from hold_splits(self._found, is_held=False)
         for shard in self._shards:
             yield from self._retry(partial(self._save_shard, shard))
+        for warning in catch_up_warnings(self._found, self._saved_from) if self._stale else ():
+            yield from report(self._on_progress, warning)
+
+    def _check_data(self) -> Procedure[None]:
+        """Raise ``Unavailable`` if a stale backup has no source for some shards."""
+        yield from ()
+        held = {each.shard for each in _stale_sources(self._found)}
+        if missing := sorted(each.shard for each in _stale_map(self._found).shards if each.shard not in held):
+            raise Unavailable(
+                f"no reachable replica has data of shards {listed(missing, ',')}: start a host, or add a learner that "
+                "has copied them with --endpoint"
+            )
 
     def _check_map(self) -> Procedure[None]:
         """Raise ``Unavailable`` if a replica's range shows a split that the shard map lacks.
@@ -205,9 +217,10 @@ class _Backup:
                     raise
             yield from self._refresh()
 
-    def _sources(self, shard: Shard) -> Procedure[tuple[Index, list[Node]]]:
-        """Return the index that the snapshot must reach, and the processes to fetch it from, best first."""
-        replicas = [each for each in self._found.filled_holdings if each.shard == shard.shard]
+    def _sources(self, shard: Shard) -> Procedure[tuple[Index, list[ReplicaInfo]]]:
+        """Return the index that the snapshot must reach, and the replicas to fetch it from, best first."""
+        holdings = _stale_sources(self._found) if self._stale else self._found.filled_holdings
+        replicas = [each for each in holdings if each.shard == shard.shard]
         leader = pinned_on = NO_HOST
         if self._stale:
             replicas = [each for each in replicas if each.end in (None, shard.key_range.end)] or replicas
@@ -221,12 +234,15 @@ class _Backup:
         replicas.sort(
             key=lambda each: (each.host != pinned_on, not each.replica, each.host == leader, -each.commit_index)
         )
-        return index, [self._found.nodes[each.host] for each in replicas]
+        if self._stale:
+            replicas.sort(key=lambda each: not each.has_caught_up)
+        return index, replicas
 
     def _save_shard(self, shard: Shard) -> Procedure[None]:
-        index, nodes = yield from self._sources(shard)
+        index, replicas = yield from self._sources(shard)
         errors = []
-        for node in nodes:
+        for replica in replicas:
+            node = self._found.nodes[replica.host]
             try:
                 size_bytes = yield from self._download(node, shard, index)
             except ShardraftError as error:
@@ -234,6 +250,7 @@ class _Backup:
                 yield from invoke(self._sink.discard_shard)
                 continue
             yield from invoke(self._sink.commit_shard)
+            self._saved_from[shard.shard] = replica
             position = f"{self._shards.index(shard) + 1} of {len(self._shards)}"
             line = f"shard {shard.shard} ({position}): {size_in_words(size_bytes)} from {node.name}"
             yield from report(self._on_progress, line)
@@ -280,13 +297,21 @@ class _Backup:
             raise _Restart(f"the snapshot of shard {shard} was lost: host {point.pinned_on} failed or lacks disk space")
 
 
+def _stale_sources(found: Inventory) -> list[ReplicaInfo]:
+    """Return the replicas that have committed data, which excludes those that still await their first copy.
+
+    Even a shard without keys has a committed entry, from its first leader.
+    """
+    return [each for each in found.filled_holdings if each.commit_index]
+
+
 def _stale_map(found: Inventory) -> ShardMap:
     """Return the shard map for ``backup --stale``, which saves whatever the reachable replicas have.
 
     A split is undone in this map if one of its halves has no reachable replica, but a replica from before the split is
     reachable.
     """
-    shard_map, holdings = found.shard_map, found.filled_holdings
+    shard_map, holdings = found.shard_map, _stale_sources(found)
     kept: tuple[Split, ...] = ()
     unsplit: set[ShardId] = set()
     for split in shard_map.splits:

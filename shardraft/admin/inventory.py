@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import attrs
 
-from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, expect, request_all, request_one
+from shardraft.admin.procedure import Outcome, Procedure, Receive, Send, expect, listed, request_all, request_one
 from shardraft.errors import Conflict, Unavailable, Unimplemented
 from shardraft.requests import MapReply, MapRequest, StatusReply, StatusRequest
 from shardraft.requests.error_texts import is_cluster_mismatch
@@ -136,6 +136,24 @@ def _node_of(endpoint: str, outcomes: list[Outcome]) -> Node:
     reply = expect(status, StatusReply)
     leads = frozenset(each.shard for each in reply.shards if each.role == "leader")
     return Node(reply.host, endpoint, expect(map_reply, MapReply), holdings, leads)
+
+
+def catch_up_warnings(found: Inventory, sources: Mapping[ShardId, ReplicaInfo]) -> list[str]:
+    """Return a warning for each process that is the source of a shard, but is not known to have caught up on it."""
+    doubtful: dict[tuple[HostId, bool | None], list[ShardId]] = {}
+    for shard, source in sorted(sources.items()):
+        if source.host and not source.has_caught_up:
+            doubtful.setdefault((source.host, source.has_caught_up), []).append(shard)
+    warnings = []
+    for (host, has_caught_up), shards in doubtful.items():
+        name = f"learner {host}" if found.shard_map.host_by_id(host) is None else f"host {host}"
+        caught_up = f"caught up on shards {listed(shards, ',')}"
+        warnings.append(
+            f"warning: it is unknown whether {name} ever {caught_up}, because it runs an older version"
+            if has_caught_up is None
+            else f"warning: {name} never {caught_up}, so writes of any age may be missing"
+        )
+    return warnings
 
 
 def hold_splits(found: Inventory, *, is_held: bool) -> Procedure[None]:

@@ -7,7 +7,7 @@ from typing import Protocol
 
 import attrs
 
-from shardraft.admin.inventory import Inventory, fetch_snapshot, hold_splits
+from shardraft.admin.inventory import Inventory, catch_up_warnings, fetch_snapshot, hold_splits
 from shardraft.admin.procedure import (
     OnProgress,
     Procedure,
@@ -124,13 +124,7 @@ def recover(
     if backup is not None and not may_match(backup.founding_id, founding_id()):
         raise InvalidArgument(_FOREIGN_BACKUP)
     plan = plan_recovery(before, backup, wall_us)
-    if plan.shards and before.unreachable_learners:
-        learners = listed(before.unreachable_learners, ",")
-        yield from report(
-            on_progress, f"learners {learners} are unreachable and may have newer data: try to start them"
-        )
-    if plan.shards and len(before.shard_map.shards) > 1:
-        yield from report(on_progress, TRANSACTIONS_WARNING)
+    warnings = yield from _warn(plan, before, on_progress)
     if plan.unmapped_shards and not plan.shards and (lost or repair):
         yield from repair_map(before)
     if plan.shards and repair and not lost:
@@ -161,6 +155,7 @@ def recover(
         _check_lost(after, plan, lost, allow_empty)
         if plan.shards or plan.unmapped_shards:
             yield from push_ranges(after, _map_for(after, backup))
+        yield from _warn(plan, after, on_progress, reported=warnings)
         results = yield from _recover_shards(plan, after, backup, on_progress)
     except Exception:
         yield from hold_splits(before, is_held=False)
@@ -174,6 +169,22 @@ def recover(
             # and ``shardraft member remove`` can remove the address later.
             yield from request_all(_host_endpoints(after), AddressRequest(0, host, ""))
     return attrs.evolve(plan, shards=tuple(results))
+
+
+def _warn(
+    plan: RecoveryPlan, found: Inventory, on_progress: OnProgress, reported: Sequence[str] = ()
+) -> Procedure[list[str]]:
+    """Return the warnings about ``plan``, and report those that are not ``reported`` yet."""
+    warnings = catch_up_warnings(found, {step.shard: step.source for step in plan.shards if step.source is not None})
+    if plan.shards and found.unreachable_learners:
+        learners = listed(found.unreachable_learners, ",")
+        warnings.append(f"learners {learners} are unreachable and may have newer data: try to start them")
+    if plan.shards and len(found.shard_map.shards) > 1:
+        warnings.append(TRANSACTIONS_WARNING)
+    for warning in warnings:
+        if warning not in reported:
+            yield from report(on_progress, warning)
+    return warnings
 
 
 def _host_endpoints(found: Inventory) -> list[str]:

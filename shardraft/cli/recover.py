@@ -169,6 +169,7 @@ def _describe(step: ShardRecovery, backup: Backup | None) -> Done:
             "source": step.source_name,
             "last_index": 0 if source is None else source.last_index,
             "unconfirmed_entries": unconfirmed,
+            "source_caught_up": None if source is None else source.has_caught_up,
             "lineage": step.request.start if step.is_done else step.request.lineage,
         },
     )

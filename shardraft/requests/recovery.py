@@ -53,6 +53,11 @@ class ReplicaInfo:
     """The first entry after ``applied_index`` that may split the shard; 0 if there is none."""
     start: bytes = b""
     """The start of the key range. Always empty from 0.2.0 and earlier."""
+    has_caught_up: bool | None = None
+    """Whether ``commit_index`` is known to cover everything that was committed before the replica was created.
+
+    None for a backup, and from 0.4.0 and earlier.
+    """
 
     @property
     def rank(self) -> tuple[Index, Term, Index]:

@@ -120,6 +120,8 @@ def encode_recovery_reply(reply: RecoveryReply) -> bytes:
         _write_end(item, info.end)
         if info.start:
             item.start = info.start
+        if info.has_caught_up is not None:
+            item.caughtUp, item.knowsCaughtUp = info.has_caught_up, True
     framed: bytes = message.to_bytes()
     return framed
 
@@ -155,6 +157,7 @@ def decode_recovery_reply(request_id: int, body: Any) -> ClientReply:
             info.unfilled,
             info.splitIndex,
             bytes(info.start),
+            info.caughtUp if info.knowsCaughtUp else None,
         )
         for info in body.holdings
     ]

@@ -39,3 +39,8 @@ def test_transaction_fields_of_replies_round_trip():
     shard = attrs.evolve(REPLIES["status"].shards[0], stuck_transactions=(StuckTransactions(1, 2, 3),) * 500)
     for reply in (RecoveryReply(1, (holding,), transaction_index=12), attrs.evolve(REPLIES["status"], shards=(shard,))):
         assert decode_reply(encode_reply(reply)) == reply
+
+
+def test_whether_a_replica_has_caught_up_round_trips_and_may_be_unknown():
+    reply = RecoveryReply(1, tuple(ReplicaInfo(*range(1, 9), has_caught_up=each) for each in (None, False, True)))
+    assert decode_reply(encode_reply(reply)) == reply

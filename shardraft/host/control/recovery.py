@@ -128,6 +128,7 @@ class Recovery:
             awaits_split_state=replica.awaits_split_state,
             split_index=divisions[0].index if divisions else 0,
             start=machine.key_range.start,
+            has_caught_up=replica.commit_index >= replica.readable_from,
         )
         if not isinstance(replica, Voter):
             return held
