@@ -13,7 +13,7 @@ from shardraft.admin.backup import BackupSink, back_up
 from shardraft.admin.certificate_health import CallerCertificate
 from shardraft.admin.health import Health, health_of, needs_planner_state
 from shardraft.admin.members import WITHIN_SECONDS, MemberChange, ShardChange, change_hosts
-from shardraft.admin.procedure import OnProgress, Procedure, Result
+from shardraft.admin.procedure import OnProgress, Procedure, Result, invoke
 from shardraft.admin.recover import RecoveryPlan, SavedBackup, recover
 from shardraft.admin.selection import Selection
 from shardraft.admin.splits import Reshaping, ShardSplit
@@ -38,6 +38,7 @@ from shardraft_router.core.keys import Key, encode_key
 from shardraft_router.core.limits import check_key
 from shardraft_router.endpoints import parse_endpoint
 from shardraft_router.runtime.cluster_view import collect_clients, collect_state, collect_view, discover
+from shardraft_router.runtime.dialing import addresses_behind
 from shardraft_router.runtime.driver import Driver
 from shardraft_router.runtime.procedures import ProcedureRunner
 from shardraft_router.values import HostUnreachable
@@ -377,7 +378,7 @@ class Admin:
             raise TypeError(f"file must be a shardraft.storage.backup_file.BackupFile, not {type(file).__name__}")
         _check_progress(on_progress)
         procedure = back_up(
-            self._snapshot_endpoints(),
+            await self._snapshot_endpoints(timeout_seconds),
             file,
             time.time_ns() // 1000,
             stale=bool(stale),
@@ -410,7 +411,7 @@ class Admin:
         if backup is not None and not hasattr(backup, "read_shard"):
             raise TypeError(f"backup must come from shardraft.storage.backup_file.read_backup, not {backup!r}")
         procedure = recover(
-            self._snapshot_endpoints(),
+            await self._snapshot_endpoints(timeout_seconds),
             sorted(set(lost)),
             time.time_ns() // 1000,
             backup=backup,
@@ -429,11 +430,13 @@ class Admin:
     async def _run(self, procedure: Procedure[Result], timeout_seconds: Duration | None) -> Result:
         return await ProcedureRunner(self._driver, timeout_seconds).run(procedure)
 
-    def _snapshot_endpoints(self) -> list[str]:
-        core = self._driver.core
+    async def _snapshot_endpoints(self, timeout_seconds: Duration | None) -> list[str]:
+        """Return where to look for replicas. Any address of a name may lead to a learner that no host reports."""
+        core, deadline_us = self._driver.core, self._driver.begin(timeout_seconds)
+        addresses = await self._run(invoke(addresses_behind, core.seeds, deadline_us), timeout_seconds)
         if core.has_pins:  # A host keeps one snapshot per connection, so two downloads would mix their chunks.
             raise Conflict("this router is already running a backup or recovery: wait for it, or open another router")
-        return [*core.seeds, *core.voters]
+        return [*addresses, *core.seeds, *core.voters]
 
     async def _map(self, deadline_us: int) -> ShardMap:
         driver = self._driver

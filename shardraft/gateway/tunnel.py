@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from random import SystemRandom
 from typing import Final
 from urllib.parse import unquote
 
@@ -195,7 +196,10 @@ async def _dial(candidates: list[str]) -> SocketStream:
     for candidate in map(Endpoint.of, candidates[:_CANDIDATES_MAX]):
         try:
             with anyio.fail_after(DIAL_SECONDS_MAX):
-                return await connect_to_any(await find_addresses(candidate.host), candidate.port)
+                addresses = await find_addresses(candidate.host)
+                # A hung host still accepts connections, and only the caller sees the hello. Its retry must try others.
+                SystemRandom().shuffle(addresses)
+                return await connect_to_any(addresses, candidate.port)
         except TimeoutError:
             failures.append(f"{candidate} ({why_timed_out(candidate.host, 'timed out')})")
         except (OSError, ValueError) as error:

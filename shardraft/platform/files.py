@@ -69,6 +69,14 @@ def drop_cached_pages(descriptor: int) -> None:
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
+def count_open_files() -> int:
+    """Return the number of open descriptors. Where the system does not list them, assume the standard streams."""
+    try:
+        return len(os.listdir("/dev/fd")) - 1  # The listing includes its own descriptor.
+    except OSError:
+        return 3
+
+
 def raise_open_files_limit(wanted: int) -> int:
     """Raise the soft limit on open files towards ``wanted``. Returns the resulting limit, capped at ``wanted``."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -40,9 +40,9 @@ class NameLookup:
         self._found: Addresses | OSError = OSError(f"cannot look up {name}")
         self._finished = threading.Event()
 
-    def wait(self) -> Addresses:
-        """Block until the lookup has finished, and return its answer. Raises ``OSError``."""
-        self._finished.wait()
+    def wait(self, seconds_max: float | None = None) -> Addresses:
+        """Block until the lookup has finished, and return its answer. Raises ``OSError``, also on a timeout."""
+        self._finished.wait(seconds_max)
         if isinstance(self._found, OSError):
             raise self._found
         return self._found

@@ -8,6 +8,7 @@ Start reading at ``app``, then ``running`` and ``turns``.
 Startup and shutdown:
 
 - ``app``: the entry point, signal handling and exit codes.
+- ``open_files``: divides the limit on open files between files and sockets.
 - ``options``: the validated command line.
 - ``config_file``: the TOML configuration file.
 - ``boot``: creates or opens the data directory.

@@ -19,7 +19,6 @@ from shardraft.config import HostConfig
 from shardraft.errors import InvalidArgument, StorageError
 from shardraft.host.identity.rejoin import RejoinPlan
 from shardraft.host.ports import Recovered
-from shardraft.platform.files import raise_open_files_limit
 from shardraft.platform.memory_maps import limit_malloc_arenas
 from shardraft.platform.pinned_directory import PinnedDirectory
 from shardraft.platform.standard_error import drain_log
@@ -35,6 +34,7 @@ from shardraft.server.certificates import check_certificates
 from shardraft.server.disk import as_storage_error
 from shardraft.server.gateway_process import GatewayProcess, gateway_arguments, wait_for_port
 from shardraft.server.joining import fetch_cluster_id, fetch_shard_map
+from shardraft.server.open_files import fit_open_files
 from shardraft.server.options import ServerOptions
 from shardraft.server.running import Running
 from shardraft.server.startup_check import long_check
@@ -46,7 +46,7 @@ from shardraft.storage.limits_file import write_limits
 from shardraft.storage.map_size import fitting_quota
 from shardraft.storage.state.pages import OnChecked
 from shardraft.storage.store import DiskStore
-from shardraft.transport.pools import RESERVES
+from shardraft.transport.budget import limit_sockets
 from shardraft.transport.sockets import check_listen_address, open_listeners, why_not_connected
 from shardraft.types import Endpoint
 
@@ -60,11 +60,6 @@ STOP_SECONDS_MAX: Final = 10.0
 EXIT_FAILED: Final = 1
 EXIT_SIGNAL: Final = 128
 """Added to the number of a signal that cut a graceful stop short, as shells do."""
-
-OTHER_FILES_MAX: Final = 128
-"""File descriptors reserved for uses other than inbound connections: LMDB environments, log segments, snapshots in
-transfer, outbound links and the event loop.
-"""
 
 FAST_BUILD_REMEDY: Final = (
     "for the faster compiled build, install a C compiler and Python's headers on Linux, then run: "
@@ -102,24 +97,6 @@ def install_sigbus_handler(environment: Path, format_line: Callable[[StorageErro
     set_handler(int(signal.SIGBUS), handler)
 
 
-def fit_open_files(config: HostConfig, telemetry: Telemetry) -> HostConfig:
-    """Raise the process's open file limit to fit ``connections_max``, and return the configuration to use.
-
-    A host that ran out of descriptors could not open its own files, and would have to exit. So if the hard limit is too
-    low, this logs a warning and returns ``config`` with a lower ``connections_max`` and smaller reserves.
-    """
-    others = OTHER_FILES_MAX + config.transport.refusals_max
-    wanted = config.limits.connections_max + len(RESERVES) * config.limits.reserved_connections_max + others
-    allowed = raise_open_files_limit(wanted)
-    if allowed < wanted:
-        reserved = max(2, config.limits.reserved_connections_max * allowed // wanted)
-        connections_max = max(1, min(config.limits.connections_max, allowed - others - len(RESERVES) * reserved))
-        telemetry.warn("few-open-files", open_files_max=allowed, connections_max=connections_max)
-        limits = config.limits.replace(connections_max=connections_max, reserved_connections_max=reserved)
-        return attrs.evolve(config, limits=limits)
-    return config
-
-
 def fit_address_space(config: HostConfig, telemetry: Telemetry) -> HostConfig:
     """Return ``config``, with a lower ``state_bytes_max`` if address space is short. A full map ends the host."""
     limit_malloc_arenas()
@@ -146,8 +123,9 @@ class ServerProcess:
         self._is_stopping = False
         self._cleanup = ExitStack()
 
-    async def run(self) -> int:
+    async def run(self, sockets_max: int) -> int:
         """Run until stopped. Raises ``StorageError`` or ``PortRefused``, wrapped in exception groups."""
+        limit_sockets(sockets_max)
         with (
             trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals,
             trio.open_signal_receiver(signal.SIGHUP) as hangups,
@@ -277,8 +255,8 @@ def run(options: ServerOptions) -> int:
     """Run a voter host (``options.peers``) or a learner (``options.parents``) until it is stopped.
 
     Returns the exit code: 0 after a graceful stop, 1 if the disk, the data or the port is unusable, 2 for invalid
-    options, or 128 plus the signal number if a second signal cut the stop short. The reason is logged as one line on
-    standard error.
+    options or too low a limit on open files, or 128 plus the signal number if a second signal cut the stop short. The
+    reason is logged as one line on standard error.
     """
     log_to_stderr(options.log_level, options.log_format)
     # trio redelivers a pending signal when its receiver closes, and the default action would kill the process.
@@ -290,13 +268,15 @@ def run(options: ServerOptions) -> int:
         check_listen_address(options.listen.host, insecure=options.may_listen_anywhere)
         if options.http is not None:
             check_listen_address(options.http.host, insecure=options.may_listen_anywhere)
+        hosts = max(1, len(options.peers), len(options.parents), len(options.join))
+        config, sockets_max = fit_open_files(options.config, hosts, telemetry)
     except InvalidArgument as error:
         telemetry.fail(error)
         return EXIT_USAGE
     exit_code = EXIT_REFUSED
     try:
-        options = attrs.evolve(options, config=fit_address_space(fit_open_files(options.config, telemetry), telemetry))
-        exit_code = trio.run(ServerProcess(options, telemetry).run)
+        options = attrs.evolve(options, config=fit_address_space(config, telemetry))
+        exit_code = trio.run(ServerProcess(options, telemetry).run, sockets_max)
     except* (StorageError, PortRefused) as errors:
         telemetry.fail(_first_error(errors))
     return exit_code

@@ -229,7 +229,15 @@ class Enrollment:
             return await shake_hands_as_client(connection, hello)
 
         endpoint = Endpoint.of(address.endpoint)
-        reply = await request_once(endpoint, HELLO_BYTES_MAX, ask, context.config, context.credentials, context.via)
+        reply = await request_once(
+            endpoint,
+            HELLO_BYTES_MAX,
+            ask,
+            context.config,
+            context.credentials,
+            context.via,
+            is_wanted=lambda answer: answer.host == address.host,
+        )
         if reply.host != address.host:
             text = f"host {address.host} was expected there and host {reply.host} answered: a wrong address?"
             raise ProtocolError(ErrorCode.PERMISSION_DENIED, text)

@@ -19,8 +19,8 @@ from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import shake_hands_as_client
 from shardraft.transport.log_events import ConnectFailed, ConnectionRefused
-from shardraft.transport.sockets import connect_tcp
-from shardraft.transport.via import Connect, dial, why_not_dialed
+from shardraft.transport.remote import Remote, any_answer
+from shardraft.transport.via import Connect, why_not_dialed
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import Endpoint, HostId, Identity, is_endpoint
 from shardraft.wire.client import decode_reply, encode_request
@@ -45,6 +45,11 @@ RETRY_MS: Final = 200
 Refuse: TypeAlias = Callable[[int, ShardraftError], None]
 
 
+def is_founded(reply: HelloReply) -> bool:
+    """Returns whether the sender of ``reply`` has joined a cluster. A version without identities always has."""
+    return reply.identity is None or bool(reply.founding_id)
+
+
 async def fetch_cluster_id(options: ServerOptions, telemetry: Telemetry) -> bytes:
     """Return the cluster id from a learner's parents, retrying until a parent of a founded cluster replies."""
 
@@ -53,8 +58,8 @@ async def fetch_cluster_id(options: ServerOptions, telemetry: Telemetry) -> byte
 
     parents, attempts = options.parents, 0
     while True:
-        reply = await _ask_in_turn(parents, HELLO_BYTES_MAX, ask, options, telemetry)
-        if reply.identity is None or reply.founding_id:
+        reply = await _ask_in_turn(parents, HELLO_BYTES_MAX, ask, options, telemetry, is_founded)
+        if is_founded(reply):
             return reply.cluster_id
         parents, attempts = parents[1:] + parents[:1], attempts + 1
         if attempts == 1:
@@ -88,6 +93,7 @@ async def _ask_in_turn(
     ask: Callable[[Connection], Awaitable[Result]],
     options: ServerOptions,
     telemetry: Telemetry,
+    is_wanted: Callable[[Result], bool] = any_answer,
 ) -> Result:
     attempt = 0
     wait_seconds = _WAIT_SECONDS_MIN
@@ -95,7 +101,9 @@ async def _ask_in_turn(
         attempt += 1
         for endpoint in endpoints:
             try:
-                return await request_once(endpoint, frame_bytes_max, ask, options.config, options.dialing, options.via)
+                return await request_once(
+                    endpoint, frame_bytes_max, ask, options.config, options.dialing, options.via, is_wanted=is_wanted
+                )
             except ProtocolError as error:
                 telemetry.record_transport(ConnectionRefused(str(endpoint), error.code, str(error)))
             except (OSError, trio.TooSlowError) as error:
@@ -114,33 +122,20 @@ async def request_once(
     credentials: Credentials | None,
     via: TunnelUrl | None = None,
     connect: Connect | None = None,
+    is_wanted: Callable[[Result], bool] = any_answer,
 ) -> Result:
     """Open a connection to ``endpoint``, run ``ask`` on it, and return the result.
+
+    If the endpoint has several addresses, ``ask`` may run on several connections at once (``Remote.ask_any``).
 
     Raises ``ProtocolError`` if the connection is rejected or breaks, and ``OSError`` or ``trio.TooSlowError`` if the
     endpoint is unreachable or does not reply in time.
     """
-    timing = config.transport
-    results: list[Result] = []
-
-    async def converse(connection: Connection) -> None:
-        results.append(await ask(connection))
-
-    with trio.fail_after(timing.handshake_timeout_ms / 1000):
-        stream, websocket = await dial(endpoint, via, credentials, connect or connect_tcp)
-        connection = Connection(
-            stream,
-            frame_bytes_max=frame_bytes_max,
-            outbox_bytes_max=config.limits.outbox_bytes_max,
-            timing=timing,
-            remote=str(endpoint),
-            dialing=credentials,
-            websocket=websocket,
-        )
-        await connection.run(converse)
-    if not results:
-        raise ProtocolError(ErrorCode.UNAVAILABLE, "the connection broke")
-    return results[0]
+    remote = Remote(endpoint, config.limits, config.transport, credentials, via, connect)
+    with trio.fail_after(config.transport.handshake_timeout_ms / 1000):
+        addresses = await remote.addresses()
+    _, result = await remote.ask_any(addresses, frame_bytes_max, ask, is_wanted)
+    return result
 
 
 class AddressChecks:

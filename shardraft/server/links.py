@@ -21,6 +21,7 @@ from shardraft.requests.error_texts import Reason
 from shardraft.server.connections import Connections
 from shardraft.server.inbox import Inbox
 from shardraft.server.intake import LinkIntake
+from shardraft.server.joining import is_founded
 from shardraft.server.poller import ON_CLOSE
 from shardraft.server.telemetry import Telemetry
 from shardraft.server.turns import Network
@@ -70,7 +71,13 @@ class LinkContext:
         record(log_event)
 
     def dialer(
-        self, endpoint: Endpoint, caller: Caller, make_hello: Callable[[], Hello], record: Record, readers: Readers
+        self,
+        endpoint: Endpoint,
+        caller: Caller,
+        make_hello: Callable[[], Hello],
+        record: Record,
+        readers: Readers,
+        is_wanted: Callable[[HelloReply], bool],
     ) -> Dialer:
         """Create the ``Dialer`` for a link to ``endpoint``."""
         config = self.config
@@ -85,6 +92,7 @@ class LinkContext:
             readers=readers,
             credentials=self.credentials,
             via=self.via,
+            is_wanted=is_wanted,
         )
 
 
@@ -161,7 +169,9 @@ class PeerLink:
         self._watch: LinkMonitor | None = None
         self._feature_level = 0
         self._reader = DeferredReader(context.inbox)
-        self._dialer = context.dialer(endpoint, self, self._make_hello, self._record, self._reader)
+        self._dialer = context.dialer(
+            endpoint, self, self._make_hello, self._record, self._reader, lambda reply: reply.host == host
+        )
         self.run = self._dialer.run
         self.skip_backoff = self._dialer.skip_backoff
 
@@ -326,7 +336,12 @@ class ParentLink:
         self._answers = 0
         """Number of keepalives and partial frames received from the parent."""
         self._intake = self._intake_of(0)
-        self._dialer = context.dialer(Endpoint.of(endpoint), self, self._make_hello, self._record, context.inbox)
+        self._dialer = context.dialer(
+            Endpoint.of(endpoint), self, self._make_hello, self._record, context.inbox, self._may_be_parent
+        )
+
+    def _may_be_parent(self, reply: HelloReply) -> bool:
+        return is_founded(reply) and reply.host != self._link_context.make_hello().host
 
     def _make_hello(self) -> Hello:
         return self._link_context.connections.introduce(self._link_context.make_hello(), NO_HOST)

@@ -130,13 +130,18 @@ class PlacementDriver:
         address, config = shard_map.host_by_id(host), self._host.config
         if address is None or not is_endpoint(address.endpoint):
             return b""
+        is_sent = False
 
         async def ask(connection: Connection) -> bytes:
+            nonlocal is_sent
             hello = Hello(
                 role=Role.CLIENT, host=self._host.host, cluster_id=shard_map.cluster_id, founding_id=self._founding_id()
             )
             if (await shake_hands_as_client(connection, hello)).host != host:
                 return b""  # Another host has taken over the address.
+            if is_sent:
+                return b""  # The host has already answered at another of its addresses.
+            is_sent = True
             connection.send(encode_request(request))
             frames = await connection.receive_frames()
             return bytes(frames[0]) if frames else b""
@@ -150,7 +155,7 @@ class PlacementDriver:
                 return await request_once(
                     endpoint, frame_bytes_max, ask, config, None, connect=lambda _: trio.open_unix_socket(path)
                 )
-            return await request_once(endpoint, frame_bytes_max, ask, config, self._credentials, via)
+            return await request_once(endpoint, frame_bytes_max, ask, config, self._credentials, via, is_wanted=bool)
         except (ProtocolError, OSError, trio.TooSlowError):
             return b""
 

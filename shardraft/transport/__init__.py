@@ -10,8 +10,10 @@ Start reading at ``connection``.
 - ``handshake``: the hello exchange, and the pacing of TLS handshakes.
 - ``listener``: accepts and serves inbound connections.
 - ``pools``: the limit on inbound connections, and the reserves beyond it.
+- ``budget``: counts all sockets, so that they leave descriptors for files.
 - ``local_listeners``: the Unix socket of a local store, and its port while that is taken.
 - ``dialer``: maintains an outbound connection, with backoff.
+- ``remote``: chooses among the addresses of a name, and opens a connection.
 - ``via``: opens a stream directly or through a proxy.
 - ``sockets``: TCP listening, connecting and dead connection detection.
 - ``log_events``: the events that the caller logs.

@@ -6,19 +6,21 @@ from collections.abc import Callable
 from random import Random
 from typing import NoReturn, Protocol
 
+import attrs
 import trio
 
 from shardraft.config import Limits, TransportConfig
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.tls.credentials import Credentials
+from shardraft.transport.budget import outbound_socket
 from shardraft.transport.connection import Connection, Readers
 from shardraft.transport.handshake import shake_hands_as_client
 from shardraft.transport.log_events import ConnectFailed, ConnectionRefused, HandlerFailed, Record
-from shardraft.transport.sockets import connect_tcp
-from shardraft.transport.via import Connect, Dialed, dial, why_not_dialed
+from shardraft.transport.remote import Remote, any_answer
+from shardraft.transport.via import Connect, why_not_dialed
 from shardraft.tunnel.urls import TunnelUrl
 from shardraft.types import Endpoint
-from shardraft.wire.hello import Hello, HelloReply
+from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, HelloReply, Role
 
 
 class Caller(Protocol):
@@ -47,6 +49,8 @@ class Dialer:
     ``make_hello`` builds the hello for each attempt, and ``readers`` schedules the reads after the handshake. The
     backoff between attempts doubles from ``reconnect_ms_min`` up to ``reconnect_ms_max``, and jitter shortens it by up
     to half. A connection that closes within ``settled_ms_min`` counts as a failed attempt.
+
+    If the endpoint has several addresses, the dialer prefers one whose reply to a probe ``is_wanted``.
     """
 
     def __init__(
@@ -60,9 +64,10 @@ class Dialer:
         timing: TransportConfig,
         record: Record,
         readers: Readers,
-        connect: Connect = connect_tcp,
+        connect: Connect | None = None,
         credentials: Credentials | None = None,
         via: TunnelUrl | None = None,
+        is_wanted: Callable[[HelloReply], bool] = any_answer,
     ) -> None:
         self.endpoint = endpoint
         self._make_hello = make_hello
@@ -72,9 +77,8 @@ class Dialer:
         self._timing = timing
         self._record = record
         self._readers = readers
-        self._connect = connect
-        self._via = via
-        self._credentials = credentials
+        self._remote = Remote(endpoint, limits, timing, credentials, via, connect)
+        self._is_wanted = is_wanted
         self._connection: Connection | None = None
         self._failures = 0
         self._is_up = trio.Event()
@@ -107,42 +111,38 @@ class Dialer:
 
     async def run_once(self) -> bool:
         """Make one attempt, and serve the connection until it closes. Returns whether the endpoint was reachable."""
-        dialed = await self._open()
-        if dialed is not None:
-            await self._serve(dialed)
-        return dialed is not None
-
-    async def _open(self) -> Dialed | None:
-        try:
-            with trio.fail_after(self._timing.connect_timeout_ms / 1000):
-                return await dial(self.endpoint, self._via, self._credentials, self._connect)
-        except (OSError, trio.TooSlowError) as error:
-            self._failures += 1
-            self._record(
-                ConnectFailed(str(self.endpoint), self._failures, why_not_dialed(error, self.endpoint, self._via))
-            )
-            return None
-
-    async def _serve(self, dialed: Dialed) -> None:
-        stream, websocket = dialed
-        remote = str(self.endpoint)
-        connection = Connection(
-            stream,
-            frame_bytes_max=self._limits.frame_bytes_max,
-            outbox_bytes_max=self._limits.outbox_bytes_max,
-            timing=self._timing,
-            remote=remote,
-            dialing=self._credentials,
-            websocket=websocket,
-        )
+        remote, connection = str(self.endpoint), None
         self._failures += 1
         try:
-            await connection.run(self._run_connection)
+            address = await self._choose_address()
+            with outbound_socket():
+                with trio.fail_after(self._timing.connect_timeout_ms / 1000):
+                    connection = await self._remote.open(address, self._limits.frame_bytes_max)
+                await connection.run(self._run_connection)
         except ProtocolError as error:
             self._record(ConnectionRefused(remote, error.code, str(error)))
         except Exception as error:
+            if connection is None and isinstance(error, OSError | trio.TooSlowError):
+                reason = why_not_dialed(error, self.endpoint, self._remote.via)
+                self._record(ConnectFailed(remote, self._failures, reason))
+                return False
             # Data from the other side must never crash this process (docs/protocol.md, "Promises").
             self._record(HandlerFailed(remote, error))
+        return True
+
+    async def _choose_address(self) -> Endpoint:
+        with trio.fail_after(self._timing.connect_timeout_ms / 1000):
+            addresses = await self._remote.addresses()
+        if len(addresses) == 1:
+            return addresses[0]
+        # Only probes may overlap: two addresses may lead to one host, where a second link would replace the first.
+        probe = attrs.evolve(self._make_hello(), is_probe=True)
+        if probe.role is Role.LEARNER:
+            self._random.shuffle(addresses)  # A parent that answers may have no data, so a retry must try others.
+        address, _ = await self._remote.ask_any(
+            addresses, HELLO_BYTES_MAX, lambda connection: shake_hands_as_client(connection, probe), self._is_wanted
+        )
+        return address
 
     async def _run_connection(self, connection: Connection) -> None:
         reply = await self._hello(connection)

@@ -15,11 +15,12 @@ from shardraft.config import Limits, TransportConfig
 from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.requests import ErrorReply
 from shardraft.tls.credentials import Credentials
+from shardraft.transport.budget import CountingListener
 from shardraft.transport.connection import Connection
 from shardraft.transport.handshake import Admission, TlsAcceptor, refuse, shake_hands_as_server
 from shardraft.transport.local_listeners import OwnerListener
 from shardraft.transport.log_events import ClientCertificateEnds, ConnectionRefused, HandlerFailed, Record
-from shardraft.transport.pools import ConnectionPools
+from shardraft.transport.pools import ConnectionPools, accepts_per_pass, inbound_sockets_max
 from shardraft.transport.sockets import EagerListener, remote_name, tune
 from shardraft.wire.client import encode_reply, refusal_of
 from shardraft.wire.hello import HELLO_BYTES_MAX, Hello, HelloReply, Role
@@ -59,9 +60,9 @@ class Listener:
         self._owners: set[Connection] = set()
         """The connections from an ``OwnerListener``, which need no TLS."""
         self._accepted = 0
-        self.pools = ConnectionPools(
-            limits.connections_max, limits.reserved_connections_max, timing.refusals_max, gateway
-        )
+        sizes = limits.connections_max, limits.reserved_connections_max, timing.refusals_max
+        self.pools = ConnectionPools(*sizes, gateway)
+        self._sockets_max = inbound_sockets_max(*sizes)
 
     @property
     def plain_connections(self) -> int:
@@ -74,6 +75,8 @@ class Listener:
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Accept and serve until ``stop`` or cancellation; closes the listeners. Returns once all connections ended."""
+        # Each listener counts a socket while it waits, and idle listeners must not block the busy one.
+        free = trio.Semaphore(self._sockets_max + len(listeners) - 1)
         async with trio.open_nursery() as handlers:
             with self._accepting:
                 async with trio.open_nursery() as nursery:
@@ -82,10 +85,21 @@ class Listener:
                         nursery.start_soon(self._tls.run)
                     accept = partial(trio.serve_listeners, handler_nursery=handlers)
                     for listener in listeners:
-                        serve = partial(self.serve_stream, is_owner=isinstance(listener, OwnerListener))
-                        eager = EagerListener(listener) if isinstance(listener, trio.SocketListener) else listener
-                        await nursery.start(accept, serve, [eager])
+                        counting = CountingListener(self._batching(listener), free)
+                        serve = partial(self._serve_counted, counting, isinstance(listener, OwnerListener))
+                        await nursery.start(accept, serve, [counting])
                     task_status.started()
+
+    def _batching(self, listener: trio.abc.Listener[trio.abc.Stream]) -> trio.abc.Listener[trio.abc.Stream]:
+        if isinstance(listener, trio.SocketListener):
+            return EagerListener(listener, accepts_per_pass(self._timing.refusals_max))
+        return listener
+
+    async def _serve_counted(self, listener: CountingListener, is_owner: bool, stream: trio.abc.Stream) -> None:
+        try:
+            await self.serve_stream(stream, is_owner=is_owner)
+        finally:
+            listener.release()
 
     def stop(self) -> None:
         """Stop accepting, and close every connection after its queued data is sent."""

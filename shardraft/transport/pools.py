@@ -8,12 +8,29 @@ from shardraft.errors import ErrorCode, ProtocolError
 from shardraft.requests.error_texts import CONNECTION_LIMIT
 from shardraft.tls.credentials import Credentials
 from shardraft.transport.connection import Connection
+from shardraft.transport.sockets import ACCEPTS_PER_PASS
 from shardraft.wire.hello import Hello, Purpose, Role
 
 RESERVES: Final = ("host", "learner", "admin")
 """The roles that have a reserve each, so that none of them can keep out another."""
 GATEWAY_CONNECTIONS_MAX: Final = 4
 """The reserve of the process's own gateway. It needs one connection, but earlier ones may still be closing."""
+CANDIDATES_MIN: Final = 4
+"""The candidates needed for each accept of a batch, because reading a hello takes up to this many passes."""
+
+
+def accepts_per_pass(candidates_max: int) -> int:
+    """Return the size of a batch of accepts."""
+    return max(1, min(ACCEPTS_PER_PASS, candidates_max // CANDIDATES_MIN))
+
+
+def inbound_sockets_max(general_max: int, reserved_max: int, candidates_max: int) -> int:
+    """Return the limit on inbound sockets, including those that are not in a pool yet, or displaced and still closing.
+
+    The limit exceeds the pools by one batch, because only an accepted connection can displace a silent candidate.
+    """
+    reserved = len(RESERVES) * reserved_max + GATEWAY_CONNECTIONS_MAX
+    return general_max + reserved + candidates_max + accepts_per_pass(candidates_max)
 
 
 class ConnectionPools:

@@ -7,12 +7,12 @@ import os
 import socket
 import struct
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import trio
 
 from shardraft.errors import InvalidArgument
-from shardraft.platform.names import Addresses, NameLookup, look_up
+from shardraft.platform.names import NameLookup, hosts_in, look_up
 from shardraft.platform.tcp import set_tcp_option, tcp_info
 from shardraft.types import Endpoint, is_loopback
 
@@ -59,7 +59,8 @@ class EagerListener(trio.abc.Listener[trio.SocketStream]):
     timeout, only abandoned connections are accepted, and the clients' retries keep the backlog full.
     """
 
-    def __init__(self, listener: trio.SocketListener) -> None:
+    def __init__(self, listener: trio.SocketListener, batch_size: int = ACCEPTS_PER_PASS) -> None:
+        self._batch_size = batch_size
         self._listener = listener
         self._socket = socket.socket(fileno=os.dup(listener.socket.fileno()))
         self._socket.setblocking(False)
@@ -70,7 +71,7 @@ class EagerListener(trio.abc.Listener[trio.SocketStream]):
             self._left -= 1
             with suppress(OSError):  # If the backlog is empty or accept fails, fall back to trio.
                 return trio.SocketStream(trio.socket.from_stdlib_socket(self._socket.accept()[0]))
-        self._left = ACCEPTS_PER_PASS - 1
+        self._left = self._batch_size - 1
         return await self._listener.accept()
 
     async def aclose(self) -> None:
@@ -78,35 +79,19 @@ class EagerListener(trio.abc.Listener[trio.SocketStream]):
         await self._listener.aclose()
 
 
-class SharedLookups(trio.abc.HostnameResolver):
-    """A resolver for trio whose lookups continue when an attempt to connect times out (``platform.names``)."""
-
-    async def getaddrinfo(
-        self,
-        host: bytes | None,
-        port: bytes | str | int | None,
-        family: int = 0,
-        type: int = 0,  # noqa: A002  # The name is trio's.
-        proto: int = 0,
-        flags: int = 0,
-    ) -> Addresses:
-        if host is None or not isinstance(port, int) or (family, type, flags) != (0, socket.SOCK_STREAM, 0):
-            return await trio.to_thread.run_sync(socket.getaddrinfo, host, port, family, type, proto, flags)
-        found = look_up(host.decode())
-        if isinstance(found, NameLookup):
-            found = await trio.to_thread.run_sync(found.wait, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))
-        return [(*kind, (address[0], port, *address[2:])) for *kind, address in found]
-
-    async def getnameinfo(self, sockaddr: Any, flags: int) -> tuple[str, str]:
-        return await trio.to_thread.run_sync(socket.getnameinfo, sockaddr, flags)
+async def find_addresses(endpoint: Endpoint) -> list[Endpoint]:
+    """Return the numeric addresses of ``endpoint``. Raises ``OSError``. The lookup continues if this is cancelled."""
+    found = look_up(endpoint.host)
+    if isinstance(found, NameLookup):
+        found = await trio.to_thread.run_sync(found.wait, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1))
+    return [Endpoint(host, endpoint.port) for host in hosts_in(found)]
 
 
 async def connect_tcp(endpoint: Endpoint) -> trio.SocketStream:
-    """Connect to ``endpoint``, resolving its name on every call.
+    """Connect to ``endpoint``, a result of ``find_addresses``.
 
-    Raises only ``OSError``, even if the resolver raises another type, because the endpoint may come from another host.
+    Raises only ``OSError``, even if trio raises another type, because the endpoint may come from another host.
     """
-    trio.socket.set_custom_hostname_resolver(SharedLookups())
     try:
         stream = await trio.open_tcp_stream(endpoint.host, endpoint.port)
     except OSError:

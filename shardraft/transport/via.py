@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from shardraft.tunnel.websocket import WebSocket
 
 Connect: TypeAlias = Callable[[Endpoint], Awaitable[trio.abc.Stream]]
-"""Opens a stream or raises ``OSError``; resolves the endpoint's name each time."""
+"""Opens a stream or raises ``OSError``."""
 Dialed: TypeAlias = tuple[trio.abc.Stream, "WebSocket | None"]
 
 

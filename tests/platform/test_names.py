@@ -9,7 +9,7 @@ import trio
 
 from shardraft.errors import DeadlineExceeded
 from shardraft.platform import names
-from shardraft.transport.sockets import connect_tcp
+from shardraft.transport.sockets import find_addresses
 from shardraft.transport.via import why_not_dialed
 from shardraft.types import Endpoint
 from shardraft_router import blocking, open_router
@@ -79,12 +79,12 @@ async def test_a_host_uses_the_answer_that_came_too_late_for_its_last_attempt(se
     with socket.create_server(("127.0.0.1", 0)) as listener:
         endpoint = Endpoint(NAME, listener.getsockname()[1])
         with pytest.raises(trio.TooSlowError) as timeout, trio.fail_after(0.01):  # noqa: PT012
-            await connect_tcp(endpoint)
+            await find_addresses(endpoint)
             await trio.sleep_forever()
         names.look_up(NAME)
         assert "name server" in why_not_dialed(timeout.value, endpoint, None)
         server.finish()
-        await (await connect_tcp(endpoint)).aclose()
+        assert await find_addresses(endpoint) == [Endpoint("127.0.0.1", endpoint.port)]
 
 
 @pytest.mark.anyio

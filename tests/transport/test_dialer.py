@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 from random import Random
+from types import SimpleNamespace
 
 import attrs
 import pytest
@@ -196,8 +197,7 @@ async def test_a_hanging_connection_attempt_times_out(autojump_clock: MockClock)
         await trio.sleep_forever()
         raise AssertionError("never woken")
 
-    it = line()
-    it.dialer._connect = hang
+    it = line(SimpleNamespace(connect=hang))
     with trio.move_on_after(TIMING.connect_timeout_ms / 1000 + 0.001):
         await it.dialer.run()
     assert it.log_events == [ConnectFailed("b.example:4002", 1, "no answer")]

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import attrs
 
 from shardraft.errors import ErrorCode, ProtocolError
+from shardraft.platform.names import NameLookup, hosts_in, look_up
 from shardraft.tls.credentials import Credentials
 from shardraft.tls.session import TlsSession
 from shardraft.tunnel.headers import TunnelHeaders
 from shardraft.tunnel.urls import HOST_PLACEHOLDER, TunnelUrl
 from shardraft.types import Endpoint, HostId, is_url
+from shardraft_router.runtime.dispatcher import now_us
 
 if TYPE_CHECKING:
     import socket
@@ -87,6 +90,18 @@ class Destination:
 def address_of(endpoint: str) -> Endpoint:
     """Return the host and port in ``endpoint``, which may be a URL."""
     return TunnelUrl.parse(endpoint).proxy_for(None) if is_url(endpoint) else Endpoint.of(endpoint)
+
+
+def addresses_behind(endpoints: Sequence[str], deadline_us: int) -> list[str]:
+    """Return an endpoint for each address of the names in ``endpoints`` that have several. This blocks."""
+    addresses = []
+    for endpoint in [Endpoint.of(each) for each in endpoints if not is_url(each)]:
+        with suppress(OSError):  # The connection to the name itself reports a failed lookup.
+            found = look_up(endpoint.host)
+            hosts = hosts_in(found.wait((deadline_us - now_us()) / 1e6) if isinstance(found, NameLookup) else found)
+            if len(hosts) > 1:
+                addresses += [str(Endpoint(host, endpoint.port)) for host in hosts]
+    return addresses
 
 
 class Destinations:
