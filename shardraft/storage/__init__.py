@@ -22,6 +22,8 @@ the error is a ``SnapshotFailed``, which affects only one snapshot.
 - ``pacing``: pauses that keep background work from starving the log and the main loop.
 - ``backup_file``: writing, verifying and reading backup files.
 - ``restore``: creating data directories from a backup.
+- ``restore_placement``: spreads restored voters over failure domains.
+- ``siblings``: the ids, ports and directories of the processes of one machine.
 - ``shrink``: rewriting the state of a stopped host without its deleted keys.
 - ``replay``: applying the committed log entries of a stopped host.
 - ``limits_file``: the file ``limits.json``.

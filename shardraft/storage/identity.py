@@ -23,7 +23,6 @@ from typing import Final, Protocol
 from shardraft.errors import StorageError
 from shardraft.storage.directory import (
     CREATING_NAME,
-    LOCK_NAME,
     RESTORING_NAME,
     DataDirectory,
     DirectoryLock,
@@ -34,11 +33,12 @@ from shardraft.storage.directory import (
 from shardraft.storage.environment import NEW_MAP_BYTES
 from shardraft.storage.inspection import REPLACE_HOST
 from shardraft.storage.log.log import SegmentedLog
+from shardraft.storage.siblings import own_files
 from shardraft.storage.state.writing import StateEnvironment
 from shardraft.types import HostId, Identity
 from shardraft.wire.stored import decode_identity, encode_identity
 
-_NAMES_IN_BLANK: Final = frozenset({LOCK_NAME, CREATING_NAME, f"{CREATING_NAME}.tmp", RESTORING_NAME, "lost+found"})
+_NAMES_IN_BLANK: Final = frozenset({CREATING_NAME, f"{CREATING_NAME}.tmp", RESTORING_NAME})
 
 
 class IdentitySource(Protocol):
@@ -85,8 +85,8 @@ def has_identity(directory: Path) -> bool:
 def create_data_directory(directory: Path, cluster_id: bytes, host: HostId, incarnation: int = 0) -> None:
     """Create the data directory of a host that has never run. Raises ``StorageError`` if the directory holds data.
 
-    ``directory`` may already exist if it is empty (apart from ``lost+found``), or if an earlier attempt to create it
-    was interrupted.
+    ``directory`` may already exist if it is empty (apart from ``lost+found`` and siblings), or if an earlier attempt to
+    create it was interrupted.
     """
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -95,7 +95,7 @@ def create_data_directory(directory: Path, cluster_id: bytes, host: HostId, inca
     paths = DataDirectory(directory)
     lock = DirectoryLock(paths)
     try:
-        _check_blank(paths)
+        _check_blank(paths, host)
         _fill(paths, Identity(cluster_id, host, incarnation, 0))
     except OSError as error:
         raise StorageError(f"{directory} cannot be written ({error.strerror}): check the disk") from error
@@ -117,13 +117,13 @@ def discard_unused(directory: Path) -> None:
         raise StorageError(f"{directory} cannot be written ({error.strerror}): check the disk") from error
 
 
-def _check_blank(paths: DataDirectory) -> None:
+def _check_blank(paths: DataDirectory, host: HostId) -> None:
     if paths.creating.exists() and not paths.identity.exists():
         # An interrupted creation. No host has run from this directory, because the identity file is written last.
         shutil.rmtree(paths.log, ignore_errors=True)
         shutil.rmtree(paths.state, ignore_errors=True)
         return
-    found = sorted(path.name for path in paths.path.iterdir() if path.name not in _NAMES_IN_BLANK)
+    found = [name for name in own_files(paths.path, host) if name not in _NAMES_IN_BLANK]
     if found:
         raise StorageError(
             f"{paths.path} is not empty ({found[0]} is there): open it if it is this host's data directory, "

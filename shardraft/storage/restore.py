@@ -26,11 +26,13 @@ from shardraft.shards.lineage import first_number
 from shardraft.shards.marks import DRAIN_LOST, MarkKind
 from shardraft.shards.shard_map import HostAddress, Shard, ShardMap
 from shardraft.storage.backup_file import Advance, Backup
-from shardraft.storage.directory import LOCK_NAME, DataDirectory, DirectoryLock, rename_file, replace_file
+from shardraft.storage.directory import DataDirectory, DirectoryLock, rename_file, replace_file
 from shardraft.storage.identity import create_data_directory
 from shardraft.storage.identity_record import RECORD_NAME, write_record
+from shardraft.storage.restore_placement import Placement, locations_of, spread
+from shardraft.storage.siblings import own_files
 from shardraft.storage.store import DiskStore, open_store
-from shardraft.types import HostId, Index
+from shardraft.types import NO_HOST, HostId, Index, Membership
 
 TICKET_SECONDS_MAX: Final = 24 * 3600
 """How long a restore ticket is valid. The first host's restore prints the ticket for the other hosts.
@@ -75,7 +77,10 @@ class Restore:
                 "invalid restore ticket: give the whole ticket that the restore of the first host printed"
             ) from None
         if restore.ticket != ticket:
-            raise InvalidArgument("the ticket is mistyped, or was issued for another backup or other --peer ids")
+            raise InvalidArgument(
+                "the ticket is mistyped, or was issued for another backup or other --peer ids or addresses: "
+                "use the same file, --peer, --processes and version of shardraft on every machine"
+            )
         if wall_us - restore.created_us > TICKET_SECONDS_MAX * 1_000_000:
             raise InvalidArgument("the ticket is older than a day: restore all hosts again, the first without --ticket")
         return restore
@@ -84,7 +89,8 @@ class Restore:
     def ticket(self) -> str:
         """The restore ticket: a string that the operator passes to the other hosts, so that they use the same values.
 
-        It encodes the cluster id and the creation time, with a hash that ties them to this backup and these host ids.
+        It encodes the cluster id and the creation time, with a hash that ties them to this backup, these host ids and
+        the placement of the voters.
         """
         payload = _TICKET.pack(self.cluster_id, self.created_us)
         hosts = ",".join(str(address.host) for address in self.hosts).encode()
@@ -92,6 +98,9 @@ class Restore:
             # Older versions would also place replicas on the skipped hosts. Change the hash, so that those versions
             # reject the ticket.
             hosts += b" partly placed"
+        if self._placement != self._consecutive_placement:
+            # The host ids imply the consecutive placement, whose ticket stays valid for older versions.
+            hosts += "".join(f" {','.join(map(str, voters))}" for voters in self._placement).encode()
         ticket_hash = hashlib.blake2b(payload + self.backup.digest + hosts, digest_size=_TICKET_HASH_BYTES).digest()
         return base64.b32encode(payload + ticket_hash).decode().lower()
 
@@ -122,16 +131,28 @@ class Restore:
         return tuple(each for each in self.hosts if each.host in active) or self.hosts
 
     @property
-    def shard_map(self) -> ShardMap:
-        """The new cluster's shard map: the backup's shards, placed on the hosts as in a newly bootstrapped cluster."""
+    def _bootstrap_map(self) -> ShardMap:
         old = self.backup.shard_map
         voters_max = 5 if any(len(shard.membership.voters) >= 5 for shard in old.shards) else 3
-        new = ShardMap.bootstrap(
+        return ShardMap.bootstrap(
             self.cluster_id, self.placed_hosts, len(old.shards), old.partitioning, old.slots, voters_max
         )
+
+    @property
+    def _consecutive_placement(self) -> Placement:
+        return tuple(tuple(each.host for each in shard.membership.members) for shard in self._bootstrap_map.shards)
+
+    @property
+    def _placement(self) -> Placement:
+        return spread(self._consecutive_placement, locations_of(self.placed_hosts, self.backup.shard_map))
+
+    @property
+    def shard_map(self) -> ShardMap:
+        """The new cluster's shard map: the backup's shards, each spread over the failure domains."""
+        old, new = self.backup.shard_map, self._bootstrap_map
         shards = tuple(
-            attrs.evolve(placed, shard=shard.shard, key_range=shard.key_range)
-            for placed, shard in zip(new.shards, old.shards, strict=True)
+            Shard(shard.shard, shard.key_range, Membership.of(dict(enumerate(voters, 1))))
+            for voters, shard in zip(self._placement, old.shards, strict=True)
         )
         marks = tuple(mark for mark in old.marks if mark.kind is MarkKind.RESHAPE)
         return attrs.evolve(new, epoch=old.epoch, hosts=self.hosts, shards=shards, marks=marks, splits=old.splits)
@@ -146,7 +167,7 @@ class Restore:
 
         No host can start from the directory until ``finish`` is called.
         """
-        check_vacant(directory)
+        check_vacant(directory, host)
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         discard(directory)
         marker_text = f"from a backup of cluster {self.backup.shard_map.cluster_id.hex()}, from index {self.start} on\n"
@@ -190,11 +211,14 @@ def _restored_state(shard: Shard, start: Index, saved: MachineState) -> MachineS
     )
 
 
-def check_vacant(directory: Path) -> None:
-    """Raise ``StorageError`` unless the directory is missing, is empty, or holds only an interrupted restore."""
+def check_vacant(directory: Path, host: HostId = NO_HOST) -> None:
+    """Raise ``StorageError`` unless the directory is missing, is empty, or holds only an interrupted restore.
+
+    The subdirectories of the siblings of ``host`` do not count.
+    """
     if not directory.exists() or DataDirectory(directory).restoring.exists():
         return
-    found = sorted(path.name for path in directory.iterdir() if path.name not in (LOCK_NAME, "lost+found"))
+    found = own_files(directory, host)
     if found:
         raise StorageError(
             f"{directory} is not empty ({found[0]} is there), and restore overwrites nothing: "

@@ -17,6 +17,7 @@ from shardraft.kv.machine import MachineImage
 from shardraft.kv.records import encode_record
 from shardraft.kv.transactions.table import Hold, TransactionTable
 from shardraft.server.boot import is_first_start
+from shardraft.shards.labels import HostLabel
 from shardraft.shards.marks import DRAIN_LOST, Mark, MarkKind
 from shardraft.shards.shard_map import HostAddress, ShardMap
 from shardraft.shards.splits import Split
@@ -200,3 +201,39 @@ def test_a_compressed_backup_is_refused_with_advice(backup):
     backup.path.write_bytes(gzip.compress(backup.path.read_bytes()))
     with pytest.raises(StorageError, match="unpack a compressed backup first"):
         read_backup(backup.path)
+
+
+def on_machines(names):
+    return tuple(HostAddress(host, f"{name}:{7400 + host}") for host, name in enumerate(names, 1))
+
+
+def with_nine_shards(backup, hosts, labels=""):
+    shard_map = ShardMap.bootstrap(MAP.cluster_id, hosts, 9, voters_max=3)
+    labels = tuple(HostLabel(host, 1, label) for host, label in enumerate(labels, 1))
+    return attrs.evolve(backup, shard_map=shard_map.with_labels(labels))
+
+
+@pytest.mark.parametrize(
+    ("old", "labels", "new"),
+    [
+        pytest.param("a", "", "aaabbbccc", id="by address"),
+        pytest.param("abcdefghi", "xxxyyyzzz", "abcdefghi", id="by label"),
+        pytest.param("aaaaaaaaa", "xxxyyyzzz", "aaaaaaaaa", id="by label on one address"),
+        pytest.param("abc", "xyz", "aaabbbccc", id="labels of another numbering"),
+    ],
+)
+def test_a_restore_spreads_voters_and_leaders_evenly_over_failure_domains(backup, old, labels, new):
+    restore = Restore.generate(with_nine_shards(backup, on_machines(old), labels), on_machines(new), NOW_US)
+    placed = [[member.host for member in shard.membership.members] for shard in restore.shard_map.shards]
+    assert [sorted((host - 1) // 3 for host in hosts) for hosts in placed] == [[0, 1, 2]] * 9
+    assert [len(restore.shard_map.shards_on(host)) for host in range(1, 10)] == [3] * 9
+    assert sorted(hosts[0] for hosts in placed) == list(range(1, 10))
+
+
+def test_a_ticket_is_refused_if_other_addresses_would_change_the_placement(backup):
+    backup = with_nine_shards(backup, HOSTS)
+    ticket = Restore.generate(backup, on_machines("aabbcc"), NOW_US).ticket
+    assert Restore.from_ticket(backup, on_machines("xxyyzz"), ticket, NOW_US).ticket == ticket
+    for names in ("abcabc", "abbcca"):
+        with pytest.raises(InvalidArgument, match="ids or addresses"):
+            Restore.from_ticket(backup, on_machines(names), ticket, NOW_US)
